@@ -1,8 +1,9 @@
 //! Loads entities and runs from their stored rows.
 //!
 //! # Contract
-//! Runs are keyed by slot and run id only, and a slot is shared by all namespaces. [`run`] is the only way a run id
-//! from a request reaches a run, and it returns nothing but the runs of the given namespace and workflow id.
+//! The storage key of a run contains only its slot and run id, and a slot is shared by all namespaces. A run id from a
+//! request could therefore name a run of another namespace. Such ids must always be resolved through [`run`], which
+//! returns a run only if it belongs to the given namespace and workflow id.
 
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -67,8 +68,8 @@ pub fn entity(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<
     assemble(loader)
 }
 
-/// Loads a run with its pending state and its first batch of events. Returns `None` if the entity has no such run,
-/// including when the run belongs to another namespace and is corrupt.
+/// Loads a run with its pending state and its first batch of events. Returns `None` if the entity has no such run.
+/// A run of another namespace also yields `None`, even if its rows are corrupt.
 ///
 /// # Errors
 /// Fails if the store cannot be read or the run's rows are corrupt.
@@ -88,7 +89,7 @@ pub fn run(
 }
 
 /// Returns whether a run belongs to the entity, using only rows whose keys include the namespace. This works for runs
-/// that cannot be decoded, and for runs created before heads recorded their namespace.
+/// that cannot be decoded, and for runs that were created before a run's head row recorded its namespace.
 ///
 /// # Errors
 /// Fails if the store cannot be read.

@@ -146,9 +146,11 @@ impl Pool {
         Some(Slot { pool: self.clone(), usage: Usage(entry) })
     }
 
-    /// Chooses a connection to evict. While unused connections are few and young, they are probably clients about to
-    /// send their first request, so idle connections are evicted first. Otherwise a flood of one-request connections
-    /// would evict new clients.
+    /// Chooses a connection to evict.
+    ///
+    /// If there are only a few unused connections and all of them are recent, they probably belong to clients that are
+    /// about to send their first request. In that case an idle connection is chosen instead. Without this rule, a flood
+    /// of connections that each send one request would evict those new clients.
     fn victim(&self) -> Option<Arc<Entry>> {
         let now = Instant::now();
         let table = self.0.table.lock();

@@ -1,9 +1,11 @@
 //! Matches waiting polls with offered tasks, for the task queues that this node brokers.
 //!
 //! # Contract
-//! This is in-memory state without I/O. The caller claims each match at its shard and reports the outcome.
+//! The brokers are in-memory state and perform no I/O. For each match, the caller sends a claim to the shard that owns
+//! the task, and then reports the outcome back.
+//!
 //! Within a queue, the most urgent task goes to the poll that has waited longest. A match removes both the task and the
-//! poll; [`Brokers::settle`] puts back whichever was not consumed.
+//! poll from the queue. Once the outcome is known, [`Brokers::settle`] puts back whichever of them was not consumed.
 
 mod capacity;
 mod describe;
@@ -52,7 +54,8 @@ const POLLERS_MAX: usize = 200;
 const STICKY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long inactive pollers are still listed and idle queues are kept.
 const IDLE_RETENTION: Duration = Duration::from_secs(300);
-/// Most claims of one task without a decision. After that, the task is dropped until its shard offers it again.
+/// How many claims of one task may end without a decision. After that, the broker drops the task until its shard offers
+/// it again.
 const CLAIMS_MAX: u32 = 8;
 /// Timers that are at most this far apart are merged.
 const TIMER_TOLERANCE: Duration = Duration::from_millis(1);
@@ -63,7 +66,8 @@ const RECENT_POLL_WINDOW: Duration = Duration::from_secs(20);
 #[derive(Debug, Default)]
 pub struct Brokers {
     queues: HashMap<QueueKey, Queue>,
-    /// Timers for the caller to start, with their delays: for a task that is rate limited, or for a recall.
+    /// Timers that the caller must start, with their delays. A timer fires when a rate-limited task may be dispatched,
+    /// or when a recall is due.
     timers: Vec<(QueueKey, Duration)>,
     /// Polls to end with an empty response, as (node id, poll id).
     recalled: Vec<(u64, u64)>,
@@ -94,9 +98,10 @@ pub enum Followup {
 struct Queue {
     polls: PollQueue,
     tasks: FairScheduler<TaskOrder, Offered>,
-    /// Polls with a claim in flight. A repeated registration of one is ignored.
+    /// Polls with a claim in flight. If such a poll is registered again, the registration is ignored.
     claimed_polls: HashSet<(u64, u64)>,
-    /// Tasks with a claim in flight. A repeated offer of one is kept here until the claim is settled.
+    /// Tasks with a claim in flight. If such a task is offered again, the new offer is kept here until the claim is
+    /// settled.
     claimed_tasks: HashMap<TaskOrder, Option<Offered>>,
     /// The latest poll of each worker identity, with its time.
     pollers: HashMap<String, (UnixNanos, Poll)>,
@@ -295,15 +300,15 @@ impl Brokers {
         }
     }
 
-    /// Removes a worker from one queue's pollers. Another worker in the same process has the same identity, and may
-    /// still poll the activity queue of the same name.
+    /// Removes a worker from the pollers of one queue only. Another worker in the same process has the same identity,
+    /// and may still poll the activity queue of the same name.
     pub fn forget_poller(&mut self, key: &QueueKey, identity: &str) {
         if let Some(queue) = self.queues.get_mut(key) {
             queue.pollers.remove(identity);
         }
     }
 
-    /// Adds a shard's offer. Returns the new matches, and the tasks of a sticky queue that has no worker.
+    /// Adds a shard's offer. Returns the new matches, and any offered sticky tasks whose worker is gone.
     pub fn offer(&mut self, node: u64, mut offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
         let Some(key) = offer.queue.take() else { return (Vec::new(), Vec::new()) };
         self.reserve(memory::offer_bytes(&key, &offer), now);
@@ -348,7 +353,7 @@ impl Brokers {
         let Match { queue: key, poll, task, node, group_id, backlog_count, claims, since, until, .. } = matched;
         self.unsettled.entry(poll.node_id).and_modify(|count| *count = count.saturating_sub(1));
         let Some(queue) = self.queue(&key, now) else { return Vec::new() };
-        // The hint is sent only now, which is long after the match if the commit was slow.
+        // The worker receives the backlog hint only now. If the commit was slow, that is long after the match.
         queue.note_hint(task.sticky, backlog_count, now);
         let (order, priority) = (TaskOrder::of(&task), task.priority);
         let waits = queue.claimed_polls.remove(&(poll.node_id, poll.poll_id));
@@ -360,8 +365,10 @@ impl Brokers {
         }
         match (outcome, reoffered) {
             // The task was offered again during the claim, so keep the new offer. This is safe even if the claim
-            // started the task. Either the start was undone because its poll had ended, and the offer overtook the
-            // claim's response; or the offer predates the start, and the next claim finds it stale.
+            // started the task, because there are only two cases:
+            // - The start was undone because its poll had ended, and the new offer overtook the claim's response. The
+            //   task really is waiting again.
+            // - The offer was sent before the start. The next claim then finds that it is stale.
             (Outcome::Started | Outcome::Retry, Some(reoffered)) => queue.hold(order, reoffered),
             (Outcome::Retry, None) if claims < CLAIMS_MAX => {
                 tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
@@ -372,7 +379,7 @@ impl Brokers {
             _ => {}
         }
         let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
-        // Count the task here, because a shard with an empty backlog sends no further report.
+        // Subtract the task from the backlog here, because a shard whose backlog is empty sends no further report.
         if matches!(outcome, Outcome::Started | Outcome::Stale)
             && let Some(level) = queue.backlogs.get_mut(&group_id).and_then(|report| report.levels.get_mut(&priority))
         {
@@ -403,7 +410,7 @@ impl Brokers {
         for (key, queue) in &mut self.queues {
             queue.polls.expire(now);
             queue.backlogs.retain(|_, backlog| now.duration_since(backlog.reported_at) < super::REFRESH_INTERVAL * 3);
-            // Shards repeat their offers, so tasks that no shard reports any more are gone.
+            // Shards repeat their offers periodically. If no shard has reported recently, the held tasks are outdated.
             if queue.backlogs.is_empty() {
                 // A shard with very many queues may just be slow to repeat its offer, so request it at the next poll.
                 queue.lacks_offers |= !queue.tasks.take().is_empty();
@@ -526,7 +533,8 @@ impl Queue {
         next
     }
 
-    /// Pairs polls with tasks. Also returns a timer delay if the next task is rate limited and no timer covers it.
+    /// Pairs polls with tasks. If the next task is rate limited and no existing timer fires in time for it, also
+    /// returns the delay for a new timer.
     fn matches(&mut self, key: &QueueKey, now: Instant) -> (Vec<Match>, Option<Duration>) {
         let mut matches = Vec::new();
         while !self.tasks.is_empty() {

@@ -3,15 +3,18 @@
 //!
 //! # Contract
 //! This is stride scheduling. Each key of a priority has a *pass*, which grows by 1/weight with each dispatched task.
-//! The key with the smallest pass goes next, with its oldest task. A new or idle key starts at the priority's current
-//! pass, so it gains no credit for its idle time and does not wait for the others. With a single key, the order is
-//! FIFO. Only the tasks held here are scheduled, so shards offer the oldest tasks of every key (`shard/backlog.rs`).
+//! The key with the smallest pass goes next, and its oldest task is dispatched. A new or idle key starts at the
+//! priority's current pass, so it gains no credit for its idle time and does not wait for the others. With a single
+//! key, the order is FIFO.
+//!
+//! The scheduler can choose only among the tasks that it holds. Shards therefore offer the oldest tasks of every key
+//! (see `shard/backlog.rs`).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Most keys without tasks whose pass is remembered.
+/// The scheduler remembers the pass of at most this many keys that have no tasks.
 const IDLE_KEYS_MAX: usize = 1_000;
 /// Smaller weights are raised to this.
 pub const WEIGHT_MIN: f64 = 0.001;
@@ -130,8 +133,8 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
         }
     }
 
-    /// Keeps at most `len` tasks: the most urgent priorities, and within each an equal number of every key's oldest
-    /// tasks. Returns whether any were dropped.
+    /// Keeps at most `len` tasks, starting with the most urgent priority. Within a priority, each key keeps an equal
+    /// number of its oldest tasks. Returns whether any tasks were dropped.
     pub fn truncate(&mut self, len: usize) -> bool {
         if self.len <= len {
             return false;

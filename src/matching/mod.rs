@@ -2,8 +2,9 @@
 //! called, which need not be the queue's broker.
 //!
 //! # Contract
-//! All state here is soft. A queue's broker is the first live member in rendezvous order. Two brokers for one queue are
-//! safe, because a match is only a claim, which the shard that owns the task decides.
+//! Nothing here is persisted. A queue's broker is the live member that ranks first by rendezvous hashing. It is safe
+//! for two nodes to broker the same queue, because a match only leads to a claim. The shard that owns the task decides
+//! whether the claim succeeds.
 //!
 //! Polls are re-registered and tasks are offered again whenever the live members change, and every ten seconds. This
 //! recovers from any lost message.
@@ -41,7 +42,8 @@ use crate::memory::CacheShare;
 use crate::metadata::MetaView;
 use crate::transport::{Change, Peers};
 
-/// A delivery older than this has arrived, because a dead connection would have been detected by then.
+/// A delivery that was sent longer ago than this is known to have arrived, because a dead connection would have been
+/// detected by then.
 const DELIVERY_CONFIRM_TIME: Duration = Duration::from_secs(4);
 /// Most unconfirmed deliveries that are remembered per node.
 const DELIVERED_MAX: usize = 20_000;
@@ -55,7 +57,8 @@ const CLAIM_PAUSE: Duration = Duration::from_millis(250);
 /// How long a broker waits for the outcome of a claim.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum concurrent undos that a node retries. Each further undo is sent to the delivering node once, without retry.
+/// Maximum number of undos that a node retries concurrently. Beyond this limit, an undo is sent once to the node that
+/// delivered the task, and is not retried.
 const UNDOS_MAX: usize = 10_000;
 /// Most tasks of one queue that a shard offers at once, unless the queue has dozens of priorities.
 pub const OFFERED_PER_QUEUE_MAX: usize = 16 * 512;
@@ -131,8 +134,8 @@ impl Queues {
         receiver
     }
 
-    /// Returns a channel of the task starts that no poll on this node received. The receiver must have each one undone
-    /// by its shard's current leader, and hold the operation until then. Call it once.
+    /// Returns a channel of the task starts that no poll on this node received. For each one, the receiver must ask the
+    /// shard's current leader to undo the start, and must hold the `Operation` until that is done. Call this once.
     pub fn undos(&self) -> mpsc::Receiver<(Box<Undelivered>, Operation)> {
         let (sender, receiver) = mpsc::channel(UNDOS_MAX);
         drop(self.inner.undo_sender.set(sender));
@@ -224,7 +227,8 @@ impl Queues {
         self.send_notice(self.broker_of(queue), notice::Kind::Offer(offer));
     }
 
-    /// Notifies brokers that a local shard evicted queues of these namespaces. They then request the polled ones.
+    /// Notifies all brokers that a local shard has evicted queues of these namespaces. Each broker then requests new
+    /// offers for its queues that have waiting polls.
     pub fn announce_evicted(&self, namespace_ids: &[String]) {
         let members = self.inner.members.read().live.clone();
         for node in members {
@@ -235,13 +239,14 @@ impl Queues {
         }
     }
 
-    /// Sends a task that a local shard has started to node `to`, where its poll waits. Undoes the start if it cannot.
+    /// Sends a task that a local shard has started to node `to`, where its poll waits. If the task cannot be sent, its
+    /// start is undone.
     pub fn deliver(&self, to: u64, delivery: Box<Deliver>) {
         if to == self.inner.me {
             self.handle_delivery(self.inner.me, delivery);
         } else {
             let back = polls::give_back(&delivery);
-            // Brokers keep the polls of a crashed node for a while.
+            // Node `to` may have crashed, because brokers keep matching the polls of a crashed node for a while.
             if self.inner.peers.is_silent(to) {
                 return self.inner.shards.undelivered(back);
             }
@@ -257,8 +262,10 @@ impl Queues {
         }
     }
 
-    /// Remembers a delivery while it could still be lost with its connection. Not used for activities: the worker may
-    /// have received the task, and an attempt must not run twice, so a lost activity is left to its timeouts.
+    /// Remembers a delivery for as long as a connection failure could still lose it, so that its start can be undone.
+    ///
+    /// Activities are not tracked, because the worker may have received the task and an attempt must not run twice. A
+    /// lost activity task is recovered by its timeouts instead.
     fn track_unconfirmed(&self, to: u64, back: Box<Undelivered>) {
         let now = Instant::now();
         let mut delivered = self.inner.delivered.lock();
@@ -282,7 +289,8 @@ impl Queues {
         }
     }
 
-    /// Undoes the starts of tasks that were never sent, which is safe even for activities. Other notices are repeated.
+    /// Undoes the starts of tasks that were never sent, which is safe even for activities. The other unsent notices are
+    /// ignored here, because they are sent again later.
     fn undo_unsent(&self, notices: Vec<Notice>) {
         for notice in notices {
             if let Some(notice::Kind::Deliver(delivery)) = notice.kind
@@ -388,8 +396,8 @@ impl Queues {
 
     fn handle_registration(&self, register: PollRegister) {
         let mut brokers = self.inner.brokers.lock();
-        // A registration that arrives after its worker's shutdown would list the worker again. Check under the lock
-        // that `forget_poller` takes, so that the shutdown cannot come between the check and the registration.
+        // Ignore a registration that arrives after its worker's shutdown, or the worker would be listed as a poller
+        // again. `forget_poller` takes the same lock, so it cannot run between this check and the registration.
         if let (Some(queue), Some(poll)) = (&register.queue, &register.poll)
             && self.inner.polls.is_gone(queue, &poll.worker_instance_key)
         {
@@ -451,7 +459,8 @@ impl Queues {
     /// Undoes the start of a task whose poll on this node has ended. That poll can never get the task, so the undo is
     /// safe to retry. Retries are needed because `shard_node` may have lost leadership since it delivered the task.
     fn give_back(&self, shard_node: u64, undelivered: Box<Undelivered>) {
-        // A query lives only in the memory of the node that delivered it.
+        // An undelivered query (it has no `undo`) must go back to the node that delivered it, because it exists only
+        // in that node's memory.
         let sender = self.inner.undo_sender.get().filter(|_| undelivered.undo.is_some());
         if let Some(sender) = sender {
             if self.inner.undos.count() < UNDOS_MAX
@@ -509,7 +518,8 @@ impl Queues {
         };
         let mut outcome = self.ask(matched.node, claim.clone()).await;
         if outcome == Outcome::Unspecified {
-            // If the task has started, no other poll can get it. Ask the current leader until the outcome is known.
+            // The task may have started for this poll, in which case no other poll can get it. Repeat the claim at the
+            // shard's current leader until the outcome is known.
             let give_up = Instant::now() + CLAIM_TIMEOUT;
             while matches!(outcome, Outcome::Unspecified | Outcome::Retry) && Instant::now() < give_up {
                 tokio::time::sleep(CLAIM_PAUSE).await;

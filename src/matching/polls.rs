@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A poll ends exactly once: with a delivery, at its deadline, or when its client disconnects (the [`Parked`] is
-//! dropped). A task that is delivered to an ended poll is returned, so that its start can be undone.
+//! dropped). If a task is delivered to a poll that has ended, it is handed back so that its start can be undone.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -34,8 +34,8 @@ pub struct Polls {
     /// When each worker instance announced its shutdown, by queue and instance key.
     gone: Mutex<HashMap<(QueueKey, String), Instant>>,
     last_id: AtomicU64,
-    /// Recent deliveries, used to detect the duplicate that a retried claim delivers. Each is a poll id and an undo
-    /// message, which is kept encoded because it takes 2 KiB when decoded.
+    /// Recent deliveries. A retried claim can deliver the same task twice, and this list detects the duplicate. Each
+    /// entry is a poll id and an undo message. The message is kept encoded, because it takes 2 KiB when decoded.
     served: Mutex<VecDeque<(u64, Vec<u8>)>>,
 }
 
@@ -81,11 +81,14 @@ pub struct Parked {
 }
 
 impl Polls {
-    /// `first_id` must differ at each start of the node, because brokers may still hold polls of the previous process.
+    /// Creates an empty set of polls. `first_id` must differ at each start of the node, because brokers may still hold
+    /// polls of the previous process.
     pub(super) fn new(first_id: u64) -> Self {
         Self { last_id: AtomicU64::new(first_id), ..Self::default() }
     }
 
+    /// Assigns an id to a poll and adds it to the waiting polls. The poll ends immediately if its worker has shut down,
+    /// and is rejected if too many polls are waiting.
     pub(super) fn park(&self, queues: Queues, queue: QueueKey, mut poll: Poll, until: Instant) -> Parked {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         poll.poll_id = id;
@@ -167,7 +170,8 @@ impl Polls {
         self.served.lock().retain(|(id, _)| *id != poll_id);
     }
 
-    /// Makes later polls of `queue` by this worker instance return empty. The caller then ends the waiting ones.
+    /// Records that a worker instance has shut down, so that its later polls of `queue` get an empty response. The
+    /// caller must then end the polls that are already waiting.
     pub(super) fn worker_gone(&self, queue: &QueueKey, instance: &str) {
         let mut gone = self.gone.lock();
         if gone.len() >= SHUTDOWNS_MAX {
@@ -179,6 +183,7 @@ impl Polls {
         }
     }
 
+    /// Returns whether this worker instance has recently announced that it is shutting down on `queue`.
     pub(super) fn is_gone(&self, queue: &QueueKey, instance: &str) -> bool {
         let gone = self.gone.lock();
         // The map is usually empty, so avoid allocating a key.
@@ -211,6 +216,7 @@ impl Parked {
         self.queues.inner.polls.waiting.lock().contains_key(&self.id)
     }
 
+    /// Builds the message that registers this poll with its broker.
     pub(super) fn registration(&self) -> PollRegister {
         registration(&self.queue, &self.poll, self.until, Instant::now())
     }
@@ -240,7 +246,7 @@ impl Drop for Parked {
         if self.queues.inner.polls.waiting.lock().remove(&self.id).is_some() {
             self.queues.cancel(&self.queue, self.id);
         }
-        // From here on a delivery fails, and its sender undoes the start.
+        // After this call, any attempt to deliver to the poll fails, and the delivering code undoes the start.
         self.delivered.close();
         // The client disconnected after the delivery but before the response.
         if let Ok(Some(delivered)) = self.delivered.try_recv() {
@@ -250,7 +256,7 @@ impl Drop for Parked {
 }
 
 impl Queues {
-    /// Returns a task that will not reach its worker, so that it is offered again.
+    /// Hands back a task that will not reach its worker, so that its shard offers it again.
     pub fn decline(&self, delivered: Delivered) {
         self.inner.polls.not_served(delivered.poll_id);
         self.give_back(delivered.from, delivered.give_back);

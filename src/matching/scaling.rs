@@ -103,7 +103,8 @@ impl PollerScaler {
         const IDLE: Duration = Duration::from_secs(1);
         /// Most scale-up suggestions per second and worker.
         const PER_SECOND_MAX: usize = 10;
-        // Ignore idle time once a burst has arrived, or the worker would lose its pollers just when it needs them.
+        // Do not scale down after a long wait if a burst of tasks has just arrived. The worker would lose its pollers
+        // exactly when it needs them.
         if demand.waited >= IDLE && (demand.rate_limited || !demand.has_backlog) {
             return -1;
         }

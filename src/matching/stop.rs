@@ -2,13 +2,15 @@
 //!
 //! # Contract
 //! When [`Queues::withdraw`] returns, every task that was started for a poll on this node has arrived here, and no
-//! other will be started. It sends two requests to all live members, because a match passes through two nodes:
+//! other will be started. A match involves two nodes, the broker and the shard's leader, so `withdraw` sends two
+//! requests to all live members:
 //!
-//! 1. `withdraw_polls`: as brokers, they drop this node's polls and wait for the claims in flight.
-//! 2. `flush_deliveries`: as shard leaders, they finish their deliveries and confirm that those have arrived.
+//! 1. `withdraw_polls`: each member, as a broker, drops this node's polls and waits for the claims in flight.
+//! 2. `flush_deliveries`: each member, as a shard leader, finishes its deliveries and confirms that they have arrived.
 //!
-//! A shard that is about to lose its quorum starts no task, because the entry could commit after the restart, long
-//! after its poll has ended. For the same reason, a stopping node waits for the starts that other members are undoing.
+//! A shard starts no tasks while a stop is about to leave it without a quorum. The log entry for such a start might
+//! commit only after the stopped node restarts, long after the poll has ended. For the same reason, a stopping node
+//! waits until other members have finished undoing task starts.
 
 use std::time::Duration;
 
@@ -64,7 +66,8 @@ impl Queues {
     /// completed. The caller bounds the wait.
     pub async fn flush(&self) {
         self.inner.starts.barrier().await;
-        // This request is queued behind this node's deliveries. It also flushes any that a slow withdrawal left behind.
+        // This request is queued behind this node's deliveries. If the withdrawal was too slow to complete, it also
+        // flushes the deliveries that other members still have in flight.
         self.call_peers(request::Kind::FlushDeliveries(Done {})).await;
         self.inner.undos.barrier().await;
     }
@@ -81,11 +84,12 @@ impl Queues {
     /// Serves `flush_deliveries` for a stopping node.
     pub async fn serve_flush(&self, node: u64, deadline: Instant) {
         self.inner.starts.barrier().await;
-        // Deliveries use this node's outbound connections but the response does not, so ping to confirm their arrival.
+        // Deliveries travel on this node's outbound connections, but the response to this request does not. Send a ping
+        // on those connections to confirm that the deliveries have arrived.
         let to_caller = self.inner.peers.ask(node, request::Kind::Ping(Done {}), deadline);
         let (_, ()) = tokio::join!(to_caller, self.call_peers(request::Kind::Ping(Done {})));
-        // Wait for undos, because they may need the caller's vote. The caller's next flush waits for any undo that
-        // these deliveries cause.
+        // Wait for pending undos, because they may need the stopping node's vote to commit. If the deliveries above
+        // cause further undos, the stopping node's next flush waits for those.
         self.inner.undos.barrier().await;
     }
 

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! A tenant may hold a fraction of what the other tenants leave free, so no tenant gets everything and a new tenant is
-//! always admitted. The last part of an account is closed to all large and long-lived charges, which reserves it for
-//! small requests and completions. [`Priority`] sets both limits.
+//! always admitted. Large and long-lived charges may not use the last part of an account, which is thereby reserved for
+//! small requests and completions. [`Priority`] determines both the fraction and the size of that reserve.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -140,6 +140,7 @@ impl Account {
         (usage.of(tenant), usage.by_tenant.len())
     }
 
+    /// Publishes the account's capacity, current use and peak use as metrics.
     pub(super) fn publish(&self) {
         let (total, peak) = {
             let usage = self.0.usage.lock();

@@ -1,10 +1,12 @@
-//! Bounds soft state that changes too often to be charged entry by entry.
+//! Limits the memory of caches that change too often to be charged entry by entry.
 //!
 //! # Contract
-//! The owner reports an upper bound for each growth, which takes no lock. Once the sum exceeds its headroom, the owner
-//! measures the whole cache and evicts the excess. The headroom is at least an eighth of the size, so measuring has a
-//! constant amortized cost. An account can be exceeded by about an eighth, and by more until a large owner notices
-//! that others have grown.
+//! Whenever a cache grows, its owner reports an upper bound on the added bytes, which takes no lock. Once the reported
+//! bytes exceed an allowance (the *headroom*), the owner measures the whole cache and evicts any excess. The headroom
+//! is at least an eighth of the cache's size, so measuring has a constant amortized cost.
+//!
+//! An account can therefore be exceeded by about an eighth. It can be exceeded by more until the owner of a large cache
+//! notices that the other caches have grown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,7 +68,8 @@ impl CacheShare {
         self.equal_part().max(self.account.capacity().saturating_sub(others))
     }
 
-    /// Returns how much a cache of `bytes` must evict to reach three quarters of its limit, if it exceeds the limit.
+    /// If a cache of `bytes` exceeds its limit, returns how many bytes it must evict to reach three quarters of the
+    /// limit.
     pub fn excess(&self, bytes: usize) -> Option<usize> {
         let limit = self.limit();
         (bytes > limit).then(|| bytes - limit / 4 * 3)
@@ -92,7 +95,8 @@ impl CacheShare {
 /// Chooses cache entries to evict that total at least `excess` bytes. Each entry is given as (namespace id, value,
 /// bytes, key). The next victim is always the least valuable entry of the namespace that holds the most bytes.
 ///
-/// If a victim turns out to be in use, do not evict another in its place: that one could belong to a small namespace.
+/// If a victim turns out to be in use, do not evict another entry in its place, because the replacement could belong to
+/// a namespace that uses little memory.
 pub fn victims<'a, V: Ord, K: Clone + 'a>(
     entries: impl Iterator<Item = (&'a str, V, usize, &'a K)>,
     excess: usize,

@@ -1,8 +1,9 @@
 //! The charges of the call that is being served.
 //!
 //! # Contract
-//! The API port and the internal port run each call [`within`] a [`CallMemory`], which follows it like a tracing span.
-//! The functions here charge to that call. Outside a call, in the node's background work, they do nothing.
+//! The API port and the internal port run each call [`within`] a [`CallMemory`], which is task-local, like the current
+//! tracing span. The functions here charge memory to that current call. In the node's background work there is no
+//! current call, so they do nothing.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -136,7 +137,8 @@ pub fn charge_response(bytes: usize) -> Result<(), Exhausted> {
 
 impl State {
     fn resize_response(&mut self, bytes: usize) -> Result<(), Exhausted> {
-        // A response with an eager task echoes its request. The task has started, so the response must not be dropped.
+        // A response that carries an eager task can be as large as its request, because it repeats the request's data.
+        // That task has already started, so a response of this size must never be rejected.
         if bytes <= RESPONSE_BYTES_ASSURED + self.decoded_bytes.unwrap_or(0) {
             self.response.resize(bytes);
             return Ok(());

@@ -5,7 +5,8 @@
 //! the memory. A charge that does not fit is rejected immediately with `RESOURCE_EXHAUSTED`. Nothing waits for an
 //! account, so the budget cannot deadlock. Committed work is never lost: it is charged unconditionally, or retried.
 //!
-//! The budget belongs to a node, not to the process, and reads no clock: the simulation runs many nodes in one process.
+//! The simulation runs many nodes in one process. For that reason, the budget belongs to a node rather than to the
+//! process, and it reads no clock.
 
 mod account;
 mod cache;

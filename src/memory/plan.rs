@@ -77,7 +77,7 @@ impl Plan {
             responses: share(10),
             entities: share(12),
             pinned: share(5),
-            // All heartbeats of a namespace travel between nodes in one frame.
+            // Capped, because all worker heartbeats of a namespace are sent between nodes in a single frame.
             workers: share(1).min(64 * MIB),
             // Capped, because measuring these caches takes time linear in their size.
             backlogs: share(3).min(256 * MIB),
@@ -86,8 +86,8 @@ impl Plan {
         }
     }
 
-    /// Returns the part of [`Plan::store`] for memtables. It is capped, because they are flushed long before they could
-    /// use more.
+    /// Returns the part of [`Plan::store`] for memtables. It is capped, because memtables are flushed long before they
+    /// could use more.
     pub fn memtables(&self) -> usize {
         (self.store / 3).min(128 * MIB)
     }

@@ -45,7 +45,8 @@ impl Priority {
         }
     }
 
-    /// Returns the priority of a history read that waits for events after the given one. 0 means that it does not wait.
+    /// Returns the priority of a history read that waits for events after `wait_after_event_id`. An id of 0 means that
+    /// the read does not wait.
     pub fn of_reader(wait_after_event_id: i64) -> Self {
         if wait_after_event_id > 0 { Self::Waiter } else { Self::Normal }
     }

@@ -1,4 +1,5 @@
-//! The protobuf schema that the request check and `weigh.rs` use: field numbers, and the heap bytes of each field.
+//! The protobuf schema that is used to check encoded requests and to estimate their decoded size (`weigh.rs`). It lists
+//! the fields of each message type, and the heap bytes that each field allocates.
 //!
 //! # Contract
 //! Sizes are computed from the descriptors and follow the layout of the generated structs closely; tests compare them.
@@ -40,7 +41,7 @@ pub struct Shape {
     fields: Vec<Field>,
 }
 
-/// Types that the check treats specially.
+/// Message types that get special treatment when an encoded request is checked.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Role {
     #[default]

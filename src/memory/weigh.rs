@@ -13,7 +13,8 @@ pub fn weigh<M: Message + Name>(message: &M) -> usize {
     weigh_encoded::<M>(&message.encode_to_vec())
 }
 
-/// Estimates the bytes that an encoded message will take once decoded, assuming that it retains no larger buffer.
+/// Estimates the bytes that an encoded message will take once decoded. This assumes that the decoded message does not
+/// keep a buffer alive that is larger than `bytes`.
 pub fn weigh_encoded<M: Name>(bytes: &[u8]) -> usize {
     let shape = SCHEMA.named(M::PACKAGE, M::NAME).unwrap_or(&SCHEMA.opaque);
     size_of::<M>() + bytes.len() + containers(shape, bytes, 0)

@@ -1,4 +1,5 @@
-//! The actor: the loop that takes messages, decides them, commits a batch and sends the replies, for one epoch.
+//! The actor: the loop that runs a shard during one epoch. It takes messages, decides them, commits a batch and sends
+//! the replies. To *decide* a message is to run it against its entity and add the resulting writes to the batch.
 //!
 //! The actor only orchestrates. Its state is divided among components in the sibling modules, none of which can see the
 //! actor. The child modules hold the operations that span several components.
@@ -53,7 +54,7 @@ use super::{CallError, EntityKey, ShardContext, queries};
 
 pub use self::recover::Channels;
 
-/// Maximum number of messages taken from each lane at a time.
+/// Maximum number of messages that the actor takes from each lane in one pass over the mailbox.
 const TAKE: [(Lane, usize); 4] =
     [(Lane::Completions, 512), (Lane::Changes, 256), (Lane::Starts, 256), (Lane::Reads, 256)];
 /// Backpressure: starts stay in the mailbox while this many messages are ready.
@@ -146,7 +147,7 @@ impl Actor {
             // Offers and messages that were recovered or read from the store do not depend on a batch.
             self.dispatch();
             if !self.ready.is_empty() || !self.mailbox.is_empty() {
-                // The empty batch awaited nothing, so let other tasks use this thread.
+                // An empty batch commits without awaiting anything, so yield to let other tasks use this thread.
                 tokio::task::yield_now().await;
             } else if let Err(reason) = self.wait().await {
                 return reason;
@@ -185,8 +186,9 @@ impl Actor {
         }
     }
 
-    /// Returns whether a step is certain to take at most a few milliseconds. Its cost follows from the sizes of its
-    /// input and its entity, except for a schedule, where a small spec can need a long search.
+    /// Returns whether a step is certain to take at most a few milliseconds. The cost of a step normally depends on the
+    /// sizes of its input and its entity. Schedules are the exception, because even a small spec can need a long search
+    /// for the next matching time.
     fn is_short(&mut self, message: &ShardMessage) -> bool {
         let Some(cached) = self.entities.loaded(&EntityKey::of(&message.entity)) else { return true };
         let is_small_input = match &message.body {
@@ -252,7 +254,8 @@ impl Actor {
         for (lane, max) in TAKE.into_iter().filter(|(lane, _)| takes_starts || *lane != Lane::Starts) {
             self.mailbox.take_except(&deferred, lane, max, &mut taken);
         }
-        // One probe can serve all messages: only cached entities get new rows, and those are never probed.
+        // A probe checks whether the store has no rows for an entity. One probe can serve all of these messages,
+        // because only cached entities get new rows, and cached entities are never probed.
         let store = Arc::clone(&self.ctx.store);
         let mut probe = store.probe();
         for message in taken {
@@ -297,7 +300,7 @@ impl Actor {
 
     fn trim_cache(&mut self) {
         if self.cache_budget.trim(&mut self.entities) {
-            // A soft start pins its entity, so persist them all.
+            // The cache is still too large. An entity with a soft start cannot be evicted, so persist all soft starts.
             for (run_id, id) in self.entities.soft_starts() {
                 self.admit(ShardMessage::one_way(id, input::Kind::PersistTaskStart(PersistTaskStart { run_id })));
             }

@@ -1,9 +1,12 @@
 //! Tracks the shard's waiting tasks by queue, and which of them have been offered to brokers.
 //!
 //! # Contract
-//! The backlog mirrors the task rows. For each priority and fairness key it holds the oldest tasks in memory; the rest
-//! are only counted, and are read as the window drains. A task stays on offer until its row is deleted or a soft start
-//! takes it, which [`Backlog::give_back`] undoes. A task is offered only after all more urgent tasks of its queue.
+//! The backlog mirrors the task rows. For each priority and fairness key, it holds a limited number of the oldest tasks
+//! in memory (the *window*). The remaining tasks are only counted, and are read from the store as the window drains.
+//!
+//! A task stays on offer until its row is deleted or a soft start takes it. If the soft start is undone,
+//! [`Backlog::give_back`] makes the task available again. A task is offered only after all more urgent tasks of its
+//! queue.
 //!
 //! Re-offering the whole backlog (a *round*) is rate limited, so that a shard with many queues does not flood its
 //! broker connections. A round serves namespaces round-robin, and never delays new tasks.
@@ -45,7 +48,7 @@ pub struct Backlog {
     queues: HashMap<QueueKey, Queue>,
     /// Queues that have changed since [`Backlog::take_work`].
     changed: Vec<QueueKey>,
-    /// Tasks that a worker has taken but whose rows still exist: namespace id and row key, by run id and event id.
+    /// Tasks that a worker has taken but whose rows still exist. Maps (run id, event id) to (namespace id, row key).
     taken: HashMap<(Arc<str>, i64), (String, TaskKey)>,
     /// Queues that the current round has yet to re-offer, in reverse order.
     round: Vec<QueueKey>,
@@ -110,7 +113,8 @@ impl Backlog {
         }
     }
 
-    /// Marks a task as taken by a worker. If its row remains and may have been evicted, `row` must return the content.
+    /// Marks a task as taken by a worker. The task may have been evicted from memory, so `row` must return the content
+    /// of its row if that row remains in the store.
     pub fn take(&mut self, namespace_id: &str, key: TaskKey, row: impl FnOnce() -> Option<record::Task>) {
         let position = TaskPosition::of(&key);
         let row = self.evicted.has_namespace(namespace_id).then(row).flatten();

@@ -4,9 +4,10 @@
 //! An entity stays cached while it is recently used or has in-memory state that something depends on: a soft start, a
 //! waiting query, update or history reader, or an unapplied write.
 //!
-//! Eviction uses two generations. When the young generation fills up, entities that were not used during its lifetime
-//! are dropped. When the cache exceeds its byte budget (`memory.rs`), entities are evicted sooner, old generation
-//! first. History readers keep waiting after their entity is evicted.
+//! The cache has a young and an old generation, and using an entity moves it to the young one. When the young
+//! generation fills up, the entities still in the old generation are dropped unless something depends on them, and the
+//! young generation becomes the old one. When the cache exceeds its byte budget (`memory.rs`), entities are evicted
+//! sooner, old generation first. History readers keep waiting after their entity is evicted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -52,13 +53,14 @@ pub struct CachedEntity {
     pub failures: u32,
     /// Whether the entity was changed by a batch that is not applied yet.
     pub in_flight: bool,
-    /// A message for this entity is ready. Evicting it before that message is decided could make it reload endlessly.
+    /// Whether a message for this entity is in the ready queue. The entity must stay cached until that message is
+    /// decided, or it could be evicted and reloaded endlessly.
     pub has_ready_message: bool,
     /// Run ids known not to exist.
     pub unknown_runs: BTreeSet<String>,
     /// Corruption and quarantine state.
     pub faults: Faults,
-    /// The next message has waited for a metadata read barrier.
+    /// Whether the entity's next message has already waited for a metadata read barrier.
     pub passed_barrier: bool,
     /// The entity's charge against the memory budget.
     pub weight: Weight,
@@ -123,8 +125,8 @@ impl CachedEntity {
             || self.entity.runs.values().any(|run| run.soft_start.is_some())
     }
 
-    /// Returns whether it is pinned only by admitted updates that no worker has seen and no caller waits for. Dropping
-    /// those is safe: a failover drops them too, and a returning caller resends its update.
+    /// Returns whether the entity is pinned only by admitted updates that no worker has seen and no caller waits for.
+    /// Dropping such updates is safe: a failover drops them too, and a caller that comes back resends its update.
     fn is_abandoned(&self) -> bool {
         let is_known = |run: &Run| run.speculative.is_some() || run.admitted.iter().any(|update| update.sent);
         self.is_pinned() && !self.is_in_use() && !self.entity.runs.values().any(|run| is_known(run))
@@ -339,8 +341,8 @@ impl EntityCache {
         freed
     }
 
-    /// Drops the requests of cancelled callers. With `evicts_abandoned`, also evicts entities pinned only by their
-    /// updates.
+    /// Drops the requests of cancelled callers. If `evicts_abandoned` is set, also evicts the entities that are pinned
+    /// only by abandoned updates (see `CachedEntity::is_abandoned`).
     pub fn sweep(&mut self, evicts_abandoned: bool) {
         for cached in self.all_loaded() {
             cached.waiters.retain(|waiter| !waiter.respond.is_closed());

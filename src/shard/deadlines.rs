@@ -1,9 +1,11 @@
 //! Tracks when entities must be woken. Near deadlines are kept in memory; the rest stay in the deadline rows.
 //!
 //! # Contract
-//! [`Deadlines::due`] returns every entity whose deadline row or soft (in-memory) deadline is due. A slot's rows are
-//! read only when they come within the horizon, so slots are never polled. If the near rows exceed the shard's share of
-//! memory, the latest are evicted and read again as the earlier ones fire.
+//! [`Deadlines::due`] returns every entity whose deadline row or soft (in-memory) deadline is due.
+//!
+//! The *horizon* is a time up to a minute ahead, and rows that are due before it are *near*. A slot's rows are read
+//! only when they become near, so slots are never polled. If the near rows exceed the shard's share of memory, the rows
+//! that are due last are evicted, and are read again as the earlier ones fire.
 
 mod near;
 
@@ -33,7 +35,7 @@ const SCANNED_MAX: usize = 32_768;
 pub struct Deadlines {
     /// Rows that are due before the horizon.
     near: Near,
-    /// Wakes that failed. They may have no row, so they cannot be evicted.
+    /// Retries of failed wakes. A retry may have no deadline row to reload it from, so it cannot be evicted.
     retries: BTreeSet<Row>,
     /// The earliest row of each slot that is due at or after the horizon.
     far: BTreeMap<Slot, UnixNanos>,
@@ -119,7 +121,8 @@ impl Deadlines {
 
     /// Takes the entities with the oldest due deadlines, at most [`WAKES_MAX`].
     ///
-    /// A taken row is not returned again until it is rewritten. Rows of the `skipped` namespaces (by id) stay.
+    /// A taken row is not returned again until it is rewritten. `skipped` lists the ids of namespaces whose rows must
+    /// not be taken.
     pub fn due(&mut self, now: UnixNanos, skipped: &[&str]) -> Vec<EntityKey> {
         let mut entities = BTreeSet::new();
         let mut all = Vec::new();
@@ -154,7 +157,8 @@ impl Deadlines {
     /// Returns a scan of the rows that have come within the horizon or must be reloaded, if there are any. Its result
     /// must be passed to [`Deadlines::finish_scan`]. Call this only when every reported row has been applied.
     ///
-    /// May advance the horizon. Rows reported afterwards count as near if they are due before the new one.
+    /// This call may advance the horizon. Rows reported afterwards count as near if they are due before the new
+    /// horizon.
     pub fn next_scan(&mut self, now: UnixNanos) -> Option<Scan> {
         // Settling takes the account's lock, so skip it when nothing has changed.
         if self.near.evictions > 0 || self.share.bytes() != self.near.bytes.max(1) {

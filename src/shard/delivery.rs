@@ -87,7 +87,8 @@ fn deliver(
                     Ok(()) => {
                         queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into());
                     }
-                    // If the mailbox is full, the task's next attempt fails the same way.
+                    // Quarantine the entity. If the mailbox is full, the task's next attempt fails in the same way and
+                    // requests the quarantine again.
                     Err(reason) => {
                         drop(
                             mailbox.push(ShardMessage::one_way(entity, input::Kind::Quarantine(Quarantine { reason }))),

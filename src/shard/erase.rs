@@ -1,4 +1,5 @@
-//! Deletes a run or a quarantined entity by its keys alone. This is the fallback when the state machine cannot.
+//! Deletes a run or a quarantined entity by its storage keys alone. This is the fallback for deletions that the state
+//! machine cannot perform.
 //!
 //! # Contract
 //! A reader task plans the deletion from the store while the entity's messages wait; the actor then adds the plan to

@@ -76,8 +76,8 @@ impl Fetcher {
         self.queued.push(Fetch { key, entity, runs: Some(runs), also: None });
     }
 
-    /// Starts reader tasks for the queued fetches, as far as memory allows. Each task gets several, because spawning
-    /// it costs more than reading an entity from the page cache. `is_idle` means that no message is ready.
+    /// Starts reader tasks for the queued fetches, as far as memory allows. Each task gets several fetches, because
+    /// spawning a task costs more than reading an entity from the page cache. `is_idle` means that no message is ready.
     pub fn start(&mut self, background: &Background, budget: &Budget, is_idle: bool) {
         let per_task = self.queued.len().div_ceil(READERS).min(FETCHES_PER_TASK_MAX);
         while !self.queued.is_empty()

@@ -6,9 +6,10 @@
 //! ahead of the entity's later messages, and is decided again. If the barrier fails, it gets a retryable error. Other
 //! entities are not delayed.
 //!
-//! A stale leader would still accept writes for a deleted namespace. A deletion therefore *fences* every shard before
-//! it frees the name or removes anything: the leader passes a barrier and commits its meta index to the shard's cursor,
-//! and no later epoch starts on a node that has not applied that index.
+//! A leader with stale metadata would still accept writes for a deleted namespace. A deletion therefore *fences* every
+//! shard before it frees the namespace's name or removes any data. To fence a shard, its leader passes a metadata read
+//! barrier and then commits its *meta index* (the last log index of the meta group that it has applied) to the shard's
+//! cursor. No later epoch starts on a node that has not applied that index.
 
 use std::cell::Cell;
 

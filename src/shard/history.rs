@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! Events below a run's next event id never change, so they are read outside the actor, from any replica that has
-//! applied them. A node may be behind even if it believes that it leads. A replica that lacks some of the requested
-//! events therefore returns an error, never a shorter page.
+//! applied them. A replica may be behind, even if its node believes that it is the leader. A replica that lacks some of
+//! the requested events therefore returns an error, never a shorter page.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -47,7 +47,7 @@ impl Host {
         let mut leadership = self.group.leadership();
         loop {
             let leads = leadership.borrow_and_update().is_local;
-            // A skewed clock would fire timers early, so wait for leadership to move instead.
+            // A skewed clock would fire timers early. In that case, run no actor and wait for leadership to move.
             if leads && !*self.channels.stop.borrow() && self.ctx.clock_is_good() && self.has_fenced_metadata() {
                 self.epoch().await;
             }

@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! A batch that exceeds a limit ends the epoch for every entity in the shard, so all rows must pass through here.
-//! A batch is closed at [`BatchLimits::full`] bytes, and a step may add at most the maximum log entry size minus twice
-//! that. Whether a step fits is therefore independent of the rest of its batch, and space remains to quarantine it.
+//! A batch is closed once it reaches [`BatchLimits::full`] bytes. One step may add at most the maximum log entry size
+//! minus `2 * full` bytes. Whether a step fits therefore does not depend on the rest of its batch, and the batch always
+//! has space left for the rows that quarantine the step's entity.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -91,7 +92,8 @@ impl BatchLimits {
 }
 
 fn write(slot: Slot, entity: &Entity, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {
-    // A run that this step closed has rows that `entity` does not have yet, so it must be deleted by range.
+    // `entity` is the state before the step. If this step closed the run, the run has new rows that `entity` does not
+    // list. Such a run must be deleted by range. Only a run that was already closed can be deleted key by key.
     if let Row::PurgeRun { run_id } = row
         && let Some(run) = entity.runs.get(run_id).filter(|run| !run.is_running())
     {

@@ -33,7 +33,8 @@ const LANE_MAX: usize = 8_192;
 /// A namespace with fewer messages than this in a lane may add more even when the lane is full, up to twice the lane's
 /// capacity.
 const NAMESPACE_RESERVE: usize = 64;
-/// Maximum client calls per entity and lane: enough for all pending activities of a run to complete at once.
+/// Maximum number of client calls for one entity in one lane. This is enough for all pending activities of a run to
+/// complete at the same time.
 const ENTITY_MAX: usize = 2_048;
 /// Starts are shed once their queueing delay has exceeded `WAIT_MAX` for `SLOW_FOR`. The second condition keeps a burst
 /// or a brief disk stall from counting as overload.
@@ -122,8 +123,10 @@ impl Responder {
         self.charge.bytes()
     }
 
-    /// Replaces the request's charge with one for a reply that waits for its batch. Only describe replies are charged:
-    /// they copy an entity's state, one batch can have hundreds, and dropping one is harmless.
+    /// Replaces the request's memory charge with a charge for the reply, which waits until its batch commits.
+    ///
+    /// Only the replies to describe calls are charged. They copy an entity's state, and one batch can contain hundreds
+    /// of them. It is also harmless to drop such a reply if it does not fit.
     ///
     /// # Errors
     /// Fails if the memory account for responses is exhausted.

@@ -1,4 +1,5 @@
-//! A shard's use of the memory budget: entity weights, eviction, and pinned state.
+//! A shard's use of the memory budget: entity weights, eviction, and pinned state. An entity's *weight* is an estimate
+//! of the bytes that it occupies in memory. *Pinned* state is state that cannot be evicted.
 //!
 //! # Contract
 //! Half of the `entities` account is cache, divided equally among the shards that this node leads. The other half is
@@ -24,8 +25,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const GROWTH_FACTOR: usize = 32;
 /// Upper bound on bytes of memory per byte of rows. Four encoded bytes can make a map allocate its first node.
 const AMPLIFICATION_MAX: usize = 256;
-/// Share of the `responses` account, in percent, that the payloads of one run may take. Its description must fit into
-/// one namespace's share of that account.
+/// Share of the `responses` account, in percent, that the payloads of one run may take. The response that describes the
+/// run must fit into one namespace's share of that account.
 const STATE_PERCENT: usize = 40;
 /// Memory limit for the starts that one step of a schedule sends. A single larger start is still allowed.
 const STEP_STARTS_BYTES: usize = 1 << 20;
@@ -42,7 +43,8 @@ pub struct Weight {
     weighed: usize,
     /// Bytes of rows written since it was last weighed.
     written: usize,
-    /// An upper bound on [`weigh_payloads`], which is called only if this bound suggests that the limit is near.
+    /// An upper bound on the result of [`weigh_payloads`]. That function is called only when this bound exceeds the
+    /// limit.
     payloads_bound: usize,
     /// Admitted updates with their weights, so that each is weighed once.
     admitted: Vec<(Arc<UpdateRequest>, usize)>,
@@ -87,8 +89,8 @@ impl CacheBudget {
         reweigh(&self.budget, self.shard, cached);
     }
 
-    /// Drops the requests of cancelled callers, and evicts entities if the cache exceeds its share. Returns whether it
-    /// still does, because too many entities are pinned.
+    /// Drops the requests of cancelled callers, and evicts entities if the cache exceeds its share. Returns `true` if
+    /// the cache still exceeds its share afterwards, because too many entities are pinned.
     pub fn trim(&mut self, entities: &mut EntityCache) -> bool {
         let budget = &self.budget;
         if self.swept_at.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
@@ -116,8 +118,9 @@ impl CacheBudget {
     }
 }
 
-/// Checks a step that pins memory for an unknown time: one that admits an update, or sends large messages to other
-/// entities. It passes while its namespace is below its share, so a step of any size passes eventually.
+/// Checks whether a step may pin memory for an unknown time. This applies to a step that admits an update, or that
+/// sends large messages to other entities. The check passes whenever the namespace is below its share, regardless of
+/// the step's size, so even a very large step passes eventually.
 ///
 /// # Errors
 /// Fails if the namespace has used up its share of the `pinned` account. The step must then be dropped.
@@ -133,12 +136,14 @@ pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Ste
     if !pins {
         return Ok(());
     }
-    // A task completion may accept the updates that fill the share, so its priority gives it a larger share.
+    // The share may be full of admitted updates, which a workflow task completion can accept and thereby unpin.
+    // Completions therefore have a priority that gives them a larger share.
     budget.pinned.check(Tenant::of(&entity.id.namespace_id), 1, Priority::of_input(input))
 }
 
-/// Checks the state that a step leaves, whose rows take `written` bytes. Temporal's size limits count encoded bytes,
-/// and many small payloads take far more than that in memory.
+/// Checks whether the entity's state after a step fits into memory. `written` is the size of the step's rows in bytes.
+/// Temporal's size limits are not enough for this: they count encoded bytes, and many small payloads take far more
+/// space in memory than when encoded.
 ///
 /// # Errors
 /// Returns `StateTooLarge` if the step must be dropped. A step that does not grow the state always passes.
@@ -239,8 +244,8 @@ fn weigh_rows<K: Ord + Clone, V: Message + Name + Clone>(rows: &Rows<K, V>) -> u
     rows.iter().map(|(_, row)| ROW_BYTES + weigh(row)).sum()
 }
 
-/// Cheaply weighs rows without payloads, which can number tens of thousands. Their ids count twice, as they are
-/// indexed.
+/// Cheaply weighs rows without payloads, of which a run can have tens of thousands. Their ids are counted twice,
+/// because an index holds a second copy.
 fn weigh_flat_rows<K: Ord + Clone, V: Message + Clone>(rows: &Rows<K, V>) -> usize {
     rows.iter().map(|(_, row)| ROW_BYTES + size_of::<V>() + 2 * row.encoded_len()).sum()
 }

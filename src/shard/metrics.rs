@@ -17,7 +17,7 @@ use parking_lot::RwLock;
 const LABELS_MAX: usize = 1_000;
 const OTHER: &str = "__other__";
 
-/// The names in use as labels. Like the recorder, one per process.
+/// The namespace names that are in use as labels. This set is global to the process, because the metrics recorder is.
 static LABELS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 
 /// The counter increments of one batch: counter name, namespace and amount.

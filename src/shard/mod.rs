@@ -274,8 +274,8 @@ impl Shard {
         self.leads.clone()
     }
 
-    /// Creates the reply channel for a message of `bytes`. They stay charged while the actor keeps the message, even if
-    /// the caller has stopped waiting.
+    /// Creates the reply channel for a message, and charges the message's `bytes` to the memory budget. The charge
+    /// lasts for as long as the actor keeps the message, even if the caller has stopped waiting.
     fn responder(
         &self,
         entity: &EntityId,
@@ -372,7 +372,8 @@ impl LocalShards for Shards {
         }
     }
 
-    /// Makes the shards led here re-offer a queue whose offers its broker had to drop, now that it has a poll.
+    /// Asks the shards that this node leads to offer one queue again. The broker had to drop the earlier offers, and
+    /// needs them now that a worker polls the queue.
     fn reoffer_queue(&self, queue: &QueueKey) {
         for shard in self.by_group.read().values().filter(|shard| *shard.leads.borrow()) {
             shard.reoffer.request(queue);

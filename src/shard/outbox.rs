@@ -11,8 +11,9 @@
 //! | the receiver applied it | row and receipt | It is resent, and the receipt supplies the reply. |
 //! | the reply is applied | receipt | The receipt may leak. It is small and never used again. |
 //!
-//! A duplicate can be delayed for a long time, by a stalled connection or a suspended node. Each attempt therefore
-//! expires a fixed time after its sender last confirmed its leadership, and the receipt outlives the row by longer.
+//! A stalled connection or a suspended node can delay a duplicate for a long time, and the duplicate must not be
+//! applied after the receipt is deleted. Each attempt therefore expires a fixed time after its sender last confirmed
+//! its leadership. After the row is deleted, the receipt is kept for longer than that time.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -85,8 +86,9 @@ impl Outbox {
         send.target
     }
 
-    /// Resends a message whose row still exists after the sender processed its reply. That happens if the step failed,
-    /// or if it ended the run instead, for example at a limit. The next reply then goes to the closed run.
+    /// Resends a message whose row still exists after the sender processed its reply. That happens if the step for the
+    /// reply failed. It also happens if the step ended the run instead of applying the reply, for example because the
+    /// run reached a limit. In that case, the next reply goes to the closed run.
     pub fn resend(&mut self, sender: &EntityKey, sequence: u64) {
         if let Some(target) = self.targets.get(&(sender.clone(), sequence)) {
             self.ready.push((sender.clone(), target.clone()));

@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! A batch takes messages until it has done [`BATCH_WORK`] units of work (`machine::budget`); a step is never split.
-//! A message costs at least one unit per elapsed microsecond, which covers uncounted work such as copying a large
-//! entity. The simulation's clock does not advance within a batch, so its batches stay deterministic.
+//! Each message is charged at least one unit for every microsecond that it takes. This covers work that the state
+//! machine does not count, such as copying a large entity. The simulation's clock does not advance within a batch, so
+//! simulated batches stay deterministic.
 //!
 //! When a batch fills up, the namespace that did the most work in it is *deferred*: its remaining messages move to a
 //! separate queue, and the actor takes no more of its messages from the mailbox until that queue is empty. Deferred

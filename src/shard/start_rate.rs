@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! The limit holds for the whole cluster without any coordination. Time is divided into *ticks*, one per allowed start,
-//! and each tick belongs to one hash slot. A shard sends a start only on an unused tick of its own slots that is at
-//! most a second old. Delayed starts are outbox rows, so they survive a failover. They are sent in order of arrival.
+//! and each tick belongs to one hash slot. To send a start, a shard must use up a tick that belongs to one of its own
+//! slots and is at most a second old. Delayed starts are outbox rows, so they survive a failover. They are sent in
+//! order of arrival.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -16,8 +17,8 @@ use super::EntityKey;
 
 const SECOND: i64 = 1_000_000_000;
 const SLOTS: i64 = keys::SLOTS as i64;
-/// Slots between the owners of consecutive ticks. It is odd and near `SLOTS` divided by the golden ratio, so every
-/// range of slots gets its ticks evenly spaced.
+/// The distance, in slots, between the owners of two consecutive ticks. It is odd and close to `SLOTS` divided by the
+/// golden ratio, so the ticks of any range of slots are evenly spaced in time.
 const STRIDE: i64 = 633;
 
 /// An outbox row: its sender, sequence and message.

@@ -1,8 +1,8 @@
 //! Reports whether a shard can commit, for readiness and `cluster health`.
 //!
 //! # Contract
-//! A node can remain Raft leader while its actor is missing, stuck or failing. The observer therefore derives health
-//! from timestamps that the actor records, and never relies on the actor to report its own failure.
+//! A node can remain Raft leader while its actor is missing, stuck or failing. A shard's health is therefore derived
+//! from timestamps that the actor records as it works. The actor is never relied on to report its own failure.
 
 use std::collections::VecDeque;
 use std::time::Duration;

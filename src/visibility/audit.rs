@@ -4,9 +4,9 @@
 //! An audit reads one slot at a single point in time and changes nothing. A run's visibility rows are derived from the
 //! run alone, so any difference is a fault.
 //!
-//! Older runs do not record their namespace. Such a run belongs to the namespace that has an entity with the run's
-//! workflow id in this slot. Deleting the latest run also deletes the entity record; the earlier runs are then
-//! attributed by their visibility records.
+//! Runs that were created by earlier versions do not record their namespace. The audit assigns such a run to the
+//! namespace that has an entity record for the run's workflow id in this slot. That record is deleted together with the
+//! workflow's latest run. Any remaining run is then assigned to the namespace that has its visibility record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -356,6 +356,7 @@ impl<'a> Auditor<'a> {
     }
 }
 
+/// Builds an entity id with an empty namespace name.
 pub(crate) fn entity_id(namespace_id: &str, workflow_id: &str) -> EntityId {
     EntityId { namespace_id: namespace_id.to_owned(), encoded_id: workflow_id.to_owned(), namespace: String::new() }
 }

@@ -40,8 +40,8 @@ pub fn write(
     }
     let old = before.map(|run| index_rows(namespace_id, run_id, run)).unwrap_or_default();
     let new = now.map(|run| index_rows(namespace_id, run_id, run)).unwrap_or_default();
-    // Each index row is put once and deleted once, which allows single deletes. Plain deletes would leave a tombstone
-    // among the open runs for every run that closes, and queries would have to skip them all.
+    // Each index row is put once and deleted once, which allows RocksDB's `SingleDelete`. A plain delete would leave a
+    // tombstone among the open runs for every run that closes, and queries would have to skip all of those tombstones.
     for row in old.difference(&new) {
         batch.single_delete(&row.encode(slot));
     }

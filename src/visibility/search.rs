@@ -1,9 +1,9 @@
 //! Executes a list or count query on one shard.
 //!
 //! # Contract
-//! A query usually has several possible plans ([`Filter::plans`]). Each is tried on a few slots with a proportionally
-//! smaller page, and the cheapest is used. Slots are assigned by hash, so the sample is representative. Every candidate
-//! is then read from its record and tested against the full filter.
+//! A query usually has several possible plans ([`Filter::plans`]). Each plan is tried on a few slots with a
+//! proportionally smaller page, and the cheapest plan is used. Runs are assigned to slots by hash, so the sample is
+//! representative. For every candidate run that the plan finds, the record is read and tested against the full filter.
 //!
 //! A response reflects a single point in time, and at most one page of records is held in memory. A count that filters
 //! only on status, type and division is served from the counters.
@@ -143,9 +143,10 @@ struct Search<'a> {
     cost: u64,
     /// The search stops early once `cost` reaches this value.
     cost_max: u64,
-    /// Set when estimating the cost of a count: records are charged but not read.
+    /// Set when estimating the cost of a count. Each record then adds to the cost without being read.
     rows_only: bool,
-    /// Set when the filter cannot match a run whose index rows are marked.
+    /// Set when the filter cannot match schedules or standalone activities, whose index rows are marked (see
+    /// `index::mark`).
     skips_marked: bool,
 }
 
@@ -294,8 +295,8 @@ impl<'a> Search<'a> {
         Ok(next)
     }
 
-    /// Places a row of a start time index relative to the current page. Such a row may lack the close time, which
-    /// breaks ties, so rows with the same start time as a page boundary remain candidates.
+    /// Places a row of a start time index relative to the current page. Ties in start time are broken by close time,
+    /// which such a row may lack. A row with the same start time as a page boundary therefore remains a candidate.
     fn place_by_start(&self, start: i64) -> Placement {
         let key = self.sort_values_of_start(start);
         let before = |other: &[u8]| key.as_slice() < other.get(..key.len()).unwrap_or(other);
@@ -322,7 +323,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Returns the row that bounds the page once the page is full. No later row can be on it.
+    /// Once the page is full, returns the row that bounds it. No row that sorts after this one can be on the page.
     fn bound(&self) -> Option<(&Vec<u8>, &Visibility)> {
         let last = self.best.last_key_value().filter(|_| self.best.len() >= self.rows_max);
         last.map(|(key, (run, _))| (key, run)).or(self.cut.as_ref().map(|(key, run)| (key, run)))

@@ -137,6 +137,7 @@ impl Brokers {
         self.capacity.expired.insert(self.queues.hasher().hash_one(key));
     }
 
+    /// Removes a queue, and updates the queue count of its namespace.
     pub(super) fn remove(&mut self, key: &QueueKey) {
         if self.queues.remove(key).is_some()
             && let Some(usage) = self.capacity.namespaces.get_mut(&key.namespace_id)

@@ -84,8 +84,8 @@ impl Queue {
         stats.collect()
     }
 
-    /// Returns the backlog of the priorities that `counts` selects. If the broker holds no tasks, the backlog is empty,
-    /// because a shard's report can predate the dispatch of its last tasks.
+    /// Returns the backlog of the priorities that `counts` selects. If the broker holds no tasks, the backlog is
+    /// reported as empty, because a shard's latest report may be older than the dispatch of its last tasks.
     fn waiting(&self, counts: impl Fn(u32) -> bool, wall: UnixNanos) -> TaskQueueStats {
         let levels = || self.reported().filter(|(priority, _)| counts(**priority) && !self.tasks.is_empty());
         let count: u64 = levels().map(|(_, level)| level.count).sum();

@@ -1,10 +1,12 @@
 //! The hints that a worker receives with a task: the backlog size, and whether to add or remove pollers.
 //!
 //! # Contract
-//! A hint can be stale when it arrives, and must not stall the worker if it is. SDKs ignore the backlog of a normal
-//! queue, and always keep at least one poller per queue. A sticky backlog is different: while the last hint was
-//! positive, the Go SDK sends every free poller to the sticky queue, until another sticky response changes the hint.
-//! Java does the same when the hint exceeds its number of pollers. Therefore:
+//! A hint may be out of date by the time it arrives, and an outdated hint must not stall the worker. For a normal queue
+//! there is no such risk: SDKs ignore its backlog, and always keep at least one poller per queue.
+//!
+//! The backlog of a sticky queue is different. After a positive hint, the Go SDK sends every free poller to the sticky
+//! queue, until another response from that queue changes the hint. The Java SDK does the same when the hint exceeds its
+//! number of pollers. The broker therefore follows two rules:
 //! - A sticky backlog is reported only once it is [`BACKLOG_AGE_MIN`] old. A short burst drains without help.
 //! - After such a hint, idle sticky polls are recalled: they get an empty response, which resets the hint and frees
 //!   the poller.
@@ -57,8 +59,9 @@ impl Queue {
         }
     }
 
-    /// If a recall is due, moves half of the waiting polls to `recalled`, because SDKs aim for an even split between
-    /// their two queues. Returns the delay until the next recall, unless a timer already covers it.
+    /// If a recall is due, moves half of the waiting polls to `recalled`. It takes half because SDKs aim to split their
+    /// pollers evenly between the sticky and the normal queue. Returns the delay until the next recall, unless an
+    /// existing timer fires by then.
     pub(super) fn recall_polls(&mut self, recalled: &mut Vec<(u64, u64)>, now: Instant) -> Option<Duration> {
         if self.recall_due()? <= now {
             let count = self.polls.len().div_ceil(2);

@@ -1,8 +1,10 @@
 //! Keeps the brokers within their account of the memory budget.
 //!
 //! # Contract
-//! Over the limit, the largest namespace loses its least recently used queues. A queue with a poll or a claim is kept,
-//! with its most urgent tasks. The queue's next poll requests the dropped tasks from the shards again.
+//! When the brokers exceed their limit, the least recently used queues of the namespace that uses the most memory are
+//! evicted. A queue with a waiting poll or a claim in flight is not evicted, but keeps only its most urgent tasks. In
+//! both cases, the queue's next poll makes the broker request the dropped tasks from the shards again.
+//!
 //! Waiting polls are not counted here, because they are charged on the node that their worker called.
 
 use bristlecone_proto::entity::Poll;
@@ -32,8 +34,9 @@ impl Brokers {
         Self { share, ..Self::default() }
     }
 
-    /// Records that a shard has evicted queues of these namespaces, and now offers them only on request. Returns the
-    /// queues with waiting polls, which must be requested now. The others are requested at their next poll.
+    /// Records that a shard has evicted queues of these namespaces, and now offers their tasks only on request. Returns
+    /// the queues with waiting polls, whose offers the caller must request now. For any other queue, the offers are
+    /// requested at its next poll.
     pub fn note_evicted(&mut self, namespace_ids: &[String], now: Instant) -> Vec<QueueKey> {
         self.capacity.note_overflow(now);
         let mut polled = Vec::new();
@@ -47,7 +50,7 @@ impl Brokers {
         polled
     }
 
-    /// Trims if a measurement is due, then records that at most `bytes` are about to be added.
+    /// Records that at most `bytes` are about to be added. If a measurement is due, first calls `trim`.
     pub(super) fn reserve(&mut self, bytes: usize, now: Instant) {
         if self.share.is_due() {
             self.trim(now);
@@ -73,6 +76,7 @@ impl Brokers {
         self.share.settle(bytes, evictions);
     }
 
+    /// Returns the estimated memory use of all queues, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum()
     }

@@ -16,7 +16,8 @@ use crate::shard::{CallError, EntityKey, outbox};
 const READY_MAX: usize = 4_096;
 
 impl Actor {
-    /// Commits the pending batch and performs its effects. Entities are loaded while it waits, but nothing is decided.
+    /// Commits the pending batch and performs its effects. While the commit is in flight, the actor keeps loading
+    /// entities but decides no messages.
     pub(super) async fn commit(&mut self) -> Result<(), EpochEndReason> {
         if self.pending.is_empty() {
             return Ok(());
@@ -105,7 +106,8 @@ impl Actor {
     /// Persists soft starts, so that the next leader knows about them.
     pub(super) fn persist_all_task_starts(&mut self) {
         for (run_id, id) in self.entities.soft_starts() {
-            // The remaining starts are recovered from their task tokens, as after a crash.
+            // If the batch is full, the next leader recovers the remaining starts from their task tokens, as it would
+            // after a crash.
             if self.pending.bytes() >= self.proposer.limits().full {
                 break;
             }

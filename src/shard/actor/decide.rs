@@ -332,7 +332,8 @@ impl Actor {
                         self.pending.delivered(id.clone(), *sequence, target);
                     }
                 }
-                // Wake long polls: they also wait for a standalone activity's state, and must learn of a purged run.
+                // Wake the long polls in these two cases as well. A long poll can wait for the state of a standalone
+                // activity, and it must find out when its run is purged.
                 Row::Head { head: Some(head), .. } if head.standalone.is_some() => outcome.history_grew = true,
                 Row::PurgeRun { run_id } => {
                     outcome.history_grew = true;
@@ -369,8 +370,9 @@ impl Actor {
             _ => false,
         };
         if waits && let Some(cached) = self.entities.loaded(key) {
-            // Prune cancelled readers, because nothing else removes them from an idle run. Do so only when their number
-            // doubles: on an active run all readers pass through here together, so the cost would be quadratic.
+            // Remove cancelled readers, because nothing else removes them from an idle run. Do this only each time the
+            // number of readers doubles. On an active run, all readers pass through here together, so checking the list
+            // for each of them would take quadratic time.
             let waiting = cached.waiters.len();
             if waiting.is_power_of_two() || waiting >= WAITERS_MAX {
                 cached.waiters.retain(|waiter| !waiter.respond.is_closed());
@@ -421,11 +423,14 @@ fn is_another_run(before: &Entity, now: &Entity) -> bool {
     run(before) != run(now)
 }
 
-/// Returns whether the namespace accepts the input. A permanently deleted namespace starts no new runs. A deprecated or
-/// restorable one rejects scheduled starts but still starts children. The frontend rejects its client starts.
+/// Returns whether the namespace accepts the input.
+///
+/// A permanently deleted namespace starts no new runs. A namespace that is deprecated, or deleted but still restorable,
+/// rejects starts by schedules but still starts child workflows. Starts by clients in such a namespace are not checked
+/// here, because the frontend rejects them.
 fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
-    // Reject an outdated namespace name, which a frontend with stale metadata may have resolved to its previous owner.
-    // Internal messages are exempt, because they keep the name under which they were written.
+    // Reject an outdated namespace name. A frontend with stale metadata may have resolved the name to the namespace
+    // that used to have it. Internal messages are exempt, because they keep the name under which they were written.
     let is_internal = || {
         input.origin.is_some()
             || matches!(input.kind, Some(input::Kind::DropReceipt(_) | input::Kind::PersistTaskStart(_)))
@@ -443,7 +448,8 @@ fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
 }
 
 /// Returns whether a message uses a name that its namespace has lost or is about to lose, through deletion or
-/// undeletion. A fenced leader knows of the deletion, but may not know of the rename that follows it.
+/// undeletion. A deletion fences the shard first and renames the namespace afterwards, so the leader may know of the
+/// deletion but not yet of the rename.
 fn is_renamed(namespace: &NamespaceEntry, id: &EntityId) -> bool {
     !id.namespace.is_empty() && (id.namespace != namespace.record.name || namespace.awaits_rename())
 }

@@ -1,4 +1,4 @@
-//! Plans and applies erasures. What an erasure deletes is described in `shard::erase`.
+//! Plans and applies erasures, which delete a run or an entity without the state machine. See `shard::erase`.
 
 use std::collections::BTreeSet;
 

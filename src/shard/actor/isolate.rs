@@ -14,11 +14,12 @@ use crate::shard::{CallError, EntityKey, quarantine};
 
 impl Actor {
     /// Handles a message that must not reach the state machine because its entity is quarantined or its run is corrupt.
-    /// Returns any other message.
+    /// Any other message is returned to the caller, to be decided normally.
     pub(super) fn screen(&mut self, key: &EntityKey, message: ShardMessage) -> Option<ShardMessage> {
         let Some(cached) = self.entities.loaded(key) else { return Some(message) };
         if let Some(reason) = cached.quarantine_reason().map(str::to_string) {
-            // The corruption was only just found, or the quarantine predates the index.
+            // The quarantine index has no row for the entity yet. Either the corruption was only just found, or the
+            // entity was quarantined before that index was introduced.
             if !cached.faults.is_indexed() {
                 self.quarantine(key, &reason);
             }

@@ -2,13 +2,13 @@
 //!
 //! # Contract
 //! A backlog that exceeds its share first narrows the windows of long queues, then evicts the least recently used
-//! queues. Both apply to the namespace that uses the most memory. Eviction happens only after offering, so a new task
-//! always reaches a waiting poll.
+//! queues. Both measures apply to the namespace that uses the most memory. Eviction happens only after new tasks have
+//! been offered, so a new task always reaches a waiting poll.
 //!
-//! An evicted queue leaves two bits in a Bloom filter. It is reloaded when one of its tasks is claimed, or when a
-//! broker subscribes to it. Each round of offers announces the namespaces with evicted queues
-//! ([`Backlog::take_announcement`]), and brokers then subscribe to their polled queues. A lost request therefore delays
-//! a queue by at most one round.
+//! Evicted queues are remembered only in a Bloom filter. Such a queue is reloaded when one of its tasks is claimed, or
+//! when a broker subscribes to it, that is, requests its offers. Each round of offers announces the namespaces with
+//! evicted queues ([`Backlog::take_announcement`]), and brokers then subscribe to the queues that have waiting polls. A
+//! lost subscription therefore delays a queue by at most one round.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -168,6 +168,7 @@ impl Backlog {
         }
     }
 
+    /// Returns the estimated memory use of the backlog, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.evicted.bytes() + self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum::<usize>()
     }
@@ -176,7 +177,8 @@ impl Backlog {
     fn shrink(&mut self, key: &QueueKey) -> bool {
         // Rows that are being read have to be offered first, or a polled queue might never make progress.
         let Some(queue) = self.queues.get_mut(key).filter(|queue| !queue.is_reading()) else { return false };
-        // The server's own workers poll only after an offer.
+        // Never evict the internal task queue. The server's own workers poll it only after an offer, so no poll would
+        // trigger its reload.
         if queue.is_worth_narrowing() || key.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE {
             queue.levels.values_mut().for_each(|level| level.narrow());
             return true;

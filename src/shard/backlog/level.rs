@@ -1,9 +1,12 @@
 //! The tasks of one queue at one priority, split into *flows*: one per fairness key, oldest task first.
 //!
 //! # Contract
-//! Each flow gets a share of the in-memory window and of the offer window. The broker can therefore choose among all
-//! keys, even behind a flood of tasks with one key. Every row is either held in memory, or lies at or after the
-//! *frontier* of a flow that will read it.
+//! Two limits apply to a level: the *in-memory window* bounds the waiting tasks that are held in memory, and the *offer
+//! window* bounds the tasks on offer. Each flow gets a share of both. The broker can therefore choose among all keys,
+//! even if one key has a flood of older tasks.
+//!
+//! A flow's *frontier* is the position from which it has yet to read rows from the store. Every row is either held in
+//! memory, or lies at or after the frontier of a flow that will read it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,8 +27,8 @@ const OFFERED_SHARE_MIN: usize = 4;
 pub(super) const FLOWS_MAX: usize = 512;
 /// The windows of a narrow level are smaller by this factor.
 pub(super) const NARROWING: usize = 16;
-/// Estimated overheads: a level with its first tree node; a flow with its key and the first nodes of its two sets;
-/// a task's run id and set entry.
+/// Estimated overheads in bytes. For a level, this includes its first tree node. For a flow, it includes its key and
+/// the first nodes of its two sets. For a task, it covers its run id and its set entry.
 const LEVEL_BYTES: usize = 512;
 const FLOW_BYTES: usize = 1_024;
 const TASK_BYTES: usize = 160;
@@ -39,12 +42,13 @@ pub(super) struct Level {
     held: HashMap<TaskPosition, Held>,
     /// Contains no empty flows.
     flows: BTreeMap<FlowId, Box<Flow>>,
-    /// Number of rows not held. A row that is overwritten while unread counts twice, until all rows have been read.
+    /// Number of rows that are not held in memory. If such a row is overwritten, it is counted twice; the count is
+    /// corrected once all rows have been read.
     unread: u64,
     /// Number of tasks added since the last report.
     added: u32,
-    /// The rows that have changed since the read in flight began. The read may return stale results for them. The value
-    /// is the row's task if it must be admitted after those results. `None` if no read is in flight.
+    /// The rows that have changed since the read in flight began, or `None` if no read is in flight. The read may
+    /// return stale results for these rows. If a row must be admitted once the read has ended, its value is the task.
     changed_while_reading: Option<BTreeMap<TaskPosition, Option<Task>>>,
     /// Set under memory pressure, to hold and offer fewer tasks.
     is_narrow: bool,
@@ -73,7 +77,8 @@ struct Flow {
 pub(super) struct FlowRead {
     /// The flow's frontier. The reader advances it past the rows it found, or clears it if there are no more.
     pub from: Option<TaskPosition>,
-    /// Number of rows to read. A flow with 0 is listed only so that the overflow flow does not take its rows.
+    /// Number of rows to read. A flow that needs none is still listed, so that the reader does not assign that flow's
+    /// rows to the overflow flow.
     pub rows: usize,
     /// The rows that were read.
     pub found: BTreeMap<TaskPosition, Task>,
@@ -417,7 +422,8 @@ impl Shares {
     }
 }
 
-/// Returns an amortized upper bound on the bytes that one more task adds. It may need a new level, flow and table.
+/// Returns an amortized upper bound on the bytes that one more task adds. The bound assumes that the task needs a new
+/// level, a new flow and a new hash table.
 pub(super) fn added_bytes(task: &Task) -> usize {
     LEVEL_BYTES + FLOW_BYTES + 4 * size_of::<(TaskPosition, Held)>() + task_bytes(task)
 }

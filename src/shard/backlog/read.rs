@@ -62,7 +62,7 @@ impl Backlog {
         }
         self.share.grow(added_bytes(&task));
         self.level(key, priority).admit(position, task);
-        // Otherwise this list would grow to include every queue, even the evicted ones.
+        // Clear the list of changed queues, or it would grow to include every queue, even the evicted ones.
         self.changed.clear();
         self.trim();
     }
@@ -82,7 +82,7 @@ impl Refill {
             let range = keys::tasks_from(slot, &self.queue.namespace_id, kind, &self.queue.name, from);
             let (mut until, mut seen) = (UnixNanos::MAX, 0usize);
             rows.scan(&range, Direction::Forward, &mut |key, value| {
-                // `until` visits every flow, so amortize it over as many rows.
+                // `until` takes time linear in the number of flows, so with N flows call it only once every N rows.
                 if seen.is_multiple_of(self.flows.len()) {
                     until = self.until();
                 }

@@ -16,7 +16,7 @@ const ROW_BYTES: usize = 128;
 /// A due time and its entity. Rows sort in the same order as their keys.
 pub(super) type Row = (UnixNanos, EntityKey);
 
-/// A size-limited set of deadline rows that remembers where it evicted.
+/// A size-limited set of deadline rows. For each slot it remembers the first evicted row, from which reloading starts.
 #[derive(Debug)]
 pub(super) struct Near {
     rows: BTreeSet<Row>,
@@ -57,8 +57,8 @@ impl Near {
         }
     }
 
-    /// Sets the limit and evicts the latest rows beyond it. Keeps more than half of the limit, because dropping below
-    /// that would trigger an immediate reload.
+    /// Sets the limit, and evicts the rows that are due last until the set fits. The set always stays more than half
+    /// full, because dropping below that would trigger an immediate reload.
     pub fn resize(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
         while self.bytes > bytes_max

@@ -1,9 +1,10 @@
 //! Narrows a plan with many index ranges to those that have rows in a slot.
 //!
 //! # Contract
-//! A list of 8,000 values would take 8,000 seeks in each of 1,024 slots. With the ranges sorted, one seek skips every
-//! range that ends before the next stored row, so a slot costs at most one seek per distinct value. Long lists of
-//! workflow ids need no seeks to narrow, because an id determines its slot.
+//! Without narrowing, a query that lists 8,000 values would take 8,000 seeks in each of 1,024 slots. With the ranges
+//! sorted, one seek skips every range that ends before the next stored row. A slot therefore costs at most one seek per
+//! distinct value stored in it. A long list of workflow ids is narrowed without any seeks, because an id determines its
+//! slot.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -40,6 +41,7 @@ struct Span {
 }
 
 impl<'a> Lookup<'a> {
+    /// Sorts the key ranges of `plan`, and groups a long list of workflow ids by slot. A short plan is left as it is.
     pub(super) fn new(search: &Search<'_>, plan: &'a [Access]) -> Self {
         let mut lookup = Self { plan, ranges: Vec::new(), ids: BTreeMap::new() };
         if plan.len() <= SHORT_PLAN {

@@ -1,9 +1,10 @@
 //! Scans one shard for the targets of a batch job, ordered by slot and workflow id.
 //!
 //! # Contract
-//! The default order is by close time, so a run moves when it closes and a job paging through it would see the run
-//! twice. Slot and workflow id never change and are shared by all runs of a workflow, so a scan visits each workflow
-//! once regardless of concurrent changes. Within a workflow, the open run comes first, then the latest closed.
+//! A scan cannot use the default order, which is by close time: a run changes its position when it closes, so a job
+//! that pages through the results would see the run twice. Slot and workflow id never change and are shared by all runs
+//! of a workflow, so a scan visits each workflow once regardless of concurrent changes. Within a workflow, the open run
+//! comes first, followed by the closed runs from latest to earliest.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -20,8 +21,9 @@ use prost::Message;
 use super::{Lookup, Search, SearchError, choose};
 use crate::query::{Attribute, Check, Filter, Order, Sort, Value};
 
-/// Scans from the requested position until a page is full, the shard or the scan ends, or time is up. A position
-/// outside the shard's `slots` gets a page without `next`.
+/// Returns one page of the scan, starting at the requested position. The page ends when it is full, when the shard's
+/// slots or the scan's range are exhausted, or when `time_max` has passed. If the position is outside the shard's
+/// `slots`, returns an empty page without `next`.
 pub(super) fn scan(
     store: &dyn StateStore,
     slots: Range<Slot>,
@@ -35,7 +37,7 @@ pub(super) fn scan(
     let Some(first) = Slot::try_from(from.slot).ok().filter(|slot| slots.contains(slot)) else {
         return Ok(ListPage::default());
     };
-    // A position inside a slot restricts that slot only, so this page ends with it.
+    // A position in the middle of a slot adds a filter that is valid only for that slot, so the page must end there.
     let end = if from.workflow_id.is_empty() { Slot::try_from(scan.end_slot).unwrap_or(Slot::MAX) } else { first + 1 };
     let end = end.clamp(first + 1, slots.end);
     let filter = rest_of_slot(filter, &from);

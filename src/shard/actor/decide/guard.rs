@@ -78,8 +78,8 @@ impl Actor {
         let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
         let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
             Ok(written) => {
-                // Drop a step only if its sender retries, as clients and outboxes do. The shard's own inputs are
-                // exempt, and carry no payloads.
+                // Drop the step only if its sender will retry, as clients and outboxes do. Inputs that the shard
+                // generates itself are never dropped, and they carry no payloads.
                 let is_retried = input.origin.is_some() || !input.kind.as_ref().is_some_and(cannot_be_rejected);
                 if let Err(error) = check_growth(&self.ctx.memory, cached, &step, batch.bytes_len() - start)
                     && is_retried
@@ -105,7 +105,7 @@ impl Actor {
         });
         let mut step = machine::reject(&cached.entity, input, rejection);
         if limits.append(key.slot(), &cached.entity, &step.rows, self.pending.rows()).is_err() {
-            // Not even the receipt fits, so every redelivery is rejected as well.
+            // Not even the receipt for the rejection fits. Write nothing; any redelivery is rejected in the same way.
             (step.next, step.rows) = (None, Vec::new());
         }
         Ok((step, Vec::new()))
@@ -120,8 +120,10 @@ fn is_sampled(entity: &Entity, seed: u128) -> bool {
     seed.is_multiple_of(CHECK_ONE_IN) || (cfg!(debug_assertions) && rows() <= ALWAYS_CHECKED_ROWS)
 }
 
-/// Returns whether rejecting this input would lose the rejection or cause endless retries. Inputs from clients can be
-/// rejected. So can starts, signals and cancellations from other entities, which record the rejection as a failure.
+/// Returns whether this input must not be rejected, because the rejection would be lost or cause endless retries.
+///
+/// Inputs from clients can be rejected. Starts, signals and cancellations from other entities can be rejected too,
+/// because their sender records the rejection as a failure.
 fn cannot_be_rejected(kind: &Kind) -> bool {
     machine::ends_quarantine(kind)
         || matches!(
