@@ -84,7 +84,8 @@ fn find(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Re
     let gone = || not_pending(draft, reply::activity_not_found);
     let activity = run.activities.get(&scheduled_event_id).ok_or_else(gone)?.clone();
     if !target.by_id {
-        // An undone start leaves behind a token with the same attempt number. The start time distinguishes it.
+        // After a start is undone, the next start has the same attempt number. Compare the start times as well, so that
+        // the token of the undone start is rejected.
         let same_start = target.started_time.is_none() || target.started_time == activity.started_time;
         if target.attempt != activity.attempt || !same_start {
             return Err(gone());

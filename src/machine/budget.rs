@@ -1,10 +1,13 @@
 //! Work budgets: how much one step may do, and how its work is counted.
 //!
 //! # Contract
-//! A step counts its work and never times it, so that the same input always gives the same step. One unit is roughly a
-//! microsecond of CPU in a release build. Work that can be split (due timers, schedule searches) stops at its budget
-//! and arms the entity's deadline so that a later step continues it. Work that must be atomic (a completion, a reset)
-//! is limited by counts and takes time linear in its input. `docs/limits.md` lists the limits for users.
+//! A step measures its work by counting units instead of reading a clock, so that the same input always gives the same
+//! result. One unit is roughly a microsecond of CPU in a release build.
+//!
+//! Some work can be split across steps, such as firing due timers and searching a schedule. That work stops when it
+//! reaches its budget, and sets the entity's deadline so that a later step continues it. Other work must be atomic,
+//! such as a workflow task completion or a reset. For that work, the number of items in the input is limited, and the
+//! time taken is linear in the input. `docs/limits.md` lists the limits for users.
 
 /// Maximum number of timers and activity timeouts that one wake handles.
 pub const DUE_PER_STEP_MAX: usize = 1_000;

@@ -32,8 +32,9 @@ pub trait NamespaceLookup: core::fmt::Debug {
     /// Returns the id of the named namespace, or `None` if it does not exist or is deleted.
     fn id_of(&self, name: &str) -> Option<String>;
 
-    /// Called when the step rejects or drops something because the namespace does not define it. The shard keeps
-    /// such a step only if its metadata is known to be current.
+    /// Called when the step rejects or drops something because the namespace does not define it. The shard's copy of
+    /// the metadata may be stale, so the shard uses the result of such a step only if it knows that its copy is
+    /// current.
     fn note_missing(&self) {}
 
     /// Returns the namespace with this id, for validating a child workflow that starts in it. `None` is treated as a
@@ -50,7 +51,7 @@ pub struct Namespace {
     pub id: String,
     /// The namespace's name.
     pub name: String,
-    /// Binaries that may not complete workflow tasks: the reason, by checksum.
+    /// Worker binaries that may not complete workflow tasks. Maps each binary's checksum to the reason it is bad.
     pub bad_binaries: BTreeMap<String, String>,
     /// The `IndexedValueType` of each custom search attribute, by name.
     pub search_attributes: BTreeMap<String, i32>,
@@ -128,8 +129,8 @@ pub struct Limits {
     /// How long a worker may extend a workflow task by heartbeating, in milliseconds
     /// (`history.workflowTaskHeartbeatTimeout`).
     pub workflow_task_heartbeat_ms_max: i64,
-    /// Consecutive workflow task failures or timeouts after which a search attribute reports them, or 0 for never
-    /// (`system.numConsecutiveWorkflowTaskProblemsToTriggerSearchAttribute`).
+    /// Number of consecutive workflow task failures or timeouts after which the problem is reported in a search
+    /// attribute. 0 disables the report (`system.numConsecutiveWorkflowTaskProblemsToTriggerSearchAttribute`).
     pub problems_reported_from: i32,
     /// Age at which a soft start is persisted, in milliseconds.
     pub soft_start_ms_max: i64,

@@ -7,7 +7,7 @@
 //! | standalone activity | standalone inputs, common inputs | `NOT_FOUND` |
 //! | schedule | schedule inputs, common inputs | as a workflow that has no runs |
 //!
-//! `decide_workflow` matches every input type, so the compiler points there when one is added.
+//! `decide_workflow` has an exhaustive match on the input type, so it fails to compile until a new type is handled.
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;

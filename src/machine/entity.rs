@@ -161,8 +161,8 @@ impl Entity {
         self.runs.get(&record.current_run_id).map(|run| &**run)
     }
 
-    /// Merges a step's changes into the settled rows. Call it on [`crate::Step::next`] after dropping the previous
-    /// version of the entity, so that nothing has to be copied.
+    /// Merges a step's changes into the entity's copy-on-write maps (see `entity/rows.rs`). Call it on
+    /// [`crate::Step::next`] after dropping the previous version of the entity, so that nothing has to be copied.
     pub fn settle(&mut self) {
         self.sends.settle();
         self.receipts.settle();
@@ -259,7 +259,8 @@ pub struct Admitted {
 /// A workflow task start that has not been persisted yet. `workflow_task/start.rs` describes the rules.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SoftStart {
-    /// The started event exactly as the worker received it. Its id is virtual if the attempt is a retry.
+    /// The started event exactly as the worker received it. For a retried attempt the event is virtual: it is written
+    /// to the history only if the attempt completes.
     pub started_event: HistoryEvent,
     /// Request id of the poll that received the task.
     pub request_id: String,

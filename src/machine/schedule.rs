@@ -240,7 +240,7 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
     for backfill in &patch.backfill_request {
-        // The range includes its start but a search does not, so start one millisecond earlier.
+        // A backfill includes its start time, but a search returns only later times, so search from 1 ms earlier.
         let start = backfill.start_time.as_ref().map_or(0, nanos).saturating_sub(1_000_000);
         head.backfills.push(BackfillRequest { start_time: Some(timestamp(start)), ..*backfill });
     }

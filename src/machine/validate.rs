@@ -205,6 +205,7 @@ pub(crate) fn priority(priority: Option<&Priority>) -> Result<(), &'static str> 
     Ok(())
 }
 
+/// Returns whether a payload of this size is within `limit.blobSize.error`.
 pub(crate) fn blob_fits(bytes: usize, limits: &Limits) -> bool {
     bytes <= limits.blob_bytes_max
 }
@@ -214,6 +215,7 @@ pub fn payloads_fit(payloads: Option<&Payloads>, limits: &Limits) -> bool {
     blob_fits(encoded_len(payloads), limits)
 }
 
+/// Returns whether the encoded memo is within `limit.memoSize.error`.
 pub(crate) fn memo_fits(memo: Option<&Memo>, limits: &Limits) -> bool {
     encoded_len(memo) <= limits.memo_bytes_max
 }

@@ -176,8 +176,8 @@ impl Tasks {
         self.start(watched.boxed()).abort_handle()
     }
 
-    /// Spawns a task that serves one request. A panic fails only that request: if it shut down the node, retries of
-    /// the request would take down one node after another.
+    /// Spawns a task that serves one request. A panic in the task fails only that request. If the panic shut down the
+    /// node instead, the client's retries would take down one node after another.
     pub fn spawn_request<F>(&self, task: F) -> AbortHandle
     where
         F: Future<Output = ()> + Send + 'static,

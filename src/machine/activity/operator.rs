@@ -6,7 +6,8 @@
 //! | waiting for a worker, or in backoff | removed from the backlog; timeouts do not fire |
 //! | started | keeps running; heartbeat responses report the pause; a retry waits until it is unpaused |
 //!
-//! Rescheduling an activity changes its stamp, which invalidates any task that was already offered.
+//! Each activity has a stamp, a counter that is copied into the tasks offered for it. Rescheduling the activity changes
+//! its stamp, which invalidates any task that was already offered.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -235,7 +236,8 @@ pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActi
     draft.finish(reply::of(ReplyKind::ActivityOptions(response)))
 }
 
-/// Rejects a request that would copy more into its activities than a run may hold, before any copy is made.
+/// Checks that storing `bytes` with each of the selected activities would fit in the run's state size limit. Call it
+/// before making the copies.
 fn check_copies(draft: &Draft<'_>, activities: usize, bytes: usize) -> Result<(), Rejection> {
     let limit = draft.ctx().limits.state_bytes_max;
     if i64::try_from(activities.saturating_mul(bytes)).is_ok_and(|total| total <= limit) {
@@ -304,7 +306,8 @@ fn select(
     Ok((run_id, ids))
 }
 
-/// Applies an operator's change. Unless it leaves the activity paused, it overrides a pause of the whole workflow.
+/// Applies an operator's change to an activity. If the workflow is paused but the activity itself is not paused after
+/// the change, the activity becomes exempt from the workflow's pause.
 fn change(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, change: impl FnOnce(&mut record::Activity)) {
     let run = draft.run_mut(run_id);
     let is_run_paused = run.is_paused();

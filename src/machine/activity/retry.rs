@@ -28,8 +28,8 @@ pub(super) fn schedule_retry(
 ) -> Result<(), RetryState> {
     let id = activity.scheduled_event_id;
     let rule = rules::matching_rule(draft, run_id, activity);
-    // The API documents that a paused activity closes when its last attempt fails. In Temporal, a workflow's activity
-    // stays paused instead, so we follow the API only for standalone activities.
+    // The API documents that a paused activity closes when its last attempt fails. Temporal's server instead keeps a
+    // workflow's activity paused, and so do we. Only standalone activities follow the API documentation.
     let ignores_pause = draft.id().kind().is_standalone_activity() && is_last_attempt(activity);
     match decide(activity, !ignores_pause && (activity.paused || rule.is_some()), failure, draft.now()) {
         Decision::Close(state) => return Err(state),

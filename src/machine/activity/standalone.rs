@@ -194,7 +194,8 @@ fn schedule(
     let head =
         record::Standalone { start_delay: request.start_delay.filter(|_| delay > 0), ..record::Standalone::default() };
     run.head.standalone = Some(head.into());
-    // Store the priority only on the activity. If an operator clears it, there is no workflow priority to inherit.
+    // Store the priority only on the activity. If the run had a priority too, the activity would inherit it after an
+    // operator cleared the activity's own priority.
     run.head.priority = None;
     let attributes = ActivityTaskScheduledEventAttributes {
         activity_id: command.activity_id.clone(),

@@ -105,8 +105,10 @@ fn with_last_attempt(mut timeout: Failure, activity: &record::Activity) -> Failu
     timeout
 }
 
-/// Returns the earliest timer and its deadline. Ties go to the first entry in `events`: an eager activity is scheduled
-/// and started at the same instant, but the timeouts that count from scheduling logically began first.
+/// Returns the earliest timer and its deadline.
+///
+/// If two deadlines are equal, the earlier entry in `events` wins. Ties occur for an eager activity, which is scheduled
+/// and started at the same instant. The timeouts that count from scheduling win, because they logically began first.
 fn next(activity: &record::Activity) -> Option<(UnixNanos, Timer)> {
     if activity.paused {
         return None;

@@ -1,9 +1,10 @@
 //! Makes the operations of batch jobs idempotent.
 //!
 //! # Contract
-//! A job retries its unfinished operations after a failover. By then the workflow may have continued as new or been
-//! reset, and the request ids of a run do not carry over; most operations have none at all. So the entity record lists
-//! the jobs that changed the workflow, and is written in the same step as the change.
+//! A job retries its unfinished operations after a failover. Request ids cannot deduplicate these retries. Most
+//! operations have no request id, and the workflow may meanwhile have continued as new or been reset, in which case the
+//! new run does not know the old run's request ids. The entity record therefore lists the jobs that have changed the
+//! workflow. The list is written in the same step as the change.
 
 use bristlecone_proto::entity::input::Kind;
 
@@ -23,7 +24,8 @@ pub(crate) fn once(mut draft: Draft<'_>, job: u64, kind: &Kind) -> Step {
     if draft.record().is_some_and(|record| record.batch_jobs.contains(&job)) {
         return draft.reject(reply::plain(reply::code::ALREADY_EXISTS, "the batch job already changed this workflow"));
     }
-    // Cancelling a closed run succeeds for a client. A job gets an error instead, so that it looks for the next run.
+    // A client's request to cancel a closed run succeeds. A job's request gets an error instead, so that the job looks
+    // for the workflow's next run.
     if let Kind::RequestCancel(request) = kind
         && draft.find(request.workflow_execution.as_ref()).is_ok_and(|run_id| !draft.run(&run_id).is_running())
     {

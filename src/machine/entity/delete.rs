@@ -38,8 +38,8 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     draft.finish(reply::done())
 }
 
-/// Removes an entity whose namespace has been deleted. Its undelivered outbox messages are dropped, and so are the
-/// namespace's run counters in the entity's slot.
+/// Removes an entity whose namespace has been deleted. Also drops the entity's undelivered outbox messages, and the
+/// namespace's run counters that are stored in the same slot as the entity.
 pub(crate) fn purge_entity(mut draft: Draft<'_>) -> Step {
     draft.drop_run_counts();
     if draft.record().is_none() && draft.entity().sends.is_empty() && draft.entity().receipts.is_empty() {

@@ -227,8 +227,8 @@ impl<'a> Draft<'a> {
         self.persist_task_start(run_id);
     }
 
-    /// Prepares a change to a run that may be closed. For a closed run it does not count as a transition, because the
-    /// visibility record holds the final count.
+    /// Prepares a change to a run that may be closed. A change to a closed run does not increment the transition count,
+    /// because the run's visibility record already holds the final count.
     pub fn begin_note(&mut self, run_id: &str) {
         if self.run(run_id).is_running() {
             self.begin_transition(run_id);
@@ -490,8 +490,8 @@ impl<'a> Draft<'a> {
         self.rewrite_deadline = true;
     }
 
-    /// Makes sure that the shard wakes the entity again for work that this wake leaves undone. The shard forgets a
-    /// deadline once it has fired, and the remaining work may be due at the very same time.
+    /// Makes the shard wake the entity again, for work that this wake leaves undone. The shard forgets a deadline once
+    /// it has fired, so the deadline row must be written again even if the remaining work is due at the same time.
     pub fn continue_later(&mut self) {
         self.continues = true;
     }
@@ -563,8 +563,9 @@ impl<'a> Draft<'a> {
     /// Finds an open run that gets new events in this step although its history is over a limit. Returns the run's id
     /// and the reason for terminating it.
     ///
-    /// A buffered event triggers the check but is not counted until it is flushed, as in Temporal 1.31. Persisting a
-    /// workflow task start does not trigger it, because a read can cause that.
+    /// As in Temporal 1.31, adding a buffered event triggers the check, but the event does not count towards the limit
+    /// until it is flushed. Persisting a workflow task start does not trigger the check, because even a read request
+    /// can cause a start to be persisted.
     fn history_over_limit(&self) -> Option<(String, &'static str)> {
         let limits = self.ctx.limits;
         let triggers_check = |event: &HistoryEvent| event.event_type() != EventType::WorkflowTaskStarted;

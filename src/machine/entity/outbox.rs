@@ -102,8 +102,8 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
     draft.finish(reply::done())
 }
 
-/// Withdraws the child starts, signals and cancellations that a closing run sent in this same step, because it can no
-/// longer receive their replies. Returns the initiated event ids of the children that will not be started.
+/// Withdraws the child starts, signals and cancellations that a closing run sent in this same step, because the run can
+/// no longer receive their replies. Returns the initiated event ids of the children that will not be started.
 pub(crate) fn take_back(draft: &mut Draft<'_>, run_id: &str) -> BTreeSet<i64> {
     let mut children = BTreeSet::new();
     let new: Vec<u64> = draft.new_sends(run_id).collect();

@@ -158,7 +158,7 @@ pub enum Row {
         /// The new value.
         now: Option<record::Visibility>,
     },
-    /// Deletes a deleted namespace's run counters in the entity's slot.
+    /// Deletes the run counters of a deleted namespace. Affects only the counters in this entity's slot.
     DropRunCounts,
     /// Deletes all of a run's rows, including its history, after retention or an explicit delete.
     PurgeRun {
@@ -167,7 +167,8 @@ pub enum Row {
     },
 }
 
-/// A task's position in its queue's backlog. The key is derived from the run's state, so it need not be stored there.
+/// A task's position in its queue's backlog. The run does not store this key, because it can be derived from the run's
+/// state.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskKey {
     /// The type of the task queue.

@@ -1,9 +1,9 @@
 //! Copy-on-write containers for an entity's state.
 //!
 //! # Contract
-//! Cloning [`Rows`] shares its settled rows. Changes go to an overlay, which therefore lists exactly the rows that a
-//! step must write. Once the step is accepted, [`Rows::settle`] merges the overlay, and copies nothing if no other
-//! clone is alive.
+//! A [`Rows`] map has two layers: the *settled* rows, which all clones share, and an overlay of changes. The overlay
+//! therefore lists exactly the rows that a step must write. Once the step is accepted, [`Rows::settle`] merges the
+//! overlay into the settled rows. This copies nothing if no other clone is alive.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

@@ -19,7 +19,7 @@ const LEVELS_DEFAULT: u8 = 5;
 /// The key and value of a backlog row.
 pub type Offer = (TaskKey, record::Task);
 
-/// Returns the backlog row of the run's workflow task, if the task is persisted and its start is not.
+/// Returns the backlog row of the run's workflow task, if the task is persisted and has no persisted start.
 pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
     if !run.is_running() || run.is_paused() {
         return None;

@@ -55,7 +55,8 @@ pub(super) fn send_start(
     let time = seconds_text(nominal);
     let keeps_id = schedule.definition.policies.is_some_and(|policies| policies.keep_original_workflow_id);
     let workflow_id = if keeps_id { workflow.workflow_id.clone() } else { format!("{}-{time}", workflow.workflow_id) };
-    // An automatic action runs once per time, so its id is unique. Manual actions and ids without a time can recur.
+    // The workflow id of an automatic action ends with its scheduled time, so it is unique. The id can repeat if the
+    // action is manual, or if the schedule keeps the original workflow id.
     let reuse_policy = if start.manual || keeps_id {
         WorkflowIdReusePolicy::AllowDuplicate
     } else {
@@ -157,7 +158,8 @@ fn running_mut<'a>(draft: &'a mut Draft<'_>, first_run_id: &str) -> Option<&'a m
     schedule.head.running.iter_mut().find(|run| run.first_run_id == first_run_id)
 }
 
-/// Omits the run id, so that the request targets the latest run, provided that its first run id matches.
+/// Returns an execution without a run id, so that a request targets the workflow's latest run. The request also carries
+/// a first run id, which that run must match.
 fn latest_run(workflow_id: &str) -> WorkflowExecution {
     WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: String::new() }
 }

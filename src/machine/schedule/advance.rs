@@ -31,7 +31,7 @@ const STARTS_MAX: usize = 100;
 /// Maximum total size of the starts in flight. Each carries the workflow's input, and a step's messages must fit in
 /// one log entry.
 const STARTS_BYTES_MAX: usize = 8 << 20;
-/// Maximum total size of the starts that one step sends. Their replies trigger the next ones.
+/// Maximum total size of the starts that one step sends. The remaining starts are sent when the replies arrive.
 const STEP_STARTS_BYTES_MAX: usize = 1 << 20;
 /// Delay before retrying starts that were held back because the node was low on memory.
 const MEMORY_BACKOFF: i64 = SECOND / 2;
@@ -73,8 +73,8 @@ pub(super) fn run(draft: &mut Draft<'_>) {
     set_deadline(draft, caught_up, is_held, probes);
 }
 
-/// Processes due actions under the current definition. Call this before changing the schedule: after a failover, a
-/// pause can arrive before the wake and would otherwise drop those actions.
+/// Processes due actions under the current definition. Call this before changing the schedule. After a failover, a
+/// pause request can arrive before the overdue wake, and would otherwise drop the actions that were already due.
 pub(super) fn catch_up(draft: &mut Draft<'_>) {
     let mut probes = STEP_PROBES;
     buffer_due_times(draft, &mut probes);
@@ -122,8 +122,8 @@ fn charge(draft: &Draft<'_>, left: &mut usize, used: usize) {
     *left = left.saturating_sub(used);
 }
 
-/// Skips the past times of an updated spec. They never run, and there may be millions since the last action. Times
-/// that jitter could move into the future are kept.
+/// Skips the past times that match an updated spec. No action runs for these times, and there may be millions of them
+/// since the last action. Times that jitter could move into the future are kept.
 pub(super) fn skip_past_times(draft: &mut Draft<'_>) {
     let Some(schedule) = &draft.entity().schedule else { return };
     let jitter = duration_nanos(schedule.definition.spec.as_ref().and_then(|spec| spec.jitter.as_ref())).max(0);
@@ -194,8 +194,10 @@ fn buffer_backfills(draft: &mut Draft<'_>, probes: &mut usize) {
     }
 }
 
-/// Starts the buffered actions that the overlap policies allow. Returns `true` if the caller must arrange a retry: low
-/// memory held actions back, and no reply to an earlier start is pending that would trigger one.
+/// Starts the buffered actions that the overlap policies allow.
+///
+/// Returns `true` if the caller must arrange a retry. That is the case if low memory prevented the starts and no
+/// earlier start is in flight, because then no reply will arrive to trigger another attempt.
 fn drain_buffer(draft: &mut Draft<'_>) -> bool {
     let mut workflow_bytes = None;
     loop {

@@ -2,8 +2,11 @@
 //! as `@hourly`, `@every <duration>`, and the prefixes `CRON_TZ=` and `TZ=`.
 //!
 //! # Contract
-//! Evaluation is pure, because the time zone database is compiled in. If either day field is `*`, both must match.
-//! Otherwise one is enough. A local time that a clock change skips does not match, and a repeated one matches twice.
+//! Evaluation is pure, because the time zone database is compiled in.
+//!
+//! If the day of month or the day of week is `*`, a date must match both of these fields. Otherwise it only has to
+//! match one of them. A local time that a clock change skips does not match, and a local time that it repeats matches
+//! twice.
 
 use alloc::string::String;
 
@@ -55,6 +58,7 @@ pub(crate) enum Invalid {
 }
 
 impl Invalid {
+    /// Returns the error message for the client.
     pub(crate) fn text(self) -> &'static str {
         match self {
             Self::Syntax => "invalid CronSchedule.",
@@ -179,6 +183,7 @@ fn seconds_into_hour(local: DateTime) -> i64 {
     i64::from(local.minute()) * 60 + i64::from(local.second())
 }
 
+/// Looks up a time zone in the bundled database. An empty name and `Local` both mean UTC.
 pub(crate) fn zone(name: &str) -> Option<TimeZone> {
     if name.is_empty() || name == "UTC" || name == "Local" {
         return Some(TimeZone::UTC);

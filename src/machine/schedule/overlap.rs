@@ -48,7 +48,8 @@ pub(super) fn plan(buffered: &[ScheduleBuffered], is_running: bool, default: Pol
             Policy::BufferAll => plan.kept.push(*start),
             Policy::BufferOne if plan.kept.is_empty() => plan.kept.push(*start),
             Policy::CancelOther | Policy::TerminateOther if !is_running => {
-                // This action would cancel or terminate an earlier one that has not started yet, so it replaces it.
+                // This action would cancel or terminate an earlier action that has not started yet, so start it instead
+                // of the earlier one.
                 plan.exclusive = Some(*start);
             }
             Policy::CancelOther => {

@@ -28,8 +28,8 @@ const SECOND: i64 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;
 /// Probes spent on one calendar before moving on to the next.
 const SCAN_PROBES: usize = 32;
-/// Maximum number of offset changes that custom time zone data may have within the span of the largest jitter.
-/// Computing jitter looks ahead over that span, and the lookahead cannot be split across steps.
+/// Maximum number of UTC offset changes that custom time zone data may have within a period as long as the largest
+/// jitter. Computing jitter looks ahead over such a period, and the lookahead cannot be split across steps.
 const CHANGES_MAX: usize = 8;
 const JITTER_MS_MAX: u64 = u32::MAX as u64;
 
@@ -117,8 +117,8 @@ impl Spec {
         })
     }
 
-    /// Starts a search for the times after `after`, with a budget of `probes`. The first scan of each calendar is added
-    /// to the budget, so that the search always makes progress.
+    /// Starts a search for the times after `after`, with a budget of `probes`. The budget is increased by the cost of
+    /// scanning each calendar once, so that the search always makes progress.
     pub fn after<'a>(&'a self, seed: &'a str, after: UnixNanos, probes: usize) -> Search<'a> {
         let unknown = Candidate { at: i64::MIN, is_gap: true };
         let known: Vec<_> = self.calendars.iter().map(|calendar| calendar.can_match().then_some(unknown)).collect();
@@ -133,7 +133,8 @@ impl Spec {
     /// Returns a message for the client if they are too close together.
     pub(super) fn check_zone(&self) -> Result<(), String> {
         let changes = self.zone.following(Timestamp::MIN).map(|change| change.timestamp().as_millisecond());
-        // The largest accepted data holds fewer changes than this. Later ones come from a recurring rule, two per year.
+        // Time zone data of the maximum size lists fewer than 4,096 changes. Any changes after the listed ones come
+        // from a recurring rule, which produces two per year.
         let changes: Vec<i64> = changes.take(4_096).collect();
         let mut spans = changes.iter().zip(changes.iter().skip(CHANGES_MAX));
         if spans.any(|(first, last)| last.abs_diff(*first) < JITTER_MS_MAX) {

@@ -55,7 +55,8 @@ impl NamespaceLookup for NoNamespaces {
     }
 }
 
-/// One entity. As in a shard, it is woken only for a deadline row that was written since the last wake.
+/// A single entity under test. Like a shard, the fixture wakes it only if a deadline row was written since the last
+/// wake.
 struct Fixture {
     entity: Entity,
     now: i64,

@@ -236,7 +236,8 @@ pub(crate) fn on_start_reply(
             send_parent_recorded(draft, run_id, target, id, &started.run_id);
         }
         (Ok(ReplyKind::ChildStarted(started)), None) if !is_running => {
-            // An abandoned child would otherwise wait forever. With any other policy, `ParentClosed` releases it.
+            // The parent has closed. An abandoned child still needs `ParentRecorded`, or it would wait forever for its
+            // first workflow task. With any other policy, `ParentClosed` ends the child's wait.
             let policy = message
                 .attributes
                 .as_ref()
@@ -363,7 +364,7 @@ pub(crate) fn starts_of_reset_runs(draft: &Draft<'_>) -> BTreeSet<i64> {
     starts.collect()
 }
 
-/// Returns whether the run was reset. A run that no longer exists may have been, so it counts as reset.
+/// Returns whether the run was reset. Also returns `true` if the run no longer exists, because it may have been reset.
 fn was_reset(draft: &Draft<'_>, run_id: &str) -> bool {
     draft.get(run_id).is_none_or(|run| !run.is_running() && !run.head.reset_run_id.is_empty())
 }

@@ -111,7 +111,7 @@ fn current_options(run: &Run) -> WorkflowExecutionOptions {
     }
 }
 
-/// Completes a pinned override that has no version with the version that the run is already pinned to.
+/// If a pinned override names no version, fills in the version that the run is already pinned to.
 fn default_pinned_version(
     run: &Run,
     workflow_id: &str,

@@ -205,8 +205,8 @@ fn terminate_current(
     draft.run_mut(base_id).head.reset_run_id = new_run_id.to_string();
     let Some(current) = current else { return };
     draft.begin_transition(&current);
-    // The new run continues the current run only if both belong to the same chain of runs. Otherwise the current run's
-    // parent must be notified that it closed.
+    // The new run counts as a continuation of the current run only if both belong to the same chain of runs. Otherwise,
+    // leave `reset_run_id` unset, so that the current run's parent is notified of the termination.
     let first_run_id = &draft.run(&current).started.first_execution_run_id;
     if draft.belongs_to_chain(base_id, first_run_id) {
         draft.run_mut(&current).head.reset_run_id = new_run_id.to_string();
@@ -233,8 +233,8 @@ fn terminate_current(
 
 /// Returns the children of the open run that are exempt from its parent close policy.
 ///
-/// For the base run, these are all children except those initiated after the reset point and not yet started. For a
-/// later run, they are only the children that the base run had started before the reset point.
+/// If the open run is the base run, a child is exempt if it has started or was initiated before the reset point. If the
+/// open run is a later run, a child is exempt only if the base run had started it before the reset point.
 fn spared_children(run: &Run, base_id: &str, histories: &[RunEvents], finish: i64) -> Vec<(i64, record::Child)> {
     let started = started_before(histories, finish);
     let is_spared = |id: i64, child: &record::Child| {

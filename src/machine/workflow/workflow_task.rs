@@ -15,10 +15,11 @@
 //! SDKs take workflow time and other values from the started event. The event that is persisted must therefore be
 //! identical to the one that the worker saw, even after a leader change.
 //!
-//! A token is accepted only if it matches the durable start, or if there is no durable start and the run's transition
-//! count still equals the token's.
+//! A worker's task token is accepted only if it matches the persisted start. If no start is persisted, the token is
+//! accepted only if the run's transition count still equals the count in the token.
 //!
-//! Attempts after the first have virtual events, which are written only when an attempt completes.
+//! The scheduled and started events of attempts after the first are *virtual*: the worker receives them, but they are
+//! written to the history only if the attempt completes.
 
 pub(crate) mod complete;
 mod fail;

@@ -1,9 +1,10 @@
 //! Creation, reuse and deletion of segment files.
 //!
 //! # Contract
-//! A file keeps its name (`<number>.seg`) for life. Its first batch records which segment it currently holds. A new
-//! file is zero-filled and synced before it gets that name, so later writes never change file metadata. A reused file
-//! is not cleared: batch numbers distinguish its stale data from new data.
+//! A file is never renamed once it has its final name, `<number>.seg`. Files are reused, so a file's first batch
+//! records which segment the file currently holds. A new file is zero-filled and synced before it gets its final name,
+//! so later writes never change file metadata. A reused file is not cleared: batch numbers distinguish its stale data
+//! from new data.
 
 use std::io;
 use std::path::{Path, PathBuf};

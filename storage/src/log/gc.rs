@@ -16,7 +16,7 @@ use super::shared::Shared;
 use super::state::Phase;
 use super::writer::{segment_file_error, sync_mark};
 
-/// Bytes relocated per batch. Kept small because callers are waiting for the same batch.
+/// Bytes relocated per batch. Kept small because the batch also carries writes that callers are waiting for.
 const CHUNK: usize = 256 << 10;
 
 /// Runs the GC thread until the log ends.
@@ -41,7 +41,8 @@ fn run_loop(shared: &Shared) -> Result<(), LogError> {
     Ok(())
 }
 
-/// Runs one GC pass. Without a GC thread only this runs, and segment files are created on demand.
+/// Runs one GC pass. In single-threaded mode there is no GC thread to create spare files in advance, so segment files
+/// are created on demand.
 pub(super) fn run_once(shared: &Shared) -> Result<(), LogError> {
     if shared.mark.has_unsynced_segment() {
         sync_mark(shared)?;

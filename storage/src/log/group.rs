@@ -85,6 +85,7 @@ impl Group {
         self.log.last.map(|last| last.index + 1)
     }
 
+    /// Returns the group's metadata in the form that is written at the start of each segment.
     pub(super) fn checkpoint(&self) -> Checkpoint<'_> {
         Checkpoint {
             purged: self.log.purged,
@@ -94,6 +95,7 @@ impl Group {
         }
     }
 
+    /// Records the location of a new last entry.
     pub(super) fn append(&mut self, id: LogId, location: Location) {
         self.index.push(id.index, location);
         self.log.last = Some(id);
@@ -106,6 +108,7 @@ impl Group {
         self.tail.entries.push_back(cached);
     }
 
+    /// Removes the entries after `last`, or all entries if `last` is `None`.
     pub(super) fn truncate(&mut self, last: Option<LogId>, on_removed: &mut dyn FnMut(Location)) {
         let end = last.map_or(0, |id| id.index + 1);
         self.index.remove_from(end, on_removed);
@@ -115,6 +118,7 @@ impl Group {
         self.log.last = last.or(self.log.purged);
     }
 
+    /// Removes the entries up to and including `id`. If none remain, `id` also becomes the last log id.
     pub(super) fn purge(&mut self, id: LogId, on_removed: &mut dyn FnMut(Location)) {
         self.index.remove_up_to(id.index, on_removed);
         self.evict(id.index, u64::MAX);
@@ -124,6 +128,7 @@ impl Group {
         }
     }
 
+    /// Removes all entries, and sets both the purged and the last log id to `id`.
     pub(super) fn reset(&mut self, id: LogId, on_removed: &mut dyn FnMut(Location)) {
         self.remove(on_removed);
         (self.log.purged, self.log.last) = (Some(id), Some(id));
@@ -135,7 +140,8 @@ impl Group {
         self.tail = Tail::default();
     }
 
-    /// Evicts cached entries up to index `up_to`, except those in batches after `synced`.
+    /// Evicts cached entries up to index `up_to`. `synced` is the number of the last synced batch; entries in later
+    /// batches stay cached.
     pub(super) fn evict(&mut self, up_to: u64, synced: u64) {
         let old = |cached: &Cached| cached.entry.id.index <= up_to && cached.batch <= synced;
         while self.tail.entries.front().is_some_and(old) {

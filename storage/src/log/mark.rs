@@ -1,7 +1,8 @@
 //! The high-water mark: a small file next to the log's directory that records the last synced batch.
 //!
 //! # Contract
-//! The segments alone cannot distinguish a lost tail from one that was never written. The mark makes that possible:
+//! From the segments alone, recovery cannot tell whether the last batches were lost or were never written. The mark
+//! makes that possible:
 //! - It is written after a batch is synced and before its callbacks run. It therefore never claims more than is
 //!   durable, and after a process crash it covers everything that was acknowledged.
 //! - It is not synced on the commit path. It is synced on open, on close, when a segment begins, and every
@@ -44,7 +45,8 @@ const PAGE: usize = 4096;
 const FIXED: usize = 40;
 const FILES_MAX: usize = (SECTOR - FIXED) / 4;
 
-/// An operator writes this into the file to have the mark rebuilt from the segments. Corruption cannot produce it.
+/// An operator writes this text into the mark file to have the mark rebuilt from the segments. Unlike a missing or
+/// empty file, this content cannot result from corruption.
 const REBUILD: &[u8] = b"rebuild";
 
 /// Returns the path of the high-water mark for the log in `dir`.

@@ -185,7 +185,8 @@ impl Log {
         Self::open_expecting(vfs, dir, Expect::Nothing, options, tasks, entropy).await
     }
 
-    /// Like [`Log::open`], but never creates anything that `expect` says must exist, so a retry fails the same way.
+    /// Like [`Log::open`], but fails if something that `expect` requires is missing. The missing files are not created,
+    /// so a second attempt fails in the same way.
     ///
     /// # Errors
     /// As for [`Log::open`]. Also [`LogError::Corrupt`] if something that `expect` requires is missing.

@@ -39,6 +39,7 @@ impl LogOptions {
         Self { segment_bytes, spare_segments: self.spare_segments.max(1), ..self }
     }
 
+    /// Returns the maximum size of a batch, which is at most an eighth of a segment.
     pub(super) fn batch_bytes_max(&self) -> usize {
         to_usize(BATCH_BYTES.min(self.segment_bytes / 8))
     }

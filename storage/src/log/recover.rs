@@ -128,7 +128,8 @@ fn check_mark(mark: &Position, last: Option<&LastSegment>, claims: &Claims, file
     if batch == mark.batch && hash_chain != mark.hash_chain {
         return corrupt(format!("batch {batch} differs from the one that was synced"));
     }
-    // After a power loss the mark may lag, so a file truncated beyond the marked batch may still have lost data.
+    // After a power loss the mark may lag behind the log. A truncated file may therefore have lost synced batches even
+    // if it still contains the marked batch.
     match claims.get(&mark.segment).map(|claim| &claim.file) {
         Some(file) if file.bytes < mark.segment_bytes => {
             Err(file.corruption(file.bytes, &format!("the file was truncated: it had {} bytes", mark.segment_bytes)))
@@ -137,8 +138,9 @@ fn check_mark(mark: &Position, last: Option<&LastSegment>, claims: &Claims, file
     }
 }
 
-/// Checks that a file with a blank first sector is not a later segment that lost that sector. `next` is the number of
-/// the batch after the last complete one. The file may contain parts of that batch, if a crash tore it.
+/// Checks that a file with a blank first sector is really a spare, and not a later segment whose first sector was lost.
+/// `next` is the number of the batch after the last complete one. A spare may contain parts of that batch, if a crash
+/// interrupted its write.
 fn check_spare(file: &SegmentFile, next: u64) -> Result<(), Corruption> {
     let mut chunk = vec![0; usize::try_from(file.bytes).map_or(SPARE_CHUNK, |bytes| bytes.min(SPARE_CHUNK))];
     for offset in (0..file.bytes).step_by(SPARE_CHUNK) {

@@ -78,8 +78,8 @@ impl Segments {
         oldest.remove().file
     }
 
-    /// Returns whether the oldest segment should be compacted. That is the case when the segments in use exceed twice
-    /// the live bytes plus four segments.
+    /// Returns whether the oldest segment should be compacted. That is the case when the total size of the segments in
+    /// use exceeds `2 * live bytes + 4 * segment size`.
     pub(super) fn is_sparse(&self) -> bool {
         let newest = self.used.values().next_back().map_or(0, |segment| segment.bytes);
         let used: u64 = self.used.values().map(|segment| segment.bytes).sum();

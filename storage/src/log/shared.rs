@@ -61,6 +61,7 @@ impl Shared {
         }
     }
 
+    /// Wakes the writer, whether it runs as a thread or as a task.
     pub(super) fn wake_writer(&self) {
         if self.threads {
             self.thread_wakeup.notify_one();
@@ -160,6 +161,7 @@ impl Shared {
         self.gc_wakeup.notify_one();
     }
 
+    /// Asks the GC thread to exit.
     pub(super) fn stop_gc(&self) {
         self.gc.lock().stopped = true;
         self.gc_wakeup.notify_one();

@@ -96,6 +96,7 @@ impl State {
 
     // ------------------------------------------------------------ operations
 
+    /// Appends entries to a group. Rejects all of them if their indexes leave a gap or if one is too large.
     pub(super) fn append(&mut self, group: u64, entries: Vec<LogEntry>) -> Result<(), LogError> {
         self.admit(group)?;
         let mut next = self.groups.get(&group).and_then(Group::next_index);
@@ -124,6 +125,7 @@ impl State {
         Ok(())
     }
 
+    /// Replaces a group's vote. Rejects an oversized vote.
     pub(super) fn save_vote(&mut self, group: u64, vote: Bytes) -> Result<(), LogError> {
         self.admit(group)?;
         check_marker_len(&vote)?;
@@ -132,6 +134,7 @@ impl State {
         Ok(())
     }
 
+    /// Replaces a group's commit marker. Rejects an oversized marker.
     pub(super) fn save_committed(&mut self, group: u64, committed: Bytes) -> Result<(), LogError> {
         self.admit(group)?;
         check_marker_len(&committed)?;
@@ -140,6 +143,8 @@ impl State {
         Ok(())
     }
 
+    /// Removes a group's entries after `last`, or all of them if `last` is `None`. Rejects a `last` that precedes the
+    /// last purged entry.
     pub(super) fn truncate_after(&mut self, group: u64, last: Option<LogId>) -> Result<(), LogError> {
         let Some(log) = self.groups.get(&group).map(|group| &group.log) else { return Ok(()) };
         let last = last.or(log.purged);
@@ -155,6 +160,7 @@ impl State {
         Ok(())
     }
 
+    /// Removes a group's entries up to and including `id`. Does nothing if `id` is already purged.
     pub(super) fn purge(&mut self, group: u64, id: LogId) -> Result<(), LogError> {
         self.admit(group)?;
         let purged = self.groups.get(&group).and_then(|group| group.log.purged);
@@ -166,6 +172,7 @@ impl State {
         Ok(())
     }
 
+    /// Removes all of a group's entries, and sets its purged and last log ids to `id`.
     pub(super) fn reset(&mut self, group: u64, id: LogId) -> Result<(), LogError> {
         self.admit(group)?;
         self.put(group, &Record::Reset(id));
@@ -173,6 +180,7 @@ impl State {
         Ok(())
     }
 
+    /// Removes a group with its entries and metadata, if it exists.
     pub(super) fn remove_group(&mut self, group: u64) {
         if self.groups.contains_key(&group) {
             self.put(group, &Record::Remove);
@@ -181,6 +189,7 @@ impl State {
         }
     }
 
+    /// Evicts a group's synced entries up to and including `up_to` from the cache.
     pub(super) fn release(&mut self, group: u64, up_to: u64) {
         let synced = self.synced;
         if self.groups.contains_key(&group) {

@@ -167,7 +167,8 @@ impl Tables {
                 }
                 Op::SingleDelete { key } => {
                     let puts = rows.remove(key).map_or(0, |row| row.puts);
-                    // With a planted bug, leave detection to the invariants: RocksDB would not stop the node here.
+                    // A planted bug may cause this misuse. RocksDB would not stop the node here, so skip the check and
+                    // let the simulation's invariants detect the bug.
                     if (puts != 1 || self.deleted.contains(key)) && !planted::any() {
                         let text = format!("single delete of {key:02x?} after {puts} puts or a plain delete");
                         return Err(Error::Invalid(text));

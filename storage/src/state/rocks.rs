@@ -264,11 +264,12 @@ impl RocksStore {
             return Err(Error::Invalid("cannot reclaim a range that contains rows".into()));
         }
         if let Some(last) = last_key_before(&range.end) {
-            // RocksDB treats the end key as inclusive, but a file that ends with the first key of the next range must
-            // not be deleted.
+            // RocksDB treats the end key as inclusive, so pass `last` instead of `range.end`. Otherwise it could delete
+            // a file that ends with the first key of the next range.
             self.db.delete_file_in_range(&range.start[..], &last[..]).map_err(|error| self.write_failed(error))?;
         }
-        // Rewrite the tombstone: its file may have been deleted while rows that it covered remain in another file.
+        // Write the range tombstone again. The file that held it may just have been deleted, while some of the rows
+        // that it covered remain in another file.
         self.write_now(&[tombstone])
     }
 }

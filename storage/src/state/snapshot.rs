@@ -9,8 +9,8 @@ use super::error::{Error, Result};
 use super::range::KeyRange;
 use super::store::{SnapshotFile, Visitor};
 
-/// Default target size of a snapshot file. It is large because all writes on a node are blocked while each file of a
-/// snapshot is linked and synced.
+/// Default target size of a snapshot file. Ingesting a snapshot blocks all writes on the node while each file is linked
+/// and synced, so a few large files are better than many small ones.
 pub const FILE_BYTES: u64 = 256 << 20;
 
 /// Writes a sequence of snapshot files in one format.

@@ -79,8 +79,9 @@ pub trait Cursor {
     fn scan(&mut self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()>;
 }
 
-/// Returns `true` if the range of one [`owner`](super::keys::owner) is definitely empty, without reading the disk.
-/// Returns `false` if it has rows, if the check would need disk I/O, or on an error, which the next read reports.
+/// A function that checks, without reading the disk, whether the key range of one [`owner`](super::keys::owner) is
+/// empty. It returns `true` only if the range is definitely empty. It returns `false` if the range has rows, if the
+/// check would need disk I/O, or if an error occurs. The next read reports that error.
 pub type Probe<'s> = Box<dyn FnMut(&KeyRange) -> bool + 's>;
 
 /// A callback that receives each key and value of a scan. The slices are valid only during the call.

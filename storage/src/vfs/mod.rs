@@ -209,8 +209,9 @@ pub struct Space {
 
 /// Creates an empty temporary file that the caller will rename to `target`.
 ///
-/// The file is named `<target>.new`, or `<target>.new1` and so on if a foreign file has that name. A leftover from an
-/// interrupted attempt is replaced. It is recognized by a first sector that is blank or satisfies `is_own`.
+/// The file is named `<target>.new`. If an unrelated file has that name, it is named `<target>.new1`, and so on. A file
+/// left over from an interrupted attempt is replaced. A file counts as a leftover if its first sector is blank or
+/// satisfies `is_own`.
 ///
 /// # Errors
 /// Fails if a directory has the temporary name, or on an I/O error.

@@ -91,6 +91,7 @@ impl Content {
         self.reserved
     }
 
+    /// Copies the current data at `offset` into `buffer`, and returns the number of bytes copied.
     pub(super) fn read(&self, buffer: &mut [u8], offset: usize) -> usize {
         let rest = self.current.get(offset..).unwrap_or_default();
         let count = rest.len().min(buffer.len());
@@ -100,6 +101,7 @@ impl Content {
         count
     }
 
+    /// Writes to the current data. The write is not durable until the next sync.
     pub(super) fn write(&mut self, bytes: &[u8], offset: usize) {
         if self.volatile {
             put(&mut self.current, offset, bytes);
@@ -137,6 +139,7 @@ impl Content {
         }
     }
 
+    /// Makes all pending changes durable.
     pub(super) fn sync(&mut self) {
         for change in self.pending.drain(..) {
             change.apply(&mut self.durable);
@@ -283,6 +286,7 @@ impl Names {
         self.pending.push(change);
     }
 
+    /// Makes the pending changes to the entries of `dir` durable.
     pub(super) fn sync(&mut self, dir: &Path) {
         for change in self.pending.extract_if(.., |change| change.dir() == Some(dir)) {
             change.apply(&mut self.durable);

@@ -134,7 +134,8 @@ impl Draft<'_> {
         let workflow_id = &self.entity.id.encoded_id;
         let task = |run: &Run| tasks::of_workflow(workflow_id, run);
         tasks::change(before.and_then(task), task(now), rows);
-        // Pausing, unpausing and changing priority modify every offered activity, so unchanged ones can be skipped.
+        // Only changed activities need to be compared. Pausing the run, unpausing it or changing its priority also
+        // affects the backlog rows, but each of those operations modifies every offered activity.
         for (_, activity_before, activity) in now.activities.changes() {
             let offer = |run: &Run, activity: &record::Activity| tasks::of_activity(workflow_id, run, activity);
             let offered_before = activity_before.and_then(|activity| offer(before.unwrap_or(now), activity));
@@ -214,8 +215,10 @@ impl Draft<'_> {
         }
     }
 
-    /// Updates the deadline row, which may be early but never late. To save writes, it moves only if the deadline
-    /// became earlier, the row's time has passed, or a wake found nothing due. It is deleted if there is no deadline.
+    /// Updates the deadline row. The time in the row may be earlier than the entity's real deadline, but never later.
+    ///
+    /// To save writes, the time changes only if the deadline became earlier, the row's time has passed, or a wake found
+    /// nothing due. The row is deleted if there is no deadline.
     fn deadline_rows(&mut self, rows: &mut Vec<Row>) {
         let earliest = deadline::durable(&self.entity);
         let Some(record) = &mut self.entity.record else { return };

@@ -1,9 +1,10 @@
 //! Records the registered types of search attributes whenever a step changes the attributes.
 //!
 //! # Contract
-//! Histories and descriptions return each payload as the caller sent it, including its `type` metadata. Visibility
-//! uses the registered type. That type is stored next to the attributes (only where the payload disagrees), so
-//! the visibility record stays a function of stored state and does not depend on the namespace's current settings.
+//! Histories and describe responses return each payload as the caller sent it, including its `type` metadata.
+//! Visibility instead uses the type that is registered in the namespace. If the payload does not name the registered
+//! type, that type is stored next to the attributes. The visibility record can therefore be derived from stored state
+//! alone, without the namespace's current settings.
 
 use alloc::sync::Arc;
 

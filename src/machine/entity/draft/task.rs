@@ -32,8 +32,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Schedules a workflow task; none may be pending. In a series of heartbeating tasks, `original` is the time at
-    /// which the first was scheduled.
+    /// Schedules a workflow task. The run must not have a pending one. A worker heartbeats by completing a task and
+    /// forcing a new one; `original` is then the time at which the first task of that series was scheduled.
     pub fn schedule_workflow_task_of(&mut self, run_id: &str, original: Option<Timestamp>) {
         self.flush_buffer_for_task(run_id);
         let now = self.now();

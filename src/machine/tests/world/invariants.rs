@@ -66,7 +66,7 @@ fn next_due(activity: &record::Activity) -> i64 {
     whole.into_iter().chain(own).min().unwrap_or(i64::MAX)
 }
 
-/// Checks that each started child is running, is reporting its result to the parent, or is being awaited by it.
+/// Checks that each started child is running, or that a message is pending which reports or requests its result.
 fn check_children(shell: &Shell, parents: &Entity, parent: &Run) {
     for (id, child) in parent.children.iter().filter(|(_, child)| child.started_event_id != 0) {
         let Some(entity) = shell.with_all_runs(&child.workflow_id) else { panic!("child {id} does not exist") };

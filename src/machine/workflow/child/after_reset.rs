@@ -111,8 +111,8 @@ fn send_await_child(draft: &mut Draft<'_>, run_id: &str, child: record::Child, c
     draft.send(run_id, target, Input { kind: Some(input::Kind::AwaitChild(message)), ..Input::default() });
 }
 
-/// Locates a closed run's outcome. A reset run takes precedence over a successor. Both are newer than `run`, so the
-/// search terminates.
+/// Returns where a closed run's outcome is stored, or which run to check next. The next run is the one that replaced
+/// `run` in a reset, or otherwise its successor. Both are newer than `run`, so the search terminates.
 fn outcome_of(run: &Run) -> ChildOutcome {
     let head = &run.head;
     match [&head.reset_run_id, &head.successor_run_id].into_iter().find(|run_id| !run_id.is_empty()) {
@@ -127,7 +127,8 @@ fn continue_at(run_id: &str) -> ChildOutcome {
     ChildOutcome { next_run_id: run_id.into(), ..ChildOutcome::default() }
 }
 
-/// Replaces a close event that cannot be read, so that the parent does not wait forever.
+/// Builds a failure to use in place of a child's close event that cannot be read, so that the parent does not wait
+/// forever.
 fn failed(message: &str) -> Attributes {
     Attributes::WorkflowExecutionFailedEventAttributes(WorkflowExecutionFailedEventAttributes {
         failure: Some(failure::server(message, true)),

@@ -11,6 +11,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use super::{CommandContext, CommandFailure, timer_id};
 use crate::entity::draft::Draft;
 
+/// Validates the command and cancels the timer.
 pub(super) fn apply(
     draft: &mut Draft<'_>,
     ctx: &mut CommandContext,

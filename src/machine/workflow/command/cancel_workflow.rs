@@ -7,6 +7,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use super::{CommandContext, CommandFailure, check_no_buffered_events, close};
 use crate::entity::draft::Draft;
 
+/// Validates the command and closes the run as canceled.
 pub(super) fn apply(
     draft: &mut Draft<'_>,
     ctx: &CommandContext,

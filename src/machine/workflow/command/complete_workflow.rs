@@ -10,6 +10,7 @@ use crate::entity::draft::Draft;
 use crate::validate;
 use crate::workflow::successor;
 
+/// Validates the command and closes the run as completed.
 pub(super) fn apply(
     draft: &mut Draft<'_>,
     ctx: &CommandContext,

@@ -23,6 +23,7 @@ use crate::workflow::{new_run, successor};
 
 const CAUSE: Cause = Cause::BadContinueAsNewAttributes;
 
+/// Validates the command and replaces the run with a new one.
 pub(super) fn apply(
     draft: &mut Draft<'_>,
     ctx: &CommandContext,

@@ -9,6 +9,7 @@ use super::{CommandContext, CommandFailure, bytes_after_upsert, map_bytes};
 use crate::entity::draft::Draft;
 use crate::validate;
 
+/// Validates the command and updates the run's memo.
 pub(super) fn apply(
     draft: &mut Draft<'_>,
     ctx: &mut CommandContext,

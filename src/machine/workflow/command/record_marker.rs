@@ -11,6 +11,7 @@ use super::{CommandContext, CommandFailure};
 use crate::entity::draft::Draft;
 use crate::validate;
 
+/// Validates the command and adds the marker to the history.
 pub(super) fn apply(
     draft: &mut Draft<'_>,
     ctx: &CommandContext,

@@ -12,6 +12,7 @@ use super::{CommandContext, CommandFailure};
 use crate::activity;
 use crate::entity::draft::Draft;
 
+/// Validates the command and requests cancellation of the activity.
 pub(crate) fn apply(
     draft: &mut Draft<'_>,
     ctx: &mut CommandContext,

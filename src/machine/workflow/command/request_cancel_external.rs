@@ -17,6 +17,7 @@ use crate::entity::ids;
 
 const CAUSE: Cause = Cause::BadRequestCancelExternalWorkflowExecutionAttributes;
 
+/// Validates the command and adds the cancellation request to the outbox.
 pub(crate) fn apply(
     draft: &mut Draft<'_>,
     ctx: &mut CommandContext,

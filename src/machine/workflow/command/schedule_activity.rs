@@ -12,6 +12,7 @@ use crate::entity::draft::Draft;
 use crate::time::duration_nanos;
 use crate::validate;
 
+/// Validates the command and schedules the activity.
 pub(crate) fn apply(
     draft: &mut Draft<'_>,
     ctx: &mut CommandContext,

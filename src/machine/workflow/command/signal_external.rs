@@ -17,6 +17,7 @@ use crate::validate;
 
 const CAUSE: Cause = Cause::BadSignalWorkflowExecutionAttributes;
 
+/// Validates the command and adds the signal to the outbox.
 pub(crate) fn apply(
     draft: &mut Draft<'_>,
     ctx: &mut CommandContext,

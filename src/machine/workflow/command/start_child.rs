@@ -26,6 +26,7 @@ use crate::workflow::new_run;
 
 const CAUSE: Cause = Cause::BadStartChildExecutionAttributes;
 
+/// Validates the command and adds the child's start request to the outbox.
 pub(crate) fn apply(
     draft: &mut Draft<'_>,
     ctx: &mut CommandContext,

@@ -11,6 +11,7 @@ use super::{CommandContext, CommandFailure, timer_id};
 use crate::entity::draft::Draft;
 use crate::validate;
 
+/// Validates the command and starts the timer.
 pub(super) fn apply(
     draft: &mut Draft<'_>,
     ctx: &CommandContext,

@@ -14,6 +14,7 @@ use crate::entity::draft::Draft;
 use crate::validate::{self, search_attributes};
 use crate::workflow::fold;
 
+/// Validates the command and updates the run's search attributes.
 pub(super) fn apply(
     draft: &mut Draft<'_>,
     ctx: &mut CommandContext,

@@ -68,7 +68,8 @@ pub fn cancel_requested(run: &mut Run, event: &HistoryEvent, a: &ActivityTaskCan
 /// Removes the pending activity.
 pub fn closed(run: &mut Run, scheduled_event_id: i64) {
     if let Some(activity) = run.activities.remove(&scheduled_event_id) {
-        // In a rebuild, a newer activity may have this id: it was reused while the close event was buffered.
+        // During a rebuild, the activity id may already belong to a newer activity. That happens if the workflow reused
+        // the id while this close event was buffered.
         if run.activity_ids.get(&activity.activity_id) == Some(&scheduled_event_id) {
             run.activity_ids.remove(&activity.activity_id);
         }

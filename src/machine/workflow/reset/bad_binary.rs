@@ -1,9 +1,10 @@
 //! Automatically resets a run to the first workflow task that a bad binary completed.
 //!
 //! # Contract
-//! Operators mark worker binaries as bad. If an open run has a resettable reset point for such a binary, its next
-//! transition sends a reset to its own entity. The reset goes through the outbox because the histories must be read
-//! outside the state machine. It is skipped if, on arrival, the run is no longer current or has children.
+//! Operators mark worker binaries as bad. If an open run has a resettable reset point for such a binary, the run's next
+//! transition sends a reset request to its own entity. The request goes through the outbox because the histories must
+//! be read outside the state machine. The reset is skipped if, when the request arrives, the run is no longer current
+//! or has children.
 
 use bristlecone_proto::entity::{Input, Reset, input::Kind};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;

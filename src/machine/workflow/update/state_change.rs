@@ -82,7 +82,7 @@ impl Draft<'_> {
 
     /// Rejects the updates that the worker received but did not process in its completion.
     pub(crate) fn reject_unprocessed_updates(&mut self, run_id: &str) {
-        // The worker received the updates that a reset admitted as history events.
+        // Updates that a reset admitted were delivered to the worker as history events, so they count as received too.
         let from_reset = self.run(run_id).updates.iter().filter(|(_, update)| update.accepted_event_id == 0);
         let from_reset: Vec<String> = from_reset.map(|(id, _)| id.clone()).collect();
         for id in &from_reset {

@@ -158,8 +158,8 @@ fn heartbeat_limit_exceeded(draft: &Draft<'_>, task: &record::WorkflowTask) -> b
 
 /// Times out a task that exceeded the heartbeat limit, and schedules the next one on the queue that the worker chose.
 ///
-/// If the worker asked for the next task in the response, that task is started even though the response is an error.
-/// It is then lost until it times out. Temporal behaves the same way.
+/// If the worker asked for the next task in the response, that task is started even though the response is an error. No
+/// worker receives the task, so it has to time out. Temporal behaves the same way.
 fn heartbeat_timeout(mut draft: Draft<'_>, run_id: &str, request: &Request) -> Step {
     timeout::start_to_close(&mut draft, run_id);
     set_sticky(&mut draft, run_id, request.sticky_attributes.as_ref());
@@ -386,8 +386,8 @@ fn start_next(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> Option<
     Some(started)
 }
 
-/// Schedules a task for the updates that were admitted while the previous task was running. If the worker accepts a
-/// task in the response, returns a speculative one. Otherwise schedules a normal task.
+/// Schedules a task for the updates that were admitted while the previous task was running. If the worker asked for the
+/// next task in the response, starts and returns a speculative task. Otherwise schedules a normal task.
 fn next_for_updates(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> Option<WorkflowTaskStarted> {
     if draft.run(run_id).admitted.is_empty() {
         return None;

@@ -115,8 +115,9 @@ pub(crate) fn soft_start(
     Some(started)
 }
 
-/// Persists the start immediately, because it also changes the run: either the run leaves its sticky queue, or a
-/// retried attempt is rescheduled as attempt 1 because other events have taken its event ids.
+/// Starts the task and persists the start immediately. This is needed when the start also changes the run. Either the
+/// run leaves its sticky queue, or a retried attempt is rescheduled as attempt 1 because other events have taken its
+/// event ids.
 fn start_durably(
     mut draft: Draft<'_>,
     input: &StartWorkflowTask,

@@ -34,7 +34,8 @@ pub(crate) fn accept(draft: &mut Draft<'_>, token: &WorkflowTaskToken) -> Result
     let soft = soft_start_of(run, token).ok_or_else(reply::workflow_task_not_found)?;
     let run = draft.soft_mut(run_id);
     if run.soft_start.as_ref().is_none_or(|known| known.started_event != soft.started_event) {
-        // This worker has not seen updates that were sent with a different start, so resend them with the next task.
+        // The token is not from the soft start that is in memory. Its worker has not seen the updates that were sent
+        // with that start, so resend them with the next task.
         run.admitted.iter_mut().for_each(|update| update.sent = false);
     }
     run.soft_start = Some(soft);

@@ -14,11 +14,12 @@ use rocksdb::DB;
 
 /// Number of level-0 files that triggers a compaction under normal load.
 pub(super) const L0_TRIGGER_NORMAL: i32 = 8;
-/// The trigger under heavy load. This many files are about the size of the next level.
+/// The compaction trigger under heavy load. Together, this many level-0 files are about as large as the next level.
 pub(super) const L0_TRIGGER_BUSY: i32 = 32;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Rows written per sample and CPU core that count as heavy load. Equivalent to about 700 workflow starts.
+/// The load is heavy if this many rows are written per CPU core in one sample interval. That is equivalent to about 700
+/// workflow starts.
 const BUSY_ROWS: u64 = 8_000;
 /// Consecutive quiet samples after which heavy load has ended. Long enough to span an election.
 const COOLDOWN_SAMPLES: u32 = 3;

@@ -51,9 +51,9 @@ const BLOB_GC_SHARE: f64 = 0.5;
 /// Garbage ratio at which those blob files are compacted even if nothing else is due. Without this, a store that
 /// receives only deletes would never free space.
 const BLOB_GARBAGE_MAX: f64 = 0.5;
-/// Fraction of tombstones at which a file is compacted immediately, also to free space. Short workflows leave many
-/// tombstones for tasks, deadlines and index entries of open runs. Under such a load, compaction used a fifth of the
-/// CPU time at 0.5, and a thirteenth at 0.8.
+/// Fraction of tombstones at which a file is compacted immediately to free space. Short workflows leave many tombstones
+/// for tasks, deadlines and index entries of open runs. Under such a load, compaction used a fifth of the CPU time with
+/// this fraction set to 0.5, and a thirteenth with 0.8.
 const DELETES_MAX: f64 = 0.8;
 /// Maximum sizes of the base level and of one file. More memory does not produce larger level-0 files, because the
 /// store is also flushed whenever the log has grown by `flush_log_bytes` (set in `raft`).
@@ -81,6 +81,7 @@ pub(super) fn cache(bytes: usize) -> Cache {
     Cache::new_lru_cache_opts(&options)
 }
 
+/// Builds the options with which the store opens RocksDB.
 pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Error> {
     // These options have no setters:
     // - Do not flush on drop, because a poisoned store must not write.
@@ -107,7 +108,8 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     tuned.set_write_buffer_size((options.memtable_bytes / 2).max(1 << 20));
     tuned.set_max_write_buffer_number(2);
     tuned.set_level_zero_file_num_compaction_trigger(throttle::L0_TRIGGER_NORMAL);
-    // Slow down writes only at twice the highest trigger, so that files can accumulate while a large compaction runs.
+    // Slow down writes only at twice the highest compaction trigger, so that level-0 files can accumulate while a large
+    // compaction runs.
     tuned.set_level_zero_slowdown_writes_trigger(2 * throttle::L0_TRIGGER_BUSY);
     tuned.set_level_zero_stop_writes_trigger(3 * throttle::L0_TRIGGER_BUSY);
     tuned.set_memtable_prefix_bloom_ratio(0.02);
@@ -150,9 +152,9 @@ fn table(cache: &Cache) -> BlockBasedOptions {
     table.set_block_cache(cache);
     table.set_block_size(8 << 10);
     table.set_format_version(6);
-    // Add only owner prefixes to the filters, since scans find the other rows. There are a third as many prefixes as
-    // keys, so the filters can afford a false positive rate of 0.1%. The rate matters because every workflow start
-    // checks all level-0 filters.
+    // Add only owner prefixes (see `keys::owner`) to the bloom filters, not whole keys. Rows without an owner are found
+    // by scans. There are a third as many prefixes as keys, so the filters can use enough bits per entry for a false
+    // positive rate of 0.1%. The rate matters because every workflow start checks all level-0 filters.
     table.set_whole_key_filtering(false);
     table.set_bloom_filter(16.0, false);
     table.set_optimize_filters_for_memory(true);
