@@ -19,7 +19,7 @@ fn main() {
 
 /// Returns the abbreviated hash of `HEAD`, or `None` if the package is not the root of a git checkout.
 fn checkout_commit() -> Option<String> {
-    // Otherwise git would report the commit of any repository that contains the unpacked sources.
+    // Without this check, git would report the commit of an unrelated repository that contains the unpacked sources.
     if !Path::new(".git").exists() {
         return None;
     }
@@ -32,7 +32,7 @@ fn checkout_commit() -> Option<String> {
 
 fn rerun_when_head_moves() {
     let branch = git(&["symbolic-ref", "--quiet", "HEAD"]);
-    // The reflog covers a packed branch, which has no file to watch.
+    // Watch the reflog too, because a branch that is stored in `packed-refs` has no file of its own to watch.
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
         // Cargo would rerun the script on every build if a watched file did not exist.
         if let Some(path) = git(&["rev-parse", "--git-path", name]).filter(|path| Path::new(path).exists()) {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Waiting is rare, so the waiter polls and operations never pay for a wakeup.
+/// How often a waiter checks its condition. Waiting is rare, so the waiter polls, which saves every operation the cost
+/// of waking it.
 const CHECK_EVERY: Duration = Duration::from_millis(2);
 
 /// A set of operations in flight. Clones share it.

@@ -82,7 +82,8 @@ pub enum Urgency {
 pub struct Stream {
     queue: NonBlocking,
     shared: Arc<Shared>,
-    /// A server never drops this guard. If the queue is full, dropping it prints to standard output, which can block.
+    /// The guard of the writer thread, which a server never drops. If the queue is full, dropping the guard prints to
+    /// standard output, which can block.
     _worker: WorkerGuard,
 }
 
@@ -94,7 +95,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Queued or being written.
+    /// Number of lines that are queued or being written.
     lines: usize,
     bytes: usize,
     dropped: Dropped,
@@ -215,7 +216,7 @@ impl<W: Write> Write for Sink<W> {
         Ok(line.len())
     }
 
-    /// Standard error has no buffer, and standard output writes whole lines at once.
+    /// Does nothing, because standard error has no buffer, and standard output writes each complete line immediately.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -236,7 +237,7 @@ mod tests {
     fn a_stalled_stream_holds_a_bounded_number_of_bytes_and_keeps_room_for_urgent_lines() {
         let (mut reader, writer) = io::pipe().expect("a pipe");
         let stream = Stream::new(writer);
-        // Larger than a pipe, so that the first one blocks.
+        // The line is larger than a pipe's buffer, so that writing the first line blocks.
         let line = vec![b'x'; QUEUE_BYTES_MAX / 4];
         for _ in 0..10 {
             stream.push(&line, Urgency::Normal);

@@ -19,8 +19,8 @@ pub struct ConnectionSettings {
 }
 
 impl Default for ConnectionSettings {
-    /// Returns Temporal's defaults, except for the grace period. Temporal's 70 s would abort calls, which may run for
-    /// two minutes here.
+    /// Returns Temporal's defaults, except for the grace period. Calls may run for two minutes here, so Temporal's
+    /// grace period of 70 s would abort some of them.
     fn default() -> Self {
         Self {
             age_ms: 300_000,

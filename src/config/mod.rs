@@ -131,12 +131,13 @@ pub struct FrontendSettings {
     pub namespace_rps: DistributedLimit,
     /// Burst size for `namespace_rps`, in seconds of that rate (`frontend.namespaceBurstRatio`).
     pub namespace_burst: f64,
-    /// List and count requests per second for one namespace (the namespace keys with the suffix `.visibility`).
+    /// List and count requests per second for one namespace. Its keys are those of `namespace_rps`, with the suffix
+    /// `.visibility`.
     pub visibility_rps: DistributedLimit,
     /// Burst size for `visibility_rps`, in seconds of that rate.
     pub visibility_burst: f64,
-    /// Changes per second to a namespace or its task queue configuration (the namespace keys with the suffix
-    /// `.namespaceReplicationInducingAPIs`).
+    /// Changes per second to a namespace or its task queue configuration. Its keys are those of `namespace_rps`, with
+    /// the suffix `.namespaceReplicationInducingAPIs`.
     pub metadata_rps: DistributedLimit,
     /// Burst size for `metadata_rps`, in seconds of that rate.
     pub metadata_burst: f64,

@@ -7,7 +7,8 @@ use std::path::Path;
 /// Largest configuration file, in bytes.
 const BYTES_MAX: u64 = 8 << 20;
 
-/// Reads a text file. Blocks for as long as the file system does, and on a pipe until its writer closes it.
+/// Reads a text file. This blocks without a timeout if the file system hangs. If the file is a pipe, it blocks until
+/// the writer closes the pipe.
 ///
 /// # Errors
 /// The file cannot be read, is larger than 8 MiB, or is not UTF-8. The message does not name the path.

@@ -19,9 +19,10 @@ use super::file::{self, File};
 use super::{DynamicConfig, Settings, Severity, build_snapshot, problem};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive reads that must return the same new content before it is applied: two seconds.
+/// Consecutive reads that must return the same new content before it is applied. These reads span two seconds.
 const STABLE_READS: u32 = 3;
-/// Replaces `STABLE_READS` for an empty file: ten seconds. A writer may truncate the file and then wait for its input.
+/// Used instead of `STABLE_READS` if the file is empty. These reads span ten seconds, because a program that rewrites
+/// the file may truncate it and then wait for its own input before it writes anything.
 const STABLE_READS_EMPTY: u32 = 11;
 /// Timeout of the first read. If it expires, startup fails.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);

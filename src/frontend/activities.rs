@@ -108,7 +108,7 @@ impl Frontend {
         self.end(entity, head, Some(after), self.wait_until(entity, call)).await
     }
 
-    /// Waits out the long poll for a run that is closed and can no longer change.
+    /// Waits until the long poll expires. Used for a run that is closed and can no longer change.
     pub(super) async fn await_expiry(&self, entity: &EntityId, call: &Call) {
         self.unless_draining(tokio::time::sleep_until(self.wait_until(entity, call))).await;
     }

@@ -45,7 +45,8 @@ pub fn run_to_change(workflow_id: &str, run_id: &str, limits: &Limits) -> Result
 pub fn workflow_id(workflow_id: &str, limits: &Limits) -> Result<()> {
     validate::required(workflow_id, "WorkflowId", limits).map_err(reply::invalid_argument)?;
     match EntityKind::of(workflow_id) {
-        // Workflow RPCs may address a schedule. The state machine rejects an attempt to start a workflow under its id.
+        // Workflow RPCs may address a schedule by its entity id. The state machine rejects an attempt to start a
+        // workflow with such an id.
         EntityKind::Workflow | EntityKind::Schedule => Ok(()),
         EntityKind::Activity => {
             Err(reply::invalid_argument("WorkflowId begins with a prefix that is reserved by the server."))
@@ -136,8 +137,8 @@ fn deployment_version(name: &str, build_id: &str, id_bytes_max: usize) -> std::r
     Ok(())
 }
 
-/// Adds the registered type to each value that lacks one, because history readers need it for decoding. A type that the
-/// caller sent is kept, because it is part of a typed key in some SDKs.
+/// Adds the registered type to each search attribute value that lacks one, because history readers need the type for
+/// decoding. A type that the caller sent is kept, because some SDKs identify an attribute by its name and its type.
 pub fn annotate_types(attributes: Option<&mut SearchAttributes>, namespace: &record::Namespace) {
     let Some(attributes) = attributes else { return };
     for (name, payload) in &mut attributes.indexed_fields {

@@ -115,8 +115,9 @@ impl Frontend {
         self.inner.waits.take(call.rpc, namespace, limit).map(Some).inspect_err(|_| self.refund())
     }
 
-    /// Counts a client's start as in flight, until [`Start::finish`]. When the CPU is the bottleneck, work queues up in
-    /// the runtime and not in a mailbox, so it has to be shed here.
+    /// Counts a client's start request as in flight, until [`Start::finish`]. When the CPU is the bottleneck, work
+    /// queues up in the async runtime, where the limit on a shard's mailbox has no effect. Excess starts therefore have
+    /// to be rejected here.
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if the namespace has many starts in flight, and either the runtime is saturated or this
@@ -128,7 +129,8 @@ impl Frontend {
         if let Some(start) = self.inner.starts.begin(namespace, None) {
             return Ok(Some(start));
         }
-        // This start may be shed, so refund its rate limit tokens rather than keep them from other calls.
+        // This start may be rejected below, so refund its rate limit tokens for other calls to use. The tokens are
+        // taken again if the start is admitted.
         self.refund();
         let yielded = Instant::now();
         tokio::task::yield_now().await;
@@ -151,7 +153,7 @@ impl Frontend {
         self.meta().present_members().count()
     }
 
-    /// Returns the client for the rest of the cluster.
+    /// Returns the components that handlers call.
     pub(super) fn backends(&self) -> &Backends {
         &self.inner.backends
     }

@@ -48,7 +48,7 @@ pub(super) fn offload_if_large(
 
 fn decode<Q: Message + Name + Default>(bytes: Bytes, handler_bytes: usize) -> Result<Q> {
     let checked = shape::check::<Q>(bytes)?;
-    // Each attempt to reach the shard works on a copy, which shares the payloads.
+    // Each attempt to reach the shard clones the request. The clone shares the payloads, so they are not counted again.
     let copy_bytes = checked.decoded_bytes.saturating_sub(checked.bytes.len());
     memory::charge_request(checked.decoded_bytes, copy_bytes + handler_bytes + CALL_BYTES)?;
     // Decoding from a slice copies the payloads, so a retained payload does not keep the whole request in memory.

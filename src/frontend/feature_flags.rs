@@ -17,11 +17,13 @@ impl Frontend {
         self.check_enabled(namespace, |settings| settings.frontend.schedules, || permission_denied(rejection))
     }
 
+    /// Fails if the namespace disallows listing schedules, and listing executions by workflow id, type or status.
     pub(super) fn check_filtered_lists(&self, namespace: &str) -> Result<()> {
         let rejection = "List is disabled on this namespace.";
         self.check_enabled(namespace, |settings| settings.frontend.filtered_lists, || permission_denied(rejection))
     }
 
+    /// Fails if the namespace disallows updates whose caller waits only until the update is accepted.
     pub(super) fn check_async_updates(&self, namespace: &str) -> Result<()> {
         let rejection = "UpdateWorkflowExecution issued asynchronously and waiting on update accepted is disabled on \
                          this namespace.";

@@ -6,8 +6,9 @@
 //! only before reporting that a namespace is missing or in the wrong state. A rejection that cannot be confirmed, or
 //! that turns out to be outdated, becomes `UNAVAILABLE`, which clients retry.
 //!
-//! A barrier is a round trip to a quorum, so a call must be admitted before it starts one. Calls that no rate limit
-//! covers, such as those for unknown namespaces, share [`PacedBarriers`] and a single tenant's memory share.
+//! A barrier is a round trip to a quorum, so a call must be admitted before it starts one. Some calls are not covered
+//! by any rate limit, such as those for unknown namespaces. These calls share barriers through [`PacedBarriers`], and
+//! their memory is charged as if they all belonged to one tenant.
 
 use std::time::Duration;
 

@@ -10,15 +10,15 @@
 //! | Close event, long poll | Open | The same, with a token if there is no event |
 //! | Close event, with a token but no long poll | Open | Nothing |
 //!
-//! If a worker holds a workflow task, its started event is persisted before a reader of all events gets a response. The
-//! last page of an open run also includes virtual events, which are not persisted yet. Long polls never get virtual
-//! events, because they would see them again later, possibly changed.
+//! If a worker holds a workflow task, the task's started event is persisted before a request for all events gets its
+//! response. The last page of an open run also includes virtual events, which are events that are not persisted yet.
+//! Long polls never get virtual events, because the client would receive them again later, possibly changed.
 //!
 //! Stored batches are passed through without decoding. An encoded `History` is a sequence of encoded events, so
 //! concatenating encoded histories yields one history with all their events.
 //!
-//! The tokens that workers receive with their tasks have `running: false`. Their pages stop at the token's last event
-//! and its virtual events, regardless of what has happened to the run since.
+//! The page tokens that workers receive with their tasks have `running: false`. A read with such a token stops at the
+//! last event and the virtual events that the token records, regardless of what has happened to the run since.
 
 mod legacy_close;
 

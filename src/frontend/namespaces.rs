@@ -147,6 +147,7 @@ pub(super) fn check_clusters(active: &str, clusters: &[ClusterReplicationConfig]
     }
 }
 
+/// Returns the namespace if it is in one of the `allowed` states, and a rejection otherwise.
 pub(super) fn in_state(namespace: Arc<NamespaceEntry>, allowed: &[NamespaceState]) -> Result<Arc<NamespaceEntry>> {
     if allowed.contains(&namespace.record.state()) {
         Ok(namespace)
@@ -188,6 +189,7 @@ fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
     }
 }
 
+/// Converts a namespace's stored configuration to its form in the API.
 pub(super) fn config(namespace: &record::Namespace) -> NamespaceConfig {
     let bad_binaries = namespace.bad_binaries.iter().map(|(checksum, binary)| {
         let info = BadBinaryInfo {

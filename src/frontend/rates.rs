@@ -4,19 +4,20 @@
 //! | Setting | Limits |
 //! | --- | --- |
 //! | `frontend.rps` | All calls on this node |
-//! | `frontend.namespaceRPS` | A namespace's other calls; `frontend.namespaceBurstRatio` is the burst in seconds |
 //! | `frontend.namespaceRPS.visibility` | A namespace's list and count calls |
 //! | `frontend.namespaceRPS.namespaceReplicationInducingAPIs` | Changes to a namespace or its task queue limits |
+//! | `frontend.namespaceRPS` | A namespace's other calls; `frontend.namespaceBurstRatio` is the burst in seconds |
 //!
 //! The default rate is 0, which means no limit. The `global` variants (`frontend.globalRPS`,
 //! `frontend.globalNamespaceRPS` and so on) limit the whole cluster. Each node enforces its share of a global limit,
 //! which takes precedence over the per-node setting.
 //!
-//! Each priority level has a bucket. A call takes a token from its own level and from every less urgent one, so a
-//! namespace at its limit has its polls rejected before its completions. The levels follow Temporal's
-//! `service/frontend/configs/quotas.go`. Health checks and reflection are never rate limited.
+//! Each priority level has a token bucket. A call takes a token from the bucket of its own level and from that of every
+//! less urgent level. When a namespace reaches its limit, its polls are therefore rejected before its task completions.
+//! The levels follow Temporal's `service/frontend/configs/quotas.go`. Health checks and reflection are never rate
+//! limited.
 //!
-//! A call takes a token from its namespace and from the node, or from neither.
+//! A call counts against both its namespace's limit and the node's limit. If either rejects it, it counts for neither.
 
 use std::collections::HashMap;
 use std::ops::Range;

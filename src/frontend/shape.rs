@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! A request's wire size says little about its cost: two bytes can decode to a command of about 1 KiB. A request that
-//! decodes may also fail to decode later, because stored and forwarded forms nest it deeper and the decoder stops at
-//! 100 levels. One pass over the bytes, driven by the API's descriptors, therefore:
+//! decodes here may also fail to decode later. It is nested inside other messages when it is stored or forwarded, and
+//! the decoder stops at 100 levels. This module therefore makes one pass over the bytes, guided by the API's
+//! descriptors, which:
 //! - estimates the memory of the decoded request, and rejects it above [`DECODED_BYTES_MAX`];
 //! - replaces the tail of a long chain of failure causes with a note (Temporal accepts any depth, so rejecting it would
 //!   make a worker's completion fail permanently);
@@ -30,7 +31,8 @@ use crate::memory::schema::{Content, Field, Role, SCHEMA, Shape};
 pub const DECODED_BYTES_MAX: usize = 64 << 20;
 /// Maximum length of a failure's chain of causes. The cause at this depth is replaced with a note.
 const CAUSES_MAX: usize = 64;
-/// Maximum message nesting. Leaves 20 of the decoder's 100 levels for events, rows and calls between nodes.
+/// Maximum message nesting. The decoder allows 100 levels, which leaves 20 for the events, rows and peer calls that
+/// wrap a request.
 const DEPTH_MAX: usize = 80;
 const CAUSES_DROPPED: &str = "Failure exceeds nesting limit; further causes were dropped.";
 

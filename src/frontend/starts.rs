@@ -1,10 +1,10 @@
 //! Load shedding for starts: counts those in flight per namespace and predicts how long another would wait.
 //!
 //! # Contract
-//! Under overload a start may wait anywhere: for a thread, on the way to another node, in a mailbox, or for a commit.
-//! The frontend sees the total. While a namespace has a queue, its length divided by its service rate predicts the wait
-//! (Little's law). The rate is measured only while there is a queue, because otherwise it reflects demand instead of
-//! capacity.
+//! Under overload, a start request may wait in many places: for a thread, on the way to another node, in a mailbox, or
+//! for a commit. The frontend sees the total of these waits. While a namespace's starts are queueing, the predicted
+//! wait is the number in flight divided by the rate at which they complete (Little's law). The rate is measured only
+//! while there is a queue, because otherwise it reflects demand instead of capacity.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use super::Result;
 const STARTS_GUARANTEED: u32 = 48;
 /// Minimum measurement time before waits are predicted, so that a short burst is admitted in full.
 const MEASURED_MIN: Duration = Duration::from_millis(500);
-/// A measurement that grows longer than this is halved, so that the rate adapts to changes.
+/// When a measurement has run for longer than this, its duration and its count are halved, so that the measured rate
+/// adapts to changes.
 const MEASURED_MAX: Duration = Duration::from_secs(4);
 
 /// The starts in flight on a node. Clones share the counts.

@@ -24,7 +24,8 @@ impl Frontend {
     }
 
     /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`,
-    /// as in Temporal, because the Go SDK reports a failed query replay through `RespondWorkflowTaskFailed`.
+    /// as in Temporal. This case does occur: when the replay for a query fails, the Go SDK sends the query task's token
+    /// to `RespondWorkflowTaskFailed`.
     fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
         let tokens = self.tokens();
         let is_task_token = tokens.open::<WorkflowTaskToken>(token).is_ok()

@@ -38,9 +38,10 @@ pub fn prepare_update(
 }
 
 impl Frontend {
-    /// Waits for an update by calling `send`. If the node drains, the wait ends like an expired long poll: the request
-    /// is idempotent, so it is sent again after `stop_waiting` and returns the stage reached so far. SDKs then call
-    /// again.
+    /// Sends an update by calling `send`, and waits for the response. If the node drains meanwhile, the wait ends like
+    /// an expired long poll. To do that, `stop_waiting` changes the request so that it does not wait, and the request
+    /// is sent again, which is safe because it is idempotent. The response reports the stage reached so far, and SDKs
+    /// then call again.
     pub(super) async fn wait_for_update<Q: Clone, A, F: Future<Output = Result<A>>>(
         &self,
         mut request: Q,
@@ -55,7 +56,7 @@ impl Frontend {
     }
 }
 
-/// Returns the wait policy that every known update already satisfies.
+/// Returns a wait policy that causes no waiting, because every update that the workflow knows of already satisfies it.
 pub fn no_wait() -> Option<WaitPolicy> {
     Some(WaitPolicy { lifecycle_stage: Stage::Admitted.into() })
 }

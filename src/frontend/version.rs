@@ -78,7 +78,7 @@ pub fn supports_eager_activities(client_name: &str, client_version: &str) -> boo
     }
 }
 
-/// Returns whether a client's version precedes `major.0.0`. A pre-release of that version does.
+/// Returns whether a client's version precedes `major.0.0`. A pre-release of `major.0.0` counts as preceding it.
 fn is_before(version: &str, major: u64) -> Result<bool> {
     let cause = match version.splitn(3, '.').collect::<Vec<_>>().as_slice() {
         [first, second, third] => {

@@ -34,8 +34,8 @@ pub(super) fn serve(request: http::Request<Body>, handle: Handle) -> BoxFuture<'
     Box::pin(async move { reword_size_errors(grpc.unary(Handler(Some(handle)), request).await) })
 }
 
-/// Replaces tonic's errors for oversized requests with those of grpc-go. SDKs recognize these by code and text, and
-/// otherwise retry the request.
+/// Replaces tonic's errors for oversized requests with those of grpc-go. SDKs recognize grpc-go's errors by their code
+/// and text. Given tonic's errors, they would retry the oversized request.
 fn reword_size_errors(response: http::Response<Body>) -> http::Response<Body> {
     const TOO_LARGE: &str = "Error, decoded message length too large: found ";
     const TOO_LARGE_DECOMPRESSED: &str = "Error decompressing: size limit, of ";

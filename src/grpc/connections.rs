@@ -48,7 +48,8 @@ struct Activity {
     calls: u64,
     /// Calls whose request has fully arrived, by id, with the time at which the response became ready.
     running: BTreeMap<u64, Option<Instant>>,
-    /// `unread_since` is not maintained here. It is derived from `running`.
+    /// The inputs to the connection's timers. Their `unread_since` field is not updated here, but derived from
+    /// `running`.
     progress: ConnectionState,
     polls_end: Option<Instant>,
 }
@@ -149,8 +150,8 @@ impl Drop for Running {
     }
 }
 
-/// Keeps `charge` alive as long as the response's bytes, which HTTP/2 retains after the body has been consumed. If
-/// `running` is set, the client has a limited time to read them.
+/// Keeps `charge` alive until HTTP/2 drops the response's bytes, which it retains even after it has consumed the body.
+/// If `running` is set, the client has a limited time to read the response.
 pub(super) fn until_sent(
     response: http::Response<Body>,
     charge: Charge,
@@ -200,8 +201,9 @@ impl Socket {
         Self { stream, handshake: Some(Handshake { client, head: Vec::new(), received: 0 }), read_since_yield: 0 }
     }
 
-    /// Discards input until the client closes its side, falls silent, or `deadline` passes. A closed socket responds to
-    /// a late ping or window update with a reset, which destroys the responses that are still in its send buffer.
+    /// Discards input until the client closes its side, the client stops sending, or `deadline` passes. If the socket
+    /// were closed immediately, a late ping or window update from the client would cause a TCP reset. That would
+    /// destroy the responses that are still in the send buffer.
     pub async fn linger(mut self, deadline: Instant) {
         let mut discarded = [0; 512];
         while Instant::now() < deadline {

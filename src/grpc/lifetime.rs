@@ -56,7 +56,8 @@ impl Lifetime {
     ) -> Step {
         let is_open = self.goaway.is_none();
         let is_idle = progress.requests == 0 && progress.unread_since.is_none();
-        // A client that ignores GOAWAY delays shutdown only as long as it may still have a response to read.
+        // During shutdown, a client that ignores GOAWAY keeps its connection only while it may still have a response to
+        // read. For an idle connection, the drain time therefore counts from the end of its last call.
         let drained = stopping.map(|since| {
             let last_use = if is_idle { progress.last_call.map(|at| at.min(since)) } else { Some(since) };
             last_use.map_or(since, |at| at + drain_time(settings)).max(since + DRAIN_TIME_MIN)
@@ -88,8 +89,8 @@ impl Lifetime {
         Step::ServeUntil(next)
     }
 
-    /// Returns when long polls on this connection must return. If the end of the grace period cut one off, the task
-    /// that it was about to deliver would be lost.
+    /// Returns when long polls on this connection must return. If the connection closed at the end of the grace period
+    /// with a poll still in flight, a task that the poll was about to deliver would be lost.
     pub fn polls_end(&self, settings: &ConnectionSettings) -> Instant {
         let grace = limit(settings.grace_ms);
         self.goaway.unwrap_or_else(|| self.expiry(settings)) + (grace - RESPONSE_TIME.min(grace / 2))

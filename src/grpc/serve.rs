@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - The memory budget and the file descriptor budget limit the number of connections. When every connection is busy, a
-//!   few more are accepted for health checks and operators. API calls on those get `UNAVAILABLE`.
+//!   few more are accepted for health checks and operators. API calls on these extra connections get `UNAVAILABLE`.
 //! - Clients may ping at any rate, with or without calls in flight. A connection that does not acknowledge the server's
 //!   pings is closed. The other time limits are in `lifetime.rs`.
 //! - GOAWAY has two phases (RFC 9113, section 6.8). The second frame is sent after the client acknowledges a ping, so a
@@ -115,7 +115,8 @@ pub(super) async fn serve_with<S: GrpcService>(
         () = shutdown => {}
         () = accept_all => {}
     }
-    // Closing the port resets the connections in its accept queue, whose clients may already have sent calls.
+    // Accept the connections that are still in the kernel's accept queue. Closing the port would reset them, and their
+    // clients may already have sent calls.
     for _ in 0..LAST_ACCEPTS_MAX {
         let Some(Ok((stream, _))) = listener.accept().now_or_never() else { break };
         admit(stream).now_or_never();
@@ -230,7 +231,7 @@ fn builder(settings: &ConnectionSettings) -> http2::Builder<TokioExecutor> {
         // By default, the HTTP/2 library treats 20 calls that are canceled before they are read as an attack, and
         // closes the connection with all its other calls. A node that stalls briefly sees many more than that.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-        // The same applies to calls that are rejected before their message has arrived.
+        // The library has a similar limit for calls that the server rejects before their message has arrived.
         .max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -170,7 +170,8 @@ impl ApiService {
         }
         let frontend = self.frontend.clone();
         let frames = BodyStream::new(body).take_until(async move { frontend.drained().await });
-        // Reached only if the stream was cut short, because nothing is read after the stream's own trailers.
+        // This runs only if the drain ended the stream. A stream that ends normally sends its own trailers, and the
+        // body is not read any further after those.
         let stopping = futures::stream::once(async {
             let mut trailers = http::HeaderMap::new();
             status::of(errors::stopping()).add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))

@@ -23,7 +23,8 @@ use crate::memory::{Account, Charge, Exhausted, LARGE_BYTES, Priority, Tenant};
 const PREFIX_BYTES: usize = 5;
 /// Memory for the HTTP/2 stream and the task of a call that waits for its body.
 const STREAM_BYTES: usize = 8 << 10;
-/// Age at which an upload counts as stalled and can be evicted. A small request may also evict younger uploads.
+/// Age at which an upload counts as stalled and can be evicted. To make space for a small request, uploads that are
+/// younger than this may be evicted too.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 
 /// The request bodies that a node is receiving.
@@ -108,11 +109,11 @@ impl Uploads {
 }
 
 impl Upload<'_> {
-    /// Sets the charge, evicting other uploads if necessary.
+    /// Sets this upload's memory charge to `bytes`, evicting older uploads if necessary.
     fn reserve(&self, bytes: usize) -> Result<(), Exhausted> {
         let account = &self.uploads.account;
         let mut table = self.uploads.table.lock();
-        // If this upload was evicted, its next read reports that.
+        // The loop ends if this upload has itself been evicted. Its next read then reports the eviction.
         while let Some(own) = table.running.get_mut(&self.id) {
             let Err(exhausted) = own.charge.try_resize(bytes, Priority::Normal) else { break };
             let tenant = own.charge.tenant();
@@ -147,8 +148,9 @@ impl Upload<'_> {
         }
     }
 
-    /// Reads and discards up to `bytes`. The HTTP/2 library treats data for many already reset streams as an attack,
-    /// and would close the connection with all its other calls.
+    /// Reads and discards up to `bytes` of the body, instead of resetting the stream. If data keeps arriving for many
+    /// streams that were reset, the HTTP/2 library assumes an attack and closes the connection with all its other
+    /// calls.
     async fn discard(&mut self, body: &mut Body, mut bytes: usize) {
         while let Ok(Some(data)) = self.next_data(body).await
             && let Some(left) = bytes.checked_sub(data.len())

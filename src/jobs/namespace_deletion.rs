@@ -7,11 +7,11 @@
 //!
 //! | Step | Reason |
 //! | --- | --- |
-//! | Wait for the delete delay, then commit the end of the undelete window | An undelete finds all data or fails |
+//! | Wait for the delete delay, then make the deletion final | An undelete must restore all of the data or fail |
 //! | Fence every shard | A leader with stale metadata could add rows that would never be removed |
 //! | Delete runs, terminating open ones first | Parents in other namespaces learn that their children ended |
-//! | Purge entities without runs, once their outboxes are empty | The recipients of those messages are unblocked |
-//! | Remove the namespace's record | Its id is needed until the last row is gone |
+//! | Purge entities without runs, once their outboxes are empty | Other entities may be waiting for those messages |
+//! | Remove the namespace's record | The namespace's id is needed until its last row is gone |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +51,8 @@ pub struct NamespaceDeletion {
 }
 
 impl NamespaceDeletion {
-    /// Creates the job. It measures the delete delay with `clock`, but only while `clocks` is trusted.
+    /// Creates the job. It measures the delete delay with the wall clock `clock`, but only while `clocks` reports that
+    /// this node's clock can be trusted.
     pub fn new(
         meta: Meta,
         router: Router,
@@ -141,7 +142,8 @@ impl NamespaceDeletion {
             let entity = EntityId {
                 namespace_id: namespace.id.clone(),
                 encoded_id: encoded_id.clone(),
-                // Shards reject the original name, which the namespace keeps if its rename failed.
+                // Leave the name empty. If the rename during deletion failed, the namespace still has its original
+                // name, and shards reject requests that carry that name.
                 namespace: String::new(),
             };
             let removed = if run_id.is_empty() {

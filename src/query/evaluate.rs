@@ -11,6 +11,7 @@ use super::resolve::{Check, Condition, Order, Sort};
 use super::time::saturate;
 use super::value::{Value, decode_payload, status_name};
 
+/// Returns whether the visibility record `execution` satisfies `condition`.
 pub(super) fn matches(condition: &Condition, execution: &Visibility) -> bool {
     match condition {
         Condition::And(all) => all.iter().all(|one| matches(one, execution)),
@@ -64,6 +65,7 @@ fn test(attribute: &Attribute, check: &Check, execution: &Visibility) -> bool {
     values(attribute, execution).iter().any(|value| passes(value, check))
 }
 
+/// Returns whether one value of an attribute passes `check`.
 pub(super) fn passes(value: &Value, check: &Check) -> bool {
     let ordered = |other: &Value, wanted: fn(Ordering) -> bool| value.order(other).is_some_and(wanted);
     match check {

@@ -98,7 +98,8 @@ pub(super) fn needs_quotes(name: &str) -> bool {
 /// The position just after a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
-    /// Byte position, from 1, in the SQL statement that Temporal builds around the query. Its errors report this.
+    /// Byte position, counted from 1, in the SQL statement that Temporal builds around the query. Temporal's error
+    /// messages report this position.
     pub statement_bytes: usize,
     /// Number of characters from the start of the query.
     pub query_chars: usize,
@@ -116,7 +117,7 @@ pub(super) fn tokenize(query: &str, tokens_max: usize) -> Result<Vec<(Position, 
         let token = lexer.token()?;
         let last = token == Token::End;
         if last && tokens.is_empty() && !query.is_empty() {
-            // A condition that was commented out must not select everything.
+            // Reject a query that holds only comments. Treating it as empty would select every execution.
             return Err(malformed("syntax error", lexer.position, "", "the name of an attribute"));
         }
         if !last && tokens.len() == tokens_max {

@@ -32,6 +32,7 @@ impl Filter {
         3 * self.bytes() + if plans > PLAN_BYTES_MAX { 0 } else { plans }
     }
 
+    /// Estimates the memory, in bytes, of the index lookups in the filter's plans.
     pub(super) fn plan_bytes(&self) -> usize {
         let Some(condition) = &self.condition else { return 0 };
         let words = WordLookups::of(condition);

@@ -163,7 +163,8 @@ impl Filter {
         matches!(self.order_by.as_slice(), [sort] if sort.attribute.name == "WorkflowId" && !sort.descending)
     }
 
-    /// Returns whether the matches can be counted from the counters alone, which are kept by status, type and division.
+    /// Returns whether the matches can be counted without a scan, from the stored counters. Those count executions by
+    /// status, workflow type and namespace division.
     pub fn is_countable_from_counters(&self) -> bool {
         const COUNTED: [&str; 3] = ["ExecutionStatus", "WorkflowType", NAMESPACE_DIVISION];
         self.condition.as_ref().is_none_or(|condition| condition.mentions_only(&COUNTED))

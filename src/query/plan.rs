@@ -101,6 +101,7 @@ impl WordLookups {
     }
 }
 
+/// Returns the alternative plans for `condition`. Each plan is a union of index ranges that contains every match.
 pub(super) fn plans(condition: &Condition, words: WordLookups) -> Vec<Vec<Access>> {
     let plans = |part| plans(part, words);
     match condition {
@@ -277,7 +278,8 @@ fn index_lookups(attribute: &Attribute, check: &Check) -> Option<Vec<Access>> {
     }
 }
 
-/// Returns a probe for an inclusive range. -0.0 equals 0.0 but has its own key just before it, so a zero covers both.
+/// Returns a probe for an inclusive range. -0.0 equals 0.0, but has a separate index key that sorts just before the key
+/// of 0.0. A bound of zero is therefore widened to include both keys.
 fn range(kind: Kind, from: Option<Value>, to: Option<Value>) -> Probe {
     let with_zero = |zero| move |value| if value == Value::Double(0.0) { Value::Double(zero) } else { value };
     Probe::Between(kind, from.map(with_zero(-0.0)), to.map(with_zero(0.0)))

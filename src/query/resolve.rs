@@ -84,12 +84,15 @@ pub struct Sort {
     pub descending: bool,
 }
 
+/// Converts a syntax tree into a filter, looking up attributes in `names`. For a user's query, also adds the condition
+/// that restricts it to the right kind of execution.
 pub(super) fn resolve(query: &Query, names: &Names<'_>) -> Result<Filter, FilterError> {
     let group_by_status = group_by_status(query, names)?;
     let order_by = order_by(query, names)?;
     let mut resolver = Resolver { names, mentions_division: false, words: 0 };
     let condition = query.condition.as_ref().map(|expr| resolver.condition(expr)).transpose()?;
-    // A printed filter was already merged and checked, and the server's added conditions could push it over the limit.
+    // Skip merging and the limit on comparisons for a printed filter. Both were applied to the user's original query,
+    // and the conditions that the server has added since could push the filter over the limit.
     let condition = match condition {
         Some(condition) if !matches!(names, Names::Typed) => Some(check_comparison_count(merge_lists(condition))?),
         condition => condition,
@@ -225,7 +228,7 @@ impl Resolver<'_> {
             return Err(FilterError::Invalid(message));
         }
         let query = TextQuery::new(text);
-        // Checked here as well, so that a large query is not tokenized in full.
+        // Check the limit on comparisons here too, so that an oversized query fails before all of it is tokenized.
         self.words += query.token_count();
         if self.words > COMPARISONS_MAX { Err(too_many_comparisons()) } else { Ok(query) }
     }

@@ -27,7 +27,8 @@ pub(super) const TOKENS_MAX: usize = 128 << 10;
 const QUERY: Limits = Limits { bytes: 2 << 20, tokens: TOKENS_MAX, depth: 200 };
 /// Predicates have a lower limit because they are evaluated as written, without an index.
 const PREDICATE: Limits = Limits { bytes: 256 << 10, ..QUERY };
-/// Printing a filter adds a type to each name, parentheses around each AND and OR, and a NOT to each negative test.
+/// Printed filters have higher limits, because printing adds a type to each name, parentheses around each AND and OR,
+/// and a NOT to each negative test.
 const PRINTED: Limits = Limits { bytes: 4 * QUERY.bytes, tokens: 2 * QUERY.tokens, depth: 3 * QUERY.depth };
 
 /// The syntax tree of a query.

@@ -82,13 +82,14 @@ impl TextQuery {
         self.terms.iter().map(Vec::len).sum()
     }
 
+    /// Returns whether the tokens of any term occur consecutively in `value`.
     pub(super) fn matches(&self, value: &str) -> bool {
         let value = tokens(value);
         self.terms.iter().any(|term| value.windows(term.len()).any(|window| window == term.as_slice()))
     }
 
-    /// Returns index lookups that together find every matching value. A single range covers everything after the first
-    /// `letters` letters of a token.
+    /// Returns index lookups that together find every matching value. Each of the first `letters` letters of a token
+    /// gets separate lookups for its spellings. A single range covers all spellings of the rest of the token.
     pub(super) fn probes(&self, letters: usize) -> Vec<Probe> {
         // A match contains every token of a term. The longest one is likely to be the rarest.
         let longest = self.terms.iter().filter_map(|term| term.iter().max_by_key(|token| token.len()));
@@ -140,7 +141,9 @@ fn probes(token: &str, letters: usize) -> Vec<Probe> {
             probes.push(Probe::Word(prefix.to_owned()));
         }
         let variants = FOLDS.iter().find(|(base, _)| *base == letter).map_or("", |(_, variants)| variants);
-        // Other alphabets rarely follow a Latin prefix, so after the first letter one range covers both Latin blocks.
+        // Accented Latin letters lie in two Unicode blocks, with most other alphabets between them. The first letter
+        // gets one range per block, to skip words in those alphabets. For later letters, one range covers both blocks,
+        // because letters of other alphabets rarely follow a Latin prefix.
         let split = variants.find(|c| at == 0 && c >= LATIN_ADDITIONAL).unwrap_or(0);
         let blocks = [variants.get(..split), variants.get(split..)];
         for block in blocks.into_iter().flatten() {

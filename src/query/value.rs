@@ -38,7 +38,8 @@ impl Value {
             (Self::Time(a), Self::Time(b)) => Some(a.cmp(b)),
             (Self::Double(a), Self::Double(b)) => a.partial_cmp(b),
             (Self::Int(a), Self::Double(b)) => {
-                // The conversion rounds. Ties are broken exactly, because lists of values are sorted by this order.
+                // Converting the integer to `f64` may round it, so break a tie by comparing both values as integers.
+                // The order must be exact, because lists of values are sorted by it.
                 Some((*a as f64).partial_cmp(b)?.then(i128::from(*a).cmp(&(*b as i128))))
             }
             (Self::Double(_), Self::Int(_)) | (Self::Int(_), Self::Status(_)) => {
@@ -91,7 +92,7 @@ pub(super) fn value(attribute: &Attribute, written_as: &str, literal: &Literal) 
     }
 }
 
-/// Parses a time that does not fit in an integer literal, which a filter prints as quoted nanoseconds.
+/// Parses a time that does not fit in an integer literal. A printed filter writes such a time as quoted nanoseconds.
 fn printed_time(text: &str) -> Option<i128> {
     text.parse().ok().filter(|nanos| i64::try_from(*nanos).is_err())
 }

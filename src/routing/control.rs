@@ -148,7 +148,7 @@ impl ClusterControl {
         let Some(group) = self.groups.group(group_id) else {
             return Err(reply::not_found(format!("node {me} has no replica of group {group_id}")));
         };
-        // The reconciler follows the shard map, and may complete the same transfer first.
+        // The reconciler also moves leadership to match the shard map, so it may complete this transfer first.
         let is_done = || group.leadership().borrow().leader == Some(to);
         if is_done() {
             return Ok(());
@@ -167,7 +167,7 @@ impl ClusterControl {
             if let Some(ResumeOnDrop(shard)) = &paused {
                 shard.set_stopped(true);
                 let mut leads = shard.leads();
-                // Wait for the batch in flight to commit. If the shard hangs, transfer it anyway.
+                // Wait for the batch in flight to commit. If the shard hangs, transfer its leadership anyway.
                 drop(timeout(LAST_BATCH_TIMEOUT, leads.wait_for(|leads| !leads)).await);
             }
             group.transfer_leader(to).await
@@ -190,7 +190,7 @@ impl ClusterControl {
     }
 }
 
-/// Resumes a paused shard, even if the transfer is cancelled.
+/// A guard that resumes a paused shard when it is dropped, so that the shard resumes even if the transfer is cancelled.
 struct ResumeOnDrop(Shard);
 
 impl Drop for ResumeOnDrop {

@@ -1,4 +1,4 @@
-//! Hands tasks to workers: parks their polls, attaches history to tasks and seals task tokens.
+//! Hands tasks to workers. It holds each poll until a task arrives, attaches history to the task, and signs its token.
 
 mod queries;
 mod undo;
@@ -38,7 +38,7 @@ use crate::matching::{Delivered, Queues};
 use crate::memory;
 use crate::token::Tokens;
 
-/// Most events that are read for the first page of a workflow task.
+/// Maximum number of events that are read for the first history page of a workflow task.
 const PAGE_EVENTS: u32 = 256;
 /// Allowance for the tokens, names and buffer that a poll response adds to the delivered task.
 const RESPONSE_EXTRA_BYTES: usize = 16 << 10;
@@ -84,7 +84,8 @@ impl TaskDispatcher {
         let Some(delivered) = self.poll(namespace, TaskKind::Workflow, poll, deadline).await? else { return Ok(None) };
         let task = match delivered.task {
             deliver::Task::Workflow(delivery) => match self.workflow_task(namespace, *delivery) {
-                // The workflow is being quarantined. An empty response lets the worker continue with others.
+                // The workflow's history is corrupt, and the workflow is being quarantined. Return an empty response
+                // instead of the error, so that the worker polls again for the tasks of other workflows.
                 Err(rejection) if rejection.code == reply::code::DATA_LOSS => return Ok(None),
                 task => task?,
             },
@@ -216,7 +217,8 @@ impl TaskDispatcher {
         })
     }
 
-    /// Reads an eager activity's scheduled event from history if the reply lacks it, as the reply to a retry does.
+    /// Reads an eager activity's scheduled event from the history if the entity's reply does not include it. That
+    /// happens when the request was a retry.
     async fn with_scheduled(
         &self,
         entity: &EntityId,
@@ -306,7 +308,8 @@ impl TaskDispatcher {
         })
     }
 
-    /// Quarantines a workflow whose task cannot be built. If the request is lost, the task's next attempt repeats it.
+    /// Asks a workflow's shard to quarantine it, because its task cannot be built. If this request is lost, it is sent
+    /// again when the task's next attempt fails in the same way.
     fn quarantine(&self, entity: &EntityId, reason: &str) {
         const CALL_TIMEOUT: Duration = Duration::from_secs(10);
         let (router, entity) = (self.router.clone(), entity.clone());
@@ -345,8 +348,9 @@ impl TaskDispatcher {
         })
     }
 
-    /// Builds the first history page of a task, which ends with the batch that reaches `events_max`. If it is also the
-    /// last page, the virtual events are appended. Otherwise the token for the next page is returned with it.
+    /// Builds the first history page of a task. Whole batches are added until the page has at least `events_max`
+    /// events. If no events remain, the virtual events (those not persisted yet) are appended. Otherwise the token for
+    /// the next page is returned with the page.
     fn first_page(
         &self,
         entity: &EntityId,

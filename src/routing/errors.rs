@@ -28,10 +28,12 @@ pub(super) fn unavailable(message: &str) -> Rejection {
     reply::plain(reply::code::UNAVAILABLE, message)
 }
 
+/// Returns `UNAVAILABLE` for a slot that the shard map does not assign to any shard.
 pub(super) fn no_owner(slot: impl Display) -> Rejection {
     unavailable(&format!("no shard owns slot {slot}; retry"))
 }
 
+/// Returns `UNAVAILABLE` for a response from a shard's leader that is of the wrong kind for the request.
 pub(super) fn unexpected_response(group_id: u64) -> Rejection {
     unavailable(&format!("the leader of shard {group_id} sent an unexpected response; retry"))
 }

@@ -115,7 +115,8 @@ impl HistoryClient {
                 Some(response::Kind::Failed(rejection)) if rejection.code == code::RESOURCE_EXHAUSTED => {
                     return Err(rejection);
                 }
-                // A former leader may be behind. Retry until the new one is known.
+                // The node that was asked may be a former leader that lacks the events. Retry until this node learns
+                // which node leads now.
                 _ => {}
             }
             if Instant::now() + RETRY_PAUSE >= deadline {

@@ -33,8 +33,8 @@ impl NamespaceData {
         Self { router, store }
     }
 
-    /// Ensures that no shard uses metadata older than this call again; see `shard::freshness`. The requests
-    /// are charged to `namespace_id`.
+    /// Fences every shard. After this returns, no shard will ever again use metadata from before this call; see
+    /// `shard::freshness`. The memory of the requests is charged to `namespace_id`.
     ///
     /// # Errors
     /// `UNAVAILABLE` if a shard is unreachable, or its leader cannot catch up with the metadata.
@@ -60,8 +60,8 @@ impl NamespaceData {
         }
     }
 
-    /// Returns what is still stored of a namespace. Each shard lists up to `limit` runs or, if it has no runs, up to
-    /// `limit` entities.
+    /// Returns the data that the shards still store for a namespace. Each shard lists up to `limit` runs. A shard that
+    /// has no runs left lists up to `limit` entities instead.
     ///
     /// # Errors
     /// `UNAVAILABLE` if a shard has no leader or cannot read its store, or `DEADLINE_EXCEEDED`.
@@ -107,7 +107,7 @@ impl NamespaceData {
     }
 }
 
-/// Collects what `slots` still hold of a namespace.
+/// Collects the data that `slots` still hold for a namespace.
 fn scan_remains(
     store: &dyn StateStore,
     slots: std::ops::Range<Slot>,
@@ -135,7 +135,7 @@ fn scan_remains(
             ControlFlow::Break(())
         })?;
         if counters && entities.len() < limit {
-            // Purging any entity in the slot also deletes the slot's counters.
+            // The slot still has counters. Purging any entity in the slot deletes them, so list a placeholder entity.
             found.row_count += 1;
             entities.insert(placeholder_id(slot, &list.namespace_id));
         }
@@ -156,7 +156,7 @@ fn scan_remains(
                 ControlFlow::Continue(())
             })?;
         }
-        // The page is full. Entities only matter once no runs are left.
+        // Stop once the page is full of runs. Entities are only listed when no runs are left.
         if found.items.len() >= limit {
             break;
         }

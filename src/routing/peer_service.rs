@@ -27,7 +27,7 @@ use crate::transport::{Handler, Lane, PeerIdentity};
 
 /// Timeout of a request that does not specify one.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most notices that are buffered while the node starts.
+/// Maximum number of notices that are buffered while the node starts.
 const STARTUP_NOTICES_MAX: usize = 20_000;
 
 /// The handler of the internal port. It exists before the rest of the node, and rejects requests until
@@ -36,8 +36,9 @@ const STARTUP_NOTICES_MAX: usize = 20_000;
 pub struct PeerHandler {
     service: Arc<OnceLock<Arc<PeerService>>>,
     groups: Arc<OnceLock<Groups>>,
-    /// Notices received during startup, with their senders. They must not be dropped: polls and offers are only resent
-    /// after ten seconds, and a task that was delivered to a poll of the previous process has to be undone.
+    /// Notices received during startup, with their senders. They are kept for two reasons. A lost poll or offer is
+    /// resent only after ten seconds. Also, a notice may deliver a task to a poll that ended when this node restarted,
+    /// and the start of that task has to be undone.
     startup_notices: Arc<Mutex<Vec<(u64, notice::Kind)>>>,
 }
 
@@ -97,7 +98,7 @@ impl Handler for PeerHandler {
         let mut startup_notices = self.startup_notices.lock();
         match self.service.get() {
             Some(service) => service.handle_notice(from.node_id, kind),
-            // A delayed clock reading would be wrong, and the next one arrives soon.
+            // Drop clock notices: a reading would be stale by the time it is processed, and the next one arrives soon.
             None if matches!(kind, notice::Kind::Clock(_)) || startup_notices.len() >= STARTUP_NOTICES_MAX => {}
             None => startup_notices.push((from.node_id, kind)),
         }
@@ -194,8 +195,8 @@ impl PeerService {
             request::Kind::Meta(call) => {
                 let leads = self.router.metadata().group().leadership().borrow().is_local;
                 match call.kind {
-                    // Forward the update to the leader. A node that moved may reach only this node, and the leader
-                    // still has its old address.
+                    // Forward the member's update to the leader. A node whose address has changed may be able to reach
+                    // only this node, and the leader cannot contact it because the leader still has its old address.
                     Some(meta_call::Kind::UpdateMember(member)) if !leads && member.node_id == from.node_id => {
                         match self.router.metadata().call(meta_call::Kind::UpdateMember(member), deadline).await {
                             Ok(reply) => response::Kind::Meta(reply),

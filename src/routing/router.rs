@@ -25,13 +25,13 @@ use crate::metadata::{Meta, MetaView};
 use crate::shard::{CallError, Shard, Shards};
 use crate::transport::{PeerError, Peers};
 
-/// How long a call waits for a shard to elect a leader. It outlasts an election, because some clients never retry. It
-/// is well under ten seconds, because no client retries a call that has lasted that long.
+/// How long a call waits for a shard to elect a leader. This is longer than an election takes, because some clients
+/// never retry. It is well under ten seconds, because no client retries a call that has already lasted ten seconds.
 pub(super) const LEADERLESS_MAX: Duration = Duration::from_secs(2);
 /// The leaderless timeout of a history long poll. It is longer because an error here would reach the application: SDKs
 /// do not retry a call that has lasted more than ten seconds.
 const LEADERLESS_LONG_POLL_MAX: Duration = Duration::from_secs(5);
-/// Most leader hints that are followed in a row without a pause.
+/// Maximum number of consecutive redirects to another leader that a call follows without pausing.
 const HOPS_MAX: u32 = 2;
 /// Pause before an entity request is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(15);
@@ -238,7 +238,8 @@ impl Router {
                 None => Attempt::NotExecuted(None),
             };
             let now = Instant::now();
-            // The timeout runs from the first failure, and restarts after an attempt that was a long poll.
+            // Give up once `leaderless_timeout` has passed since the first failed attempt. If this attempt itself took
+            // that long, as a long poll does, the timeout starts again from now.
             let begun = give_up.filter(|_| now.duration_since(asked) < leaderless_timeout);
             let give_up = *give_up.insert(begun.unwrap_or_else(|| deadline.min(now + leaderless_timeout)));
             match attempt {
@@ -347,7 +348,7 @@ impl Router {
     }
 
     /// Returns whether this node cannot reach a quorum of the shard, so that waiting for an election is pointless.
-    /// Always false just after startup, when no peer has made contact yet.
+    /// Always returns false just after startup, because the peers have not had time to make contact yet.
     fn is_cut_off_from(&self, shard: &record::Shard) -> bool {
         let is_reachable = |node: &&u64| **node == self.inner.me || !self.inner.peers.is_silent(**node);
         let reachable = shard.replicas.iter().filter(is_reachable).count();
@@ -480,7 +481,7 @@ async fn ask_shard(
         }
     };
     let outcome = timeout_at(deadline, call).await.ok()?;
-    // The actor sheds a message whose deadline has passed.
+    // The actor also returns `Busy` when it drops a message whose deadline has passed.
     let has_expired = matches!(outcome, Err(CallError::Busy)) && deadline <= Instant::now();
     (!has_expired).then_some(outcome)
 }

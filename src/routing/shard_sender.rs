@@ -52,12 +52,14 @@ impl ShardSender {
         }
         let mut reply = self.router.ask(entity, Ask::Input(Box::new(input)), deadline).await?;
         if let Some(ReplyKind::ChildOutcome(outcome)) = &mut reply.kind {
-            // Boxed because it is rare, and would enlarge the future of every delivery.
+            // This future is boxed because the case is rare, and inlining it would enlarge the future of every
+            // delivery.
             Box::pin(self.read_child_outcome(entity, outcome, deadline)).await?;
         }
         Ok(reply)
     }
-    /// Fills in a closed child's close event for a parent that was reset. It stays empty if the run has been deleted.
+    /// Reads a closed child's close event into `outcome`, for a parent workflow that was reset. The event is left unset
+    /// if the child's run has been deleted.
     ///
     /// # Errors
     /// Fails if the history is temporarily unavailable. The delivery is then retried.

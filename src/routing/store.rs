@@ -34,8 +34,8 @@ impl LocalStore {
         EventReader { store: Arc::clone(&self.store), tasks: self.tasks.clone() }
     }
 
-    /// Reports a failed read, which stops the node if a file is corrupt. Returns the error for the caller, who can
-    /// retry on the next leader.
+    /// Reports a failed read, which stops the node if a file is corrupt. Returns the error to send to the caller, who
+    /// can retry once another node leads the shard.
     pub(super) fn read_failed(&self, error: &Error) -> Rejection {
         self.failures.report(error);
         unavailable(&error.to_string())

@@ -28,7 +28,7 @@ use crate::visibility::{SearchError, page_bytes, rows_in_page, search};
 const SHORT_SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time limit of a long search on one shard.
 const LONG_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most bytes of query text in flight to shards at once. A large query is sent to a few shards at a time.
+/// Maximum bytes of query text in flight to shards. A large query is therefore sent to only a few shards at once.
 const QUERY_FAN_OUT_BYTES: usize = 2 << 20;
 
 /// Runs visibility queries and audits across all shards, and serves this node's part of them.
@@ -37,9 +37,9 @@ pub struct VisibilityClient {
     router: Router,
     store: LocalStore,
     memory: Arc<Budget>,
-    /// Limits first attempts to one per core.
+    /// Limits the concurrent first attempts of searches to one per CPU core.
     searches: Arc<Semaphore>,
-    /// Limits long searches to one per two cores.
+    /// Limits the concurrent long searches to one for every two CPU cores.
     long_searches: Arc<Semaphore>,
 }
 
@@ -92,8 +92,9 @@ impl VisibilityClient {
         Ok(total)
     }
 
-    /// Returns the next matches of a scan from the shard that owns its position. The page has fewer than twice
-    /// `page_size` rows and may be empty. The scan is complete when the page's `next` reaches the scan's `end_slot`.
+    /// Returns the next matches of a scan, from the shard that owns the slot at which the scan continues. The page has
+    /// fewer than twice `page_size` rows and may be empty. The scan is complete when the page's `next` position reaches
+    /// the scan's `end_slot`.
     ///
     /// # Errors
     /// The same as for [`VisibilityClient::list`].
@@ -196,11 +197,12 @@ impl VisibilityClient {
             self.store.read(move |store| {
                 // The search keeps running if its caller gives up, so it must keep its permit and memory too.
                 let _held = (permit, reservation);
-                // Parse late: thousands of searches may be queued, and a filter is many times larger than its text.
+                // Parse the query only now that the search runs. Thousands of searches may be queued, and a parsed
+                // filter takes many times more memory than its text.
                 Filter::from_text(&list.query).map(|filter| search(store, slots, &filter, &list, time_max))
             })
         };
-        // With more searches than cores, each would exceed the short limit and have to be repeated.
+        // If more searches ran than there are cores, each would exceed `SHORT_SEARCH_TIMEOUT` and have to be repeated.
         let Some(permit) = acquire_permit(&self.searches, deadline).await else { return busy() };
         let mut found = run_search(SHORT_SEARCH_TIMEOUT, permit).await;
         if let Ok(Err(SearchError::TooLong)) = found {
@@ -218,7 +220,7 @@ impl VisibilityClient {
     }
 }
 
-/// The leading rows of the pages that shards have returned so far. Never holds more than one page.
+/// The rows that sort first among all pages that the shards have returned so far. Holds at most one page of rows.
 #[derive(Debug, Default)]
 struct Merged {
     rows_max: usize,

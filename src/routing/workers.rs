@@ -17,7 +17,7 @@ use super::{Result, Router};
 use crate::matching::Queues;
 use crate::memory::{self, Account, Charge, Priority, Tenant, weigh};
 
-/// Most bytes of memory for one heartbeat. An SDK's heartbeat takes a few thousand.
+/// Maximum memory for one heartbeat, in bytes. A heartbeat from an SDK takes a few thousand bytes.
 const HEARTBEAT_BYTES_MAX: usize = 256 << 10;
 /// Minimum interval between sweeps for expired heartbeats.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -39,7 +39,8 @@ pub struct WorkerRegistry {
 struct Heartbeats {
     /// Keyed by namespace id and worker instance key.
     workers: HashMap<(String, String), (Instant, Box<WorkerHeartbeat>, Charge)>,
-    /// Time of the last sweep. Sweeps are needed because a worker gets a new key each time it starts.
+    /// When expired heartbeats were last removed. A worker gets a new key each time it starts, so the entries of old
+    /// workers are never overwritten and have to be swept.
     swept_at: Option<Instant>,
 }
 
@@ -127,8 +128,8 @@ impl WorkerRegistry {
         Ok(latest.into_values().filter(|heartbeat| heartbeat.status() != WorkerStatus::Shutdown).collect())
     }
 
-    /// Ends a worker's polls of one task queue on every node, and closes its sticky queue. Its polls of other queues
-    /// continue, because a worker that replaces its client shuts down only a part of itself.
+    /// Ends a worker's polls of one task queue on every node, and closes its sticky queue. The worker's polls of other
+    /// queues continue, because a worker also sends this request when it replaces its client and keeps running.
     pub async fn shutdown_worker(&self, namespace_id: &str, request: ShutdownWorkerRequest) {
         let mut kinds = [TaskKind::Workflow, TaskKind::Activity, TaskKind::Nexus].map(i32::from).to_vec();
         // `TaskKind` uses the API's enum values. An empty list means all types.
@@ -169,7 +170,7 @@ impl WorkerRegistry {
         }
         self.queues.end_polls(|queue, poll| {
             let own = !instance.is_empty() && poll.worker_instance_key == *instance;
-            // No other worker polls a sticky queue.
+            // A sticky queue belongs to a single worker, so all polls of it can be ended.
             queues.contains(queue) && (own || *queue == sticky)
         });
         if !sticky.name.is_empty() {
@@ -177,6 +178,7 @@ impl WorkerRegistry {
         }
     }
 
+    /// Responds to another node's request for the heartbeats that this node holds for a namespace.
     pub(super) fn serve_list_workers(&self, namespace_id: &str) -> response::Kind {
         match self.local_heartbeats(namespace_id) {
             Ok(heartbeats) => response::Kind::Workers(bristlecone_proto::node::WorkerList { heartbeats }),

@@ -22,11 +22,11 @@ use super::{EntityRequest, HistoryClient, Result, Router};
 
 /// Events per history read during a reset.
 const PAGE_EVENTS: u32 = 1_000;
-/// Most attempts at a reset. It is retried when a history grows after it was read.
+/// Maximum number of attempts at a reset. A reset is retried if a history grows after it was read.
 const RESET_ATTEMPTS_MAX: u32 = 10;
-/// Most runs that a reset searches for events to reapply.
+/// Maximum number of runs that a reset searches for events to reapply.
 const RUNS_MAX: usize = 1_000;
-/// Most bytes of history in one reset, all of which go to the shard's leader in one message.
+/// Maximum bytes of history in one reset. All of this history is sent to the shard's leader in one message.
 const HISTORIES_BYTES_MAX: usize = 48 << 20;
 
 /// Updates and resets workflows. Cheap to clone.
@@ -91,7 +91,8 @@ impl WorkflowClient {
         Ok(ExecuteMultiOperationResponse { responses: responses.into() })
     }
 
-    /// Makes a call that waits in the leader's memory, and resends it if the leader fails during a long wait.
+    /// Sends a request that the shard's leader holds in memory until it can respond. Sends the request again if the
+    /// leader becomes unavailable after the request has waited for a long time.
     async fn call_waiting<R: EntityRequest + Clone>(
         &self,
         entity: &EntityId,
@@ -170,7 +171,7 @@ impl WorkflowClient {
         Ok(())
     }
 
-    /// Reads the history of the run to reset, and of each run that it continued as.
+    /// Reads the history of the run to reset, and of each later run that followed it through continue-as-new.
     async fn histories(
         &self,
         entity: &EntityId,

@@ -11,6 +11,7 @@ use super::quorum::Survey;
 use super::{Admin, POLL_INTERVAL, STATUS_TIMEOUT};
 use crate::metadata::META_GROUP;
 
+/// Handles `LeaveNode`. If the node cannot be removed before the deadline, the response reports the remaining work.
 pub(crate) async fn leave_node(
     admin: &Admin,
     request: LeaveNodeRequest,
@@ -48,8 +49,9 @@ pub(crate) async fn leave_node(
 async fn replicas_on(admin: &Admin, node_id: u64) -> u32 {
     let view = admin.meta.view();
     let mapped = view.shards().filter(|shard| shard.replicas.contains(&node_id)).count();
-    // Only a group's leader knows that the group no longer needs the node. This includes the meta group. The node may
-    // be briefly unresponsive while it holds data that the group depends on, and a removal cannot be undone.
+    // Ask the leader of every group, including the meta group, because only a leader knows that its group no longer
+    // needs the node. Silence proves nothing: the node may be briefly unresponsive while it holds data that a group
+    // depends on, and a removal cannot be undone.
     let members = view.present_members().map(|member| member.node_id);
     let asked = members.map(|member| async move { (member, admin.control.status_of(member, STATUS_TIMEOUT).await) });
     let reports = join_all(asked).await;

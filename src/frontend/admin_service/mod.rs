@@ -1,9 +1,9 @@
 //! Handlers for the admin service, which `bristlecone cluster` calls on the API port of any node.
 //!
 //! # Contract
-//! Each RPC has its own file. A slow operation (drain, leave) records the desired member state, which every node's
-//! reconciler acts on, and then waits until the caller's deadline. The response reports the remaining work, and
-//! repeating the call resumes the wait.
+//! Each RPC has its own file. A slow operation (drain, leave) records the desired state of the member in the metadata,
+//! and every node's reconciler acts on that state. The call then waits for the result, at most until the caller's
+//! deadline. The response reports the remaining work, and repeating the call resumes the wait.
 
 mod check_visibility;
 mod cluster_status;

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A removed node never comes back, so a group that needs it for a quorum is lost even if all disks are intact. Only
-//! voters that respond count towards the quorum: one that is down may be the next to be declared dead.
+//! voters that respond count towards the quorum, because a voter that is down now may never come back either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -60,11 +60,12 @@ impl Survey {
         let leaders = replicas.iter().filter(|(reporter, status)| status.leader == **reporter);
         let leader = leaders.map(|(_, status)| *status).max_by_key(|status| status.term);
         if leader.is_none() && replicas.values().all(|status| status.voters.is_empty()) {
-            // The shard map runs ahead of the actual membership, so it cannot prove that the node is not a voter.
+            // No replica reports the group's voters, so assume that the group needs the node. The shard map cannot
+            // prove otherwise, because it changes before the group's actual membership does.
             return true;
         }
 
-        // The leader's latest membership may be uncommitted, so the memberships that its voters report also count.
+        // The leader's latest membership may be uncommitted, so also check the membership that each voter reports.
         let is_current = |reporter: u64| leader.is_none_or(|leader| leader.voters.contains(&reporter));
         let current = replicas.iter().filter(|(reporter, _)| is_current(**reporter));
         let mut voter_sets: Vec<&[u64]> = current.flat_map(|(_, status)| voter_sets(status)).collect();

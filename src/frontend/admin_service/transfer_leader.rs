@@ -27,7 +27,7 @@ pub(crate) async fn transfer_leader(
         if !shard.replicas.contains(&node_id) {
             return Err(reply::failed_precondition(format!("node {node_id} has no replica of group {group_id}")));
         }
-        // Otherwise the reconciler would move leadership back to the previously preferred leader.
+        // Record the new preferred leader. Otherwise the reconciler would move leadership back to the previous one.
         if shard.preferred_leader != node_id {
             let preferred = Shard { preferred_leader: node_id, ..(**shard).clone() };
             admin.meta.call(meta_call::Kind::PutShard(preferred), deadline).await?;

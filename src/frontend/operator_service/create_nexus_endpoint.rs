@@ -92,7 +92,8 @@ fn url_issue(url: &str, bytes_max: usize) -> Option<String> {
     url.parse::<http::Uri>().err().map(|error| format!("invalid target URL: {error}"))
 }
 
-/// Syntax errors that Temporal reports before it looks at the scheme, in the words of Go's URL parser.
+/// Returns the syntax error in `url`, if it is one that Temporal reports before it checks the scheme. The messages are
+/// those of Go's URL parser.
 fn syntax_error(url: &str, scheme: &str) -> Option<String> {
     if url.chars().any(|c| c.is_ascii_control()) {
         return Some("net/url: invalid control character in URL".to_owned());

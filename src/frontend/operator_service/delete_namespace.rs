@@ -48,13 +48,14 @@ pub async fn handle(
     let meta = frontend.meta();
     let new_name = deleted_name(&namespace, |name| meta.namespace(name).is_some())?;
     if new_name != namespace.name {
-        // Otherwise a stale leader could acknowledge writes that are meant for the name's next owner.
+        // Fence the shards before the name is freed. Otherwise a leader with stale metadata could acknowledge writes to
+        // this namespace that are meant for a new namespace of the same name.
         if !planted::has(Bug::NameFreedEarly) {
             frontend.namespace_data().fence_shards(&namespace.id, call.work_deadline()).await?;
         }
         let rename = RenameNamespace { id: namespace.id, new_name: new_name.clone() };
         match frontend.metadata().call(meta_call::Kind::RenameNamespace(rename), call.work_deadline()).await {
-            // An empty namespace can be removed completely before it is renamed.
+            // Ignore NOT_FOUND: the deletion job may remove an empty namespace completely before it is renamed.
             Err(rejection) if rejection.code != reply::code::NOT_FOUND => return Err(rejection),
             Ok(_) | Err(_) => {}
         }

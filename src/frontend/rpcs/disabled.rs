@@ -27,7 +27,7 @@ pub(super) fn not_supported(rpc: &str) -> Rejection {
     plain(code::UNIMPLEMENTED, format!("method {rpc} not supported"))
 }
 
-/// This server never has remote clusters.
+/// Reports that the remote cluster was not found, because this server never has remote clusters.
 pub(super) fn remote_clusters(_: &str) -> Rejection {
     not_found("The cluster to be deleted cannot be found in clusters cache.")
 }

@@ -26,7 +26,7 @@ pub async fn handle(
     let known = match frontend.open_change_token(&entity, &request.run_id, &request.long_poll_token) {
         Ok(known) => known,
         Err(bad_token) => {
-            // NOT_FOUND for the activity takes precedence, as in Temporal 1.31.
+            // If the activity does not exist, report NOT_FOUND rather than the invalid token, as Temporal 1.31 does.
             frontend.describe_standalone(&entity, request, call.work_deadline()).await?;
             return Err(bad_token);
         }

@@ -182,6 +182,7 @@ async fn describe(
     frontend.dispatcher().describe_queue(&namespace.id, queue, kind_of(queue_type), call.work_deadline()).await
 }
 
+/// Converts the API's task queue type. An unspecified type means the workflow queue.
 pub(super) fn kind_of(queue_type: TaskQueueType) -> TaskKind {
     match queue_type {
         TaskQueueType::Unspecified | TaskQueueType::Workflow => TaskKind::Workflow,

@@ -26,7 +26,7 @@ pub async fn handle(
     let execution = check::execution(request.workflow_execution.as_ref(), limits)?;
     let reapply_type = request.reset_reapply_type;
     if ResetReapplyType::try_from(reapply_type).is_err() {
-        // Temporal reports INTERNAL, which SDKs retry.
+        // This deliberately differs from Temporal, which reports INTERNAL here. SDKs would retry that error.
         return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
     }
     let entity = entity_id(&namespace.record, &execution.workflow_id);

@@ -30,7 +30,7 @@ pub async fn handle(
     let sticky_name = sticky.map_or("", |queue| &queue.name);
     validate::length(sticky_name, "StickyTaskQueue", &frontend.settings().core).map_err(reply::invalid_argument)?;
     // Start no eager activities while a member is shutting down. If the shard loses its quorum, this call may commit
-    // although the worker never gets the response.
+    // without the worker getting the response, and the worker would never receive the activities that it started.
     if !call.supports_eager_activities || frontend.dispatcher().is_member_departing() {
         request.commands.iter_mut().for_each(without_eager_start);
     }
@@ -40,7 +40,7 @@ pub async fn handle(
     {
         started.event_time = Some(timestamp(frontend.wall()));
     }
-    // The decoded token is forwarded instead.
+    // Drop the encoded token, because the shard receives the decoded one.
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
     frontend.dispatcher().complete_workflow_task(&entity, token, request, call.work_deadline()).await

@@ -18,7 +18,7 @@ pub async fn handle(
     let token: WorkflowTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
     let namespace = frontend.token_namespace(&token.namespace_id, &request.namespace)?;
     check::identity(&request.identity, &frontend.settings().core)?;
-    // The decoded token is forwarded instead.
+    // Drop the encoded token, because the shard receives the decoded one.
     request.task_token = Bytes::new();
     let entity = entity_id(&namespace.record, &token.workflow_id);
     let input = FailWorkflowTask { token: Some(token), request: Some(request.into()) };

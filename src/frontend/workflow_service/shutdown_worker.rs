@@ -13,8 +13,8 @@ pub async fn handle(frontend: Frontend, _: Call, mut request: ShutdownWorkerRequ
     drop(frontend.record_workers(&namespace.record, request.worker_heartbeat.take().into_iter().collect()));
     let names = [&request.worker_instance_key, &request.task_queue, &request.sticky_task_queue, &request.identity];
     check_worker_names(names.iter().map(|name| name.len()).sum(), &frontend.settings().core)?;
-    // If the server does not end polls at shutdown, workers cancel their own. Some first keep polling their sticky
-    // queue for a while, so that their cached workflows can finish.
+    // If the server is configured not to end polls at shutdown, workers cancel their own polls. Some workers first keep
+    // polling their sticky queue for a while, so that their cached workflows can finish.
     if !frontend.settings_of(&request.namespace).frontend.polls_end_at_shutdown {
         request.worker_instance_key.clear();
     }

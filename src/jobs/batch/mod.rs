@@ -3,12 +3,13 @@
 //! `crate::frontend::batch` validates a job's request and defines how the job is stored as a workflow.
 //!
 //! # Contract
-//! A job is a workflow with one activity, in its namespace's `TemporalBatcher` division. It therefore inherits the
-//! behavior of workflows: durability, list and describe, stopping (by termination), retention, and id conflicts.
+//! A job is a workflow with one activity. Its `TemporalNamespaceDivision` search attribute is `TemporalBatcher`, which
+//! hides it from ordinary list queries. Because a job is a workflow, it inherits the behavior of workflows: durability,
+//! list and describe, stopping (by termination), retention, and id conflicts.
 //!
 //! The nodes are the workers for the jobs' task queue. The node that brokers the queue starts polling it when tasks are
-//! offered. The activity reads one page of a scan by workflow id, saves the page in a heartbeat, and processes it,
-//! saving the remaining executions every second.
+//! offered. The activity scans the matching executions in order of workflow id, one page at a time. It saves each page
+//! in a heartbeat before processing it. Every second, it saves which executions of the page are still unprocessed.
 //!
 //! | Crash of | What survives | Recovery |
 //! | --- | --- | --- |

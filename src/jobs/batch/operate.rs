@@ -44,7 +44,7 @@ pub struct Executor<'a> {
     pub frontend: &'a Frontend,
     /// The name of the job's namespace, which overrides the one in the request.
     pub namespace: &'a str,
-    /// The job's run id. Request ids are derived from it and the execution's run id.
+    /// The job's run id. Each request id is derived from this id and from the run id of the target execution.
     pub job_run_id: &'a str,
     pub request: &'a StartBatchOperationRequest,
     pub targets: &'a Targets<'a>,

@@ -24,7 +24,7 @@ use crate::rate_limit::RateLimiter;
 
 /// How often progress is saved in a heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Most retries for one execution.
+/// Maximum number of retries for one execution.
 const RETRIES_MAX: u32 = 50;
 
 /// The outcome of an activity attempt.
@@ -59,7 +59,8 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
         Ok(filter) => filter,
         Err(error) => return AttemptOutcome::Invalid(format!("invalid query: {error}")),
     };
-    // The job is already accepted, so the charge is forced. It is doubled because the task also holds the request.
+    // The job is already accepted, so its memory is charged even if that exceeds the budget. The request counts twice
+    // because the activity task holds a second copy of it.
     let held_bytes = 2 * weigh(&request) + filter.as_ref().map_or(0, Filter::bytes);
     let _held = frontend.memory().pinned.charge(Tenant::of(&entry.record.id), held_bytes);
     let targets =
@@ -122,7 +123,8 @@ impl Run<'_> {
         }
     }
 
-    /// Restarts a job that an earlier server version began. Its visibility page token cannot be used for a scan.
+    /// Restarts a job that an earlier server version began. That version saved its position as a visibility page token,
+    /// from which a scan cannot resume.
     async fn restart(&self, before: &Progress) -> Result<Progress, AttemptOutcome> {
         let begun = self.with_heartbeats(before, self.targets.begin()).await?.map_err(search_failed)?;
         match self.targets.request.operation {
@@ -160,7 +162,7 @@ impl Run<'_> {
         }
     }
 
-    /// Processes one execution, with retries. Returns it with whether the operation succeeded.
+    /// Processes one execution, with retries. Returns the execution and whether the operation succeeded.
     async fn process_target(&self, target: Target) -> (Target, bool) {
         let mut attempt = 0;
         let reason = loop {

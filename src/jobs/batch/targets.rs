@@ -17,7 +17,7 @@ use crate::frontend::batch::progress::{Cursor, Progress, Target};
 use crate::query::{Attribute, Check, Filter, Order, Sort, Value};
 use crate::routing::VisibilityClient;
 
-/// Executions requested per page. A page can have up to twice as many, and each heartbeat lists them.
+/// Executions requested per page. A page can have up to twice as many, and each heartbeat lists the pending ones.
 const PAGE_EXECUTIONS: u32 = 50;
 
 /// The executions of one job.
@@ -80,9 +80,9 @@ impl Targets<'_> {
         Ok(next)
     }
 
-    /// Returns the matching runs that followed the run `of`, newest first, including `of` if it still matches. Returns
-    /// none unless `of` was open when the job found it. A deletion gets up to a page of runs, and other operations get
-    /// only the newest.
+    /// Returns the matching runs that followed the run `of`, newest first, including `of` if it still matches. The list
+    /// is empty unless `of` was open when the job found it. For a deletion, it has up to a page of runs. For any other
+    /// operation, it has only the newest run.
     ///
     /// # Errors
     /// Fails if the workflow's shard did not respond.
@@ -97,7 +97,8 @@ impl Targets<'_> {
         Ok(runs(page).map(target).collect())
     }
 
-    /// Returns whether the job deletes. A deletion applies to every matching run, other jobs once per workflow id.
+    /// Returns whether the job deletes executions. A deletion applies to every matching run, whereas other operations
+    /// apply once per workflow id.
     pub fn deletes(&self) -> bool {
         matches!(self.request.operation, Some(Operation::DeletionOperation(_)))
     }

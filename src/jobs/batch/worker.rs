@@ -37,7 +37,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// An empty poll that returns sooner than this means that the node is stopping.
 const POLL_DURATION_MIN: Duration = Duration::from_secs(1);
-/// Most tasks of one namespace that a node runs concurrently.
+/// Maximum number of one namespace's tasks that a node runs concurrently.
 const JOBS_MAX: usize = 16;
 
 /// Starts a worker for each namespace id from `offered`, unless one is running. Runs until the channel closes. Each
@@ -194,7 +194,8 @@ impl Worker<'_> {
         let (frontend, namespace) = (self.frontend.clone(), self.namespace.to_owned());
         let (task_token, identity) = (task.task_token.clone(), IDENTITY.to_owned());
         let Some(end) = self.frontend.unless_draining(run(self.frontend, self.namespace, &task)).await else {
-            // Another node resumes from the last heartbeat, without waiting for it to time out.
+            // Fail the attempt now, so that another node can resume from the last heartbeat without waiting for
+            // the heartbeat timeout.
             return drop(self.fail(failure("the node that ran the job has stopped".into(), false), task_token).await);
         };
         let reported = match end {
@@ -235,7 +236,7 @@ impl Worker<'_> {
     }
 }
 
-/// Returns whether to poll again after an empty poll that started at `began`. `last` is the time of the last work.
+/// Returns whether to poll again after an empty poll that started at `began`. `last` is when the worker last had work.
 fn should_keep_polling(began: Instant, last: Instant, idle: bool) -> bool {
     began.elapsed() >= POLL_DURATION_MIN && !(idle && last.elapsed() >= IDLE_TIMEOUT)
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::TaskDispatcher;
 use crate::in_flight::Operation;
 
-/// How long an undo is retried. After that, the task's own timeouts recover it.
+/// How long an undo is retried. If it has not succeeded by then, the task is recovered when its own timeout expires.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 

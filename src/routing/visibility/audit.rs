@@ -17,12 +17,12 @@ use crate::visibility::{REPAIR_RECORDS_MAX, Repair, Suspect, audit};
 
 /// Number of slots that are audited concurrently.
 const CONCURRENT_SLOTS: usize = 6;
-/// Most audit-and-repair rounds for one slot. Each round can repair a thousand runs or more.
+/// Maximum number of audit-and-repair rounds for one slot. Each round can repair a thousand runs or more.
 const ROUNDS_MAX: usize = 10_000;
 
 impl VisibilityClient {
-    /// Audits slots from `first` onwards, and returns their reports and the slot at which to continue. Stops once `by`
-    /// has passed, but always audits at least a few slots. An empty `namespace_id` selects all namespaces.
+    /// Audits slots from `first` onwards, and returns their reports and the slot at which to continue. Stops once the
+    /// time `by` has passed, but always audits at least a few slots. An empty `namespace_id` selects all namespaces.
     ///
     /// # Errors
     /// `UNAVAILABLE` if a shard has no leader or cannot read its store, or `DEADLINE_EXCEEDED`.
