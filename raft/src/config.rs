@@ -14,8 +14,8 @@ use crate::error::Error;
 pub struct RaftConfig {
     /// Interval between a leader's heartbeats. Rounded down to milliseconds.
     pub heartbeat: Duration,
-    /// Lower bound of the election timeout. A follower without contact to its leader starts an election after the
-    /// lease plus a random time between `election_min` and `election_max`.
+    /// Lower bound of the election timeout. A follower that has lost contact with its leader first waits for the leader
+    /// lease to expire. It then waits a random time between `election_min` and `election_max`, and starts an election.
     pub election_min: Duration,
     /// Upper bound of the election timeout. It is also the leader lease.
     pub election_max: Duration,
@@ -35,13 +35,14 @@ pub struct RaftConfig {
     pub channel_size: u64,
     /// Maximum number of entries applied in one write to the state store.
     pub apply_entries_max: usize,
-    /// Entry bytes at which a write to the state store takes no further entries.
+    /// Once the entries in one write to the state store reach this many bytes, no further entries are added to it.
     pub apply_bytes_max: usize,
     /// The state store is flushed when the log has grown by this many bytes since the last flush.
     pub flush_log_bytes: u64,
     /// The state store is also flushed at this interval, if anything was applied.
     pub flush_interval: Duration,
-    /// Log bytes retained behind the flushed state, so that a replica needs no snapshot after a short outage.
+    /// How many bytes of log are kept even though their entries are already flushed to the state store. They let a
+    /// replica catch up after a short outage without a snapshot.
     pub keep_log_bytes: u64,
     /// Maximum log bytes retained for a replica that is alive but slow.
     pub keep_log_for_slow_bytes: u64,

@@ -8,7 +8,8 @@
 //! | `Begin` of epoch e | e > cursor's epoch | (e, 0, same time, next hash) |
 //! | decision (e, n, t) | e = cursor's epoch, n = cursor's number + 1, t ≥ cursor's time | (e, n, t, next hash) |
 //!
-//! The cursor also records the highest meta index of all accepted entries.
+//! In the table, e is the epoch, n the sequence number and t the shard time. Each entry also names the log index of
+//! the meta group that it depends on, and the cursor records the highest such index of all accepted entries.
 //!
 //! A decision that was based on stale in-memory state either belongs to an older epoch or leaves a gap in the
 //! sequence. It is therefore never applied, even if Raft commits it.

@@ -195,6 +195,7 @@ pub(crate) struct Request {
     pub body: Bytes,
 }
 
+/// Encodes a request whose body is a single protobuf message.
 pub(crate) fn request(kind: Kind, group: GroupId, message: &impl Message) -> Bytes {
     let mut to = BytesMut::with_capacity(REQUEST_HEAD + message.encoded_len());
     put_request_head(kind, group, &mut to);
@@ -211,6 +212,7 @@ pub(crate) fn request_with(kind: Kind, group: GroupId, message: &impl Message, t
     to.freeze()
 }
 
+/// Encodes an append request: the length-prefixed `head`, followed by each length-prefixed entry.
 pub(crate) fn append_request(group: GroupId, head: &AppendHead, entries: &[Entry]) -> Bytes {
     let bytes: usize = entries.iter().map(|entry| 4 + entry.encoded.len()).sum();
     let mut to = BytesMut::with_capacity(REQUEST_HEAD + 4 + head.encoded_len() + bytes);
@@ -263,6 +265,7 @@ pub(crate) fn decode_request(mut raw: Bytes) -> Result<Request, Status> {
     Ok(Request { kind, group, body: raw })
 }
 
+/// Encodes a successful response whose body is `message`.
 pub(crate) fn response(message: &impl Message) -> Bytes {
     let mut to = BytesMut::with_capacity(2 + message.encoded_len());
     to.put_u8(VERSION);
@@ -271,10 +274,12 @@ pub(crate) fn response(message: &impl Message) -> Bytes {
     to.freeze()
 }
 
+/// Encodes a response that has an error status and no body.
 pub(crate) fn error_response(status: Status) -> Bytes {
     Bytes::copy_from_slice(&[VERSION, status_byte(status)])
 }
 
+/// Decodes a response. The error is the status that the callee sent, or the reason why decoding failed.
 pub(crate) fn decode_response<M: Message + Default>(mut raw: Bytes) -> Result<M, Status> {
     if raw.len() < 2 {
         return Err(Status::Malformed);

@@ -101,7 +101,8 @@ pub struct Decision {
     pub number: u64,
     /// Shard time in Unix nanoseconds. It must not be earlier than that of the previous decision.
     pub time: i64,
-    /// Log index of the meta group that later leaders must have applied, or 0 for no new requirement.
+    /// The log index of the meta group that this decision depends on. Later leaders must have applied the metadata up
+    /// to this index. 0 adds no requirement.
     pub meta_index: u64,
     /// The feature level of the rows' format.
     pub feature_level: u16,
@@ -173,7 +174,8 @@ impl Group {
                 Err(ProposeError::Unknown) if self.inner.leadership.has_changed().is_err() => {
                     return Err(ProposeError::Unknown);
                 }
-                // A higher epoch was opened first, the leader has no lease yet, or the response was lost.
+                // Retry. Either a higher epoch was opened first, or the leader has no lease yet, or the response
+                // was lost.
                 Ok((Outcome::Nothing | Outcome::Rejected(_), _)) | Err(_) => {
                     tokio::time::sleep(self.inner.config.heartbeat / 10).await;
                 }
@@ -295,6 +297,7 @@ impl Group {
         self.inner.quarantined.load(Ordering::Acquire)
     }
 
+    /// Marks this replica as quarantined, which stops it from voting and from starting elections.
     pub(crate) fn quarantine(&self) {
         self.inner.quarantined.store(true, Ordering::Release);
         self.inner.core.runtime_config().elect(false);
@@ -312,7 +315,8 @@ impl Group {
         role.to_string()
     }
 
-    /// Returns this node's leader id, to which proposals are bound.
+    /// Returns the leader id (term and node id) under which this node leads. A proposal is appended only while that id
+    /// is still current.
     fn local_leader_id(&self) -> Result<CommittedLeaderId, ProposeError> {
         let metrics = self.inner.core.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -359,6 +363,7 @@ impl Group {
         }
     }
 
+    /// Returns the leader to which openraft redirects the caller, unless it is unknown or is this node.
     pub(crate) fn hint(&self, forward: &ForwardToLeader<TypeConfig>) -> Option<NodeId> {
         forward.leader_id.filter(|node| *node != self.inner.me)
     }
@@ -379,7 +384,7 @@ impl fmt::Debug for Group {
     }
 }
 
-/// Returns why a core has ended, or `None` if it was shut down on request.
+/// Returns why openraft's core task has ended, or `None` if it was shut down on request.
 pub(crate) fn fatal_reason(core: &Core) -> Option<String> {
     match &core.metrics().borrow_watched().running_state {
         Ok(()) => Some("the Raft core task exited".to_string()),

@@ -335,8 +335,10 @@ impl Node {
     /// Reconciles a group's log with its rows after a restart.
     ///
     /// openraft applies committed entries even if this node has not synced them yet, so after a crash the rows may be
-    /// ahead of the log. The log is then reset to start after the rows. An existing vote is kept; a missing one is set
-    /// from the last applied entry. A crash cannot leave the rows older than the start of the log, so that is an error.
+    /// ahead of the log. The log is then reset to start after the last applied entry. If the log has a vote, the vote
+    /// is kept. Otherwise a vote is derived from the last applied entry.
+    ///
+    /// The opposite case, in which the rows are older than the start of the log, is an error. No crash can cause it.
     async fn align_log(&self, id: GroupId, applied: &AppliedState) -> Result<(), Error> {
         let Some(applied) = applied.log_id else {
             return Ok(());
@@ -368,7 +370,8 @@ impl Node {
         let state = log.state(id);
         wait_for(|done| tombstone::raise(log, id, state.last, done)).await?;
         if let Some(vote) = state.vote.and_then(|bytes| decode_vote(bytes).ok()) {
-            // Keep the vote but mark it uncommitted, so that a future replica does not treat that node as the leader.
+            // Keep the vote, but mark it as uncommitted. Otherwise a future replica of this group would treat the node
+            // that received the vote as its leader.
             let vote = types::vote_to(&Vote { committed: false, ..vote });
             wait_for(|done| log.save_vote(id, Bytes::from(vote.encode_to_vec()), done)).await?;
         }

@@ -7,8 +7,9 @@
 //!
 //! # Contract
 //! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`].
-//! - A follower's timer is running before an election can become due. It starts within two heartbeat intervals of the
-//!   last contact with the leader, and an election waits longer than the lease, which is at least three intervals.
+//! - A follower's timer is always running before an election can become due. The timer starts within two heartbeat
+//!   intervals of the last contact with the leader. An election is not due until the lease has expired, and the lease
+//!   lasts at least three intervals.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -73,8 +74,8 @@ pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
 impl Group {
     /// Returns whether this replica was in contact with a quorum in the last `within`.
     ///
-    /// A follower must have had contact with its leader, and a leader with a majority of the voters. Knowing a leader
-    /// is not enough, because a partitioned replica keeps reporting its last one.
+    /// For a follower, this means contact with its leader. For a leader, it means contact with a majority of the
+    /// voters. It is not enough to know who the leader is, because a partitioned replica keeps reporting its last one.
     pub fn has_quorum_contact(&self, within: Duration) -> bool {
         let leadership = *self.inner.leadership.borrow();
         if !leadership.is_local {

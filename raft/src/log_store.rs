@@ -153,7 +153,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Ok(None);
         };
         let record = record::LogId::decode(bytes).map_err(|_| unreadable("commit marker"))?;
-        // A reset keeps the commit marker, so it may refer to entries that no longer exist.
+        // Resetting the log keeps the commit marker, so the marker may refer to entries that no longer exist.
         Ok(Some(types::log_id_from(&record)).min(state.last.as_ref().map(types::log_id_from)))
     }
 
@@ -175,7 +175,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        // A failure poisons the log, and the next append or vote reports it.
+        // The result is not awaited. A failure poisons the log, so the next append or vote reports it.
         self.log.truncate_after(self.shared.group, last.as_ref().map(types::log_id_to), Box::new(drop));
         Ok(())
     }
@@ -186,6 +186,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
+/// Decodes a vote that was stored in the log.
 pub(crate) fn decode_vote(bytes: Bytes) -> Result<Vote, io::Error> {
     record::Vote::decode(bytes).map(|record| types::vote_from(&record)).map_err(|_| unreadable("vote"))
 }

@@ -4,8 +4,8 @@
 //! - Appends to a replica are pipelined: several are in flight, and responses are processed in order.
 //! - A commit notification without entries is delayed briefly, so that the next append can carry it.
 //! - If a response shows that a replica lost entries it had acknowledged, the replica is *quarantined* until it is
-//!   removed from the membership. It then receives only quarantine notices. The conflict is hidden from openraft,
-//!   which assumes that it cannot happen.
+//!   removed from the membership. It then receives only quarantine notices. The response is not passed on to openraft,
+//!   because openraft assumes that a replica never loses acknowledged entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -296,6 +296,7 @@ impl Client {
     }
 }
 
+/// Encodes openraft's append request in the wire format.
 pub(crate) fn encode_append(group: crate::GroupId, request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
     let head = AppendHead {
         vote: Some(types::vote_to(&request.vote)),
@@ -305,6 +306,7 @@ pub(crate) fn encode_append(group: crate::GroupId, request: &AppendEntriesReques
     frame::append_request(group, &head, &request.entries)
 }
 
+/// Converts an append response to openraft's type. Returns `None` if the outcome is unknown or a vote is missing.
 pub(crate) fn decode_append_response(response: &AppendResponse) -> Option<AppendEntriesResponse<TypeConfig>> {
     let matched = |id: &Option<record::LogId>| id.as_ref().map(types::log_id_from);
     match response.outcome {
@@ -323,6 +325,7 @@ pub(crate) fn status_error(to: NodeId, status: Status) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(format!("node {to} responded with {status:?}")))
 }
 
+/// Returns the error that makes openraft treat a quarantined replica as unreachable.
 pub(crate) fn quarantine_error() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("the replica lost entries that it had acknowledged"))
 }

@@ -11,7 +11,8 @@ use crate::GroupId;
 /// The calls for one group are made in log order, on the task that applies entries. They must be fast and must not
 /// block.
 pub trait Observer: Debug + Send + Sync + 'static {
-    /// Called after the mutations of the entry at `index` were written to the state store, unless it was rejected.
+    /// Called after the mutations of the entry at `index` were written to the state store. It is not called for a
+    /// rejected entry.
     fn applied(&self, group: GroupId, index: u64, mutations: &Batch);
 
     /// Called after a snapshot that ends at `index` has replaced all rows of the group.

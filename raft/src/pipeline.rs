@@ -64,7 +64,8 @@ where
         Self::new(link, to, peer, input, lane, window, timeout, hold)
     }
 
-    /// Creates a pipeline for heartbeats. They bypass appends on the control lane, one at a time and without delay.
+    /// Creates a pipeline for heartbeats. They use the control lane, so they do not wait behind appends. Only one is in
+    /// flight at a time, and none is delayed.
     pub fn heartbeat(link: Arc<Link>, to: NodeId, peer: Arc<Peer>, input: S, timeout: Duration) -> Self {
         let mut pipeline = Self::new(link, to, peer, input, Lane::Control, 1, timeout, Duration::ZERO);
         pipeline.heartbeat = true;

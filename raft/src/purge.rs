@@ -5,7 +5,8 @@
 //! - The durable applied index. It is read back from the store, not assumed.
 //! - The last index of any snapshot that is being sent.
 //! - On the leader, the index of the slowest live replica, unless that replica is too many bytes behind.
-//! - A margin for replicas with a short outage, which is limited by size and by age.
+//! - An index that keeps the most recent entries, so that a replica can catch up after a short outage. This margin is
+//!   limited by size and by age.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -138,7 +139,8 @@ fn slowest_live_replica(group: &Group, marks: &VecDeque<Mark>, now: Mark, config
     let (replicas, acks) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
     let live = |node| acks.get(node).copied().flatten().is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT);
     let near = |index: u64| {
-        // A replica that is behind all marks lacks at least the bytes appended since the oldest mark.
+        // If the replica is behind even the oldest mark, use that mark. The replica lacks at least the bytes that were
+        // appended since then.
         let mark = marks.iter().rev().find(|mark| mark.index <= index).or(marks.front());
         let behind = mark.map_or(0, |mark| now.bytes - mark.bytes);
         behind <= config.keep_log_for_slow_bytes

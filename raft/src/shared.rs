@@ -242,6 +242,7 @@ fn membership_of(state: &record::GroupState) -> Option<StoredMembership> {
     }
 }
 
+/// Converts an error of the state store to this crate's error type.
 pub(crate) fn storage(error: bristlecone_storage::state::Error) -> Error {
     Error::Storage(error.to_string())
 }

@@ -143,13 +143,14 @@ impl Snapshots {
         self.require_disk_space(shared)?;
         let staging = self.new_staging("cut", shared.group)?;
         let (store, group) = (shared.store.clone(), shared.group);
-        // The closure owns the directory, because it keeps running if this future is dropped.
+        // The closure owns the staging directory, because the closure keeps running if this future is dropped.
         let export = move || {
             let view = store.view();
             let applied = AppliedState::read(group, &*view)?.ok_or(Error::NoSuchGroup(group))?;
             let mut ranges = vec![keys::group_rows(group)];
             if let Some(extent) = &applied.extent {
-                // The planted bug keeps at least the first slot, or the cluster could not bootstrap.
+                // The planted bug exports only half of the slots. Round up, so that the first slot is always included.
+                // Without it, the cluster could not bootstrap.
                 let half = (extent.first_slot + extent.end_slot).div_ceil(2);
                 let short = record::Extent { end_slot: half, ..*extent };
                 ranges.insert(0, slots(if planted::has(Bug::SnapshotCutShort) { &short } else { extent }));
@@ -236,7 +237,8 @@ impl Snapshots {
                 return Err("a file is longer than announced".to_string());
             }
             let crc = crc32c::crc32c_append(transfer.crc, &bytes);
-            // Reject a corrupt file now. A failed install would stop this node, although the sender is at fault.
+            // Reject a corrupt file now. Otherwise installing it would fail and stop this node, even though the fault
+            // lies with the sender.
             if chunk.offset + bytes.len() as u64 == file.bytes && crc != file.crc {
                 return Err("file checksum mismatch".to_string());
             }

@@ -20,7 +20,8 @@ use crate::types::{self, Vote};
 
 /// Assumed minimum rate at which a receiver verifies and installs a snapshot, in bytes per second.
 const INSTALL_BYTES_PER_SECOND: u64 = 8 << 20;
-/// How often the reservation at the receiver is renewed during the export. It can be evicted after a minute of idling.
+/// How often the sender renews its reservation at the receiver while it exports the snapshot. The receiver may evict a
+/// reservation that has been idle for a minute.
 const RESERVATION_RENEW_INTERVAL: Duration = Duration::from_secs(20);
 /// Delay after a failed transfer.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -31,7 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Shared>) -> Result<Vote, Error> {
     let sent = try_send(link, to, vote, shared).await;
     if let Err(error @ (Error::Rejected(_) | Error::Storage(_))) = &sent {
-        // This may be the only sign of a failing disk, because a replica that waits for a snapshot writes no entries.
+        // This warning may be the only sign that the receiver's disk is failing, because a replica writes no entries
+        // while it waits for a snapshot.
         tracing::warn!(group = shared.group, peer = to, %error, "failed to send a snapshot");
     }
     if sent.is_err() {

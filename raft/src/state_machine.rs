@@ -31,7 +31,8 @@ use crate::types::{LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::Snapshot<crate::types::CommittedLeaderId, u64, crate::types::Member, SnapshotData>;
 
-/// Maximum number of rows to write on a runtime thread. This many take a few milliseconds; more would delay heartbeats.
+/// Maximum number of rows to write on a runtime thread. A write of this size takes a few milliseconds, and a larger one
+/// would delay heartbeats.
 const INLINE_ROWS_MAX: usize = 4_096;
 
 /// One group's state machine.
@@ -45,7 +46,8 @@ pub struct StateMachine {
     state_key: Vec<u8>,
     /// The keys that entries may write, derived from the extent.
     writable: Option<KeyRange>,
-    /// Dropped with the state machine, which openraft stops some time after the core.
+    /// Dropped together with the state machine, which closes the channel. openraft stops the state machine some time
+    /// after it stops the group's core task.
     running: watch::Sender<()>,
 }
 

@@ -3,13 +3,15 @@
 //!
 //! # Contract
 //! An entry is committed because a quorum holds it, and each member of that quorum must reject candidates that lack
-//! it. A replica that was removed and added again is empty, but a lagging node with the old membership still counts
-//! its vote. So the replica neither grants a vote to a log that ends before its tombstone, nor campaigns with one.
-//! An empty replica without a tombstone votes normally. Once the replica has caught up, its own log is at least as
-//! recent and the tombstone has no effect.
+//! it. A replica that was removed and added again is empty, so it would no longer reject them. Its vote still matters,
+//! because a lagging node with the old membership counts it.
 //!
-//! The tombstone is stored in the node's log as the vote of a pseudo-group. Earlier server versions preserve that vote
-//! but ignore it. Each group has at most one tombstone.
+//! The replica therefore does not vote for a candidate whose log ends before the tombstone. It also does not campaign
+//! while its own log ends before the tombstone. An empty replica without a tombstone votes normally. Once the replica
+//! has caught up, its own log is at least as recent as the tombstone, which then has no effect.
+//!
+//! The tombstone is stored in the node's log as the vote of a pseudo-group: a group id that no real group uses. Earlier
+//! server versions preserve that vote but ignore it. Each group has at most one tombstone.
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Done, Log};

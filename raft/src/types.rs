@@ -93,6 +93,7 @@ pub(crate) fn vote_from(record: &record::Vote) -> Vote {
     Vote { leader_id: LeaderId { term: record.term, node_id: record.node_id }, committed: record.committed }
 }
 
+/// Converts a membership to its record. `log_id` identifies the entry that introduced the membership.
 pub(crate) fn membership_to(log_id: Option<&LogId>, membership: &Membership) -> record::Membership {
     record::Membership {
         log_id: log_id.map(log_id_to),
@@ -124,6 +125,7 @@ pub(crate) fn stored_membership_to(stored: &StoredMembership) -> record::Members
     membership_to(stored.log_id().as_ref(), stored.membership())
 }
 
+/// Converts a membership record, including its log id. Returns `None` if a voter is not among the members.
 pub(crate) fn stored_membership_from(record: &record::Membership) -> Option<StoredMembership> {
     Some(StoredMembership::new(record.log_id.as_ref().map(log_id_from), membership_from(record)?))
 }

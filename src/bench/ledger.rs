@@ -132,7 +132,8 @@ impl Ledger {
         self.inner.lock().latencies.count.saturating_record(micros(due.elapsed()));
     }
 
-    /// Records that a scheduled workflow reached a worker, having started `start_after` past its due time.
+    /// Records that a workflow started by a schedule reached a worker. `start_after` is how long after its due time the
+    /// workflow started.
     pub fn record_scheduled_start(&self, number: u64, run_id: &str, start_after: Duration) {
         let due = self.started_at.elapsed().saturating_sub(start_after);
         let mut inner = self.inner.lock();
@@ -150,8 +151,9 @@ impl Ledger {
         self.inner.lock().waiting_by_priority = Some(waiting);
     }
 
-    /// Records that a workflow reached a worker. At most `concurrency` workflows can be in flight, so the delivery is
-    /// out of order if a higher priority still has more than that many undelivered.
+    /// Records that a workflow reached a worker, and checks the priority order. Up to `concurrency` workflows can be in
+    /// flight to the workers. So the delivery counts as out of order only if more than `concurrency` workflows of some
+    /// higher priority are still undelivered.
     pub fn record_delivery(&self, priority: u64, concurrency: u64) {
         let mut inner = self.inner.lock();
         let Some(waiting) = &mut inner.waiting_by_priority else { return };

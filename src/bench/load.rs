@@ -1,4 +1,5 @@
-//! Generates starts and calls, in a closed loop or at a fixed rate, and verifies the outcomes.
+//! Generates starts and calls, and verifies the outcomes. The load is either a closed loop, which keeps a fixed number
+//! of operations in flight, or a fixed rate.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,7 +57,8 @@ pub async fn start_all(config: &Config, client: &Client, plan: &Arc<Plan>, ledge
             }
         }
     };
-    // The rate applies to the measured calls, not to starting their receivers.
+    // In a scenario that measures calls, the rate applies to those calls. The workflows that receive the calls are
+    // started without a rate limit.
     let rate = config.rate.filter(|_| config.scenario.calls().is_none());
     let concurrency = if config.scenario == Scenario::Latency { 1 } else { config.concurrency };
     let drive = drive(plan.workflows(), concurrency, rate, one);

@@ -145,7 +145,7 @@ impl Pass {
         }
         let is_calls = scenario.calls().is_some();
         if is_calls || scenario == Scenario::Schedules {
-            // Create the receivers or schedules before measuring.
+            // Before measuring, create the schedules, or start the workflows that will receive the calls.
             self.start_all().await?;
         }
         if scenario == Scenario::Schedules {
@@ -183,7 +183,7 @@ impl Pass {
             progress.abort();
         }
         if is_calls && !scenario.has_workers() && self.plan.workflows() > 0 {
-            // Start workers now, so that the receivers can verify their signal counts.
+            // Start the workers now, so that each workflow can verify how many signals it received.
             self.start_workers();
             self.ledger.wait_all().await?;
         }

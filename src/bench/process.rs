@@ -25,7 +25,7 @@ pub struct Usage {
     pub cpu: Duration,
     /// Sum of each process's peak resident memory, in bytes.
     pub peak_memory: u64,
-    /// The same sum for the largest single process tree, in bytes.
+    /// Like `peak_memory`, but only for the process tree with the largest sum, in bytes.
     pub peak_memory_of_one: u64,
     /// Disk space allocated to the directories, in bytes.
     pub disk: i64,

@@ -115,6 +115,7 @@ impl Percentiles {
 }
 
 impl Report {
+    /// Builds the report from the recorded latencies, the measured resource usage and the verified outcomes.
     pub(super) fn new(config: &Config, ledger: &Ledger, measured: &Measured, checked: &Checked) -> Self {
         let latencies = ledger.latencies();
         let calls = ledger.called_count();

@@ -1,15 +1,17 @@
 //! Measures clock skew between nodes, and provides the time that shards use.
 //!
 //! # Contract
-//! Every node broadcasts its wall clock twice a second. A node that is more than 500 ms from the median must not lead,
-//! because its timers would fire early or late. Network delay can only make a peer's clock look slow, never fast, so
-//! the estimate for a peer is the latest time implied by any of its recent readings.
+//! Every node broadcasts its wall clock twice a second. A node whose clock is more than 500 ms from the median must not
+//! lead, because its timers would fire early or late. Network delay can only make a peer's clock look slow, never fast.
+//! So the estimate of a peer's clock is the latest time that any of its recent readings implies.
 //!
-//! Shards read [`Clocks`] as their [`Clock`], and only after a majority of the members, including this node, has agreed
-//! with it since the process started ([`Clocks::is_trusted`]). A majority is needed because two nodes that disagree
-//! cannot determine which one is wrong. After that, a step in the wall clock is ignored until a majority confirms it,
-//! and time advances at the monotonic rate in the meantime. A shard that followed a wrong step would fire every timer
-//! within it, and a shard's persisted time never moves backwards.
+//! Shards use [`Clocks`] as their [`Clock`]. They may do so only after a majority of the members, including this node,
+//! has agreed with this node's clock since the process started ([`Clocks::is_trusted`]). A majority is needed because
+//! two nodes that disagree cannot determine which one is wrong.
+//!
+//! After that, a *step* (a sudden jump) in the wall clock is ignored until a majority confirms it. In the meantime,
+//! time advances at the rate of the monotonic clock. Following a wrong step would do lasting damage: the shard would
+//! fire every timer in the skipped period, and its persisted time never moves backwards.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -32,7 +34,7 @@ const READING_TTL: Duration = Duration::from_secs(4);
 const READINGS_MAX: usize = 16;
 /// Largest offset from the cluster's median clock at which this node may lead.
 const CLOCK_SKEW_NANOS_MAX: i64 = 500_000_000;
-/// Divergence between the wall clock and the monotonic clock, between two reads, above which it counts as a step.
+/// The wall clock has made a step if, between two reads, it diverges from the monotonic clock by more than this.
 const STEP_NANOS_MIN: i64 = 250_000_000;
 /// How long a single-node cluster waits before it accepts a step. A new process has twice this long to find a majority
 /// that agrees with its clock.
@@ -124,7 +126,8 @@ impl Clocks {
             readings.pop_front();
         }
         let ClockReading { wall, declines_leadership, scheduling_delay_us, .. } = reading;
-        // A jump back that network delay cannot explain means the peer's clock was reset. Drop its older readings.
+        // If the peer's clock jumped back by more than network delay can explain, it was reset. Drop the readings from
+        // before the reset.
         readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(READING_TTL));
         let late = Duration::from_micros(scheduling_delay_us.into());
         readings.push_back(PeerReading { at: Instant::now(), wall, declines_leadership, late });
@@ -158,7 +161,8 @@ impl Clocks {
         self.readings.lock().get(&node_id).and_then(VecDeque::back).map(|reading| reading.at)
     }
 
-    /// Sets the number of members that count towards a majority, including this node. Requires current metadata.
+    /// Sets the number of members that count towards a majority, including this node. Call this only once the local
+    /// metadata is current.
     pub fn set_members(&self, members: usize) {
         self.members.store(members, Ordering::Relaxed);
     }

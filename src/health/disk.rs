@@ -44,7 +44,8 @@ impl Disk {
             }
             Err(error) => return tracing::warn!(%error, "failed to inspect the ballast file"),
         };
-        // The next log segment needs as much space as the ballast.
+        // The disk counts as full below twice the ballast's size, because the next log segment alone needs as much
+        // space as the ballast.
         if held && space.free < BALLAST_BYTES * 2 {
             tracing::warn!("disk is full; deleting the ballast file");
             drop(self.vfs.remove(&ballast));
@@ -53,14 +54,15 @@ impl Disk {
             let reserved = self.vfs.open(&ballast, Open::Create).and_then(|file| file.allocate(BALLAST_BYTES));
             if let Err(error) = reserved {
                 tracing::warn!(%error, path = %ballast.display(), "failed to create the ballast file");
-                // A partly allocated file would later be mistaken for an unrelated one.
+                // Remove a partly allocated file. Its size is wrong, so it would later be mistaken for an unrelated
+                // file with the same name.
                 drop(self.vfs.remove(&ballast));
             }
         }
     }
 
-    /// Records `used` bytes, measures free space, and returns the reason to shed load, if any. If the node is already
-    /// `shedding`, it needs 25 % more free space to stop.
+    /// Records that this node uses `used` bytes, measures free space, and returns the reason to shed load, if any. If
+    /// the node is already `shedding`, it continues until free space is 25 % above the threshold.
     pub fn check(&self, used: u64, shedding: bool) -> Option<String> {
         self.used.store(used, Ordering::Relaxed);
         let dir = self.dir.as_ref()?;

@@ -3,9 +3,10 @@
 //! # Contract
 //! Four times a second, a task records how late it was woken or how long the log has been waiting for the disk,
 //! whichever is greater. A node that is consistently late while its peers are not is stalled, for example by a
-//! container limit, a noisy neighbour or a failing disk. It gives up leadership, because a slow leader delays every
-//! request and a slow follower delays none. If all nodes are late, the cause is load and no leadership moves. The
-//! median is used, so a single long pause, such as a suspended process, has no effect.
+//! container limit, a noisy neighbour or a failing disk. A stalled node gives up leadership, because a slow leader
+//! delays every request, whereas a slow follower delays none. If all nodes are late, the cause is load, and leadership
+//! stays where it is. Nodes compare their median delays, so a single long pause, such as a suspended process, has no
+//! effect.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -17,11 +17,11 @@ use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 use super::view::MetaView;
 use super::{endpoints, rules, size};
 
-/// Most members in a cluster, not counting removed ones.
+/// Maximum number of members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;
-/// Most task queues with a configuration.
+/// Maximum number of task queues that have a configuration.
 const QUEUE_CONFIGS_MAX: usize = 10_000;
-/// Most namespaces in a cluster.
+/// Maximum number of namespaces in a cluster.
 const NAMESPACES_MAX: usize = 10_000;
 
 /// Returns the rows that `call` writes, and the reply to send once they are applied. No rows means no change.
@@ -191,7 +191,8 @@ fn rename_namespace(
     put_named(view, rows, namespace, rename.new_name)
 }
 
-/// Restores a deleted namespace under its original name, which histories and pending children refer to. Idempotent.
+/// Restores a deleted namespace under its original name, because histories and pending child workflows refer to that
+/// name. This is idempotent.
 fn undelete_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<record::Namespace, Rejection> {
     let mut namespace = known_namespace(view, id)?;
     if namespace.deleted.is_none() {
@@ -232,7 +233,7 @@ fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Resul
     }
     rows.delete(&Key::NamespaceName { name: known.record.name.as_str().into() }.encode(META_SLOT));
     rows.delete(&Key::Namespace { namespace: Id::new(id) }.encode(META_SLOT));
-    // Its queue configurations would be unreachable, but would still count toward the limit.
+    // Delete the namespace's queue configurations too. They would be unreachable, but still count toward the limit.
     for (_, kind, queue) in view.queue_configs().keys().filter(|(namespace, ..)| namespace == id) {
         let (namespace, kind) = (Id::new(id), u8::try_from(*kind).unwrap_or_default());
         rows.delete(&Key::QueueConfig { namespace, kind, queue: queue.as_str().into() }.encode(META_SLOT));

@@ -1,7 +1,8 @@
 //! Notifies long polls when their namespace is deleted.
 //!
 //! # Contract
-//! A node may hold hundreds of thousands of long polls, so no other metadata change wakes them.
+//! Only the deletion of a namespace wakes the long polls. Other metadata changes do not, because a node may hold
+//! hundreds of thousands of long polls.
 
 use std::sync::Arc;
 

@@ -16,7 +16,7 @@ use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
 
-/// Most endpoints in a cluster.
+/// Maximum number of endpoints in a cluster.
 const ENDPOINTS_MAX: usize = 10_000;
 
 /// Creates an endpoint and returns it in its API form.

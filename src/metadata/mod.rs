@@ -22,5 +22,5 @@ pub const SYSTEM_NAMESPACE: &str = "temporal-system";
 /// A deleted namespace is renamed to its original name, this infix, and a prefix of its id.
 pub const DELETED_INFIX: &str = "-deleted-";
 
-/// Most voters in the meta group.
+/// Maximum number of voters in the meta group.
 pub const META_VOTERS_MAX: usize = 5;

@@ -15,8 +15,10 @@ use super::view::MetaView;
 /// Returns the next shard record to write, or `None` if the placement needs no change.
 ///
 /// `alive` holds the nodes that respond. An unresponsive member keeps its replicas, because it may return, but gets no
-/// new ones. It also stops being a preferred leader, unless it is `expected` back soon. In that case its shards stay
-/// with their elected leaders, which saves two leadership transfers.
+/// new ones. It also stops being the preferred leader of its shards.
+///
+/// `expected` holds the unresponsive members that should be back soon. Such a member remains the preferred leader.
+/// Until it returns, its shards stay with whichever leaders they elected, which saves two leadership transfers.
 pub fn next_change(view: &MetaView, alive: &BTreeSet<u64>, expected: &BTreeSet<u64>) -> Option<Shard> {
     let members: BTreeMap<u64, State> = view.present_members().map(|m| (m.node_id, m.state())).collect();
     let eligible: BTreeSet<u64> = members

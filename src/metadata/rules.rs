@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A rule is stored as given, even if it is invalid. An invalid rule never applies. Conditions use the visibility query
-//! language without `IN`, `NOT`, `IS` and functions, on the fields that `field` lists.
+//! language, except for `IN`, `NOT`, `IS` and functions. The function `field` lists the fields that they can refer to.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ use crate::query::{Expr, Literal, Operator, Query, Test, parse_datetime};
 
 /// Largest encoded size of one rule. All rules of a namespace are stored in one row.
 const RULE_BYTES_MAX: usize = 64 << 10;
-/// Most comparisons in one rule. A step may evaluate every rule for thousands of activities.
+/// Maximum number of comparisons in one rule. A step may evaluate every rule for thousands of activities.
 const COMPARISONS_MAX: usize = 500;
 
 /// Adds a rule and returns the updated namespace. A retry with the same request id changes nothing.

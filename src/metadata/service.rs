@@ -21,7 +21,7 @@ use crate::transport::{PeerError, Peers};
 
 /// The meta group's id in every cluster.
 pub const META_GROUP: GroupId = 1;
-/// Most changes that wait in the leader's mailbox.
+/// Maximum number of changes that can wait in the leader's mailbox.
 const WAITING_MAX: usize = 1_024;
 /// How long a change waits for the other members to apply it.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -178,7 +178,8 @@ impl Meta {
     /// `UNAVAILABLE`: the meta group has no reachable leader, or this node's replica is too far behind.
     pub async fn catch_up(&self) -> Result<(), Rejection> {
         let deadline = Instant::now() + BARRIER_TIMEOUT;
-        // A barrier that is in flight already may predate the change that the caller needs to see.
+        // A barrier that is already in flight may have started before the change that the caller needs to see. So only
+        // a barrier that starts after this point counts.
         let too_old = self.barriers.started.load(Ordering::Acquire);
         let barrier = async {
             let mut passed = self.barriers.passed.lock().await;
@@ -190,7 +191,7 @@ impl Meta {
                 }
             }
         };
-        // Boxed, because this rare path is part of the future of every request.
+        // Box the barrier. It rarely runs, but would otherwise enlarge the future of every request.
         timeout_at(deadline, Box::pin(barrier)).await.map_err(|_| {
             metrics::counter!("metadata_barrier_failures").increment(1);
             unavailable("this node cannot confirm that its copy of the cluster's metadata is current; retry")
@@ -202,7 +203,8 @@ impl Meta {
             let leader = self.group.leadership().borrow().leader;
             let reply = match leader {
                 Some(node) if node == self.me => {
-                    // A leader without a quorum can take long to step down, and decides nothing meanwhile.
+                    // Apply the deadline here too. A leader without a quorum can take a long time to step down, and it
+                    // decides nothing in the meantime.
                     let decided = timeout_at(deadline, self.call_local(call.clone())).await;
                     decided.unwrap_or(Err(ChangeError::Unknown))
                 }

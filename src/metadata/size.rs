@@ -11,7 +11,8 @@ use crate::memory::weigh;
 
 /// Largest in-memory size of one namespace, Nexus endpoint or task queue configuration.
 const RECORD_BYTES_MAX: usize = 1 << 20;
-/// Largest total size of those records. Records up to [`ORDINARY_BYTES`] are exempt, because their number is limited.
+/// Largest total size of those records. Records up to [`ORDINARY_BYTES`] do not count towards it, because the limits
+/// on the number of records already bound their total size.
 const TOTAL_BYTES_MAX: usize = 16 << 20;
 const ORDINARY_BYTES: usize = 4 << 10;
 

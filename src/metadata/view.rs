@@ -1,8 +1,8 @@
 //! This node's copy of the cluster metadata, decoded and indexed.
 //!
 //! # Contract
-//! A view is immutable, and each change produces a new one. It is authoritative for namespaces as of its index. It is
-//! only a hint for what shards decide themselves: their leaders and their slots.
+//! A view is immutable, and each change produces a new one. For namespaces, the view is authoritative as of its index.
+//! For a shard's leader and slots, it is only a hint, because each shard decides those itself.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

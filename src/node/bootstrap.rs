@@ -195,7 +195,8 @@ async fn bootstrap_cluster(
         ..me.clone()
     };
     let mut rows = decide::bootstrap_rows(&cluster, &member, &map);
-    // Written in the same entry, so that they are created exactly once even if the first start is interrupted.
+    // The initial namespaces are written in the same log entry as the rest of the initial metadata. This creates them
+    // exactly once, even if the first start is interrupted.
     for namespace in namespaces::initial(&*env.entropy, now) {
         decide::create_namespace(&mut rows, namespace);
     }

@@ -1,13 +1,13 @@
 //! Stops a process that runs on a copy of a node's data directory, and finds members that have moved.
 //!
 //! # Contract
-//! Peers reject a copy in the handshake (`transport/history.rs`); this module makes the copy itself exit. Before it
-//! connects to any peer, a process probes its former address, all members and its seeds, so that a node that recognizes
-//! the copy can stop it before another node admits it. It keeps probing while members are missing, in case they were
-//! unreachable at first.
+//! Peers reject a copy in the handshake (`transport/history.rs`), and this module makes the copy itself exit. Before a
+//! process connects to any peer, it probes its former address, all members and its seeds. If the process is a copy, a
+//! node that recognizes it can then stop it before another node admits it. The process keeps probing for as long as
+//! members are missing, in case they were unreachable at first.
 //!
-//! A process that has been part of a quorum exits only on stronger evidence than one that is starting, because a copy
-//! must not be able to stop the original.
+//! Once a process has been part of a quorum, it needs stronger evidence to exit than it does during startup. Otherwise
+//! a copy could stop the original.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,15 +29,18 @@ use crate::transport::{Peers, ProbeResult};
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between probes while startup waits for [`DUPLICATE_CONFIRM_TIME`] or [`FORMER_ADDRESS_WAIT`].
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long another process must stay connected to a member to count as alive. A dead one times out in two seconds.
+/// How long another process with this node's id must stay connected to a member before it counts as alive. The
+/// connection of a dead process times out after two seconds.
 const DUPLICATE_CONFIRM_TIME: Duration = Duration::from_secs(6);
-/// How long startup waits for a former address that hangs, or whose name lookup is still running.
+/// How long startup waits if the listener at this node's former address does not respond, or if the name lookup of
+/// that address is still running.
 const FORMER_ADDRESS_WAIT: Duration = Duration::from_secs(10);
 /// Interval between probes until the node has been part of a quorum.
 const STARTUP_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between probes after the node has been part of a quorum.
 const STEADY_PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long after startup a node that has moved keeps probing its former address, which may get reused.
+/// How long after startup a node that has moved keeps probing its former address. The time is limited because the
+/// address may be reused.
 const FORMER_WATCH_TIME: Duration = Duration::from_secs(600);
 
 /// Probes other addresses and decides whether this process is a copy.
@@ -64,7 +67,7 @@ struct LocalState {
     is_established: bool,
     /// The number of other members.
     others: usize,
-    /// How many of them were heard from recently.
+    /// How many of the other members have sent data recently.
     reachable: usize,
     /// Whether another process has been reported as running for [`DUPLICATE_CONFIRM_TIME`].
     has_live_duplicate: bool,
@@ -199,7 +202,8 @@ impl CopyCheck {
     }
 }
 
-/// Returns whether a member saw this node's previous process exit, so that it cannot still be at the former address.
+/// Returns whether a member saw this node's previous process exit. If so, that process cannot still be running at the
+/// former address.
 fn saw_exit(survey: &Survey) -> bool {
     survey.values().any(|found| matches!(found, ProbeResult::Accepted { saw_exit: true, .. }))
 }
@@ -265,7 +269,7 @@ mod tests {
             (vec![twin(true, false)], [true, false, false]),
             (vec![twin(true, true)], [true, true, true]),
             (vec![none(), refused(2, Refusal::OlderCopy), accepts()], [true, true, true]),
-            // A single member that has seen only a copy does not lock the original out.
+            // If only one member has seen just the copy, that member cannot lock the original out.
             (vec![none(), refused(2, Refusal::Superseded), accepts()], [true, false, false]),
             (vec![none(), refused(2, Refusal::Superseded), none()], [true, true, false]),
             (vec![none(), refused(2, Refusal::Superseded), refused(3, Refusal::Superseded)], [true, true, true]),

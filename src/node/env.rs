@@ -147,10 +147,12 @@ impl Env {
         self.stopping.subscribe()
     }
 
+    /// Signals the API to stop accepting calls, by setting the flag that `stopping` returns.
     pub(super) fn stop_serving(&self) {
         self.stopping.send_replace(true);
     }
 
+    /// Returns the node's data directory, creating it if it does not exist.
     pub(super) fn data_dir(&self, config: &NodeConfig) -> anyhow::Result<DataDir> {
         DataDir::new(Arc::clone(&self.vfs), &root(config))
     }

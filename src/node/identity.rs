@@ -10,7 +10,8 @@
 //! ```
 //! Files that the node did not create are never changed or removed, even if they have one of these names.
 //!
-//! Each start is recorded in the log and then in `identity`, which detects a stale or foreign copy of either.
+//! Each start is recorded first in the log and then in `identity`. Comparing the two detects when one of them is stale
+//! or comes from another node.
 //!
 //! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
@@ -152,7 +153,8 @@ impl DataDir {
             "{log_dir} is an older copy: it ends during start {logged} of this node, but {file} has seen start {}",
             identity.incarnation
         );
-        // A stale identity file differs only in its incarnation. Never reuse one, because peers would reject it.
+        // The identity file may be stale, in which case only its incarnation is wrong. Continue from the higher of the
+        // two incarnations, because peers would reject one that was used before.
         identity.incarnation = identity.incarnation.max(logged) + 1;
         identity.log_tracked = true;
         let (cluster_id, node_id, incarnation) = (identity.cluster_id.clone(), identity.node_id, identity.incarnation);

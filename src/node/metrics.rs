@@ -98,7 +98,7 @@ async fn read_gauges(handle: PrometheusHandle, sources: GaugeSources, tasks: Tas
         let handle = handle.clone();
         let upkeep = move || {
             FileBudget::current().publish();
-            // Blocks while a scrape is being rendered.
+            // This call blocks while a scrape is being rendered.
             handle.run_upkeep();
         };
         tasks.blocking(upkeep).await;

@@ -47,7 +47,8 @@ use crate::routing::{ClusterControl, NamespaceData, NodeInfo, PeerHandler};
 use crate::token::Tokens;
 use crate::transport::{Identity, Peers, Policy};
 
-/// How long a bootstrapping node listens for members of an existing cluster, which dial a missing node every second.
+/// How long a bootstrapping node listens for connections from an existing cluster. The members of a cluster dial a
+/// missing node every second.
 const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(2);
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -111,8 +112,8 @@ impl HandshakePolicy {
         });
     }
 
-    /// Fails if an existing cluster expects one of its nodes at this address, whose disk may be unmounted or lost.
-    /// Workflows started in a new cluster here would disappear as soon as the old data came back.
+    /// Fails if an existing cluster expects one of its nodes at this address. That node's disk may be unmounted or
+    /// lost. If a new cluster were created here, its workflows would disappear as soon as the old data came back.
     async fn ensure_no_member_expected_here(&self) -> anyhow::Result<()> {
         tokio::time::sleep(BOOTSTRAP_LISTEN_TIME).await;
         let expected_here = self.expected_here.read().clone();
@@ -135,7 +136,8 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&policy) as Arc<dyn Policy>, env.tasks.clone());
     let memory = Budget::new(config.memory);
     peers.set_memory(Arc::clone(&memory));
-    // Skip this for a simulated node, which shares its process, and an in-memory one, whose data would be counted.
+    // Watch the process's resident memory only on a real node with a data directory. A simulated node shares its
+    // process with other nodes, and an in-memory node's stored data would be counted as memory in use.
     if env.tasks.has_threads() && config.data_dir.is_some() {
         tracing::info!(limit_bytes = config.memory.limit, "memory budget");
         env.tasks.spawn(Arc::clone(&memory).watch_resident_size());
@@ -174,7 +176,8 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     };
     let mut startup = bootstrap::identify(&config, &env, &peers, &me).await?;
     if !startup.is_new {
-        // Opening the log can be slow, and a copy that probes this address meanwhile must find this node.
+        // Set the identity before opening the log, which can be slow. If a copy of this node probes this address in the
+        // meantime, it must find that the node is running.
         policy.set_identity(&record::NodeIdentity { incarnation: 0, ..startup.identity.clone() });
     }
     // Skip the check for an in-memory node or an ephemeral port, because no cluster can expect a member there.
@@ -316,7 +319,8 @@ async fn open_log(
             LogOptions { tail_bytes: config.memory.log, queued_bytes: config.memory.log, ..LogOptions::default() }
         }
         (None, None) => {
-            // Half a segment must fit the largest request, including its copies in the history and the state.
+            // Half a segment must be able to hold the largest request, including the copies of its payload in the
+            // history and in the state.
             LogOptions { segment_bytes: 32 << 20, spare_segments: 1, tail_bytes: 4 << 20, ..LogOptions::default() }
         }
     };
@@ -413,7 +417,7 @@ impl Node {
 /// Waits for a fatal error and returns its description.
 async fn failure(fatal: &mut mpsc::UnboundedReceiver<String>, env: &Env) -> String {
     tokio::select! {
-        // A storage failure also ends tasks, and is the better explanation.
+        // Prefer the fatal error. A storage failure also ends tasks, and it explains more than the end of a task.
         biased;
         Some(reason) = fatal.recv() => reason,
         reason = env.tasks.failed() => reason,

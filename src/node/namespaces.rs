@@ -75,7 +75,8 @@ pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta) {
 
 async fn retry<F: Future<Output = Result<(), Rejection>>>(namespace: &str, attempt: impl Fn() -> F) {
     while let Err(rejection) = attempt().await {
-        // ALREADY_EXISTS: an earlier attempt or a client won the race, and there may be more to do.
+        // Retry on ALREADY_EXISTS too. It means that an earlier attempt or a client created the namespace first, and
+        // there may still be more to do.
         if ![code::UNAVAILABLE, code::DEADLINE_EXCEEDED, code::ALREADY_EXISTS].contains(&rejection.code) {
             return tracing::warn!(namespace, reason = rejection.message, "failed to create the namespace");
         }
@@ -83,8 +84,8 @@ async fn retry<F: Future<Output = Result<(), Rejection>>>(namespace: &str, attem
     }
 }
 
-/// Earlier versions created the initial namespaces after the cluster, and could crash in between. The system namespace
-/// cannot be deleted, so its absence shows that this happened.
+/// Creates the initial namespaces if the cluster's bootstrap did not. Earlier versions created them after the cluster
+/// itself, and could crash in between. The system namespace cannot be deleted, so its absence shows that this happened.
 async fn finish_bootstrap(ctx: &NamespaceContext) -> Result<(), Rejection> {
     ctx.meta.catch_up().await?;
     let view = ctx.meta.view();

@@ -46,7 +46,7 @@ pub(super) async fn watch(ctx: ReadinessContext) {
     let mut caught_up = false;
     let mut quorum_seen = Instant::now();
     loop {
-        // Runs on every pass, because checking a shard also starts the timer that detects a stuck leader.
+        // Call this on every pass, because checking a shard also starts the timer that detects a stuck leader.
         let failure = failure(&ctx);
         let reason = match missing_quorum(&ctx) {
             None => {

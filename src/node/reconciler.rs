@@ -47,8 +47,9 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// How long placement expects a silent member to return.
 const RETURN_GRACE: Duration = Duration::from_secs(30);
-/// A leader keeps a group for at least this long, unless it is ineligible. A node that was down may receive a
-/// leadership before the metadata that assigns it, and would otherwise transfer it straight back.
+/// A leader keeps a group for at least this long, unless it is ineligible. A node that was down may become a group's
+/// leader before it receives the metadata that makes it the preferred leader. Without this minimum, it would transfer
+/// the leadership straight back.
 const TENURE_MIN: Duration = Duration::from_secs(3);
 /// The disk is checked once in this many passes.
 const DISK_CHECK_PASSES: u32 = 4;
@@ -178,9 +179,11 @@ pub(super) fn alive(ctx: &ReconcilerContext, view: &MetaView) -> BTreeSet<u64> {
     members.filter(|node| *node == ctx.me || !ctx.peers.is_silent(*node)).collect()
 }
 
-/// Returns the members that broker task queues: the live ones, except any that could not be dialled since its last
-/// clock reading. This excludes an exited process before its silence is noticed, and excludes a restarted one until it
-/// is fully initialized, which is when it starts sending readings.
+/// Returns the members that may host task queue brokers. These are the live members, except any member that could not
+/// be dialled since its last clock reading arrived.
+///
+/// This excludes a process that has exited, even before its silence is noticed. It also excludes a restarted process
+/// until it is fully initialized, because only then does it start sending clock readings.
 fn brokers(ctx: &ReconcilerContext, view: &MetaView) -> Vec<u64> {
     let is_gone = |node: &u64| {
         let failed_at = ctx.peers.last_dial_failure(*node);
@@ -196,7 +199,7 @@ async fn reconcile_replicas(ctx: Arc<ReconcilerContext>) {
     let mut unwanted: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         ticker.tick().await;
-        // The groups are about to be closed, and would look as if they were missing.
+        // The shutdown is about to close the groups. Skip the pass, which would mistake them for missing replicas.
         if ctx.health.stop_phase() == StopPhase::Drained {
             continue;
         }
@@ -264,12 +267,13 @@ async fn reconcile_groups(ctx: Arc<ReconcilerContext>) {
             }
             let tenure = led_since.entry(group.id()).or_insert_with(Instant::now).elapsed();
             match ineligibility(&ctx, &view) {
-                // An operator requested this.
+                // Do not warn: an operator asked this node to drain or leave.
                 Some(_)
                     if view.member(ctx.me).is_some_and(|me| matches!(me.state(), State::Draining | State::Leaving)) => {
                 }
                 Some(_) if ctx.health.is_stopping() => {}
-                // Normal during startup: the clock offset is not measured yet, or the metadata is stale.
+                // Do not warn. This is normal during startup, when the clock offset is not measured yet or the metadata
+                // is stale.
                 Some(Ineligible::ClockUnconfirmed | Ineligible::NotActive) if !is_settled => {}
                 Some(reason) if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) => {
                     tracing::warn!(%reason, "node is ineligible for leadership");
@@ -352,7 +356,8 @@ async fn reconcile_meta_group(
     Ok(())
 }
 
-/// Takes one step towards the `wanted` members and these `voters`. Returns whether a step was needed and possible.
+/// Takes one step towards a membership that consists of the `wanted` nodes, with `voters` as its voters. Returns
+/// whether a step was needed and possible.
 async fn reconcile_members(
     ctx: &ReconcilerContext,
     view: &MetaView,
@@ -500,7 +505,8 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
                 let mut applied = ctx.meta.group().watch_applied();
                 if applied.wait_for(|index| *index >= reply.index).await.is_ok() {
                     ctx.health.set_caught_up();
-                    // Shards cannot start until the clock is trusted, so do not wait for the next pass.
+                    // Set the member count now instead of on the next pass, because shards cannot start until the clock
+                    // is trusted.
                     ctx.clocks.set_members(clock_quorum_members(&ctx, &ctx.meta.view()));
                 }
                 return;
@@ -511,11 +517,12 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
                     let call = MetaCall { kind: Some(meta_call::Kind::UpdateMember(member.clone())) };
                     Request { timeout_ms: 0, kind: Some(request::Kind::Meta(call)) }
                 };
-                // If this node has moved, the leader cannot reach it and it does not know the leader. Try every member.
+                // If this node has moved, the leader cannot reach it, so this node does not learn who the leader is.
+                // Send the update to every member.
                 for other in ctx.meta.view().present_members().filter(|other| other.node_id != ctx.me) {
                     drop(ctx.peers.call(other.node_id, request(), PASS_INTERVAL).await);
                 }
-                // The members may have moved too, and a node without metadata knows none of them.
+                // Also try the seeds. The members may have moved too, and a node without metadata knows no members.
                 for seed in &seeds {
                     drop(ctx.peers.call_address(seed, request(), PASS_INTERVAL).await);
                 }

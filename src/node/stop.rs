@@ -118,7 +118,7 @@ async fn finish_calls(ctx: &ReconcilerContext, env: &Env, frontend: &Frontend, r
         running.batch_workers.barrier().await;
     };
     step("finishing calls", began + CALLS_FINISHED_BY, calls).await;
-    // A node that has removed itself has no peers left.
+    // Skip this step if the node has removed itself from the cluster, because it then has no peers left.
     if ctx.meta.view().present_members().any(|member| member.node_id == ctx.me) {
         step("finishing task deliveries", began + DRAINED_BY, queues.flush()).await;
     }

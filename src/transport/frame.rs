@@ -95,7 +95,7 @@ impl Kind {
         match self {
             Self::Hello => 16 << 10,
             Self::Notice => 32 << 20,
-            // A workflow reset carries whole histories.
+            // These kinds need the largest limit, because a workflow reset carries whole histories.
             Self::Request | Self::Response | Self::RaftCall | Self::RaftAnswer => PAYLOAD_BYTES_MAX,
             Self::Error => 16 << 10,
             Self::Cancel | Self::Ping => 0,

@@ -92,8 +92,8 @@ pub(super) struct Connection {
     pub(super) peer: PeerIdentity,
     pub(super) process: Process,
     pub(super) lane: Lane,
-    /// Whether the dialler asked for a specific node. A dialler keeps one such connection per lane. Its other
-    /// connections carry a single call.
+    /// Whether the dialler asked for a specific node. A dialler keeps one such connection open per lane. Each of its
+    /// other connections carries a single call.
     pub(super) is_persistent: bool,
     /// `None` on a restricted connection.
     pub(super) peer_state: Option<Arc<PeerState>>,
@@ -251,7 +251,8 @@ impl From<ConnectionError> for NotServed {
     }
 }
 
-/// Performs the acceptor's side of the handshake. A probe receives the verdict and is then closed.
+/// Performs the acceptor's side of the handshake. If the connection is a probe, the dialler is told whether it would be
+/// admitted, and the connection is then closed.
 pub(super) async fn accept(
     peers: &Peers,
     stream: Box<dyn ByteStream>,
@@ -287,7 +288,8 @@ pub(super) async fn accept(
     };
     writer.close().await;
     let is_copy = is_own_copy || matches!(refused.code, Refusal::OlderCopy | Refusal::Superseded | Refusal::Fork);
-    // Addresses are stale while nodes join or move. The dialler logs a warning if that persists.
+    // A dialler that expected another node is not logged here, because addresses are often stale while nodes join or
+    // move. The dialler itself logs a warning if the problem persists.
     let is_misaddressed = refused.code == Refusal::Unspecified && ![0, me.node_id].contains(&hello.expected_node_id);
     if !is_copy && (hello.probe || is_misaddressed || refused.code == Refusal::NotYet) {
         return Err(NotServed::Ignored);
@@ -386,6 +388,7 @@ pub(super) fn own_hello(context: &Context, me: &Identity) -> Hello {
     }
 }
 
+/// Writes `hello` as a Hello frame and flushes it.
 pub(super) async fn send(writer: &mut FrameWriter, hello: &Hello) -> Result<(), ConnectionError> {
     let hello = Payload::Raw(Bytes::from(hello.encode_to_vec()));
     writer.put(Item::new(Kind::Hello, hello).map_err(|error| ConnectionError::Io(error.to_string()))?);

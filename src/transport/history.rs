@@ -4,14 +4,15 @@
 //!
 //! # Contract
 //! - A run, and each of its ticks, is durable before any peer learns of it, so a crash never looks like a copy.
-//! - A run is stored only just before its first handshake with a peer. So starts that are rejected, or reach no peer,
-//!   cannot evict the runs that peers know from the bounded list.
-//! - A peer's run is written to the log before anything that the peer sends, so it is durable by the time its first
-//!   vote or entry is.
+//! - A run is stored only just before its first handshake with a peer. The list of runs is bounded, so this matters:
+//!   a start that is rejected, or that reaches no peer, cannot evict the runs that peers know.
+//! - A peer's run is written to the log before anything that the peer sends. So the run is already durable when the
+//!   first vote or entry from that peer becomes durable.
 //! - A rejected handshake changes no state.
 //!
-//! The history is stored in the Raft log, as marks of pseudo-groups without entries, so it cannot be rolled back
-//! independently of the log:
+//! The history is stored in the Raft log, so it cannot be rolled back independently of the log. It uses pseudo-groups:
+//! group ids that no real group has. A pseudo-group has no entries, and keeps its data in the two *marks* that the log
+//! stores for each group, the vote and the committed mark:
 //! ```text
 //! group             vote                          committed mark
 //! ADDRESSES         this node's settled address   its previous address
@@ -46,15 +47,16 @@ pub(super) const PEER_RUNS_MAX: usize = 4;
 /// How many peers one message reports on. The report must fit in a Hello.
 pub(super) const PEERS_REPORTED_MAX: usize = 100;
 
-/// The first pseudo-group id. Real groups count up from 1, and tombstones of removed replicas from `1 << 63`.
+/// The first pseudo-group id. Real group ids count up from 1, and the ids that hold the tombstones of removed replicas
+/// start at `1 << 63`.
 const ADDRESSES: u64 = 1 << 61;
 const OWN_RUNS: u64 = ADDRESSES + 1;
 const PEERS: u64 = 1 << 62;
 /// Node ids that have a pseudo-group.
 const NODE_IDS: Range<u64> = 0..PEERS;
 
-/// For this long after startup, a node temporarily rejects a peer that has a new address and started before it. That
-/// peer may be a copy that was started while the cluster was down, and the original may be about to start.
+/// For this long after startup, this node rejects a peer that has a new address and that started before this node did.
+/// That peer may be a copy that was started while the cluster was down, and the original may be about to start.
 const GRACE: Duration = Duration::from_secs(3);
 /// Replaces [`GRACE`] once a copy of this node has been seen, which suggests that the other nodes were copied too.
 const GRACE_WITH_COPIES: Duration = Duration::from_secs(60);
@@ -78,7 +80,7 @@ pub(super) struct History {
 pub(super) enum Phase {
     /// The history has not been read yet.
     Loading,
-    /// Probes get a verdict, but no peer is admitted, because this process may still turn out to be a copy.
+    /// Probes are answered, but no peer is admitted, because this process may still turn out to be a copy.
     Checking,
     /// Peers are admitted.
     #[default]
@@ -114,8 +116,9 @@ struct State {
 struct PeerHistory {
     /// The peer's known runs. The tick count of the last run includes only what was reported to this process.
     runs: Vec<NodeRun>,
-    /// The last run's ticks as stored by an earlier process of this node. They are used only if the peer has moved and
-    /// this node has not: snapshots of a whole cluster are never simultaneous, but must still be restorable.
+    /// The tick count of the peer's last run, as stored by an earlier process of this node. It is used only if the peer
+    /// has moved and this node has not. A whole cluster must be restorable from disk snapshots, and these are never
+    /// taken at the same instant, so their tick counts can disagree.
     stored_ticks: u64,
     address: String,
     is_dirty: bool,
@@ -132,6 +135,7 @@ impl History {
         }
     }
 
+    /// Enters a startup phase, and restarts the grace period during which a peer that has moved may be rejected.
     pub(super) fn set_phase(&self, phase: Phase) {
         let mut state = self.state.lock();
         state.phase = phase;
@@ -262,7 +266,8 @@ impl History {
         let mut state = self.state.lock();
         state.validate(me, hello, peer_state, self.uptime())?;
         state.merge(&hello.peers);
-        // Older versions send no runs, and will not list this run after an upgrade, so it must not be stored.
+        // A peer on an older version sends no runs. Do not store its current run, because the peer will not list that
+        // run after it is upgraded.
         if let Some(current) = hello.runs.last() {
             let known = state.peers.entry(hello.node_id).or_default();
             if !known.runs.last().is_some_and(|last| runs::is_same(last, current)) {
@@ -394,7 +399,8 @@ impl State {
         theirs.iter().find(differs).map(|peer| peer.node_id).filter(|_| !planted::has(Bug::CopyAdmitted))
     }
 
-    /// Adopts higher tick counts for known runs. A new run is accepted only from the process itself.
+    /// Raises the tick counts of known runs to those in `theirs`. Unknown runs are ignored, because a new run is
+    /// accepted only from the process that it describes.
     fn merge(&mut self, theirs: &[NodeRuns]) {
         for peer in theirs {
             let Some(known) = self.peers.get_mut(&peer.node_id) else { continue };

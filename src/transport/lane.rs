@@ -41,6 +41,7 @@ impl Lane {
         if group_id.is_multiple_of(2) { Self::AppendEven } else { Self::AppendOdd }
     }
 
+    /// Returns the lane that has this number in a Hello, or `None` if the number is unknown.
     pub(super) fn from_number(number: u32) -> Option<Self> {
         Some(match number {
             1 => Self::Control,
@@ -52,6 +53,7 @@ impl Lane {
         })
     }
 
+    /// Returns the number that identifies this lane in a Hello.
     pub(super) fn number(self) -> u32 {
         match self {
             Self::Control => 1,
@@ -62,6 +64,7 @@ impl Lane {
         }
     }
 
+    /// Returns this lane's limits on queued frames and on calls in flight.
     pub(super) fn limits(self) -> LaneLimits {
         let (queued_frames_max, calls_max, bytes_max) = match self {
             Self::Control => (16_384, 16_384, 16 << 20),

@@ -99,6 +99,7 @@ enum Gate {
 }
 
 impl Link {
+    /// Creates an idle link. It dials the peer when the first message is queued.
     pub(super) fn new(context: Arc<Context>, peer_state: Arc<PeerState>, lane: Lane) -> Self {
         let outbox = Outbox::new(lane.limits(), lane == Lane::Control);
         let calls = Calls { gate: Gate::Open, waiting: HashMap::new(), long_polls: LongPolls::default() };

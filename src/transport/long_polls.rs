@@ -1,9 +1,9 @@
 //! Admission control for forwarded calls that can block for a long time: updates, queries and history long polls.
 //!
 //! # Contract
-//! These calls may use at most three quarters of a lane's call and byte limits, so that short calls are not starved. A
-//! namespace that exceeds its reserve is admitted only while long polls use less than half of the lane, so that it
-//! cannot starve other namespaces.
+//! These calls may use at most three quarters of a lane's call and byte limits, so that short calls are not starved.
+//! Each namespace has a small reserve. Once a namespace has used up its reserve, its calls are admitted only while all
+//! long polls together use less than half of the lane. This keeps one namespace from starving the others.
 
 use std::collections::HashMap;
 
@@ -36,7 +36,7 @@ struct Usage {
 }
 
 impl LongPoll {
-    /// Returns `None` if the request does not wait for a worker or for new events.
+    /// Describes `request` as a long poll. Returns `None` if the request does not wait for a worker or for new events.
     pub(super) fn of(request: &Request, bytes: usize) -> Option<Self> {
         use input::Kind::{PollUpdate, Query, Update, UpdateWithStart};
         let entity = match request.kind.as_ref()? {
@@ -60,12 +60,14 @@ impl LongPolls {
         fits(self.total, Usage { calls: limits.calls_max / 4 * quarters, bytes: limits.call_bytes_max / 4 * quarters })
     }
 
+    /// Adds an admitted poll to the total usage and to its namespace's usage.
     pub(super) fn add(&mut self, poll: &LongPoll) {
         for usage in [&mut self.total, self.by_namespace.entry(poll.namespace_id.clone()).or_default()] {
             *usage = Usage { calls: usage.calls + 1, bytes: usage.bytes + poll.bytes };
         }
     }
 
+    /// Subtracts a finished poll from the total usage and from its namespace's usage.
     pub(super) fn remove(&mut self, poll: &LongPoll) {
         let Some(own) = self.by_namespace.get_mut(&poll.namespace_id) else { return };
         for usage in [&mut self.total, &mut *own] {

@@ -126,8 +126,9 @@ struct Queue {
 }
 
 impl Outbox {
-    /// Creates an empty outbox. With `coalesces`, bursts are coalesced: the heartbeats of thousands of groups share a
-    /// write, while the few that confirm a read barrier are still sent immediately.
+    /// Creates an empty outbox. If `coalesces` is set, a burst of frames is collected into one write. The heartbeats of
+    /// thousands of groups then share a write, while the few heartbeats that confirm a read barrier are still sent
+    /// immediately.
     pub(super) fn new(limits: LaneLimits, coalesces: bool) -> Self {
         let queue = Queue {
             first: 1,
@@ -147,7 +148,7 @@ impl Outbox {
     pub(super) fn offer(&self, item: Item) -> Result<u64, PeerError> {
         let mut queue = self.queue.lock();
         let fits = queue.frames == 0 || queue.bytes + item.bytes <= self.limits.queued_bytes_max;
-        // Withdrawn items leave holes, which are bounded too.
+        // A withdrawn item leaves an empty slot in the queue, so limit the number of slots as well as of frames.
         let places = queue.frames < self.limits.queued_frames_max
             && queue.items.len() < self.limits.queued_frames_max.saturating_mul(2);
         if !(fits && places) {

@@ -1,4 +1,4 @@
-//! Logging of connection problems: quiet for planned restarts, and bounded however often peers retry.
+//! Logs connection problems. Planned restarts cause no warnings, and the volume is bounded however often peers retry.
 //!
 //! # Contract
 //! - An outage of a peer is logged when it starts and when it ends, at info level, once for all lanes.
@@ -20,7 +20,8 @@ const RESTART_GRACE: Duration = Duration::from_secs(60);
 const CRASH_GRACE: Duration = Duration::from_secs(1);
 /// Grace period for rejected handshakes, which are normal for a moment while nodes move.
 const REJECTION_GRACE: Duration = Duration::from_secs(3);
-/// Failed dials that are further apart belong to different outages. A peer that is down is dialled every second.
+/// Two failed dials that are further apart than this belong to different outages. A peer that is down is dialled every
+/// second.
 const OUTAGE_GAP: Duration = Duration::from_secs(10);
 
 /// Limit on rate-limited lines per [`WINDOW`].
@@ -121,7 +122,8 @@ impl Dials {
     }
 }
 
-/// Logs rejected handshakes and protocol violations: per [`WINDOW`], each reason once and at most [`LINES_MAX`] lines.
+/// Logs rejected handshakes and protocol violations. In each [`WINDOW`], it logs each reason only once, and at most
+/// [`LINES_MAX`] lines in total.
 #[derive(Debug, Default)]
 pub(super) struct RejectionLog {
     window: Mutex<Window>,

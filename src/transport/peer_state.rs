@@ -23,7 +23,8 @@ use super::stream::SILENCE_MAX;
 #[derive(Debug)]
 pub(super) struct PeerState {
     pub(super) node_id: u64,
-    /// The origin of the three timestamps below, which are stored as milliseconds since then plus one. 0 means never.
+    /// The reference point of the three timestamps below. Each stores the milliseconds since this instant, plus one, so
+    /// that 0 can mean "never".
     since: Instant,
     /// When bytes were last received from the peer.
     received: AtomicU64,
@@ -145,6 +146,7 @@ impl PeerState {
         !self.is_connected() && self.registration.send_if_modified(|registration| registration.move_to(address))
     }
 
+    /// Marks the peer as removed, which closes all connections with it.
     pub(super) fn remove(&self) {
         self.registration.send_modify(|registration| registration.removed = true);
     }

@@ -192,7 +192,8 @@ impl Peers {
         timeout: Duration,
     ) -> impl Future<Output = Result<Response, PeerError>> + Send + use<> {
         let (deadline, timeout_ms) = deadline(timeout);
-        // Set now so that the encoded size cannot grow. It is replaced by the remaining time when the request is sent.
+        // Set the timeout before the request is measured, so that its encoded size cannot grow later. The value is
+        // replaced by the remaining time when the request is sent.
         request.timeout_ms = timeout_ms;
         let payload = Payload::Request(Box::new(request), deadline);
         let response = self.link(to, Lane::Calls).map(|link| link.call(Kind::Request, payload, deadline));

@@ -1,7 +1,9 @@
-//! Probes, with which a process checks whether it is a copy, and the ticks that let peers detect copies of it.
+//! Probes and ticks. A process sends probes to check whether it runs on a copy of a data directory. It reports its
+//! ticks (see `runs.rs`) so that its peers can detect copies of its own directory.
 //!
 //! # Contract
-//! A probe is a handshake that only returns a verdict. Neither side admits a process or stores anything.
+//! A probe is a handshake that only reports whether the dialler would be admitted. Neither side admits a process or
+//! stores anything.
 
 use std::io;
 use std::time::Duration;
@@ -97,12 +99,12 @@ impl Peers {
         self.context.history.peer_addresses()
     }
 
-    /// Finds out what listens at `address` and whether it would admit this process. If the listener is a member that is
-    /// not connected, this node dials that member's advertised address from then on.
+    /// Finds out what listens at `address` and whether it would admit this process. If the listener is a member to
+    /// which this node has no connection, this node dials that member at its advertised address from then on.
     ///
-    /// The name lookup, the connection and the response each have a timeout of `time`. A listener is
-    /// [`ProbeResult::Hung`] if it has reacted to neither the Hello nor the end of the stream two seconds after the
-    /// connection was made.
+    /// The name lookup, the connection and the response each have a timeout of `time`. The result is
+    /// [`ProbeResult::Hung`] if, two seconds after the connection was made, the listener has reacted neither to the
+    /// Hello nor to the end of the stream.
     pub async fn probe(&self, address: &str, time: Duration) -> ProbeResult {
         let mut streams = match handshake::connect(&*self.context.network, address, time).await {
             Ok(streams) => streams,
@@ -173,7 +175,7 @@ impl Peers {
             let Ok(report) = self.context.history.tick(&self.context.policy.identity()).await else { return };
             let Some(report) = report else { continue };
             for node_id in self.connected() {
-                // The next report replaces a lost one.
+                // Ignore a failure, because the next report supersedes this one.
                 drop(self.notify(node_id, Notice { kind: Some(notice::Kind::Runs(report.clone())) }));
             }
         }

@@ -37,7 +37,8 @@ impl From<RaftLane> for Lane {
     }
 }
 
-/// Reduces an error to what Raft acts on: retry after a timeout, back off after anything else.
+/// Converts an error to one of the two cases that Raft distinguishes. Raft retries after a timeout, and backs off after
+/// any other error.
 fn transport_error(error: PeerError) -> TransportError {
     match error {
         PeerError::TimedOut { .. } => TransportError::Timeout,

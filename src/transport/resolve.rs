@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 /// A lookup that takes longer counts as failed, and the next use of the name starts a new one.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(30);
-/// How long after a refresh starts callers wait for it, before they fall back to the last good result.
+/// Callers wait for a refresh until it has run for this long. They then fall back to the last good result.
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
 /// A result is reused for this long, so that retries do not flood the name server.
 const REUSE_TIME: Duration = Duration::from_millis(200);

@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! A *run* is one process of a node. It has an incarnation, a random boot id, and *ticks*: a persisted counter of the
-//! seconds that it has been running. A list holds a node's latest runs, oldest first, with no gaps. The ticks of the
-//! last run are a lower bound. Those of earlier runs are final, because the next start read them from disk.
+//! seconds that it has been running. A list holds a node's latest runs, oldest first, with no gaps. The tick count of
+//! the last run is a lower bound, because that run may have continued. The counts of earlier runs are final, because
+//! the next start read them from disk.
 //!
 //! All lists that come from one data directory agree. Lists from two copies disagree once both copies have run.
 
@@ -12,9 +13,11 @@ use bristlecone_proto::record::NodeRun;
 /// How a process's runs conflict with the known runs of its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Conflict {
-    /// The process's disk lacks the end of one of its runs. This proves that it is a copy.
+    /// One of the process's runs has fewer ticks on its disk than the run is known to have reached. This proves that
+    /// the disk is a copy.
     OlderCopy,
-    /// The node has had a run that this process does not know. Either of the two may be the original.
+    /// The node has had a run that is missing from this process's list. The original data directory may be this
+    /// process's, or the one that had that run.
     Superseded,
 }
 
@@ -36,6 +39,7 @@ pub(super) fn agree(one: &[NodeRun], other: &[NodeRun]) -> bool {
     !outran(one, other) && !outran(other, one) && !missing(one, other) && !missing(other, one)
 }
 
+/// Returns whether two records describe the same run, regardless of their tick counts.
 pub(super) fn is_same(one: &NodeRun, other: &NodeRun) -> bool {
     (one.incarnation, one.boot) == (other.incarnation, other.boot)
 }

@@ -236,7 +236,7 @@ impl Session<'_> {
                     responder.respond(item.map(|item| item.holding(memory.as_ref().map(CallMemory::take_response))));
                 }
                 Some(Err(why)) => responder.fail(Fault::Refused, &why),
-                // The caller's deadline has passed too.
+                // The request timed out. Send no response, because the caller's deadline has passed too.
                 None => responder.forget(),
             }
         };
@@ -246,8 +246,8 @@ impl Session<'_> {
         });
     }
 
-    /// Charges a request to the memory budget before it is decoded. A small request is always decoded, because it may
-    /// be internal to the cluster; the handler rejects it later if its namespace is over budget.
+    /// Charges a request to the memory budget before it is decoded. A small request is never rejected here, because it
+    /// may be one of the cluster's internal requests. If its namespace is over budget, the handler rejects it later.
     fn charge(&self, payload: &[u8]) -> Result<Option<CallMemory>, memory::Exhausted> {
         let Some(budget) = self.context.memory.get() else { return Ok(None) };
         let decoded_bytes = memory::weigh_encoded::<Request>(payload);

@@ -26,7 +26,8 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);
 const STALL_MAX: Duration = Duration::from_secs(10);
 /// Payloads of at least this size are written without being copied into the write buffer.
 const ZERO_COPY_BYTES_MIN: usize = 8 << 10;
-/// The reader yields after this many bytes, so that the tasks it woke can charge or drop their frames.
+/// The reader yields to the runtime after this many bytes. This lets the tasks that received its frames charge them to
+/// the memory budget, or drop them, before more are read.
 const YIELD_AFTER_BYTES: usize = 1 << 20;
 /// Limit on slices per vectored write.
 const SLICES: usize = 32;
@@ -125,7 +126,7 @@ impl FrameReader {
                     return Ok(());
                 }
                 () = &mut self.silence => {
-                    // The timer is reset only when it fires, to keep that cost off every read.
+                    // Reset the timer only when it fires, because resetting it on every read would be expensive.
                     let now = Instant::now();
                     let until = match now - self.silence.deadline() {
                         // This process was stalled, so the peer's bytes may have arrived without being read yet.

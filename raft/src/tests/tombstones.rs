@@ -55,7 +55,8 @@ async fn a_re_added_replica_elects_no_leader_that_lacks_what_it_acknowledged() {
         cluster.groups(moved).create_empty(1).await.expect("created");
         assert_eq!(vote(&cluster, moved).map(|vote| vote.leader_id), Some(promised));
 
-        // The lagging node still has the first membership, in which it and the empty replica are a quorum.
+        // The lagging node still has the initial membership. In that membership, the lagging node and the empty replica
+        // together form a quorum.
         drop(shard);
         cluster.crash(leader);
         cluster.crash(4);

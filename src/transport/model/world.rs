@@ -76,20 +76,25 @@ impl State {
         }
     }
 
+    /// Returns the faults and the latency of one direction, creating a default entry if there is none.
     pub(super) fn condition(&mut self, from: &str, to: &str) -> &mut Condition {
         self.paths.entry(Path { from: from.into(), to: to.into() }).or_default()
     }
 
+    /// Returns whether a cut or a clog blocks `path`.
     pub(super) fn holds(&self, path: &Path) -> bool {
         self.paths.get(path).is_some_and(|condition| condition.clogged || condition.cut_since.is_some())
     }
 
+    /// Draws a random latency from the range of `path`, or from the network's default range.
     pub(super) fn latency(&mut self, path: &Path) -> Duration {
         let range = self.paths.get(path).and_then(|condition| condition.latency.clone());
         let range = range.unwrap_or_else(|| self.latency.clone());
         self.random.between(*range.start(), *range.end())
     }
 
+    /// Ends the cut and the clog in one direction. After a cut, the bytes in flight are delayed by a random time, which
+    /// models TCP's retransmission.
     pub(super) fn heal(&mut self, from: &str, to: &str) {
         let condition = self.condition(from, to);
         condition.clogged = false;
@@ -104,6 +109,7 @@ impl State {
         }
     }
 
+    /// Resets all pipes between two hosts, in both directions.
     pub(super) fn reset(&mut self, one: &str, other: &str) {
         let Self { random, pipes, .. } = self;
         let between = |path: &Path| [(one, other), (other, one)].contains(&(&*path.from, &*path.to));
@@ -112,6 +118,7 @@ impl State {
         }
     }
 
+    /// Creates an empty pipe on `path` and returns its id.
     pub(super) fn add_pipe(&mut self, path: Path) -> u64 {
         let id = self.next_pipe;
         self.next_pipe += 1;

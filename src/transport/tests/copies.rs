@@ -77,7 +77,7 @@ async fn power_cuts_and_moves_never_look_like_a_copy() {
         let one = disk.start(&model, &format!("host{}", round % 3)).await;
         assert_eq!(refusal(&one, &two).await, None, "round {round}");
         drop(one.add_peer(&two).peers.notify(2, hint(round)));
-        // Around the write of the run, or of its first tick.
+        // Cut the power at about the time when the run, or its first tick, is written.
         sleep(Duration::from_millis(round % 12 + if round % 5 == 0 { 995 } else { 0 })).await;
         disk.cut_power(one).await;
     }
@@ -127,7 +127,7 @@ async fn snapshots_from_different_moments_form_a_cluster_that_never_mixes_with_t
     sleep(TICKS).await;
     let mut second = other_disk.copy();
     sleep(TICKS).await;
-    // At new addresses, and at the same ones in another network.
+    // The copied cluster works both at new addresses and at the same addresses in another network.
     let elsewhere = Model::new(4);
     connect(&first.copy().start(&elsewhere, "n1").await, &second.copy().start(&elsewhere, "n2").await).await;
     let (copy_one, copy_two) = (first.start(&model, "c1").await, second.start(&model, "c2").await);

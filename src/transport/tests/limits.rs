@@ -183,7 +183,7 @@ over_both!(queued_frames_share_a_write, |net: Net| async move {
         one.peers.notify(2, hint(number)).expect("queued");
     }
     until(&two.handler.notices, |notices| notices.len() == 1_000).await;
-    // One for the Hello, one for the notices, and a few to complete short writes.
+    // Expect one write for the Hello, one for the notices, and a few more to complete short writes.
     assert!(writes.load(Ordering::Relaxed) <= 8, "{writes:?}");
 });
 
