@@ -51,10 +51,13 @@ pub fn flush() {
     }
 }
 
-/// Ends the process after [`flush`].
+/// Ends the process after [`flush`], with `_exit`.
+///
+/// `std::process::exit` would run RocksDB's static destructors. Another thread may still be using or closing the
+/// database, and it would then abort the process on a destroyed mutex.
 pub fn exit(code: i32) -> ! {
     flush();
-    std::process::exit(code)
+    signal_hook::low_level::exit(code)
 }
 
 /// Sets `log_lines_dropped`, including the lines that were dropped before the metrics recorder was installed.

@@ -25,8 +25,11 @@ pub(super) enum LogFormat {
 
 /// Filter directives for noisy libraries. openraft warns about every message to an unreachable node, which is thousands
 /// per second under load; the transport logs each outage once instead.
+///
+/// `openraft::raft` warns when a reply or an I/O completion has no receiver, which is routine when a group stops.
 const QUIET: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,openraft=warn,openraft::core=error,\
                      openraft::engine::handler::replication_handler=error,openraft::replication=error,\
+                     openraft::raft=error,openraft::raft::api=warn,\
                      openraft::replication::snapshot_transmitter=warn";
 
 /// openraft logs an error for every call that races with the shutdown of a Raft group, which is routine when a node

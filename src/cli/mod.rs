@@ -73,7 +73,7 @@ enum Command {
     /// Accepts the flags of `temporal server start-dev`. Unknown flags are ignored with a warning.
     #[command(after_help = help::START_DEV)]
     StartDev(start_dev::Args),
-    /// Provide `server start-dev` for SDK test environments.
+    /// Run `server start-dev`, an alias of `start-dev` that SDK test environments use.
     #[command(subcommand)]
     Server(Server),
     /// Inspect and manage a cluster.
@@ -107,6 +107,8 @@ enum Server {
 }
 
 /// Parses the process's arguments, runs the command and returns its exit code.
+///
+/// Commands that run a node end the process themselves, and do not return.
 pub fn run() -> ExitCode {
     let _flush = FlushOnDrop;
     let argv = start_dev::drop_unknown(as_plugin(std::env::args_os().collect()));
@@ -121,19 +123,25 @@ pub fn run() -> ExitCode {
             return if error.use_stderr() { ExitCode::from(1) } else { ExitCode::SUCCESS };
         }
     };
-    if matches!(cli.command, Command::Start(_) | Command::StartDev(_) | Command::Server(_)) {
+    let runs_node = matches!(cli.command, Command::Start(_) | Command::StartDev(_) | Command::Server(_));
+    if runs_node {
         // Start the background writer, so that not even a fatal error blocks on standard error.
         stdio::stderr();
     }
-    match dispatch(cli.command) {
-        Ok(Outcome::Done) => ExitCode::SUCCESS,
-        Ok(Outcome::Unhealthy) => ExitCode::from(2),
-        Ok(Outcome::NodeFailed) => ExitCode::from(3),
+    let code: u8 = match dispatch(cli.command) {
+        Ok(Outcome::Done) => 0,
+        Ok(Outcome::Unhealthy) => 2,
+        Ok(Outcome::NodeFailed) => 3,
         Err(error) => {
             stdio::report(variables.annotate(format!("{error:#}")));
-            ExitCode::from(1)
+            1
         }
+    };
+    if runs_node {
+        // The node's threads may still be running, so returning from `main` is not safe.
+        stdio::exit(code.into());
     }
+    ExitCode::from(code)
 }
 
 /// Flushes pending log lines when the command returns or panics.

@@ -28,8 +28,9 @@ override the TOML file. Changes take effect when the node restarts. In TOML, `jo
 const KEYS_INTRO: &str = "
 ## Dynamic configuration keys
 
-Set these with `--set KEY=VALUE` or in a [dynamic configuration file](../dynamic-config.md). The scope is the \
-narrowest constraint that a key accepts.
+Set these with `--set KEY=VALUE` or in a [dynamic configuration file](../dynamic-config.md). The scope says \
+whether a key can be set per task queue, per namespace, or only for the whole cluster. `unlimited` is not a value: it \
+means that there is no limit unless the key is set.
 
 | Key | Scope | Default | Description |
 | --- | --- | --- | --- |

@@ -24,7 +24,7 @@ pub(super) struct Rows {
     /// Data directory of a stopped node.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Count only the rows of the namespace with this id. Rows of runs without a visibility record are always counted.
+    /// Count only the rows of the namespace with this id. Orphaned rows have no known namespace, and are always counted.
     #[arg(long, value_name = "ID")]
     namespace: Option<String>,
     /// Output format.

@@ -297,7 +297,7 @@ fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
 }
 
 fn memory_bytes(text: &str) -> anyhow::Result<u64> {
-    let bad = || format!("--memory-limit {text:?} is neither a size such as 8GiB nor a percentage such as 70%");
+    let bad = || format!("--memory-limit {text:?} is neither a size in KiB, MiB or GiB nor a percentage such as 70%");
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%');
     let count: u64 = digits.parse().with_context(bad)?;
     let bytes = match text.get(digits.len()..) {

@@ -26,7 +26,7 @@ pub(super) enum Command {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Check only this namespace [default: all namespaces].
+    /// Limit the command to this namespace [default: all namespaces].
     #[arg(long, short, env = "TEMPORAL_NAMESPACE", value_name = "NAME")]
     namespace: Option<String>,
     #[command(flatten)]

@@ -20,7 +20,7 @@ pub(crate) async fn remove_node(
     let survey = Survey::take(admin).await;
     if !request.force && survey.responds(node_id) {
         return Err(reply::failed_precondition(format!(
-            "node {node_id} is still running: use `cluster leave`, or --force to drop its replicas immediately"
+            "node {node_id} is still running: use `cluster leave`, or --force to stop it without moving its replicas"
         )));
     }
     let needing = survey.groups_needing(node_id);
