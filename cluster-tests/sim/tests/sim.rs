@@ -83,17 +83,15 @@ fn planted_bugs_are_found() {
 fn known_seed(bug: Bug) -> u64 {
     match bug {
         Bug::VoteNotKept | Bug::DedupOff | Bug::SyncErrorIgnored | Bug::IngestOverOld => 2,
-        Bug::CopyAdmitted => 3,
+        Bug::CopyAdmitted | Bug::LostTailAccepted => 3,
         Bug::RunOwnerUnchecked | Bug::StepNotMeasured | Bug::BrokerKept => 4,
         Bug::OutboxForgotten | Bug::SnapshotCutShort | Bug::ReceiptsLost => 6,
         Bug::RetriedAsNew => 7,
         Bug::OfferedOnce => 8,
-        Bug::HoleApplied => 10,
+        Bug::HoleApplied | Bug::TermResumed => 10,
         Bug::StaleMetadataFinal => 12,
-        Bug::TermResumed => 14,
         Bug::ShortPages => 16,
-        Bug::LostTailAccepted => 39,
-        Bug::WallClock => 56,
+        Bug::WallClock => 34,
         Bug::ReadWithoutBarrier => 80,
         _ => 1,
     }
