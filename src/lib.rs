@@ -11,6 +11,7 @@
 //! | [`process`], [`stdio`], [`in_flight`], [`rate_limit`], [`token`], [`memory`], [`listen`] | Utilities |
 //! | [`query`] | The visibility query language |
 //! | [`config`] | Dynamic configuration |
+//! | [`tls`] | Certificates and TLS for listeners and clients |
 //! | [`transport`] | RPC between nodes |
 //! | [`health`] | Readiness, clock skew, stalls and disk space |
 //! | [`metadata`] | Members, namespaces and the shard map |
@@ -19,6 +20,7 @@
 //! | [`matching`] | Task queues: matches tasks with polls |
 //! | [`shard`] | Runs entities and commits their changes |
 //! | [`routing`] | Sends each call to the node that can serve it |
+//! | [`auth`] | Authentication, authorization and the audit log |
 //! | [`frontend`] | Admission, and one handler per RPC |
 //! | [`grpc`] | The gRPC server |
 //! | [`jobs`] | Batch operations and namespace deletion |
@@ -31,6 +33,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod auth;
 pub mod bench;
 pub mod cli;
 pub mod config;
@@ -51,6 +54,7 @@ pub mod rate_limit;
 pub mod routing;
 pub mod shard;
 pub mod stdio;
+pub mod tls;
 pub mod token;
 pub mod transport;
 pub mod visibility;

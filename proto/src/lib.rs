@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod entity_id;
+mod feature_level;
 mod own {
     #![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all)]
     include!(concat!(env!("OUT_DIR"), "/own.rs"));
@@ -18,6 +19,7 @@ mod own {
 pub use bristlecone_api::{API_DESCRIPTORS, google, temporal};
 pub use bristlecone_raft_proto::record as raft;
 pub use entity_id::EntityKind;
+pub use feature_level::{FEATURE_LEVEL_MAX, Feature};
 pub use own::bristlecone::{admin::v1 as admin, entity::v1 as entity, node::v1 as node, record::v1 as record};
 
 /// Encoded `FileDescriptorSet` of the project's own files; their imports are in [`API_DESCRIPTORS`].

@@ -88,6 +88,11 @@ impl MetaView {
         Ok(view)
     }
 
+    /// Returns whether the cluster has reached the feature level that allows it to use `feature`.
+    pub fn has_feature(&self, feature: bristlecone_proto::Feature) -> bool {
+        self.cluster.feature_level >= feature.level()
+    }
+
     /// Returns a member by node id, even if it was removed.
     pub fn member(&self, node_id: u64) -> Option<&Arc<record::Member>> {
         self.members.get(&node_id)

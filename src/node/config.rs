@@ -4,8 +4,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::auth::AuthOptions;
 use crate::config::Settings;
 use crate::memory::Plan;
+use crate::tls::TlsOptions;
 
 /// Settings of one node.
 #[derive(Debug, Clone)]
@@ -18,6 +20,10 @@ pub struct NodeConfig {
     pub listen: SocketAddr,
     /// Listen address for other nodes.
     pub internal_listen: SocketAddr,
+    /// TLS for the API and metrics ports; `None` serves them in plaintext.
+    pub tls: Option<TlsOptions>,
+    /// Authentication and authorization of clients.
+    pub auth: AuthOptions,
     /// The API address (`host:port`) to advertise. If empty, the listen address is used.
     pub advertise: String,
     /// The internal address (`host:port`) to advertise. If empty, the listen address is used.
@@ -30,6 +36,8 @@ pub struct NodeConfig {
     pub search_attributes: Vec<(String, i32)>,
     /// Listen address for Prometheus metrics and HTTP probes; `None` disables them.
     pub metrics_listen: Option<SocketAddr>,
+    /// Serves the metrics port without TLS or authorization, even if the API port has them.
+    pub metrics_insecure: bool,
     /// Settings given at startup.
     pub settings: Settings,
     /// The dynamic configuration file, which overrides `settings` and is reloaded when it changes.
@@ -67,12 +75,15 @@ impl NodeConfig {
             node_name: "dev".to_string(),
             listen,
             internal_listen: SocketAddr::from(([127, 0, 0, 1], 0)),
+            tls: None,
+            auth: AuthOptions::default(),
             advertise: String::new(),
             internal_advertise: String::new(),
             role: Role::Bootstrap { shards: 1, replication_factor: 1 },
             namespaces: Vec::new(),
             search_attributes: Vec::new(),
             metrics_listen: None,
+            metrics_insecure: false,
             settings: Settings::default(),
             dynamic_config: None,
             memory: Plan::development(),

@@ -1,0 +1,65 @@
+//! The interface that decides whether a caller may make a call.
+
+use std::fmt::Debug;
+
+use futures::future::BoxFuture;
+
+use super::Claims;
+
+/// What an RPC acts on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// One namespace.
+    Namespace,
+    /// The whole cluster.
+    Cluster,
+}
+
+/// How much an RPC can change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// It only reads.
+    Read,
+    /// It changes workflows or takes their tasks.
+    Write,
+    /// It changes namespaces or the cluster.
+    Admin,
+}
+
+/// The permission that an RPC declares.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Permission {
+    /// What the RPC acts on.
+    pub scope: Scope,
+    /// How much it can change.
+    pub access: Access,
+}
+
+/// The call to authorize.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct CallTarget<'a> {
+    /// Full protobuf name of the service.
+    pub service: &'a str,
+    /// Name of the method, such as `StartWorkflowExecution`.
+    pub method: &'a str,
+    /// The namespace that the call acts on. Empty if there is none.
+    pub namespace: &'a str,
+    /// The permission that the RPC declares.
+    pub permission: Permission,
+}
+
+/// The result of authorization.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Decision {
+    /// The call proceeds.
+    Allow,
+    /// The call fails with `PERMISSION_DENIED`. The reason is sent to the caller.
+    Deny(String),
+}
+
+/// Decides whether a caller may make a call.
+pub trait Authorizer: Debug + Send + Sync + 'static {
+    /// Decides on one call. `claims` is `None` if the caller presented no credentials.
+    fn authorize<'a>(&'a self, claims: Option<&'a Claims>, target: CallTarget<'a>) -> BoxFuture<'a, Decision>;
+}

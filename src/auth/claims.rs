@@ -1,0 +1,46 @@
+//! Who a caller is, and which roles it has.
+
+use std::collections::BTreeMap;
+
+/// A set of Temporal's roles, with the same bit values.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Roles(u8);
+
+impl Roles {
+    /// No role.
+    pub const NONE: Self = Self(0);
+    /// The `worker` role. As in Temporal, it allows nothing under the default authorizer.
+    pub const WORKER: Self = Self(1);
+    /// The `read` role.
+    pub const READ: Self = Self(2);
+    /// The `write` role.
+    pub const WRITE: Self = Self(4);
+    /// The `admin` role.
+    pub const ADMIN: Self = Self(8);
+
+    /// Returns whether every role in `other` is in this set.
+    pub fn contains(self, other: Self) -> bool {
+        self.0 & other.0 == other.0
+    }
+}
+
+impl std::ops::BitOr for Roles {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+}
+
+/// An authenticated caller.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Claims {
+    /// How the caller authenticated, for the audit log: `jwt`, `api-key`, `admin-key` or `certificate`.
+    pub method: &'static str,
+    /// The caller's name, for the audit log. Never a secret.
+    pub subject: String,
+    /// Roles for cluster-wide calls. They also apply in every namespace.
+    pub system: Roles,
+    /// Roles by namespace name.
+    pub namespaces: BTreeMap<String, Roles>,
+}

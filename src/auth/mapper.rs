@@ -1,0 +1,38 @@
+//! The interface that turns credentials into claims.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use super::Claims;
+use crate::tls::ClientCertificate;
+
+/// What a caller presented. It does not implement `Debug`, so that it cannot be logged by accident.
+#[derive(Clone, Copy, Default)]
+pub struct Credentials<'a> {
+    /// The `authorization` header, such as `Bearer <token>`. `Some("")` if it is present but not valid text.
+    pub authorization: Option<&'a str>,
+    /// The `authorization-extras` header. Only custom claim mappers use it.
+    pub extras: Option<&'a str>,
+    /// The verified client certificate of the connection.
+    pub certificate: Option<&'a ClientCertificate>,
+}
+
+/// Why credentials were not accepted. The messages are sent to the caller and logged, so they never contain secrets.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AuthError {
+    /// The credentials are invalid. The call fails with `PERMISSION_DENIED`.
+    #[error("{0}")]
+    Invalid(String),
+    /// The credentials cannot be checked now. The call fails with `UNAVAILABLE`, which clients retry.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// Authenticates callers.
+pub trait ClaimMapper: Debug + Send + Sync + 'static {
+    /// Returns the caller's claims, or `None` if it presented no credentials. Called for every call, before the request
+    /// is read, so it should cache any expensive work.
+    fn claims<'a>(&'a self, credentials: Credentials<'a>) -> BoxFuture<'a, Result<Option<Arc<Claims>>, AuthError>>;
+}
