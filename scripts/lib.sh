@@ -301,7 +301,7 @@ wait_healthy() {
   wait_until "$1" healthy
 }
 
-healthy() { "$bristlecone" cluster health --address "$(addresses)" >/dev/null 2>&1; }
+healthy() { "$bristlecone" cluster health --allow-too-few-nodes --address "$(addresses)" >/dev/null 2>&1; }
 
 # Succeeds if the API port of node N accepts connections. The node may not be ready yet.
 is_listening() { (exec 3<>"/dev/tcp/$(api_address "$1" | tr : /)") 2>/dev/null; }

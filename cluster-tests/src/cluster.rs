@@ -320,6 +320,10 @@ impl Cluster {
     fn command_line(&self, number: usize, name: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(server_binary());
         command.arg(name).args(arguments).args(["--address", &self.address(number)]);
+        // A test that chose fewer nodes than the default replication factor does not consider that a problem.
+        if self.numbers().len() < 3 {
+            command.env("BRISTLECONE_ALLOW_TOO_FEW_NODES", "true");
+        }
         command
     }
 }

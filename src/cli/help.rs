@@ -52,13 +52,16 @@ Examples:
 Exit codes:
   0  Success
   1  The command failed
-  2  The cluster is unhealthy (status, health), or the change is still in progress (drain, leave)";
+  2  The cluster is unhealthy (status, health), or the change is still in progress (drain, leave)
+  4  The cluster has lost a quorum (status, health)";
 
 pub(super) const CLUSTER_STATUS: &str = "\
 Columns:
   LEADS   Number of Raft groups that the node leads
   FREE    Free space on the node's data disk
   SEEN    When the node at --address last received data from the node
+  LIVE    Number of the group's voters that respond and can vote
+  SPARE   Number of voters that may still fail before the group loses its quorum
   BEHIND  Number of log entries by which the group's slowest replica lags its leader
   A dash means that there is no value, or that it is unknown.
 
@@ -69,7 +72,8 @@ Examples:
 Exit codes:
   0  The cluster is healthy
   1  The status could not be fetched
-  2  The cluster is unhealthy";
+  2  The cluster is unhealthy, but every group has a quorum
+  4  A group has lost its quorum";
 
 pub(super) const CLUSTER_HEALTH: &str = "\
 Examples:
@@ -79,7 +83,8 @@ Examples:
 Exit codes:
   0  The cluster is healthy
   1  The status could not be fetched
-  2  The cluster is unhealthy";
+  2  The cluster is unhealthy, but every group has a quorum
+  4  A group has lost its quorum";
 
 pub(super) const CLUSTER_JOIN: &str = "\
 Examples:

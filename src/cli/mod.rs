@@ -9,6 +9,7 @@
 //! | 1 | The command failed. The reason is printed on standard error |
 //! | 2 | The command found problems, or completed only in part |
 //! | 3 | A running node stopped because of a fatal error |
+//! | 4 | The cluster has lost a quorum |
 
 mod bench;
 mod cluster;
@@ -48,6 +49,8 @@ enum Outcome {
     Unhealthy,
     /// Exit code 3: a running node stopped because of a fatal error.
     NodeFailed,
+    /// Exit code 4: the cluster has lost a quorum.
+    QuorumLost,
 }
 
 /// A durable-workflow server that implements Temporal's gRPC API and needs no external database.
@@ -132,6 +135,7 @@ pub fn run() -> ExitCode {
         Ok(Outcome::Done) => 0,
         Ok(Outcome::Unhealthy) => 2,
         Ok(Outcome::NodeFailed) => 3,
+        Ok(Outcome::QuorumLost) => 4,
         Err(error) => {
             stdio::report(variables.annotate(format!("{error:#}")));
             1

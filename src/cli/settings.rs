@@ -195,6 +195,7 @@ impl Settings {
             dynamic_config: self.dynamic_config,
             memory: memory_plan(self.memory_limit.as_deref())?,
             shutdown_delay: self.shutdown_delay.as_deref().map(shutdown_delay).transpose()?,
+            is_development: false,
         })
     }
 

@@ -14,6 +14,8 @@
 //! A namespace's rate limit and memory share apply when the handler resolves the namespace (`namespaces.rs`), because
 //! some requests name it only inside a task token.
 
+use bristlecone_machine::reply::code;
+use bristlecone_proto::entity::Rejection;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -24,6 +26,9 @@ use super::observe::{Meter, Outcome};
 use super::rpcs::{Action, EncodedHandler, LongPoll, Policy, Rpc, RpcRequest};
 use super::{Call, CallMetadata, Frontend, Result, errors, version};
 use crate::memory::{self, CallMemory};
+
+/// The client name that the `temporal` CLI sends.
+const CLI_CLIENT_NAME: &str = "temporal-cli";
 
 /// The entry point for calls of one RPC.
 pub(crate) struct Endpoint {
@@ -129,7 +134,9 @@ impl AdmittedCall {
         if name.is_none() {
             frontend.admit_to_node()?;
         }
-        let freshness = Freshness::before(policy.metadata, &frontend, name).await?;
+        let is_cli = call.client_name == CLI_CLIENT_NAME;
+        let adapt = |rejection| if is_cli { final_if_quorum_lost(&frontend, rejection) } else { rejection };
+        let freshness = Freshness::before(policy.metadata, &frontend, name).await.map_err(adapt)?;
         let waits_in = name
             .filter(|_| policy.long_poll != LongPoll::Never)
             .and_then(|name| frontend.meta().namespace(name).cloned());
@@ -150,7 +157,17 @@ impl AdmittedCall {
         };
         match outcome {
             Ok(response) => Ok(response),
-            Err(rejection) => Err(freshness.confirm(&frontend, rejection).await),
+            Err(rejection) => Err(adapt(freshness.confirm(&frontend, rejection).await)),
         }
+    }
+}
+
+/// Makes the error for a lost quorum non-retryable. The `temporal` CLI retries `UNAVAILABLE` until its deadline, and
+/// then reports only "context deadline exceeded".
+fn final_if_quorum_lost(frontend: &Frontend, rejection: Rejection) -> Rejection {
+    if frontend.metadata().lost_quorums().is_cause_of(&rejection) {
+        Rejection { code: code::FAILED_PRECONDITION, ..rejection }
+    } else {
+        rejection
     }
 }

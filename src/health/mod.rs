@@ -1,9 +1,10 @@
-//! Node health: readiness, load shedding, clock skew, stalls and free disk space.
+//! Node health: readiness, quorums, load shedding, clock skew, stalls and free disk space.
 //!
 //! These types only hold state. The node's background tasks update them, and the other layers read them.
 
 pub mod clocks;
 mod disk;
+pub mod quorum;
 mod read_failures;
 pub mod stall;
 
@@ -23,6 +24,7 @@ pub struct Health {
     ready: watch::Sender<bool>,
     /// Why the node is not ready. The lock also serializes updates of `ready`.
     unready_reason: Mutex<Option<String>>,
+    has_been_ready: AtomicBool,
     /// Whether the local metadata has caught up with the cluster since this process started.
     caught_up: AtomicBool,
     shedding: Mutex<String>,
@@ -37,6 +39,7 @@ impl Default for Health {
         Self {
             ready: watch::Sender::new(false),
             unready_reason: Mutex::new(Some("the node is starting".to_string())),
+            has_been_ready: AtomicBool::new(false),
             caught_up: AtomicBool::new(false),
             shedding: Mutex::default(),
             rejects_starts: AtomicBool::new(false),
@@ -52,6 +55,7 @@ impl Health {
         let mut known = self.unready_reason.lock();
         *known = if self.is_stopping() { Some("the node is stopping".to_string()) } else { reason };
         let ready = known.is_none();
+        self.has_been_ready.fetch_or(ready, Ordering::Relaxed);
         let changed = self.ready.send_if_modified(|was| std::mem::replace(was, ready) != ready);
         let reason = known.clone();
         drop(known);
@@ -98,6 +102,11 @@ impl Health {
     /// Returns whether the node is ready to serve requests.
     pub fn is_ready(&self) -> bool {
         *self.ready.borrow()
+    }
+
+    /// Returns whether the node has been ready at some time since it started.
+    pub fn has_been_ready(&self) -> bool {
+        self.has_been_ready.load(Ordering::Relaxed)
     }
 
     /// Subscribes to changes in readiness.

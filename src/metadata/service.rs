@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use super::decide::decide;
 use super::deletions::Deletions;
 use super::view::MetaView;
+use crate::health::quorum::LostQuorums;
 use crate::transport::{PeerError, Peers};
 
 /// The meta group's id in every cluster.
@@ -90,6 +91,7 @@ pub struct Meta {
     peers: Peers,
     mailbox: mpsc::Sender<Change>,
     barriers: Arc<Barriers>,
+    lost_quorums: LostQuorums,
     deletions: Deletions,
 }
 
@@ -138,7 +140,8 @@ impl Meta {
         let deletions = Deletions::new(view.clone());
         let actor =
             MetaActor { group: group.clone(), view: view.clone(), clock, mailbox, deletions: deletions.clone() };
-        (Self { me, view, group, peers, mailbox: sender, barriers: Arc::default(), deletions }, actor)
+        let (barriers, lost_quorums) = (Arc::default(), LostQuorums::default());
+        (Self { me, view, group, peers, mailbox: sender, barriers, lost_quorums, deletions }, actor)
     }
 
     /// Returns this node's current view, which may be stale; see [`Meta::catch_up`].
@@ -156,6 +159,11 @@ impl Meta {
         &self.deletions
     }
 
+    /// Returns the groups, shards included, that have lost their quorum.
+    pub fn lost_quorums(&self) -> &LostQuorums {
+        &self.lost_quorums
+    }
+
     /// Returns this node's replica of the meta group.
     pub fn group(&self) -> &Group {
         &self.group
@@ -164,9 +172,10 @@ impl Meta {
     /// Commits a change, then waits up to two seconds for this node and all live members to apply it.
     ///
     /// # Errors
-    /// Returns the leader's rejection, or `UNAVAILABLE` if no leader was found in time or the outcome is unknown.
+    /// Returns the leader's rejection, or `UNAVAILABLE` if the quorum is lost, no leader was found in time, or the
+    /// outcome is unknown.
     pub async fn call(&self, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Rejection> {
-        let reply = self.call_leader(call, deadline).await?;
+        let reply = self.unless_quorum_lost(self.call_leader(call, deadline)).await??;
         self.await_propagation(reply.index, deadline).await;
         Ok(reply)
     }
@@ -192,10 +201,22 @@ impl Meta {
             }
         };
         // Box the barrier. It rarely runs, but would otherwise enlarge the future of every request.
-        timeout_at(deadline, Box::pin(barrier)).await.map_err(|_| {
-            metrics::counter!("metadata_barrier_failures").increment(1);
-            unavailable("this node cannot confirm that its copy of the cluster's metadata is current; retry")
-        })
+        let passed = timeout_at(deadline, Box::pin(self.unless_quorum_lost(barrier))).await.unwrap_or_else(|_| {
+            Err(unavailable("this node cannot confirm that its copy of the cluster's metadata is current; retry"))
+        });
+        passed.inspect_err(|_| metrics::counter!("metadata_barrier_failures").increment(1))
+    }
+
+    /// Runs `work`, but abandons it as soon as the meta group has lost its quorum.
+    async fn unless_quorum_lost<T>(&self, work: impl Future<Output = T>) -> Result<T, Rejection> {
+        let rejection = tokio::select! {
+            biased;
+            rejection = self.lost_quorums.wait(META_GROUP) => rejection,
+            outcome = work => return Ok(outcome),
+        };
+        // Background tasks retry at once, and must not spin.
+        tokio::time::sleep(RETRY_PAUSE).await;
+        Err(rejection)
     }
 
     async fn call_leader(&self, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Rejection> {

@@ -46,6 +46,8 @@ pub struct NodeConfig {
     pub memory: Plan,
     /// How long a stopping node reports unready before it drains. `None` uses the dynamic configuration's value.
     pub shutdown_delay: Option<Duration>,
+    /// Whether this is a development server, which is not reported as under-replicated while it is the only member.
+    pub is_development: bool,
 }
 
 /// How a node with an empty data directory becomes a member. A node with existing data always restarts from it.
@@ -88,6 +90,7 @@ impl NodeConfig {
             dynamic_config: None,
             memory: Plan::development(),
             shutdown_delay: None,
+            is_development: true,
         }
     }
 }

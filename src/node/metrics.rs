@@ -16,11 +16,10 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 
 use self::server::Renderer;
+use super::reconciler::ReconcilerContext;
 use crate::health::Health;
 use crate::listen::FileBudget;
 use crate::memory::Budget;
-use crate::metadata::Meta;
-use crate::routing::ClusterControl;
 
 /// Interval between samples of the polled gauges. Histogram upkeep runs at the same interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -31,10 +30,8 @@ static RECORDER: OnceLock<PrometheusHandle> = OnceLock::new();
 /// The components whose state is sampled into gauges.
 #[derive(Debug)]
 pub struct GaugeSources {
-    /// Reports the status of this node and its replicas.
-    pub control: Arc<ClusterControl>,
-    /// Lists the namespaces.
-    pub meta: Meta,
+    /// Reports the status of this node and its replicas, and the metadata.
+    pub(super) node: Arc<ReconcilerContext>,
     /// Reports memory usage.
     pub memory: Arc<Budget>,
 }
@@ -73,7 +70,12 @@ async fn read_gauges(handle: PrometheusHandle, sources: GaugeSources, tasks: Tas
     let mut every = tokio::time::interval(SAMPLE_INTERVAL);
     loop {
         every.tick().await;
-        let status = sources.control.local_status();
+        let (status, view) = (sources.node.control.local_status(), sources.node.meta.view());
+        super::quorum::publish_gauges(&sources.node);
+        // A series outlives its replica, so reset it.
+        for shard in view.shards().filter(|shard| status.groups.iter().all(|group| group.group_id != shard.group_id)) {
+            gauge!("raft_is_leader", "group" => shard.group_id.to_string()).set(0.0);
+        }
         for group in &status.groups {
             let label = group.group_id.to_string();
             gauge!("raft_term", "group" => label.clone()).set(group.term as f64);
@@ -91,7 +93,7 @@ async fn read_gauges(handle: PrometheusHandle, sources: GaugeSources, tasks: Tas
             gauge!("memory_resident_bytes").set(node.memory_bytes as f64);
             gauge!("parked_polls").set(node.polls as f64);
         }
-        for namespace in sources.meta.view().namespaces().filter(|namespace| namespace.record.deleted.is_none()) {
+        for namespace in view.namespaces().filter(|namespace| namespace.record.deleted.is_none()) {
             crate::shard::announce_counters(&namespace.record.name);
         }
         sources.memory.publish();

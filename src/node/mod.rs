@@ -14,6 +14,7 @@ mod env;
 mod identity;
 mod metrics;
 mod namespaces;
+mod quorum;
 mod readiness;
 mod reconciler;
 mod stop;
@@ -241,6 +242,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
             version: VERSION.to_string(),
             api_address: api_address.clone(),
             internal_address,
+            is_development: config.is_development,
             started: Instant::now(),
         },
         tokens: Tokens::new(&identity.token_key),
@@ -254,13 +256,13 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     };
     let wiring::Components { meta_actor, peer_service, frontend, admin, namespace_deletion, readiness, reconciler } =
         wiring::assemble(&env, foundation);
-    let reconciler::ReconcilerContext { meta, queues, health, control, .. } = &*reconciler;
+    let reconciler::ReconcilerContext { meta, queues, health, .. } = &*reconciler;
     env.tasks.spawn(meta_actor.run());
     env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
     server.set_service(peer_service);
     // Install the metrics recorder before the first request, whose metrics would otherwise be lost.
     if let Some(listener) = metrics {
-        let sources = metrics::GaugeSources { control: Arc::clone(control), meta: meta.clone(), memory };
+        let sources = metrics::GaugeSources { node: Arc::clone(&reconciler), memory };
         metrics::serve(listener, Arc::clone(health), sources, &env.tasks)?;
     }
     env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));

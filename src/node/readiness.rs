@@ -15,7 +15,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::health::Health;
-use crate::metadata::{META_GROUP, META_VOTERS_MAX, Meta, MetaView};
+use crate::metadata::{META_GROUP, META_VOTERS_MAX, Meta, MetaView, group_name};
 use crate::routing::ClusterControl;
 use crate::shard::Shards;
 
@@ -64,6 +64,15 @@ pub(super) async fn watch(ctx: ReadinessContext) {
             reason = lag(&ctx).await;
             caught_up = reason.is_none();
         }
+        // A follower keeps hearing from a leader that has no quorum, so the checks above can miss the loss. A lost shard
+        // alone does not make a node unready, because the other shards still serve.
+        let lost = ctx.meta.lost_quorums();
+        if lost.contains(META_GROUP) {
+            caught_up = false;
+            reason = lost.first();
+        } else if let Some((lost, other)) = lost.first().zip(reason.as_ref()) {
+            reason = Some(format!("{lost}; {other}"));
+        }
         ctx.health.set_unready_reason(reason);
         sleep(CHECK_EVERY).await;
     }
@@ -72,10 +81,10 @@ pub(super) async fn watch(ctx: ReadinessContext) {
 /// Reports a quarantined replica, or a shard that this node leads but cannot commit to.
 fn failure(ctx: &ReadinessContext) -> Option<String> {
     let shards = ctx.shards.all();
-    let problems = shards.iter().filter_map(|shard| Some((name(shard.group.id()), shard.problem()?)));
+    let problems = shards.iter().filter_map(|shard| Some((group_name(shard.group.id()), shard.problem()?)));
     let problems: Vec<String> = problems.map(|(shard, problem)| format!("{shard} cannot commit: {problem}")).collect();
     let quarantined = ctx.groups.list().into_iter().find(Group::is_quarantined);
-    let quarantined = quarantined.map(|group| format!("its replica of {} is quarantined", name(group.id())));
+    let quarantined = quarantined.map(|group| format!("its replica of {} is quarantined", group_name(group.id())));
     quarantined.or_else(|| problems.into_iter().next())
 }
 
@@ -87,7 +96,7 @@ fn missing_quorum(ctx: &ReadinessContext) -> Option<String> {
     // Only voters count: a replica that is being added or removed may know no leader while its shard is healthy.
     let is_leaderless =
         |group: &Group| group.leadership().borrow().leader.is_none() && group.status().voters.contains(&ctx.me);
-    ctx.groups.list().into_iter().find(is_leaderless).map(|group| format!("{} has no leader", name(group.id())))
+    ctx.groups.list().into_iter().find(is_leaderless).map(|group| format!("{} has no leader", group_name(group.id())))
 }
 
 /// Reports the first replica assigned to this node that is missing, lagging, or not a voter yet.
@@ -104,14 +113,14 @@ async fn lag(ctx: &ReadinessContext) -> Option<String> {
             groups.push(shard.group_id);
         } else if must_vote && shard.replicas.iter().filter(|node| stays(&view, **node)).count() < factor {
             // Placement is about to assign the missing replica, to this node or another.
-            return Some(format!("{} lacks a replica", name(shard.group_id)));
+            return Some(format!("{} lacks a replica", group_name(shard.group_id)));
         }
     }
     join_all(groups.into_iter().map(|id| replica_lag(ctx, id, must_vote))).await.into_iter().flatten().next()
 }
 
 async fn replica_lag(ctx: &ReadinessContext, group_id: u64, must_vote: bool) -> Option<String> {
-    let name = name(group_id);
+    let name = group_name(group_id);
     let group = ctx.groups.group(group_id);
     let leader = group.as_ref().and_then(|group| group.leadership().borrow().leader);
     let Some((group, leader)) = group.zip(leader) else {
@@ -136,8 +145,4 @@ async fn replica_lag(ctx: &ReadinessContext, group_id: u64, must_vote: bool) -> 
 /// Returns whether a node is a member that keeps its replicas.
 fn stays(view: &MetaView, node: u64) -> bool {
     view.member(node).is_some_and(|member| matches!(member.state(), State::Active | State::Draining))
-}
-
-fn name(group_id: u64) -> String {
-    if group_id == META_GROUP { "the metadata group".to_string() } else { format!("shard {group_id}") }
 }

@@ -84,6 +84,7 @@ pub(super) fn spawn(
     tasks.spawn_service("clock broadcast", broadcast_clock_periodically(ctx.clone()));
     tasks.spawn_service("stall detector", detect_stalls(ctx.clone()));
     tasks.spawn_service("membership", track_members(ctx.clone()));
+    tasks.spawn_service("quorum monitor", super::quorum::watch(ctx.clone()));
     tasks.spawn_service("readiness", readiness::watch(readiness));
     tasks.spawn_service("replica reconciler", reconcile_replicas(ctx.clone()));
     tasks.spawn_service("group reconciler", reconcile_groups(ctx.clone()));

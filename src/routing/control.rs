@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::duration;
+use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{
     Done, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response, shard_control,
 };
+use bristlecone_proto::raft::GroupStatus;
 use bristlecone_raft::{Group, Groups};
 use tokio::time::{Instant, timeout};
 
@@ -34,6 +36,8 @@ pub struct NodeInfo {
     pub api_address: String,
     /// The advertised `host:port` for other nodes.
     pub internal_address: String,
+    /// Whether the node is a development server, which is meant to run alone.
+    pub is_development: bool,
     /// When the node started.
     pub started: Instant,
 }
@@ -87,6 +91,11 @@ impl ClusterControl {
         self.router.peers().last_heard(node_id).map(|at| at.elapsed())
     }
 
+    /// Returns why this node cannot connect to a member, or `None` if its latest attempt succeeded.
+    pub fn connection_failure(&self, node_id: u64) -> Option<ConnectionFailure> {
+        self.router.peers().connection_failure(node_id)
+    }
+
     /// Returns the status of this node and its replicas.
     pub fn local_status(&self) -> StatusReply {
         let info = &self.info;
@@ -102,16 +111,31 @@ impl ClusterControl {
             memory_bytes: crate::process::resident_bytes(),
             ready: unready_reason.is_none(),
             unready_reason: unready_reason.unwrap_or_default(),
+            has_been_ready: self.health.has_been_ready(),
+            is_development: info.is_development,
             stopping: self.health.is_stopping(),
             shedding: self.health.shedding(),
             polls: self.queues.polls().len() as u64,
             api_address: info.api_address.clone(),
             internal_address: info.internal_address.clone(),
         };
-        let groups = self.groups.list().iter().map(Group::status).collect();
+        let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let view = self.router.meta();
         let shards = self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
         StatusReply { node: Some(node), groups, shards }
+    }
+
+    /// Returns a replica's status. Raft remembers the last leader until a new one is elected, which never happens without
+    /// a quorum. So a group that has lost its quorum is reported without a leader.
+    fn group_status(&self, group: &Group) -> GroupStatus {
+        let mut status = group.status();
+        if self.router.metadata().lost_quorums().contains(group.id()) {
+            status.leader = 0;
+            if status.role == "leader" {
+                status.role = "former leader".to_string();
+            }
+        }
+        status
     }
 
     /// Transfers the leadership of a group to its replica on node `to`, whichever node leads it now.
@@ -120,6 +144,7 @@ impl ClusterControl {
     /// `UNAVAILABLE` if the leader is unknown or unreachable, or an error of
     /// [`ClusterControl::transfer_local_leader`] on the leader.
     pub async fn transfer_leader(&self, group_id: u64, to: u64, deadline: Instant) -> Result<()> {
+        self.router.metadata().lost_quorums().check(group_id)?;
         let known = self.groups.group(group_id).and_then(|group| group.leadership().borrow().leader);
         let leader = known.or_else(|| self.router.meta().shard(group_id).map(|shard| shard.preferred_leader));
         let Some(leader) = leader else { return Err(unavailable(&format!("group {group_id} has no leader; retry"))) };

@@ -3,7 +3,7 @@
 //! # Contract
 //! A request that was certainly not executed is retried until the caller's deadline or the leaderless timeout expires.
 //! A request whose outcome is unknown is retried only if it is idempotent: a read, or an input that has a request id, a
-//! task token or an outbox origin.
+//! task token or an outbox origin. A request to a shard that has lost its quorum fails without waiting for a leader.
 //!
 //! A shard's error has the same code and text whether this node leads the shard or forwarded the request.
 
@@ -187,7 +187,7 @@ impl Router {
     ///
     /// # Errors
     /// Returns the entity's rejection, or one of these:
-    /// - `UNAVAILABLE`: the shard has no reachable leader, or the outcome is unknown.
+    /// - `UNAVAILABLE`: the shard has no quorum or no reachable leader, or the outcome is unknown.
     /// - `RESOURCE_EXHAUSTED`: the shard or this node is overloaded.
     /// - `DEADLINE_EXCEEDED`: the deadline passed. The request may still take effect.
     /// - `FAILED_PRECONDITION`: the entity is quarantined.
@@ -231,6 +231,9 @@ impl Router {
                 let me = self.inner.me;
                 return Err(unavailable(&format!("node {me} has not received the shard map yet; retry")));
             };
+            if !ask.is_long_poll() {
+                self.inner.meta.lost_quorums().check(shard.group_id)?;
+            }
             let node = hint.take().or_else(|| self.leader_of(shard));
             let asked = Instant::now();
             let attempt = match node {
@@ -292,6 +295,7 @@ impl Router {
         let give_up = deadline.min(Instant::now() + LEADERLESS_MAX);
         let mut hint = None;
         loop {
+            self.inner.meta.lost_quorums().check(group_id)?;
             let view = self.meta();
             let leader = hint.take().or_else(|| view.shard(group_id).and_then(|shard| self.leader_of(shard)));
             let response = match leader {
@@ -314,6 +318,9 @@ impl Router {
     }
 
     fn no_leader(&self, group_id: u64) -> Rejection {
+        if let Err(lost) = self.inner.meta.lost_quorums().check(group_id) {
+            return lost;
+        }
         unavailable(&format!("shard {group_id} has no leader that node {} can reach; retry", self.inner.me))
     }
 

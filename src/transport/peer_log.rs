@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::Refusal;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -47,6 +48,8 @@ pub(super) struct OutageLog {
 struct Dials {
     last_success: Option<Instant>,
     outage: Option<Outage>,
+    /// The error of the latest failed dial.
+    last_error: String,
 }
 
 /// Consecutive failed dials with the same cause.
@@ -68,11 +71,18 @@ enum Milestone {
 impl OutageLog {
     /// Records a successful dial, which ends any outage.
     pub(super) fn connected(&self, peer: u64, address: &str) {
-        let previous =
-            std::mem::replace(&mut *self.state.lock(), Dials { last_success: Some(Instant::now()), outage: None });
+        let connected = Dials { last_success: Some(Instant::now()), ..Dials::default() };
+        let previous = std::mem::replace(&mut *self.state.lock(), connected);
         if previous.outage.is_some() {
             tracing::info!(peer, address, "peer is reachable again");
         }
+    }
+
+    /// Describes the current outage, if there is one.
+    pub(super) fn latest_failure(&self) -> Option<ConnectionFailure> {
+        let dials = self.state.lock();
+        let is_another_cluster = dials.outage.as_ref()?.cause == Cause::Rejected(Refusal::AnotherCluster);
+        Some(ConnectionFailure { reason: dials.last_error.clone(), is_another_cluster })
     }
 
     /// Records the failure of a dial that began at `started`. `is_expected_up` selects the short grace period.
@@ -84,7 +94,11 @@ impl OutageLog {
         cause: Cause,
         error: &PeerError,
     ) {
-        let milestone = self.state.lock().record_failure(is_expected_up, started, cause);
+        let milestone = {
+            let mut dials = self.state.lock();
+            dials.last_error = error.to_string();
+            dials.record_failure(is_expected_up, started, cause)
+        };
         match (milestone, cause) {
             (None, _) => {}
             (Some(Milestone::Started), _) => tracing::info!(peer, %error, "peer is not available; will retry"),

@@ -10,6 +10,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{Notice, Request, Response, StopPhase, request, response};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
@@ -169,6 +170,11 @@ impl Peers {
     /// Returns when an attempt to connect to a node last failed, to the millisecond.
     pub fn last_dial_failure(&self, node_id: u64) -> Option<Instant> {
         self.peers.read().get(&node_id)?.peer_state.last_dial_failure()
+    }
+
+    /// Returns why the latest attempt to connect to a node failed, or `None` if it succeeded.
+    pub fn connection_failure(&self, node_id: u64) -> Option<ConnectionFailure> {
+        self.peers.read().get(&node_id)?.peer_state.outage.latest_failure()
     }
 
     /// Records the shutdown phase that a node announced. Returns whether it changed.

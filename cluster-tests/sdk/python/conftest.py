@@ -97,7 +97,7 @@ def cluster(*command):
 
 def settled_terms():
     """Returns each shard's Raft term, or None if the cluster is unhealthy or a leadership transfer is still due."""
-    command = [PROGRAM, "cluster", "status", "--output=json", f"--address={','.join(NODES)}"]
+    command = [PROGRAM, "cluster", "status", "--allow-too-few-nodes", "--output=json", f"--address={','.join(NODES)}"]
     result = subprocess.run(command, capture_output=True, timeout=60)
     if result.returncode != 0:
         return None

@@ -229,9 +229,8 @@ async fn service_links_and_empty_variables_count_as_unset() {
     wait_metric(port, "memory_budget_limit_bytes", |bytes| bytes > 0.0).await;
     cluster.wait_healthy().await;
     let address = cluster.address(1);
-    for words in
-        [["cluster", "status", "--address", &address], ["config", "validate", "--config", &file.to_string_lossy()]]
-    {
+    let status = ["cluster", "status", "--allow-too-few-nodes", "--address", &address];
+    for words in [&status[..], &["config", "validate", "--config", &file.to_string_lossy()]] {
         let mut command = Command::new(server_binary());
         set(command.args(words));
         assert_success(&command.output().expect("run the command"));

@@ -20,6 +20,7 @@ mod listeners;
 mod memory;
 mod operations;
 mod quarantine;
+mod redundancy;
 mod rejections;
 mod release;
 mod shutdown;

@@ -32,7 +32,8 @@ async fn cli_prints_tables_json_and_exit_codes() {
     // The meta group, and one shard per node.
     assert_eq!(status["groups"].as_array().map(Vec::len), Some(4));
     assert_eq!(json(&cluster.cli(1, &["members", "-o", "json"]), 0).as_array().map(Vec::len), Some(3));
-    assert_eq!(assert_success(&wait_cli_success(&cluster, 3, &["health"]).await), "healthy\n");
+    let health = assert_success(&wait_cli_success(&cluster, 3, &["health"]).await);
+    assert_eq!(health, "healthy\nfurther node failures tolerated: 1\n");
 
     assert_error(&cluster.cli(1, &["drain", "n9"]), "no node named n9");
     assert_error(&cluster.cli(1, &["drain", "9"]), "no node 9");

@@ -64,6 +64,12 @@ async fn rejects_another_cluster_at_a_members_address() {
         })
         .await;
     }
+    until("the mismatch in the status", TIMEOUT, || async {
+        let status = super::stdout(&ours.cli(1, &["status"]));
+        ensure!(status.contains("wrong-cluster") && status.contains("cluster ID mismatch"), "{status}");
+        Ok(())
+    })
+    .await;
     let api = Api::new(&[ours.address(1)]);
     api.start("goes-on", "W", "q", &(), "goes-on").await.expect("two of three are enough");
 }

@@ -350,7 +350,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     // Neither readiness nor cluster health may be reported early.
     until("readiness or health", RECOVERY_TIMEOUT, || async {
         let is_ready = get(ports[2], "/readyz").await.is_ok();
-        if is_ready || stdout(&cluster.cli(1, &["health"])) == "healthy\n" { Ok(()) } else { Err("neither") }
+        if is_ready || cluster.cli(1, &["health"]).status.success() { Ok(()) } else { Err("neither") }
     })
     .await;
     let status = until("the node's status", TIMEOUT, || cluster.status_of(3)).await;

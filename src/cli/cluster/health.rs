@@ -7,61 +7,128 @@ use serde_json::json;
 use super::super::Outcome;
 use super::Output;
 use super::client::{self, REQUEST_TIMEOUT, Target};
-use super::view::{ClusterView, GroupView};
+use super::view::{ClusterView, GroupView, NodeView};
 use crate::cli::output::print_line;
+use crate::metadata::{group_name, voters_wanted};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    criteria: Criteria,
+}
+
+/// The flags that decide what counts as a problem.
+#[derive(Debug, Default, Clone, Copy, clap::Args)]
+pub(super) struct Criteria {
+    /// Accept a cluster that has fewer nodes than its replication factor, if each node has all its replicas.
+    #[arg(long, env = "BRISTLECONE_ALLOW_TOO_FEW_NODES")]
+    allow_too_few_nodes: bool,
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let view = ClusterView::new(client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?);
+    let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
+    let view = ClusterView::judged(status, args.criteria);
     match args.target.output {
         Output::Json => {
-            let ClusterView { healthy, problems, quarantined_workflows, .. } = &view;
-            let health =
-                json!({ "healthy": healthy, "problems": problems, "quarantined_workflows": quarantined_workflows });
+            let health = json!({
+                "healthy": view.healthy,
+                "problems": view.problems,
+                "quorum_lost": view.quorum_lost,
+                "under_replicated": view.under_replicated,
+                "failures_tolerated": view.failures_tolerated,
+                "quarantined_workflows": view.quarantined_workflows,
+            });
             print_line(format_args!("{health:#}"));
         }
         Output::Table => {
             let verdict = if view.healthy { vec!["healthy".to_string()] } else { view.problems.clone() };
-            verdict.into_iter().chain(warning(&view)).for_each(print_line);
+            verdict.into_iter().chain(notes(&view)).for_each(print_line);
         }
     }
     Ok(outcome(&view))
 }
 
-/// Returns a warning about conditions that need attention but do not make the cluster unhealthy.
-pub(super) fn warning(view: &ClusterView) -> Option<String> {
+/// Returns the lines that follow the verdict: the tolerance for failures, and what else needs attention.
+pub(super) fn notes(view: &ClusterView) -> Vec<String> {
+    let mut notes = vec![if view.quorum_lost {
+        format!(
+            "Start the nodes that are down. If they are running, {} is cut off from them: ask another node.",
+            view.node_label(view.answered_by)
+        )
+    } else {
+        format!("further node failures tolerated: {}", view.failures_tolerated)
+    }];
     let count = view.quarantined_workflows;
-    (count > 0).then(|| format!("warning: quarantined workflows: {count} (see `bristlecone cluster quarantined`)"))
+    if count > 0 {
+        notes.push(format!("warning: quarantined workflows: {count} (see `bristlecone cluster quarantined`)"));
+    }
+    notes
 }
 
 pub(super) fn outcome(view: &ClusterView) -> Outcome {
-    if view.healthy { Outcome::Done } else { Outcome::Unhealthy }
+    match view {
+        ClusterView { quorum_lost: true, .. } => Outcome::QuorumLost,
+        ClusterView { healthy: false, .. } => Outcome::Unhealthy,
+        ClusterView { healthy: true, .. } => Outcome::Done,
+    }
 }
 
-/// Describes each condition that makes the cluster unhealthy.
-pub(super) fn problems(view: &ClusterView) -> Vec<String> {
-    let nodes = view.current_members().filter_map(|node| {
-        let label = view.node_label(node.id);
-        match node.health.as_str() {
-            "ready" => None,
-            "shedding" => Some(format!("{label} is shedding load: {}", node.shedding)),
-            "starting" => Some(format!("{label} is not ready: {}", node.unready_reason)),
-            other => Some(format!("{label} is {other}")),
-        }
-    });
+/// Describes each condition that makes the cluster unhealthy, beginning with lost quorums.
+pub(super) fn problems(view: &ClusterView, criteria: Criteria) -> Vec<String> {
+    let lost = view.groups.iter().filter(|group| group.quorum_lost).map(|group| lost_quorum(view, group));
+    let nodes = view.current_members().filter_map(|node| node_problem(view, node));
     let groups = view.groups.iter().flat_map(|group| group_problems(view, group));
-    nodes.chain(groups).collect()
+    lost.chain(nodes).chain(under_replication(view, criteria)).chain(groups).collect()
+}
+
+fn lost_quorum(view: &ClusterView, group: &GroupView) -> String {
+    let (live, missing) = (group.live_voters.len(), &group.missing_voters);
+    let labels: Vec<String> = missing.iter().map(|node| view.node_label(*node)).collect();
+    let name = group_name(group.id);
+    format!("quorum lost: {name} has {live} of {} voters; missing: {}", live + missing.len(), labels.join(", "))
+}
+
+fn node_problem(view: &ClusterView, node: &NodeView) -> Option<String> {
+    let label = view.node_label(node.id);
+    match node.health.as_str() {
+        // The lost quorum is reported for its groups.
+        "ready" | "no-quorum" => None,
+        "shedding" => Some(format!("{label} is shedding load: {}", node.shedding)),
+        "starting" | "unready" => Some(format!("{label} is not ready: {}", node.unready_reason)),
+        "wrong-cluster" => Some(format!(
+            "{label}: a node of another cluster answers at {} ({})",
+            node.internal_address, node.unreachable_reason
+        )),
+        other if node.unreachable_reason.is_empty() => Some(format!("{label} is {other}")),
+        other => Some(format!("{label} is {other} ({})", node.unreachable_reason)),
+    }
+}
+
+/// Reports too few nodes once for the cluster, and each group that has fewer replicas than those nodes could hold.
+fn under_replication(view: &ClusterView, criteria: Criteria) -> Vec<String> {
+    let factor = view.replication_factor;
+    let nodes = view.current_members().filter(|node| matches!(node.state.as_str(), "active" | "draining")).count();
+    let short = || view.groups.iter().filter(|group| group.under_replicated && !group.quorum_lost);
+    let mut problems = Vec::new();
+    if !criteria.allow_too_few_nodes && short().any(|group| nodes < voters_wanted(group.id, factor)) {
+        problems
+            .push(format!("under-replicated: the cluster has {nodes} of the {factor} nodes that it needs; add nodes"));
+    }
+    for group in short() {
+        let (live, wanted) = (group.live_voters.len(), voters_wanted(group.id, factor));
+        if live < wanted.min(nodes) {
+            problems.push(format!("under-replicated: {} has {live} of {wanted} replicas", group_name(group.id)));
+        }
+    }
+    problems
 }
 
 fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
     let mut problems = Vec::new();
-    let name = format!("{} {}", group.kind, group.id);
-    if group.leader.is_none() {
+    let name = group_name(group.id);
+    if group.leader.is_none() && !group.quorum_lost {
         problems.push(format!("{name} has no leader"));
     }
     if !group.problem.is_empty() {
@@ -73,19 +140,6 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
     }
     for (node, entries) in &group.far_behind {
         problems.push(format!("{name}: the replica on {} is {entries} entries behind", view.node_label(*node)));
-    }
-    // If no replica responds, only the shard map knows the voters.
-    let voters = if group.voters.is_empty() { &group.wanted } else { &group.voters };
-    let responding = voters.iter().filter(|voter| group.replicas.contains_key(voter)).count();
-    if responding * 2 <= voters.len() {
-        problems.push(format!("{name} has no quorum: {responding} of {} voters responded", voters.len()));
-    } else if group.kind == "shard" {
-        let eligible =
-            view.current_members().filter(|node| matches!(node.state.as_str(), "active" | "draining")).count();
-        let wanted = eligible.min(usize::try_from(view.replication_factor).unwrap_or(usize::MAX));
-        if responding < wanted {
-            problems.push(format!("{name} has {responding} of {wanted} replicas"));
-        }
     }
     // Replicas that have applied the same entries must have the same state.
     let mut hashes: BTreeMap<u64, u64> = BTreeMap::new();
@@ -103,6 +157,7 @@ pub(super) mod tests {
     use bristlecone_proto::admin::ClusterStatusResponse;
     use bristlecone_proto::node::{NodeStatus, ShardStatus, StatusReply};
     use bristlecone_proto::raft::GroupStatus;
+    use bristlecone_proto::raft::membership::Config;
     use bristlecone_proto::record::{Cluster, Member, Shard, member::State};
 
     use crate::metadata::META_GROUP;
@@ -146,6 +201,7 @@ pub(super) mod tests {
             nodes: (1..=3).map(|node| (node, reply(node))).collect(),
             answered_by: 1,
             last_seen_ms: [(1, 0), (2, 300), (3, 45_000)].into_iter().collect(),
+            ..ClusterStatusResponse::default()
         }
     }
 
@@ -159,7 +215,12 @@ pub(super) mod tests {
         status.nodes.remove(&1);
         assert_eq!(
             problems_of(status),
-            ["node 1 (n1) is unreachable", "shard 2 has no leader", "shard 2 has 2 of 3 replicas"]
+            [
+                "node 1 (n1) is unreachable",
+                "under-replicated: the metadata group has 2 of 3 replicas",
+                "under-replicated: shard 2 has 2 of 3 replicas",
+                "shard 2 has no leader"
+            ]
         );
     }
 
@@ -174,17 +235,37 @@ pub(super) mod tests {
         assert_eq!(stuck.problems, ["shard 2 cannot commit: its actor is stuck"]);
         let quarantined = view(ShardStatus { quarantined_count: 3, ..ShardStatus::default() });
         assert!(quarantined.healthy);
-        assert!(warning(&quarantined).is_some_and(|warning| warning.contains("quarantined workflows: 3")));
+        assert!(notes(&quarantined).iter().any(|note| note.contains("quarantined workflows: 3")));
     }
 
     #[test]
     fn two_dead_nodes_leave_no_quorum() {
         let mut status = three_nodes();
         status.nodes.retain(|node, _| *node == 2);
-        let problems = problems_of(status);
-        for group in ["meta 1", "shard 2"] {
-            assert!(problems.contains(&format!("{group} has no quorum: 1 of 3 voters responded")), "{problems:?}");
+        let view = ClusterView::new(status);
+        assert_eq!(
+            view.problems,
+            [
+                "quorum lost: the metadata group has 1 of 3 voters; missing: node 1 (n1), node 3 (n3)",
+                "quorum lost: shard 2 has 1 of 3 voters; missing: node 1 (n1), node 3 (n3)",
+                "node 1 (n1) is unreachable",
+                "node 3 (n3) is unreachable"
+            ]
+        );
+        assert_eq!(outcome(&view), Outcome::QuorumLost);
+        assert_eq!((view.nodes[1].health.as_str(), view.nodes[1].leads), ("no-quorum", 0));
+    }
+
+    #[test]
+    fn a_joint_configuration_needs_both_majorities() {
+        let mut status = three_nodes();
+        assert_eq!(ClusterView::new(status.clone()).failures_tolerated, 1);
+        for group in status.nodes.values_mut().flat_map(|node| &mut node.groups) {
+            group.joint_configs = vec![Config { voters: vec![1, 2] }, Config { voters: vec![1, 2, 3] }];
         }
+        assert_eq!(ClusterView::new(status.clone()).failures_tolerated, 0);
+        status.nodes.remove(&2);
+        assert!(ClusterView::new(status).quorum_lost);
     }
 
     #[test]
@@ -236,7 +317,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn two_node_cluster_with_a_removed_member_is_healthy() {
+    fn removing_a_dead_node_leaves_the_cluster_under_replicated() {
         let mut status = three_nodes();
         status.members.retain(|member| member.node_id != 3);
         status.nodes.remove(&3);
@@ -244,6 +325,11 @@ pub(super) mod tests {
             group.voters = vec![1, 2];
         }
         status.members.push(Member { node_id: 3, state: State::Removed.into(), ..Member::default() });
-        assert_eq!(problems_of(status), Vec::<String>::new());
+        let allowed = ClusterView::judged(status.clone(), Criteria { allow_too_few_nodes: true });
+        assert!(allowed.healthy && allowed.under_replicated && allowed.failures_tolerated == 0);
+        assert_eq!(
+            problems_of(status),
+            ["under-replicated: the cluster has 2 of the 3 nodes that it needs; add nodes"]
+        );
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::super::Outcome;
 use super::Output;
 use super::client::{self, REQUEST_TIMEOUT, Target};
-use super::health;
+use super::health::{self, Criteria};
 use super::view::ClusterView;
 use crate::cli::output::{print_line, print_text};
 
@@ -15,6 +15,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 pub(in crate::cli) struct Args {
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    criteria: Criteria,
     /// Refresh the status every second until interrupted.
     #[arg(long)]
     watch: bool,
@@ -22,9 +24,9 @@ pub(in crate::cli) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if args.watch {
-        watch(&args.target).await;
+        watch(&args).await;
     }
-    let view = fetch_view(&args.target).await?;
+    let view = fetch_view(&args).await?;
     match args.target.output {
         Output::Json => print_line(serde_json::to_string_pretty(&view)?),
         Output::Table => print_text(render(&view)),
@@ -33,9 +35,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 }
 
 /// Redraws the status until the process is interrupted.
-async fn watch(target: &Target) -> ! {
+async fn watch(args: &Args) -> ! {
     loop {
-        let text = match fetch_view(target).await {
+        let text = match fetch_view(args).await {
             Ok(view) => render(&view),
             Err(error) => format!("{error:#}\n"),
         };
@@ -45,8 +47,9 @@ async fn watch(target: &Target) -> ! {
     }
 }
 
-async fn fetch_view(target: &Target) -> anyhow::Result<ClusterView> {
-    Ok(ClusterView::new(client::status(&mut target.connect(REQUEST_TIMEOUT).await?).await?))
+async fn fetch_view(args: &Args) -> anyhow::Result<ClusterView> {
+    let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
+    Ok(ClusterView::judged(status, args.criteria))
 }
 
 fn render(view: &ClusterView) -> String {
@@ -55,9 +58,9 @@ fn render(view: &ClusterView) -> String {
     for problem in &view.problems {
         text += &format!("\n! {problem}");
     }
-    if let Some(warning) = health::warning(view) {
-        text += &format!("\n{warning}");
+    if view.healthy {
+        text += "\nhealthy";
     }
-    text += if view.healthy { "\nhealthy\n" } else { "\n" };
+    text += &format!("\n{}\n", health::notes(view).join("\n"));
     text
 }

@@ -14,8 +14,10 @@ use bristlecone_proto::record::{Member, Shard};
 use comfy_table::Table;
 use serde::Serialize;
 
-use super::{health, table};
-use crate::metadata::META_GROUP;
+use super::health::{self, Criteria};
+use super::table;
+use crate::health::quorum::Redundancy;
+use crate::metadata::{META_GROUP, voters_wanted};
 
 /// A replica that lags by more entries is reported as a problem. A busy shard commits about this many per second.
 const LAG_ENTRIES_MAX: u64 = 1_000;
@@ -29,6 +31,12 @@ pub(super) struct ClusterView {
     pub(super) replication_factor: u32,
     pub(super) healthy: bool,
     pub(super) problems: Vec<String>,
+    /// Some group cannot elect a leader or commit.
+    pub(super) quorum_lost: bool,
+    /// Some group has fewer live voters than the replication factor.
+    pub(super) under_replicated: bool,
+    /// How many more nodes may fail, whichever they are, before a group loses its quorum. 0 if one has lost it.
+    pub(super) failures_tolerated: usize,
     /// Workflows, schedules and standalone activities in quarantine. They do not make the cluster unhealthy.
     pub(super) quarantined_workflows: u64,
     pub(super) nodes: Vec<NodeView>,
@@ -42,8 +50,13 @@ pub(super) struct NodeView {
     pub(super) name: String,
     /// One of `joining`, `active`, `draining`, `leaving` and `removed`.
     pub(super) state: String,
-    /// One of `ready`, `starting`, `stopping`, `shedding` and `unreachable`, or `-` for a removed member.
+    /// One of `ready`, `starting`, `unready`, `no-quorum`, `stopping`, `shedding`, `unreachable` and `wrong-cluster`,
+    /// or `-` for a removed member.
     pub(super) health: String,
+    /// Whether the node reported its status.
+    pub(super) responded: bool,
+    /// Why the queried node cannot connect to this one. Empty if the node responded, or the reason is unknown.
+    pub(super) unreachable_reason: String,
     /// Why the node is not ready. Empty if it is ready or unreachable.
     pub(super) unready_reason: String,
     /// Why the node is shedding load. Empty if it is not.
@@ -78,6 +91,14 @@ pub(super) struct GroupView {
     pub(super) preferred_leader: u64,
     pub(super) term: u64,
     pub(super) voters: Vec<u64>,
+    /// The voters that responded and are not quarantined.
+    pub(super) live_voters: Vec<u64>,
+    /// The other voters.
+    pub(super) missing_voters: Vec<u64>,
+    pub(super) quorum_lost: bool,
+    pub(super) under_replicated: bool,
+    /// How many more voters may fail. 0 if the quorum is lost.
+    pub(super) failures_tolerated: usize,
     pub(super) learners: Vec<u64>,
     /// The nodes that the shard map assigns replicas to.
     pub(super) wanted: Vec<u64>,
@@ -102,6 +123,11 @@ pub(super) struct ReplicaView {
 
 impl ClusterView {
     pub(super) fn new(status: ClusterStatusResponse) -> Self {
+        Self::judged(status, Criteria::default())
+    }
+
+    /// Creates the view, with the problems that count under `criteria`.
+    pub(super) fn judged(status: ClusterStatusResponse, criteria: Criteria) -> Self {
         let groups = groups(&status);
         let nodes = status.members.iter().map(|member| NodeView::new(member, &status, &groups)).collect();
         let cluster = status.cluster.clone().unwrap_or_default();
@@ -112,11 +138,14 @@ impl ClusterView {
             replication_factor: cluster.replication_factor,
             healthy: true,
             problems: Vec::new(),
+            quorum_lost: groups.iter().any(|group| group.quorum_lost),
+            under_replicated: groups.iter().any(|group| group.under_replicated),
+            failures_tolerated: groups.iter().map(|group| group.failures_tolerated).min().unwrap_or(0),
             quarantined_workflows: groups.iter().map(|group| group.quarantined_workflows).sum(),
             nodes,
             groups,
         };
-        view.problems = health::problems(&view);
+        view.problems = health::problems(&view, criteria);
         view.healthy = view.problems.is_empty();
         view
     }
@@ -140,7 +169,7 @@ impl ClusterView {
             "MEMORY", "UP", "SEEN",
         ]);
         for node in self.current_members() {
-            let responded = node.health != "unreachable";
+            let responded = node.responded;
             let reported_size = |bytes| if responded { size(bytes) } else { "-".to_string() };
             let seen = match node.last_seen_seconds {
                 _ if responded => "now".to_string(),
@@ -168,7 +197,8 @@ impl ClusterView {
     }
 
     pub(super) fn group_table(&self) -> Table {
-        let mut rows = table(&["GROUP", "KIND", "SLOTS", "LEADER", "TERM", "VOTERS", "LEARNERS", "BEHIND"]);
+        let mut rows =
+            table(&["GROUP", "KIND", "SLOTS", "LEADER", "TERM", "VOTERS", "LIVE", "SPARE", "LEARNERS", "BEHIND"]);
         for group in &self.groups {
             let slots = match group.kind {
                 "meta" => "-".to_string(),
@@ -181,6 +211,8 @@ impl ClusterView {
                 group.leader.map_or_else(|| "none".to_string(), |leader| leader.to_string()),
                 group.term.to_string(),
                 list(&group.voters),
+                group.live_voters.len().to_string(),
+                if group.quorum_lost { "lost".to_string() } else { group.failures_tolerated.to_string() },
                 list(&group.learners),
                 group.behind().map_or_else(|| "-".to_string(), |entries| entries.to_string()),
             ]);
@@ -193,10 +225,16 @@ impl NodeView {
     fn new(member: &Member, status: &ClusterStatusResponse, groups: &[GroupView]) -> Self {
         let id = member.node_id;
         let node = status.nodes.get(&id).and_then(|reply| reply.node.clone());
+        let responded = node.is_some();
+        let failure = status.connection_failures.get(&id).filter(|_| !responded).cloned().unwrap_or_default();
+        let has_no_quorum = groups.iter().any(|group| group.id == META_GROUP && group.quorum_lost);
         let health = match &node {
             _ if member.state() == State::Removed => "-",
+            None if failure.is_another_cluster => "wrong-cluster",
             None => "unreachable",
             Some(node) if node.stopping => "stopping",
+            Some(_) if has_no_quorum => "no-quorum",
+            Some(node) if !node.ready && node.has_been_ready => "unready",
             Some(node) if !node.ready => "starting",
             Some(node) if !node.shedding.is_empty() => "shedding",
             Some(_) => "ready",
@@ -210,6 +248,8 @@ impl NodeView {
             name: member.name.clone(),
             state: state_name(member.state()).to_string(),
             health: health.to_string(),
+            responded,
+            unreachable_reason: failure.reason,
             unready_reason: node.unready_reason,
             shedding: node.shedding,
             api_address: member.api_address.clone(),
@@ -251,6 +291,10 @@ impl GroupView {
         let leader = reports.iter().filter(leads).max_by_key(|(_, group)| group.term);
         let best = leader.or_else(|| reports.iter().max_by_key(|(_, group)| (group.term, group.applied_index)));
         let best = best.map(|(_, group)| (*group).clone()).unwrap_or_default();
+        let redundancy = redundancy(&best, shard, &reports, status);
+        // A leader without a quorum leads nothing, even if it has not noticed yet.
+        let leader = leader.filter(|_| redundancy.has_quorum());
+        let factor = status.cluster.as_ref().map_or(0, |cluster| cluster.replication_factor);
         let led = leader.and_then(|(node, _)| shard_status(status, *node, id));
         let replica = |(node, group): &(u64, &GroupStatus)| {
             (*node, ReplicaView { applied_index: group.applied_index, state_hash: group.state_hash })
@@ -268,6 +312,11 @@ impl GroupView {
             preferred_leader: shard.map_or(0, |shard| shard.preferred_leader),
             term: best.term,
             voters: best.voters,
+            quorum_lost: !redundancy.has_quorum(),
+            under_replicated: redundancy.live.len() < voters_wanted(id, factor) && !is_development_server(status),
+            failures_tolerated: redundancy.failures_tolerated.unwrap_or(0),
+            live_voters: redundancy.live,
+            missing_voters: redundancy.down,
             learners: best.learners,
             wanted: shard.map(|shard| shard.replicas.clone()).unwrap_or_default(),
             quarantined: best.quarantined,
@@ -277,6 +326,29 @@ impl GroupView {
             replicas: reports.iter().map(replica).collect(),
         }
     }
+}
+
+/// Assesses a group from its most reliable report. A voter is live if it reports a replica that is not quarantined.
+fn redundancy(
+    best: &GroupStatus,
+    shard: Option<&Shard>,
+    reports: &[(u64, &GroupStatus)],
+    status: &ClusterStatusResponse,
+) -> Redundancy {
+    let is_live = |voter: u64| reports.iter().any(|(node, own)| *node == voter && own.role != "quarantined");
+    if !best.voters.is_empty() {
+        return Redundancy::of_group(best, is_live);
+    }
+    // If no replica knows the voters, only the metadata can name them.
+    let members = status.members.iter().filter(|member| member.state() != State::Removed);
+    let assigned = shard.map_or_else(|| members.map(|member| member.node_id).collect(), |shard| shard.replicas.clone());
+    Redundancy::of_voters(&[&assigned], |_| false)
+}
+
+/// Returns whether the only member is a development server.
+fn is_development_server(status: &ClusterStatusResponse) -> bool {
+    let members = status.members.iter().filter(|member| member.state() != State::Removed);
+    members.count() == 1 && status.nodes.values().flat_map(|reply| &reply.node).any(|node| node.is_development)
 }
 
 /// Returns a voter's lag in entries, if it exceeds `LAG_ENTRIES_MAX` or the voter needs a snapshot.
@@ -353,7 +425,7 @@ mod tests {
             "NODE NAME STATE HEALTH VERSION LEADS REPLICAS API INTERNAL DATA FREE MEMORY UP SEEN"
         );
         assert_eq!(row(&nodes, 1), "1 n1 active ready 0.1.0 1 2 127.0.0.1:7233 127.0.0.1:7234 0B 0B 0B 61s now");
-        assert_eq!(row(&view.group_table(), 2), "2 shard 0-1023 1 4 1,2,3 - 3");
+        assert_eq!(row(&view.group_table(), 2), "2 shard 0-1023 1 4 1,2,3 3 1 - 3");
     }
 
     #[test]
@@ -363,7 +435,7 @@ mod tests {
         let view = ClusterView::new(status);
         let node = row(&view.node_table(), 3);
         assert_eq!(node, "3 n3 active unreachable 0.1.0 0 2 127.0.0.1:7433 127.0.0.1:7434 - - - - 45s ago");
-        assert_eq!(row(&view.group_table(), 2), "2 shard 0-1023 1 4 1,2,3 - -");
+        assert_eq!(row(&view.group_table(), 2), "2 shard 0-1023 1 4 1,2,3 2 0 - -");
     }
 
     /// Returns one line of a table with single spaces between its cells.

@@ -20,6 +20,9 @@ pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
         Some((member.node_id, u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)))
     });
     let last_seen_ms = last_seen.collect();
+    let failures = view.present_members().map(|member| member.node_id);
+    let connection_failures =
+        failures.filter_map(|node| Some((node, admin.control.connection_failure(node)?))).collect();
     // The token signing key is secret.
     let cluster = record::Cluster { token_key: Bytes::new(), ..view.cluster.clone() };
     ClusterStatusResponse {
@@ -29,5 +32,6 @@ pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
         nodes,
         answered_by: admin.control.node().node_id,
         last_seen_ms,
+        connection_failures,
     }
 }

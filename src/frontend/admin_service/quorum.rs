@@ -11,6 +11,7 @@ use bristlecone_proto::raft::GroupStatus;
 use futures::future::join_all;
 
 use super::Admin;
+use crate::health::quorum::voter_sets;
 use crate::metadata::META_GROUP;
 
 /// How long a node may take to report its groups. A busy node that misses it counts as down.
@@ -83,14 +84,6 @@ impl Survey {
         let loses_quorum = |voters: &[u64]| voters.iter().filter(counts).count() <= voters.len() / 2;
         voter_sets.into_iter().any(|voters| voters.contains(&node) && loses_quorum(voters))
     }
-}
-
-/// Returns each set of voters that needs a majority. There are two during a membership change.
-fn voter_sets(status: &GroupStatus) -> Vec<&[u64]> {
-    if status.joint_configs.is_empty() {
-        return vec![status.voters.as_slice()];
-    }
-    status.joint_configs.iter().map(|config| config.voters.as_slice()).collect()
 }
 
 #[cfg(test)]

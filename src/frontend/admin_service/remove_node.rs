@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::super::Result;
 use super::Admin;
 use super::quorum::Survey;
-use crate::metadata::META_GROUP;
+use crate::metadata::{META_GROUP, group_name};
 
 pub(crate) async fn remove_node(
     admin: &Admin,
@@ -17,6 +17,8 @@ pub(crate) async fn remove_node(
     let node_id = request.node_id;
     admin.member_state(node_id)?;
     admin.require_other_active_member(node_id)?;
+    // A removal is a metadata change, so it cannot restore a quorum that is already lost.
+    admin.meta.lost_quorums().check(META_GROUP)?;
     let survey = Survey::take(admin).await;
     if !request.force && survey.responds(node_id) {
         return Err(reply::failed_precondition(format!(
@@ -36,8 +38,7 @@ pub(crate) async fn remove_node(
 }
 
 fn rejection(node_id: u64, needing: &[u64], survey: &Survey) -> String {
-    let name = |group: &u64| if *group == META_GROUP { "the metadata group".into() } else { format!("shard {group}") };
-    let groups = needing.iter().map(name).collect::<Vec<String>>().join(", ");
+    let groups = needing.iter().copied().map(group_name).collect::<Vec<String>>().join(", ");
     let others = survey.others(node_id);
     let advice = if survey.responds(node_id) {
         "Start the nodes that are down, or use `cluster leave`, which moves the replicas first"

@@ -1,0 +1,161 @@
+//! How under-replication, the tolerance for failures and a lost quorum are reported.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_cluster_tests::api::{Api, NAMESPACE};
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
+use bristlecone_cluster_tests::node::{Location, free_port};
+use bristlecone_cluster_tests::scrape::{get, metric};
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::temporal::api::workflowservice::v1::ListWorkflowExecutionsRequest;
+use serde_json::Value;
+use tonic::{Code, Status};
+
+use super::{assert_error, stdout};
+
+/// A call's deadline. An error that comes back at all has not waited for it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn under_replication_is_reported_until_the_factor_is_met() {
+    let (mut cluster, port) = unstarted_with_metrics("under-replicated");
+    cluster.node(1).start().expect("spawn the server");
+    let alone = ["under-replicated: the cluster has 1 of the 3 nodes that it needs; add nodes"];
+    let health = wait_for(&cluster, &["health"], 2, |health| health["problems"] == Value::from(alone)).await;
+    assert_eq!(summary(&health), (false, true, 0));
+    wait_for(&cluster, &["health", "--allow-too-few-nodes"], 0, |health| health["under_replicated"] == true).await;
+
+    for number in [2, 3] {
+        cluster.node(number).start().expect("spawn the server");
+    }
+    wait_for(&cluster, &["health"], 0, |health| summary(health) == (false, false, 1)).await;
+    wait_for_metrics(port, &[("cluster_failures_tolerated", 1.0), ("cluster_under_replicated_groups", 0.0)]).await;
+
+    // One failure causes elections, which must not be mistaken for a lost quorum.
+    cluster.node(3).kill();
+    let api = Api::new(&[cluster.address(1)]);
+    for id in ["a", "b", "c", "d", "e", "f"] {
+        api.start(id, "W", "q", &(), id).await.expect("two of three are enough");
+    }
+    wait_for(&cluster, &["health", "--allow-too-few-nodes"], 2, |health| summary(health) == (false, true, 0)).await;
+
+    // Removing the dead node does not bring its replicas back.
+    until("the removal", RECOVERY_TIMEOUT, || async {
+        let output = cluster.cli(1, &["remove", "n3"]);
+        ensure!(output.status.success() || super::stderr(&output).contains("no node named"), "{output:?}");
+        Ok(())
+    })
+    .await;
+    let two = ["under-replicated: the cluster has 2 of the 3 nodes that it needs; add nodes"];
+    let status = wait_for(&cluster, &["status"], 2, |status| status["problems"] == Value::from(two)).await;
+    assert_eq!(summary(&status), (false, true, 0));
+    wait_for_metrics(port, &[("cluster_failures_tolerated", 0.0), ("cluster_under_replicated_groups", 4.0)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_quorum_is_reported_everywhere() {
+    let (mut cluster, port) = unstarted_with_metrics("quorum-lost");
+    cluster.start_all();
+    wait_for(&cluster, &["health"], 0, |_| true).await;
+    // The hard case is a survivor that was a leader.
+    super::wait_cli_success(&cluster, 1, &["transfer-leader", "--group", &META_GROUP.to_string(), "--to", "n1"]).await;
+    // One node closes its connections, and the other only falls silent.
+    cluster.node(2).kill();
+    cluster.node(3).pause();
+
+    let mut expected = vec![("cluster_quorum_lost".to_string(), 1.0), ("cluster_unreachable_nodes".to_string(), 2.0)];
+    for group in META_GROUP..=4 {
+        for (name, value) in [("raft_quorum_lost", 1.0), ("raft_is_leader", 0.0), ("raft_voters_live", 1.0)] {
+            expected.push((format!("{name}{{group=\"{group}\"}}"), value));
+        }
+    }
+    wait_for_metrics(port, &expected).await;
+    until("the reason in /readyz", RECOVERY_TIMEOUT, || async {
+        let response = get(port, "/readyz").await.expect_err("not ready").to_string();
+        if response.contains("quorum lost") { Ok(()) } else { Err(response) }
+    })
+    .await;
+    assert!(cluster.node(1).log().contains("quorum lost"), "{}", cluster.node(1).log());
+
+    let status = wait_for(&cluster, &["status"], 4, |status| summary(status) == (true, true, 0)).await;
+    assert_eq!((&status["nodes"][0]["health"], &status["nodes"][0]["leads"]), (&"no-quorum".into(), &0.into()));
+    for command in ["status", "health"] {
+        let output = cluster.cli(1, &[command]);
+        assert_eq!(output.status.code(), Some(4), "{output:?}");
+        assert!(stdout(&output).contains("quorum lost: the metadata group has 1 of 3 voters"), "{output:?}");
+    }
+    assert_error(&cluster.cli(1, &["remove", "n2"]), "quorum lost");
+    assert_error(&cluster.cli(1, &["drain", "n2"]), "quorum lost");
+
+    let api = Api::once(&cluster.address(1)).with_timeouts(CALL_TIMEOUT, Duration::ZERO);
+    assert_quorum_lost(api.start("w", "W", "q", &(), "w").await, Code::Unavailable);
+    assert_quorum_lost(api.list("").await, Code::Unavailable);
+    let request = ListWorkflowExecutionsRequest { namespace: NAMESPACE.to_string(), ..Default::default() };
+    let from_cli = api.call(request, |mut client, mut request| async move {
+        request.metadata_mut().insert("client-name", "temporal-cli".parse().expect("a header value"));
+        client.list_workflow_executions(request).await
+    });
+    assert_quorum_lost(from_cli.await, Code::FailedPrecondition);
+
+    let joiner = cluster.add_at(Location::local());
+    until("the reason in the joining node's log", RECOVERY_TIMEOUT, || {
+        let log = cluster.node(joiner).log();
+        async move { if log.contains("quorum lost") { Ok(()) } else { Err(log) } }
+    })
+    .await;
+    cluster.forget(joiner);
+
+    cluster.node(3).resume();
+    Api::new(&[cluster.address(1)]).start("w", "W", "q", &(), "w").await.expect("the quorum is back");
+    until("readiness", RECOVERY_TIMEOUT, || get(port, "/readyz")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_development_server_is_healthy_alone() {
+    let (mut cluster, port) = unstarted_with_metrics("alone");
+    let node = cluster.node(1);
+    node.start_command(node.dev_command(), |_| {}).expect("spawn the server");
+    wait_for(&cluster, &["health"], 0, |health| summary(health) == (false, false, 0)).await;
+    wait_for_metrics(port, &[("cluster_under_replicated_groups", 0.0), ("cluster_quorum_lost", 0.0)]).await;
+}
+
+/// Creates three nodes, and returns the metrics port of the first.
+fn unstarted_with_metrics(name: &str) -> (Cluster, u16) {
+    let (mut cluster, port) = (Cluster::unstarted(name, 3), free_port());
+    cluster.node(1).flags.push(format!("--metrics-port={port}"));
+    (cluster, port)
+}
+
+/// Repeats a `cluster` command on node 1 until it exits with `code` and its JSON output is as expected.
+async fn wait_for(cluster: &Cluster, command: &[&str], code: i32, is_expected: impl Fn(&Value) -> bool) -> Value {
+    until(&format!("{command:?} to exit with {code}"), RECOVERY_TIMEOUT, || async {
+        let output = cluster.cli(1, &[command, &["-o", "json"]].concat());
+        let report = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+        ensure!(output.status.code() == Some(code) && is_expected(&report), "{}: {report}", output.status);
+        Ok(report)
+    })
+    .await
+}
+
+/// Returns whether the quorum is lost, whether the cluster is under-replicated, and the failures that it tolerates.
+fn summary(report: &Value) -> (bool, bool, u64) {
+    let flag = |name: &str| report[name].as_bool().expect("a boolean");
+    (flag("quorum_lost"), flag("under_replicated"), report["failures_tolerated"].as_u64().expect("a number"))
+}
+
+async fn wait_for_metrics(port: u16, expected: &[(impl AsRef<str>, f64)]) {
+    for (name, value) in expected {
+        until(&format!("{} to be {value}", name.as_ref()), RECOVERY_TIMEOUT, || async {
+            let found = metric(port, name.as_ref()).await;
+            if found == Some(*value) { Ok(()) } else { Err(found) }
+        })
+        .await;
+    }
+}
+
+#[track_caller]
+fn assert_quorum_lost<T: std::fmt::Debug>(outcome: Result<T, Status>, code: Code) {
+    let status = outcome.expect_err("there is no quorum");
+    assert!(status.code() == code && status.message().starts_with("quorum lost"), "{status:?}");
+}

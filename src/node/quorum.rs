@@ -1,0 +1,123 @@
+//! Detects groups that have lost their quorum, and publishes the gauges for redundancy.
+//!
+//! # Contract
+//! Every node assesses every group by itself, so the reports do not depend on a leader. A quorum counts as lost once
+//! too many voters have been silent for [`LOSS_GRACE`] beyond the transport's two seconds, and no node that this one
+//! can reach leads the group. A node cannot tell dead peers from a partition that cuts it off.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_proto::node::StopPhase;
+use futures::future::join_all;
+use metrics::gauge;
+use tokio::time::{Instant, sleep};
+
+use super::reconciler::{ReconcilerContext, alive};
+use crate::health::quorum::Redundancy;
+use crate::metadata::{META_GROUP, MetaView, group_name, voters_wanted};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a majority must stay silent. Peers also look silent for a moment after this process was paused.
+const LOSS_GRACE: Duration = Duration::from_millis(1_500);
+/// How long a peer may take to report the groups that it leads.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Keeps the node's list of lost quorums up to date; runs until the node stops.
+pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
+    let mut suspected: BTreeMap<u64, Instant> = BTreeMap::new();
+    let mut logged = false;
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let view = ctx.meta.view();
+        let live = alive(&ctx, &view);
+        let mut lacking = assess(&ctx, &view, &live);
+        lacking.retain(|_, redundancy| !redundancy.has_quorum());
+        suspected.retain(|group, _| lacking.contains_key(group));
+        lacking.retain(|group, _| suspected.entry(*group).or_insert_with(Instant::now).elapsed() >= LOSS_GRACE);
+        if !lacking.is_empty() {
+            let led = led_by_peers(&ctx, &live).await;
+            lacking.retain(|group, _| !led.contains(group));
+        }
+        let described = lacking.iter().map(|(group, redundancy)| (*group, describe(ctx.me, *group, redundancy)));
+        ctx.meta.lost_quorums().set(described.collect());
+        if std::mem::replace(&mut logged, !lacking.is_empty()) != logged {
+            log_change(&ctx, &lacking);
+        }
+    }
+}
+
+/// Sets the gauges for quorums and redundancy, as this node sees them.
+pub(super) fn publish_gauges(ctx: &ReconcilerContext) {
+    let view = ctx.meta.view();
+    let live = alive(ctx, &view);
+    let groups = assess(ctx, &view, &live);
+    let lost = ctx.meta.lost_quorums();
+    for (group, redundancy) in &groups {
+        let label = group.to_string();
+        gauge!("raft_voters", "group" => label.clone()).set(redundancy.voters() as f64);
+        gauge!("raft_voters_live", "group" => label.clone()).set(redundancy.live.len() as f64);
+        gauge!("raft_quorum_lost", "group" => label).set(u8::from(lost.contains(*group)));
+    }
+    let factor = view.cluster.replication_factor;
+    let stands_alone = ctx.control.node().is_development && view.present_members().count() == 1;
+    let under_replicated = groups.iter().filter(|(id, group)| group.live.len() < voters_wanted(**id, factor));
+    let tolerated = groups.values().map(|group| group.failures_tolerated).min().flatten();
+    let unreachable = view.present_members().filter(|member| !live.contains(&member.node_id));
+    gauge!("cluster_quorum_lost").set(u8::from(lost.first().is_some()));
+    gauge!("cluster_failures_tolerated").set(tolerated.unwrap_or(0) as f64);
+    gauge!("cluster_under_replicated_groups").set(if stands_alone { 0.0 } else { under_replicated.count() as f64 });
+    gauge!("cluster_unreachable_nodes").set(unreachable.count() as f64);
+}
+
+/// Assesses each group whose voters this node knows. The shard map stands in for the voters of a shard that has no
+/// current replica here.
+fn assess(ctx: &ReconcilerContext, view: &MetaView, live: &BTreeSet<u64>) -> BTreeMap<u64, Redundancy> {
+    // A peer can be live before the local metadata lists it, or after that lists it as removed.
+    let is_live = |node: u64| live.contains(&node) || !ctx.peers.is_silent(node);
+    let from_replica = |group_id: u64, is_assigned: bool| {
+        // A replica that was dropped from its group keeps an outdated list of voters.
+        let group = ctx.groups.group(group_id).filter(|group| is_assigned || group.leadership().borrow().is_local)?;
+        let status = Some(group.status()).filter(|status| !status.voters.is_empty())?;
+        Some(Redundancy::of_group(&status, |node| if node == ctx.me { !group.is_quarantined() } else { is_live(node) }))
+    };
+    let shards = view.shards().map(|shard| {
+        let own = from_replica(shard.group_id, shard.replicas.contains(&ctx.me));
+        (shard.group_id, own.unwrap_or_else(|| Redundancy::of_voters(&[&shard.replicas], is_live)))
+    });
+    shards.chain(from_replica(META_GROUP, true).map(|meta| (META_GROUP, meta))).collect()
+}
+
+/// Returns the groups that the live peers lead. Such a leader may reach voters that this node does not. If it does not
+/// either, it soon stops reporting itself as the leader.
+async fn led_by_peers(ctx: &ReconcilerContext, live: &BTreeSet<u64>) -> BTreeSet<u64> {
+    let asked = live.iter().copied().filter(|node| *node != ctx.me).map(|node| async move {
+        let groups = ctx.control.status_of(node, STATUS_TIMEOUT).await.unwrap_or_default().groups;
+        groups.into_iter().filter(move |group| group.leader == node).map(|group| group.group_id)
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// Logs the start or the end of an outage. It is not a warning while the whole cluster starts or stops.
+fn log_change(ctx: &ReconcilerContext, lost: &BTreeMap<u64, Redundancy>) {
+    let Some((group, redundancy)) = lost.first_key_value() else { return tracing::info!("quorum restored") };
+    let (description, groups) = (describe(ctx.me, *group, redundancy), lost.len());
+    let has_vanished = |node: &u64| ctx.peers.stop_phase(*node) == StopPhase::Running;
+    if ctx.health.has_been_ready() && !ctx.health.is_stopping() && redundancy.down.iter().any(has_vanished) {
+        tracing::warn!(groups, "{description}");
+    } else {
+        tracing::info!(groups, "{description}");
+    }
+}
+
+fn describe(me: u64, group_id: u64, redundancy: &Redundancy) -> String {
+    let down: Vec<String> = redundancy.down.iter().map(|node| format!("node {node}")).collect();
+    format!(
+        "quorum lost: node {me} reaches {} of the {} voters of {} (missing: {})",
+        redundancy.live.len(),
+        redundancy.voters(),
+        group_name(group_id),
+        down.join(", ")
+    )
+}
