@@ -4,19 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
-pub type Service = WorkflowServiceClient<Channel>;
+use crate::tls::client::{ApiChannel, ConnectError, Connector};
+
+pub type Service = WorkflowServiceClient<ApiChannel>;
 
 /// HTTP/2 connections per node. With only one, the load generator would be the bottleneck.
 const CONNECTIONS: usize = 4;
-/// Connection timeout, which allows for a server that is still starting.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a call is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -40,15 +39,18 @@ impl Client {
     /// Creates the pool and checks that the namespace exists.
     ///
     /// # Errors
-    /// Fails if a target is not `HOST:PORT` or the namespace cannot be described.
-    pub async fn connect(targets: &[String], namespace: &str) -> anyhow::Result<Self> {
+    /// Fails if a target is not `HOST:PORT`, the TLS settings do not fit it, or the namespace cannot be described.
+    pub async fn connect(connector: &Connector, targets: &[String], namespace: &str) -> anyhow::Result<Self> {
+        for target in targets {
+            // An unreachable server may still be starting, so the first call retries it.
+            if let Err(ConnectError::Mismatch(problem)) = connector.check(target).await {
+                bail!("cannot connect to {target}: {problem}");
+            }
+        }
         let mut services = Vec::new();
         for _ in 0..CONNECTIONS {
             for target in targets {
-                let endpoint = Endpoint::from_shared(format!("http://{target}"));
-                let endpoint = endpoint.with_context(|| format!("{target:?} is not HOST:PORT"))?;
-                let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true);
-                let channel = endpoint.connect_lazy();
+                let channel = connector.channel(target, None)?;
                 services.push(Service::new(channel).max_decoding_message_size(MESSAGE_MAX));
             }
         }

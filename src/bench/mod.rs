@@ -28,6 +28,7 @@ use tokio::time::Instant;
 pub use plan::Scenario;
 pub use report::Report;
 
+use crate::tls::client::Connector;
 use client::Client;
 use ledger::Ledger;
 use plan::Plan;
@@ -42,6 +43,8 @@ const CHECKED_MAX: u64 = 50_000;
 pub struct Config {
     /// API addresses as `HOST:PORT`. Calls and polls are spread across them.
     pub targets: Vec<String>,
+    /// The TLS settings and credentials.
+    pub connector: Connector,
     /// The namespace to use, which must exist.
     pub namespace: String,
     /// The workload to run.
@@ -90,7 +93,7 @@ pub async fn run(config: Config) -> anyhow::Result<Report> {
     );
     ensure!(config.rate.is_none_or(|rate| rate > 0.0), "rate must be greater than 0");
     let config = Arc::new(config);
-    let client = Client::connect(&config.targets, &config.namespace).await?;
+    let client = Client::connect(&config.connector, &config.targets, &config.namespace).await?;
     let servers = Servers::new(&config.server_pids, &config.server_dirs)?;
     if config.warmup > 0 && !config.scenario.leaves_open() && config.scenario != Scenario::Schedules {
         let warm = Config { count: config.warmup, rate: None, quiet: true, ..(*config).clone() };

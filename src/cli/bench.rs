@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::cluster::Output;
+use super::connection::ConnectionFlags;
 use super::output::print_line;
 use super::{Outcome, serve};
 use crate::bench::{self, Config, Scenario};
@@ -14,18 +15,12 @@ pub(super) struct Args {
     /// Workload to run.
     #[arg(value_enum)]
     scenario: Scenario,
-    /// API addresses of the server's nodes, separated by commas.
-    #[arg(
-        long,
-        env = "TEMPORAL_ADDRESS",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7233",
-        value_name = "HOST:PORT,..."
-    )]
+    /// API addresses of the server's nodes, separated by commas [default: 127.0.0.1:7233].
+    #[arg(long, env = "TEMPORAL_ADDRESS", value_delimiter = ',', value_name = "HOST:PORT,...")]
     target: Vec<String>,
-    /// Namespace to run the workload in.
-    #[arg(long, short, env = "TEMPORAL_NAMESPACE", default_value = "default")]
-    namespace: String,
+    /// Namespace to run the workload in [default: default].
+    #[arg(long, short, env = "TEMPORAL_NAMESPACE")]
+    namespace: Option<String>,
     /// Number of workflows, signals, updates, queries or schedules to measure.
     #[arg(long, short, default_value_t = 2_000)]
     count: u64,
@@ -74,18 +69,22 @@ pub(super) struct Args {
     /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
+    #[command(flatten)]
+    connection: ConnectionFlags,
 }
 
 impl Args {
-    fn into_config(self) -> Config {
+    fn into_config(self) -> anyhow::Result<Config> {
+        let connection = self.connection.resolve(&self.target)?;
         let timer = match (self.timer_ms, self.scenario) {
             (Some(ms), _) => Duration::from_millis(ms),
             (None, Scenario::Open) => Duration::from_secs(86_400),
             (None, _) => Duration::from_secs(1),
         };
-        Config {
-            targets: self.target,
-            namespace: self.namespace,
+        Ok(Config {
+            targets: connection.addresses,
+            connector: connection.connector,
+            namespace: self.namespace.or(connection.namespace).unwrap_or_else(|| "default".to_string()),
             scenario: self.scenario,
             count: self.count,
             warmup: self.warmup,
@@ -102,13 +101,13 @@ impl Args {
             server_pids: self.server_pid,
             server_dirs: self.server_dir,
             quiet: self.quiet,
-        }
+        })
     }
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let output = args.output;
-    let report = serve::block_on(bench::run(args.into_config()))?;
+    let report = serve::block_on(bench::run(args.into_config()?))?;
     match output {
         Output::Table => print_line(&report),
         Output::Json => print_line(serde_json::to_string_pretty(&report)?),

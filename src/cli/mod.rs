@@ -15,6 +15,7 @@ mod bench;
 mod cluster;
 mod completion;
 mod config;
+mod connection;
 mod debug;
 mod environment;
 mod help;

@@ -64,7 +64,10 @@ impl Signals {
             })?;
         }
         let reload = Arc::clone(&signals.reload);
-        on(Signal::HUP, move || reload.notify_one())?;
+        on(Signal::HUP, move || {
+            reload.notify_one();
+            crate::tls::reload::request_all();
+        })?;
         for (signal, name) in IGNORED {
             ignore(*signal, name)?;
         }

@@ -34,6 +34,7 @@ pub use self::keys::{KEYS, Key, Scope, Setting, apply, set_all};
 pub use self::names::nearest;
 pub use self::problem::{Problem, Severity};
 pub use self::read::read_file;
+pub(crate) use reload::{HUNG_READS_MAX, LOAD_TIMEOUT, is_special, read_with_timeout};
 
 /// All dynamic settings, as they apply to the cluster, one namespace or one task queue.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -25,11 +25,11 @@ const STABLE_READS: u32 = 3;
 /// the file may truncate it and then wait for its own input before it writes anything.
 const STABLE_READS_EMPTY: u32 = 11;
 /// Timeout of the first read. If it expires, startup fails.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of each later read.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum reads in flight. A hung read cannot be cancelled, so it keeps its thread.
-const HUNG_READS_MAX: usize = 4;
+pub(crate) const HUNG_READS_MAX: usize = 4;
 
 /// The file to watch, and its content at startup.
 #[derive(Debug)]
@@ -141,11 +141,11 @@ impl Debouncer {
 }
 
 /// Runs `read` on a blocking thread, with a timeout of [`READ_TIMEOUT`].
-async fn read_with_timeout(
+pub(crate) async fn read_with_timeout<T: Send + 'static>(
     tasks: &Tasks,
     threads: &Arc<Semaphore>,
-    read: impl FnOnce() -> Content + Send + 'static,
-) -> Content {
+    read: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
     let hung = || format!("the file system does not respond within {READ_TIMEOUT:?}");
     let permit = Arc::clone(threads).try_acquire_owned().map_err(|_| hung())?;
     let work = tasks.blocking(move || {
@@ -163,7 +163,7 @@ fn read_regular(path: &Path) -> Content {
 }
 
 /// Returns whether `path` is a pipe, a socket or a device.
-fn is_special(path: &Path) -> bool {
+pub(crate) fn is_special(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
@@ -220,14 +220,13 @@ mod tests {
     async fn hung_reads_time_out_and_their_threads_are_limited() {
         let (tasks, threads) = (Tasks::threaded(), Arc::new(Semaphore::new(1)));
         let (release, released) = std::sync::mpsc::channel::<()>();
-        let hung =
-            read_with_timeout(&tasks, &threads, move || released.recv().map(|()| "".into()).map_err(|_| "".into()));
+        let hung = read_with_timeout(&tasks, &threads, move || released.recv().map_err(|error| error.to_string()));
         // A paused clock does not advance by itself while a blocking thread runs.
         let (hung, ()) = tokio::join!(biased; hung, tokio::time::advance(READ_TIMEOUT));
         assert!(hung.expect_err("timed out").contains("does not respond"));
-        assert!(read_with_timeout(&tasks, &threads, || Ok("text".into())).await.is_err(), "no thread is left");
+        assert!(read_with_timeout(&tasks, &threads, || Ok("text")).await.is_err(), "no thread is left");
         drop(release);
         drop(threads.acquire().await);
-        assert_eq!(read_with_timeout(&tasks, &threads, || Ok("text".into())).await, Ok("text".into()));
+        assert_eq!(read_with_timeout(&tasks, &threads, || Ok("text")).await, Ok("text"));
     }
 }

@@ -1,8 +1,39 @@
 //! TLS for the client-facing listeners and for our own clients, built on rustls.
 
+mod certificate;
+pub mod client;
 mod options;
+pub mod pem;
+pub mod reload;
 
+use std::io;
+use std::sync::{Arc, LazyLock};
+
+use rustls::crypto::CryptoProvider;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+pub use certificate::{CertificateInfo, Purpose, format_time, unix_now};
 pub use options::{ClientAuth, TlsOptions, TlsVersion};
+
+/// The name of HTTP/2 in TLS's protocol negotiation.
+const ALPN_HTTP2: &[u8] = b"h2";
+/// The first byte of a TLS record that holds an alert.
+const ALERT_RECORD: u8 = 21;
+
+/// A connection, with or without TLS.
+pub type Stream = Box<dyn Duplex>;
+
+/// What a [`Stream`] can do.
+pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+/// Returns the cryptography for rustls. It is never installed as the process's default, which belongs to the
+/// application that embeds a node.
+pub fn provider() -> Arc<CryptoProvider> {
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| rustls::crypto::ring::default_provider().into());
+    Arc::clone(&PROVIDER)
+}
 
 /// The identity in a client certificate whose chain was verified in the TLS handshake.
 ///
@@ -21,4 +52,9 @@ pub struct ClientCertificate {
     pub not_after: i64,
     /// The certificate in DER encoding.
     pub der: Vec<u8>,
+}
+
+/// Returns the TLS error behind a failed read, write or handshake, unless the socket itself failed.
+fn rustls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
 }
