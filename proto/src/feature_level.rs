@@ -1,5 +1,9 @@
 //! Feature levels, which decide when a cluster may start to use a new stored or wire format.
 
+use std::fmt;
+
+/// The lowest feature level at which this binary can run.
+pub const FEATURE_LEVEL_MIN: u32 = 0;
 /// The highest feature level that this binary understands. A new cluster starts at this level.
 pub const FEATURE_LEVEL_MAX: u32 = 1;
 
@@ -18,5 +22,40 @@ impl Feature {
         match self {
             Self::ApiKeys | Self::PeerCredentials => 1,
         }
+    }
+}
+
+/// The range of feature levels that a process supports. A binary that predates feature levels supports only level 0.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FeatureLevels {
+    /// The lowest level.
+    pub min: u32,
+    /// The highest level, inclusive.
+    pub max: u32,
+}
+
+impl FeatureLevels {
+    /// The levels that this binary supports, unless it is capped.
+    pub const SUPPORTED: Self = Self { min: FEATURE_LEVEL_MIN, max: FEATURE_LEVEL_MAX };
+
+    /// Returns whether `level` is in the range.
+    pub const fn contains(self, level: u32) -> bool {
+        self.min <= level && level <= self.max
+    }
+
+    /// Returns what an operator must do with a node of this range, in a cluster whose `level` is outside the range.
+    pub fn remedy(self, level: u32) -> String {
+        if level > self.max {
+            format!("use a newer version that supports level {level}, without a lower --feature-level-max")
+        } else {
+            format!("first finalize an upgrade to a version that supports both level {level} and level {}", self.min)
+        }
+    }
+}
+
+impl fmt::Display for FeatureLevels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { min, max } = self;
+        if min == max { write!(f, "only feature level {max}") } else { write!(f, "feature levels {min} to {max}") }
     }
 }

@@ -56,6 +56,9 @@ pub struct RaftConfig {
     pub snapshots_max: usize,
     /// Directory in the node's `Vfs` for the files of snapshots in transfer. Leftovers are removed at startup.
     pub staging_dir: PathBuf,
+    /// The highest feature level that this node understands. It stops on an entry, snapshot or cursor above this level.
+    /// The default is no limit.
+    pub feature_level_max: u32,
 }
 
 impl Default for RaftConfig {
@@ -82,6 +85,7 @@ impl Default for RaftConfig {
             snapshot_install_timeout: Duration::from_secs(120),
             snapshots_max: 2,
             staging_dir: PathBuf::from("snapshots"),
+            feature_level_max: u32::MAX,
         }
     }
 }

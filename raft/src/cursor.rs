@@ -11,6 +11,9 @@
 //! In the table, e is the epoch, n the sequence number and t the shard time. Each entry also names the log index of
 //! the meta group that it depends on, and the cursor records the highest such index of all accepted entries.
 //!
+//! The cursor also records the highest feature level of all accepted entries. A decision below that level is rejected,
+//! because its proposer may have rewritten rows in an older format.
+//!
 //! A decision that was based on stale in-memory state either belongs to an older epoch or leaves a gap in the
 //! sequence. It is therefore never applied, even if Raft commits it.
 
@@ -48,8 +51,8 @@ pub enum RejectReason {
     Time,
     /// The entry writes outside the group's extent.
     Extent,
-    /// The entry's mutations cannot be decoded.
-    Malformed,
+    /// The entry's feature level is lower than that of an earlier entry.
+    FeatureLevel,
 }
 
 /// Returns the cursor's epoch.
@@ -60,6 +63,7 @@ pub(crate) fn epoch_of(cursor: &record::Cursor) -> EpochId {
 /// Returns the cursor after `entry`, or the reason for rejecting the entry. `raw` is the entry's encoded envelope.
 pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> Result<record::Cursor, RejectReason> {
     let current = epoch_of(cursor);
+    let feature_level = u32::from(entry.feature_level);
     let (number, time) = match entry.kind {
         Kind::Begin => {
             if entry.epoch <= current {
@@ -82,12 +86,21 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
             if entry.time < cursor.time {
                 return Err(RejectReason::Time);
             }
+            if feature_level < cursor.feature_level {
+                return Err(RejectReason::FeatureLevel);
+            }
             (entry.number, entry.time)
         }
     };
-    let hash_chain = xxh3_64_with_seed(raw, cursor.hash_chain);
-    let meta_index = cursor.meta_index.max(entry.meta_index);
-    Ok(record::Cursor { term: entry.epoch.term, restart: entry.epoch.restart, number, time, hash_chain, meta_index })
+    Ok(record::Cursor {
+        term: entry.epoch.term,
+        restart: entry.epoch.restart,
+        number,
+        time,
+        hash_chain: xxh3_64_with_seed(raw, cursor.hash_chain),
+        meta_index: cursor.meta_index.max(entry.meta_index),
+        feature_level: cursor.feature_level.max(feature_level),
+    })
 }
 
 #[cfg(test)]
@@ -109,7 +122,7 @@ mod tests {
     }
 
     fn at(term: u64, restart: u64, number: u64, time: i64) -> record::Cursor {
-        record::Cursor { term, restart, number, time, hash_chain: 7, meta_index: 0 }
+        record::Cursor { term, restart, number, time, hash_chain: 7, ..record::Cursor::default() }
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | 0 | 1 | format, 1 |
 //! | 1 | 1 | kind: 1 begin, 2 decision |
-//! | 2 | 2 | feature level of the proposer |
+//! | 2 | 2 | feature level of the mutations, 0 for a begin |
 //! | 4 | 4 | id of the key that encrypts the mutations, 0 for none |
 //! | 8 | 8 | epoch: Raft term |
 //! | 16 | 8 | epoch: restart |
@@ -71,7 +71,7 @@ pub enum EntryError {
     #[error("entry checksum mismatch")]
     Corrupt,
     /// The entry was written by a newer version.
-    #[error("entry has an unknown format or kind")]
+    #[error("entry has an unknown format or kind: use a newer version")]
     Unknown,
 }
 

@@ -35,9 +35,30 @@ pub enum Error {
     /// Storage failed. The node must stop.
     #[error("storage: {0}")]
     Storage(String),
+    /// A stored group needs a newer binary. The node must stop.
+    #[error("group {0}: {1}")]
+    Unsupported(GroupId, UnsupportedLevel),
     /// The group has stopped, because of a shutdown or a failure that was reported to [`crate::Observer::fatal`].
     #[error("the group has stopped")]
     Stopped,
+}
+
+/// Data was written at a feature level that this node does not understand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "it was written at feature level {level}, but this node supports no level above {max}: use a newer version, \
+     without a lower --feature-level-max"
+)]
+pub struct UnsupportedLevel {
+    level: u32,
+    max: u32,
+}
+
+impl UnsupportedLevel {
+    /// Fails if `level` is above `max`.
+    pub(crate) fn check(level: u32, max: u32) -> Result<(), Self> {
+        if level > max { Err(Self { level, max }) } else { Ok(()) }
+    }
 }
 
 /// Why a proposal was not acknowledged.

@@ -104,8 +104,8 @@ pub struct Decision {
     /// The log index of the meta group that this decision depends on. Later leaders must have applied the metadata up
     /// to this index. 0 adds no requirement.
     pub meta_index: u64,
-    /// The feature level of the rows' format.
-    pub feature_level: u16,
+    /// The feature level of the rows' format. It must not be lower than that of any earlier decision of the group.
+    pub feature_level: u32,
     /// The writes. All keys must be within the group's extent.
     pub mutations: Batch,
 }
@@ -194,7 +194,7 @@ impl Group {
     pub async fn propose(&self, epoch: &Epoch, decision: Decision) -> Result<Applied, ProposeError> {
         let envelope = Envelope {
             kind: Kind::Decision,
-            feature_level: decision.feature_level,
+            feature_level: u16::try_from(decision.feature_level).unwrap_or(u16::MAX),
             epoch: epoch.id,
             number: decision.number,
             time: decision.time,
@@ -288,6 +288,7 @@ impl Group {
             state_hash: applied.cursor.hash_chain,
             quarantined,
             joint_configs,
+            feature_level: applied.cursor.feature_level,
         }
     }
 

@@ -34,7 +34,7 @@ use tokio::task::AbortHandle;
 
 use crate::config::RaftConfig;
 use crate::cursor::EpochId;
-use crate::error::Error;
+use crate::error::{Error, UnsupportedLevel};
 use crate::group::{Core, Group, Inner, Leadership, fatal_reason};
 use crate::heartbeat::{LeaderContact, run_ticker};
 use crate::log_store::{LogStore, decode_vote};
@@ -126,6 +126,7 @@ impl Groups {
     /// # Errors
     /// - [`Error::Storage`]: storage failed, or the log and the state store are inconsistent.
     /// - [`Error::ExtentTaken`]: two stored groups own the same slot.
+    /// - [`Error::Unsupported`]: a group has applied an entry of a feature level that this node does not support.
     pub async fn open_existing(&self) -> Result<(), Error> {
         let _changing = self.node.changing.lock().await;
         let stored = self.node.stored_groups()?;
@@ -296,6 +297,8 @@ impl Node {
         let shared = Shared::load(id, env.state.clone(), env.observer.clone())?.ok_or(Error::NoSuchGroup(id))?;
         let shared = Arc::new(shared);
         let applied = shared.applied();
+        UnsupportedLevel::check(applied.cursor.feature_level, env.config.feature_level_max)
+            .map_err(|error| Error::Unsupported(id, error))?;
         self.snapshots.claim(id, applied.extent).map_err(Error::ExtentTaken)?;
         self.align_log(id, &applied).await?;
         let (transport, snapshots) = (env.transport.clone(), self.snapshots.clone());

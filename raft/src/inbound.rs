@@ -8,6 +8,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeader
 use prost::Message;
 
 use crate::NodeId;
+use crate::error::UnsupportedLevel;
 use crate::frame::{
     self, AppendResponse, Kind, Quarantine, Request, SnapshotChunk, SnapshotDone, SnapshotOpen, SnapshotResponse,
     Status, TransferRequest, TransferResponse,
@@ -51,13 +52,7 @@ async fn serve(node: &Node, from: NodeId, request: Request) -> Result<Bytes, Sta
         Kind::Vote => vote(&group, request.body, false).await,
         Kind::PreVote => vote(&group, request.body, true).await,
         Kind::Transfer => transfer(&group, request.body).await,
-        Kind::SnapshotOpen => {
-            let open: SnapshotOpen = decode(request.body)?;
-            if group.is_quarantined() {
-                return Err(Status::Quarantined);
-            }
-            Ok(snapshot_response(node.snapshots.open(request.group, &open)))
-        }
+        Kind::SnapshotOpen => snapshot_open(node, &group, request.body),
         Kind::SnapshotChunk => {
             let (chunk, bytes) = frame::decode_sized::<SnapshotChunk>(request.body).ok_or(Status::Malformed)?;
             Ok(snapshot_response(node.snapshots.chunk(request.group, chunk, bytes).await))
@@ -138,6 +133,20 @@ async fn transfer(group: &Group, body: Bytes) -> Result<Bytes, Status> {
         response.err().map(|error| error.to_string()).unwrap_or_default()
     };
     Ok(frame::response(&TransferResponse { rejection }))
+}
+
+fn snapshot_open(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Status> {
+    let open: SnapshotOpen = decode(body)?;
+    if group.is_quarantined() {
+        return Err(Status::Quarantined);
+    }
+    let level = open.state.as_ref().and_then(|state| state.cursor).map_or(0, |cursor| cursor.feature_level);
+    // Stop before the transfer, while the replica's rows and log are untouched.
+    if let Err(error) = UnsupportedLevel::check(level, group.inner.config.feature_level_max) {
+        group.inner.shared.observer.fatal(Some(group.id()), &format!("snapshot of group {}: {error}", group.id()));
+        return Err(Status::Stopped);
+    }
+    Ok(snapshot_response(node.snapshots.open(group.id(), &open)))
 }
 
 async fn snapshot_done(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Status> {

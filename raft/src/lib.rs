@@ -9,6 +9,7 @@
 //! - A write that [`Group::propose`] acknowledged survives the loss of any minority of the group's nodes.
 //! - A decision that was based on stale in-memory state is never applied (`cursor.rs`).
 //! - A storage error stops the group and is reported to [`Observer::fatal`]. The node must then exit.
+//! - So does an entry or snapshot that this node does not understand. Nothing is ever skipped for that reason.
 
 #![forbid(unsafe_code)]
 
@@ -41,7 +42,7 @@ mod tests;
 
 pub use config::RaftConfig;
 pub use cursor::{EpochId, RejectReason};
-pub use error::{Error, ProposeError, ReadError};
+pub use error::{Error, ProposeError, ReadError, UnsupportedLevel};
 pub use group::{Applied, Decision, Epoch, Group, Leadership};
 pub use groups::{Env, Groups, Members};
 pub use observer::Observer;

@@ -18,7 +18,7 @@ pub trait Observer: Debug + Send + Sync + 'static {
     /// Called after a snapshot that ends at `index` has replaced all rows of the group.
     fn installed(&self, group: GroupId, index: u64);
 
-    /// Called when a group, or the whole node (`None`), has failed permanently because of a storage error or corrupt
-    /// data. The process must stop.
+    /// Called when a group, or the whole node (`None`), has failed permanently because of a storage error, corrupt
+    /// data, or data that needs a newer version. The process must stop.
     fn fatal(&self, group: Option<GroupId>, reason: &str);
 }

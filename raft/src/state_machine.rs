@@ -5,7 +5,8 @@
 //!   membership and cursor), so the rows always match the applied log id.
 //! - An entry that fails the checks in `cursor.rs`, or writes outside the extent, only advances the applied log id
 //!   and yields [`Outcome::Rejected`].
-//! - An `Err` means that storage failed, or that an entry is corrupt or has a newer format. openraft stops the group.
+//! - An `Err` means that storage failed, or that an entry is corrupt or not understood. openraft stops the group. Such
+//!   an entry must not be rejected instead: a newer binary would apply it, and the replicas would diverge.
 //! - `build_snapshot` produces only metadata: the durable applied state, up to which the log may be purged.
 //! - `get_current_snapshot` refers to the live rows. `snapshot.rs` exports them when the snapshot is sent.
 
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use bristlecone_raft_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::Tasks;
-use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, keys};
+use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Malformed, keys};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -24,7 +25,8 @@ use tokio::sync::watch;
 
 use crate::config::RaftConfig;
 use crate::cursor::{RejectReason, advance};
-use crate::entry::{Entry, Envelope, Payload};
+use crate::entry::{Entry, EntryError, Envelope, Payload};
+use crate::error::UnsupportedLevel;
 use crate::shared::{AppliedState, Shared};
 use crate::snapshot::{SnapshotData, Snapshots};
 use crate::types::{LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig};
@@ -43,6 +45,7 @@ pub struct StateMachine {
     tasks: Tasks,
     entries_max: usize,
     bytes_max: usize,
+    feature_level_max: u32,
     state_key: Vec<u8>,
     /// The keys that entries may write, derived from the extent.
     writable: Option<KeyRange>,
@@ -62,13 +65,25 @@ struct PendingWrite {
     accepted: Vec<(u64, Batch)>,
 }
 
+/// Why a committed entry can be neither applied nor rejected.
+#[derive(Debug, thiserror::Error)]
+enum Unreadable {
+    #[error(transparent)]
+    Envelope(#[from] EntryError),
+    #[error(transparent)]
+    Level(#[from] UnsupportedLevel),
+    #[error("{0}; a newer version may have written it")]
+    Mutations(#[from] Malformed),
+}
+
 impl StateMachine {
     pub(crate) fn new(shared: Arc<Shared>, snapshots: Arc<Snapshots>, tasks: Tasks, config: &RaftConfig) -> Self {
         let writable = shared.with_applied(AppliedState::writable);
         let state_key = keys::group_state(shared.group);
         let (entries_max, bytes_max) = (config.apply_entries_max, config.apply_bytes_max);
         let running = watch::Sender::new(());
-        Self { shared, snapshots, tasks, entries_max, bytes_max, state_key, writable, running }
+        let feature_level_max = config.feature_level_max;
+        Self { shared, snapshots, tasks, entries_max, bytes_max, feature_level_max, state_key, writable, running }
     }
 
     /// Returns a channel that closes once the state machine has stopped writing rows.
@@ -79,6 +94,10 @@ impl StateMachine {
     /// Records the first failure, so that it can be reported to the operator.
     fn failed(&self, error: impl ToString) -> io::Error {
         io::Error::other(self.shared.failure.get_or_init(|| error.to_string()).as_str())
+    }
+
+    fn unreadable(&self, log_id: &LogId, error: &Unreadable) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, format!("entry {log_id} of group {}: {error}", self.shared.group))
     }
 
     fn begin_write(&self) -> PendingWrite {
@@ -108,7 +127,7 @@ impl StateMachine {
                 Outcome::Nothing
             }
             Payload::Normal(raw) => {
-                match self.validate(&pending.next.cursor, &raw).map_err(|e| corrupt(&entry.log_id, e))? {
+                match self.validate(&pending.next.cursor, &raw).map_err(|e| self.unreadable(&entry.log_id, &e))? {
                     Ok((cursor, mutations)) => {
                         pending.next.cursor = cursor;
                         if !mutations.is_empty() {
@@ -132,15 +151,14 @@ impl StateMachine {
         &self,
         cursor: &record::Cursor,
         raw: &Bytes,
-    ) -> Result<Result<(record::Cursor, Batch), RejectReason>, crate::entry::EntryError> {
+    ) -> Result<Result<(record::Cursor, Batch), RejectReason>, Unreadable> {
         let envelope = Envelope::decode(raw)?;
+        UnsupportedLevel::check(envelope.feature_level.into(), self.feature_level_max)?;
         let next = match advance(cursor, &envelope, raw) {
             Ok(next) => next,
             Err(reason) => return Ok(Err(reason)),
         };
-        let Ok(mutations) = Batch::decode(envelope.mutations) else {
-            return Ok(Err(RejectReason::Malformed));
-        };
+        let mutations = Batch::decode(envelope.mutations)?;
         let within = match &self.writable {
             Some(range) => mutations.iter().all(|op| op.is_within(range)),
             None => mutations.is_empty(),
@@ -247,8 +265,4 @@ impl RaftSnapshotBuilder<TypeConfig> for MetadataSnapshotBuilder {
         };
         Ok(Snapshot { meta, snapshot: SnapshotData::Rows(self.shared.clone()) })
     }
-}
-
-fn corrupt(log_id: &LogId, error: crate::entry::EntryError) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("entry {log_id}: {error}"))
 }

@@ -115,6 +115,16 @@ Examples:
   bristlecone cluster remove n3
   bristlecone start --data-dir n3-new --listen 127.0.0.1:7433 --join 127.0.0.1:7234";
 
+pub(super) const CLUSTER_UPGRADE_STATUS: &str = "\
+Columns:
+  MIN, MAX  The feature levels that the node supports, or last reported if it does not respond
+  LOCKED    The feature level that a version must support to start on the node's data directory
+
+Exit codes:
+  0  The upgrade can be finalized, or there is nothing to finalize
+  1  The status could not be fetched
+  2  A member prevents finalizing";
+
 pub(super) const VISIBILITY: &str = "\
 Examples:
   bristlecone visibility verify

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use bristlecone_proto::FeatureLevels;
 use serde::Deserialize;
 
 use super::logging::LogFormat;
@@ -80,6 +81,10 @@ pub(super) struct Settings {
     /// frontend.shutdownFailHealthCheckDuration, or 0].
     #[arg(long, env = "BRISTLECONE_SHUTDOWN_DELAY", value_name = "DURATION")]
     shutdown_delay: Option<String>,
+    /// Behave like a version whose highest feature level is N: a new cluster starts at N, and an upgrade cannot be
+    /// finalized beyond N [default: the highest level of this version].
+    #[arg(long, env = "BRISTLECONE_FEATURE_LEVEL_MAX", value_name = "N")]
+    feature_level_max: Option<u32>,
     /// Log level: trace, debug, info, warn, error, off, or a list of filter directives [default: info].
     #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
     log_level: Option<String>,
@@ -129,6 +134,7 @@ impl Settings {
             metrics_port: self.metrics_port.or(other.metrics_port),
             memory_limit: self.memory_limit.or(other.memory_limit),
             shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
+            feature_level_max: self.feature_level_max.or(other.feature_level_max),
             log_level: self.log_level.or(other.log_level),
             log_format: self.log_format.or(other.log_format),
             set: self.set.or(other.set),
@@ -192,6 +198,7 @@ impl Settings {
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),
             metrics_insecure: false,
             settings,
+            feature_level_max: feature_level_max(self.feature_level_max)?,
             dynamic_config: self.dynamic_config,
             memory: memory_plan(self.memory_limit.as_deref())?,
             shutdown_delay: self.shutdown_delay.as_deref().map(shutdown_delay).transpose()?,
@@ -248,6 +255,13 @@ fn shutdown_delay(text: &str) -> anyhow::Result<Duration> {
     let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
     let nanos = crate::query::parse_duration(text).filter(|_| has_unit).and_then(|nanos| u64::try_from(nanos).ok());
     nanos.map(Duration::from_nanos).with_context(|| format!("--shutdown-delay {text:?} is not a duration such as 5s"))
+}
+
+fn feature_level_max(given: Option<u32>) -> anyhow::Result<u32> {
+    let supported = FeatureLevels::SUPPORTED;
+    let level = given.unwrap_or(supported.max);
+    ensure!(supported.contains(level), "--feature-level-max {level}: this version supports {supported}");
+    Ok(level)
 }
 
 fn port_above(port: u16) -> anyhow::Result<u16> {
@@ -373,6 +387,7 @@ mod tests {
             ("--data-dir /d --set limit.x=1,limit.maxIDLength=x", "limit.maxIDLength: \"x\" is not a whole number"),
             ("--data-dir /d --memory-limit 1GB", "neither a size"),
             ("--data-dir /d --memory-limit 255MiB", "needs at least 256 MiB"),
+            ("--data-dir /d --feature-level-max 999", "this version supports feature levels"),
             ("--data-dir /d --listn x", "unexpected argument"),
         ] {
             let error = config(argv).expect_err(argv);

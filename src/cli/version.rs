@@ -1,5 +1,6 @@
 //! `bristlecone version`: prints the version and the commit.
 
+use bristlecone_proto::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 use serde_json::json;
 
 use super::Outcome;
@@ -20,7 +21,14 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     match args.output {
         Output::Table => print_line(format_args!("bristlecone {version} (commit {COMMIT})")),
         Output::Json => {
-            print_line(format_args!("{:#}", json!({ "name": "bristlecone", "version": version, "commit": COMMIT })));
+            let report = json!({
+                "name": "bristlecone",
+                "version": version,
+                "commit": COMMIT,
+                "feature_level_min": FEATURE_LEVEL_MIN,
+                "feature_level_max": FEATURE_LEVEL_MAX,
+            });
+            print_line(format_args!("{report:#}"));
         }
     }
     Ok(Outcome::Done)

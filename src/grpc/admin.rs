@@ -5,9 +5,10 @@ use std::time::Duration;
 use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer};
 use bristlecone_proto::admin::{
     CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
-    DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest,
-    ReleaseWorkflowResponse, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse,
-    UndeleteNamespaceRequest, UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse,
+    DrainNodeResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, JoinNodeRequest, JoinNodeResponse,
+    LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest, ReleaseWorkflowResponse, RemoveNodeRequest,
+    RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse, UndeleteNamespaceRequest,
+    UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse, UpgradeStatusRequest, UpgradeStatusResponse,
 };
 use bristlecone_proto::entity::Rejection;
 use tokio::time::Instant;
@@ -34,6 +35,20 @@ impl AdminService for Admin {
         _: Request<ClusterStatusRequest>,
     ) -> Result<Response<ClusterStatusResponse>, Status> {
         Ok(Response::new(admin_service::cluster_status(self).await))
+    }
+
+    async fn upgrade_status(
+        &self,
+        _: Request<UpgradeStatusRequest>,
+    ) -> Result<Response<UpgradeStatusResponse>, Status> {
+        Ok(Response::new(admin_service::upgrade_status(self).await))
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        request: Request<FinalizeUpgradeRequest>,
+    ) -> Result<Response<FinalizeUpgradeResponse>, Status> {
+        respond(admin_service::finalize_upgrade(self, work_deadline(&request)).await)
     }
 
     async fn drain_node(&self, request: Request<DrainNodeRequest>) -> Result<Response<DrainNodeResponse>, Status> {

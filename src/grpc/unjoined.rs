@@ -6,9 +6,10 @@ use anyhow::Context;
 use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer};
 use bristlecone_proto::admin::{
     CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
-    DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest,
-    ReleaseWorkflowResponse, RemoveNodeRequest, RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse,
-    UndeleteNamespaceRequest, UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse,
+    DrainNodeResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, JoinNodeRequest, JoinNodeResponse,
+    LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest, ReleaseWorkflowResponse, RemoveNodeRequest,
+    RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse, UndeleteNamespaceRequest,
+    UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse, UpgradeStatusRequest, UpgradeStatusResponse,
 };
 use bristlecone_storage::runtime::Tasks;
 use tokio::net::TcpListener;
@@ -67,6 +68,20 @@ impl AdminService for Unjoined {
         &self,
         _: Request<ClusterStatusRequest>,
     ) -> Result<Response<ClusterStatusResponse>, Status> {
+        not_a_member()
+    }
+
+    async fn upgrade_status(
+        &self,
+        _: Request<UpgradeStatusRequest>,
+    ) -> Result<Response<UpgradeStatusResponse>, Status> {
+        not_a_member()
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        _: Request<FinalizeUpgradeRequest>,
+    ) -> Result<Response<FinalizeUpgradeResponse>, Status> {
         not_a_member()
     }
 

@@ -4,6 +4,8 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use bristlecone_proto::Feature;
+
 use crate::activity::rules::Rule;
 use crate::time::UnixNanos;
 
@@ -25,6 +27,15 @@ pub struct StepContext<'a> {
     /// Maximum number of workflow starts that a schedule may send in this step, based on the node's available memory.
     /// Further starts stay buffered.
     pub schedule_starts_max: usize,
+    /// The shard's feature level, which never decreases. The step must not create rows or messages of a higher level.
+    pub feature_level: u32,
+}
+
+impl StepContext<'_> {
+    /// Returns whether the step may use `feature`.
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        self.feature_level >= feature.level()
+    }
 }
 
 /// Looks up namespaces in the shard's copy of the cluster metadata.

@@ -94,7 +94,7 @@ impl Step {
 /// Applies an input to an entity. The runs that [`entity::load::runs_needed`] returns must be loaded.
 pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
     let Some(kind) = &input.kind else {
-        return Step::unchanged(reply::rejected(reply::invalid_argument("Request is nil.")));
+        return Step::unchanged(reply::rejected(reply::not_understood("input")));
     };
     let quarantined = entity.record.as_ref().map_or("", |record| &record.quarantined);
     if !quarantined.is_empty() && !ends_quarantine(kind) {

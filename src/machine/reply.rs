@@ -56,6 +56,12 @@ pub fn rejected(rejection: Rejection) -> Reply {
     of(reply::Kind::Rejected(rejection))
 }
 
+/// Returns `UNAVAILABLE` for a message from another node that this version does not understand. It is never a final
+/// rejection, because the sender would drop a message that an upgraded node can handle.
+pub fn not_understood(what: &str) -> Rejection {
+    plain(code::UNAVAILABLE, format!("this version does not understand the {what}; retry"))
+}
+
 /// Returns a rejection without a typed detail.
 pub fn plain(code: i32, message: impl Into<String>) -> Rejection {
     Rejection { code, message: message.into(), detail: None }

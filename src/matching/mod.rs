@@ -449,6 +449,10 @@ impl Queues {
 
     fn handle_delivery(&self, from: u64, delivery: Box<Deliver>) {
         if delivery.task.is_none() {
+            // A delivery that can be undone did start a task, of a kind that this version does not know.
+            if delivery.undo.is_some() {
+                self.give_back(from, polls::give_back(&delivery));
+            }
             return self.inner.polls.recall(delivery.poll_id);
         }
         let Err(delivery) = self.inner.polls.deliver(from, delivery) else { return };

@@ -15,7 +15,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
-use super::{endpoints, rules, size};
+use super::{endpoints, feature_level, rules, size};
 
 /// Maximum number of members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;
@@ -37,6 +37,9 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::UndeleteNamespace(id) => reply.namespace = Some(undelete_namespace(view, &mut rows, &id)?),
         meta_call::Kind::RemoveNamespace(id) => remove_namespace(view, &mut rows, &id)?,
         meta_call::Kind::ReadBarrier(_) => {}
+        meta_call::Kind::RaiseFeatureLevel(raise) => {
+            reply.cluster = Some(feature_level::raise(view, &mut rows, &raise)?);
+        }
         meta_call::Kind::AllocateNode(request) => reply.member = Some(allocate_node(view, &mut rows, request, now)?),
         meta_call::Kind::SetMemberState(request) => reply.member = Some(set_member_state(view, &mut rows, request)?),
         meta_call::Kind::UpdateMember(member) => reply.member = Some(update_member(view, &mut rows, member)?),
@@ -247,10 +250,12 @@ fn allocate_node(
     request: AllocateNode,
     now: UnixNanos,
 ) -> Result<record::Member, Rejection> {
+    let mut member = request.member.ok_or_else(|| reply::invalid_argument("the join request has no member record"))?;
+    // Check a retry too, because it may come from another binary.
+    feature_level::check_join(view, &member)?;
     if let Some(member) = view.node_for_request(&request.request_key).and_then(|node| view.member(node)) {
         return Ok((**member).clone());
     }
-    let mut member = request.member.ok_or_else(|| reply::invalid_argument("the join request has no member record"))?;
     if let Some(taken) = view.present_members().find(|known| {
         known.internal_address == member.internal_address || (!member.name.is_empty() && known.name == member.name)
     }) {
@@ -294,7 +299,7 @@ fn set_member_state(
     let known = view
         .member(request.node_id)
         .ok_or_else(|| reply::not_found(format!("node {} is not a member of this cluster", request.node_id)))?;
-    let wanted = request.state();
+    let wanted = State::try_from(request.state).map_err(|_| reply::not_understood("member state"))?;
     if known.state() == State::Removed && wanted != State::Removed {
         return Err(reply::failed_precondition(format!(
             "node {} was removed, which is permanent; join it as a new node with an empty data directory",
@@ -326,7 +331,7 @@ fn check_concurrent_changes(view: &MetaView, member: &record::Member, relies_on:
     Ok(())
 }
 
-/// Stores the addresses, version, locality and name that a member reports at startup.
+/// Stores the addresses, version, feature levels, locality and name that a member reports at startup.
 fn update_member(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -339,6 +344,7 @@ fn update_member(
     member.api_address = report.api_address;
     member.internal_address = report.internal_address;
     member.version = report.version;
+    (member.feature_level_min, member.feature_level_max) = (report.feature_level_min, report.feature_level_max);
     member.locality = report.locality;
     if !report.name.is_empty() {
         member.name = report.name;

@@ -8,6 +8,7 @@
 pub mod decide;
 mod deletions;
 pub mod endpoints;
+pub mod feature_level;
 pub mod placement;
 pub mod rules;
 mod service;

@@ -2,9 +2,10 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use anyhow::Context;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{Done, MetaCall, MetaReply, meta_call, request, response};
@@ -29,12 +30,15 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a read barrier. It is longer than an election.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const UNREADABLE: &str = "failed to read the metadata, which is corrupt or was written by a newer version";
 
 /// Observes a node's Raft groups: keeps the metadata view current, and forwards fatal errors.
 #[derive(Debug)]
 pub struct MetaObserver {
     store: Arc<dyn StateStore>,
     view: watch::Sender<Arc<MetaView>>,
+    /// Set once an entry was not understood. No later view is published, because it would skip that entry.
+    has_failed: AtomicBool,
     fatal: mpsc::UnboundedSender<String>,
 }
 
@@ -44,8 +48,8 @@ impl MetaObserver {
     /// # Errors
     /// Fails if the metadata rows cannot be read or decoded.
     pub fn new(store: Arc<dyn StateStore>, fatal: mpsc::UnboundedSender<String>) -> anyhow::Result<Self> {
-        let view = MetaView::load(&*store, 0)?;
-        Ok(Self { store, view: watch::Sender::new(Arc::new(view)), fatal })
+        let view = MetaView::load(&*store, 0).context(UNREADABLE)?;
+        Ok(Self { store, view: watch::Sender::new(Arc::new(view)), has_failed: AtomicBool::new(false), fatal })
     }
 
     /// Returns a receiver of the current view and its updates.
@@ -55,8 +59,12 @@ impl MetaObserver {
 
     fn publish(&self, view: anyhow::Result<MetaView>) {
         match view {
+            Ok(_) if self.has_failed.load(Ordering::Relaxed) => {}
             Ok(view) => drop(self.view.send_replace(Arc::new(view))),
-            Err(error) => self.fatal(Some(META_GROUP), &format!("failed to read the metadata: {error:#}")),
+            Err(error) => {
+                self.has_failed.store(true, Ordering::Relaxed);
+                self.fatal(Some(META_GROUP), &format!("{UNREADABLE}: {error:#}"));
+            }
         }
     }
 }
@@ -390,7 +398,9 @@ impl MetaActor {
                 continue;
             }
             number += 1;
-            match self.propose(&epoch, number, time, rows).await {
+            // The entry that raises the level already carries the new one.
+            let feature_level = reply.cluster.as_ref().unwrap_or(&view.cluster).feature_level;
+            match self.propose(&epoch, number, time, feature_level, rows).await {
                 Ok(at) => {
                     index = at;
                     reply.index = at;
@@ -422,9 +432,16 @@ impl MetaActor {
         Err(reply::invalid_argument(format!("The change exceeds a storage limit ({problem}).")))
     }
 
-    async fn propose(&self, epoch: &Epoch, number: u64, time: i64, rows: BatchBuilder) -> Result<u64, ProposeError> {
+    async fn propose(
+        &self,
+        epoch: &Epoch,
+        number: u64,
+        time: i64,
+        feature_level: u32,
+        rows: BatchBuilder,
+    ) -> Result<u64, ProposeError> {
         let mutations = rows.finish().map_err(|_| ProposeError::Rejected)?;
-        let decision = Decision { number, time, meta_index: 0, feature_level: 0, mutations };
+        let decision = Decision { number, time, meta_index: 0, feature_level, mutations };
         self.group.propose(epoch, decision).await.map(|applied| applied.index)
     }
 }

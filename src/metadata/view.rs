@@ -171,7 +171,9 @@ impl MetaView {
         match parsed {
             Key::Cluster => self.cluster = record::Cluster::decode(value)?,
             Key::Member { node } => {
-                self.members.insert(node, Arc::new(record::Member::decode(value)?));
+                let member = record::Member::decode(value)?;
+                record::member::State::try_from(member.state).with_context(|| format!("state of node {node}"))?;
+                self.members.insert(node, Arc::new(member));
             }
             Key::Shard { group } => {
                 self.shards.insert(group, Arc::new(record::Shard::decode(value)?));

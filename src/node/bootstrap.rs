@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::config::{NodeConfig, Role};
 use super::env::Env;
-use super::identity::FORMAT;
+use super::identity::format_at;
 use super::namespaces;
 use crate::metadata::{META_GROUP, MetaView, decide};
 use crate::transport::Peers;
@@ -63,7 +63,8 @@ pub async fn identify(config: &NodeConfig, env: &Env, peers: &Peers, me: &Member
             let key: Vec<u8> =
                 [env.entropy.next(), env.entropy.next()].iter().flat_map(|bits| bits.to_be_bytes()).collect();
             let identity = NodeIdentity {
-                format: FORMAT,
+                format: format_at(config.feature_levels().max),
+                feature_level: config.feature_levels().max,
                 cluster_id: uuid(),
                 node_id: 1,
                 node_name: if me.name.is_empty() { "n1".to_string() } else { me.name.clone() },
@@ -105,7 +106,8 @@ async fn join(peers: &Peers, seeds: &[String], me: &Member, key: &str) -> anyhow
                         let cluster = reply.cluster.context("the join response has no cluster record")?;
                         let member = reply.member.context("the join response has no member record")?;
                         let identity = NodeIdentity {
-                            format: FORMAT,
+                            format: format_at(cluster.feature_level),
+                            feature_level: cluster.feature_level,
                             cluster_id: cluster.cluster_id,
                             node_id: member.node_id,
                             node_name: member.name,
@@ -185,7 +187,7 @@ async fn bootstrap_cluster(
         next_group_id: map.iter().map(|shard| shard.group_id).max().unwrap_or(META_GROUP) + 1,
         replication_factor,
         token_key: startup.identity.token_key.clone(),
-        feature_level: 0,
+        feature_level: startup.identity.feature_level,
     };
     let member = Member {
         node_id,
@@ -212,7 +214,8 @@ async fn bootstrap_cluster(
                 Err(error) => return Err(error.into()),
             }
         };
-        let decision = Decision { number: 1, time: now, meta_index: 0, feature_level: 0, mutations };
+        let decision =
+            Decision { number: 1, time: now, meta_index: 0, feature_level: cluster.feature_level, mutations };
         let applied = meta.propose(&epoch, decision).await?;
         view.wait_for(|view| view.index >= applied.index).await.context("the meta group has stopped")?;
         anyhow::Ok(())

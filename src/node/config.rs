@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bristlecone_proto::{FEATURE_LEVEL_MAX, FeatureLevels};
+
 use crate::auth::AuthOptions;
 use crate::config::Settings;
 use crate::memory::Plan;
@@ -30,6 +32,9 @@ pub struct NodeConfig {
     pub internal_advertise: String,
     /// How the node gets its identity if the data directory is empty.
     pub role: Role,
+    /// The node behaves like a binary whose highest feature level is this one, and a new cluster starts at it. Values
+    /// above [`FEATURE_LEVEL_MAX`] count as that.
+    pub feature_level_max: u32,
     /// Namespaces to create at every start if they are missing. A new cluster always gets `default`.
     pub namespaces: Vec<String>,
     /// Search attributes of those namespaces: name to `IndexedValueType`.
@@ -70,6 +75,11 @@ pub enum Role {
 }
 
 impl NodeConfig {
+    /// Returns the feature levels that the node supports.
+    pub fn feature_levels(&self) -> FeatureLevels {
+        FeatureLevels { max: self.feature_level_max.min(FEATURE_LEVEL_MAX), ..FeatureLevels::SUPPORTED }
+    }
+
     /// Returns the configuration of a single in-memory node, for development and tests. Port 0 selects a free port.
     pub fn development(listen: SocketAddr) -> Self {
         Self {
@@ -82,6 +92,7 @@ impl NodeConfig {
             advertise: String::new(),
             internal_advertise: String::new(),
             role: Role::Bootstrap { shards: 1, replication_factor: 1 },
+            feature_level_max: FEATURE_LEVEL_MAX,
             namespaces: Vec::new(),
             search_attributes: Vec::new(),
             metrics_listen: None,

@@ -173,8 +173,13 @@ impl CopyCheck {
         survey
     }
 
-    /// Returns the message with which this process must exit, if the survey shows that it is a copy.
+    /// Returns the message with which this process must exit, if the survey shows that it is a copy, or that it does
+    /// not support the cluster's feature level.
     fn exit_reason(&mut self, survey: &Survey, is_established: bool) -> Option<String> {
+        // The cluster cannot have moved beyond an established process, so only an upgraded copy would reject that.
+        if !is_established && let Some(reason) = level_rejection(survey) {
+            return Some(reason);
+        }
         let is_running =
             survey.values().any(|found| matches!(found, ProbeResult::Refused { code: Refusal::Running, .. }));
         self.running_since = is_running.then(|| self.running_since.unwrap_or_else(Instant::now));
@@ -208,6 +213,16 @@ fn saw_exit(survey: &Survey) -> bool {
     survey.values().any(|found| matches!(found, ProbeResult::Accepted { saw_exit: true, .. }))
 }
 
+/// Returns the message of a member that rejects this process because of its feature levels, if there is one.
+fn level_rejection(survey: &Survey) -> Option<String> {
+    survey.values().find_map(|found| match found {
+        ProbeResult::Refused { node_id, code: Refusal::FeatureLevel, message } => {
+            Some(format!("node {node_id} rejects this node: {message}"))
+        }
+        _ => None,
+    })
+}
+
 /// Returns the evidence in `survey`, if any, that requires a process in this state to exit.
 fn evidence(survey: &Survey, local_state: &LocalState) -> Option<String> {
     let mut is_accepted = local_state.reachable > 0;
@@ -231,7 +246,14 @@ fn evidence(survey: &Survey, local_state: &LocalState) -> Option<String> {
                     }
                     (Refusal::Superseded | Refusal::Running, _) => drop(refusals.insert(node_id, description)),
                     (Refusal::Fork, None)
-                    | (Refusal::Unspecified | Refusal::AnotherCluster | Refusal::Removed | Refusal::NotYet, _) => {}
+                    | (
+                        Refusal::FeatureLevel
+                        | Refusal::Unspecified
+                        | Refusal::AnotherCluster
+                        | Refusal::Removed
+                        | Refusal::NotYet,
+                        _,
+                    ) => {}
                 }
             }
             ProbeResult::Duplicate { .. } | ProbeResult::Nothing | ProbeResult::Resolving | ProbeResult::Hung => {}

@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::record::NodeIdentity;
 use bristlecone_storage::log::{Log, is_log_file, mark_path};
 use bristlecone_storage::planted::{self, Bug};
@@ -35,8 +36,10 @@ use uuid::fmt::Hyphenated;
 use super::config::Role;
 
 const MAGIC: &[u8; 8] = b"BCNODE01";
-/// Version of the data directory layout that this build reads and writes.
-pub const FORMAT: u32 = 3;
+/// Version of the data directory layout at feature level 0.
+const FORMAT_LEVEL_ZERO: u32 = 3;
+/// Version of the layout at all higher levels. It differs so that binaries that predate feature levels refuse it.
+const FORMAT: u32 = 4;
 /// The log stores the record of the last start as the vote of this pseudo-group, which earlier versions ignore.
 const START_RECORD: u64 = 0;
 
@@ -50,6 +53,11 @@ pub const REPLACE_ADVICE: &str = "to replace this node, run `bristlecone cluster
                                   data directory (see docs/durability.md)";
 
 type IsOwnName = fn(&str) -> bool;
+
+/// Returns the format of a data directory that is locked to a feature level.
+pub const fn format_at(feature_level: u32) -> u32 {
+    if feature_level == 0 { FORMAT_LEVEL_ZERO } else { FORMAT }
+}
 
 /// A data directory, before anything in it is opened.
 #[derive(Debug)]
@@ -81,7 +89,7 @@ impl DataDir {
     /// Reads the identity. Returns `None` if no node has completed a first start here.
     ///
     /// # Errors
-    /// The file is unreadable, corrupt, or of an unsupported format.
+    /// The file is unreadable, corrupt, or of an unsupported format or feature level.
     pub fn identity(&self) -> anyhow::Result<Option<NodeIdentity>> {
         let path = self.dir.join("identity");
         let Some(bytes) = self.read(&path)? else { return Ok(None) };
@@ -100,12 +108,28 @@ impl DataDir {
         }
         // Format 1 has no index by start time, and format 2 has none by status and start time.
         ensure!(
-            identity.format == FORMAT,
-            "the data directory {} has the pre-release format {}, but this version requires {FORMAT}",
+            identity.format >= FORMAT_LEVEL_ZERO,
+            "the data directory {} has the pre-release format {}, but this version requires {FORMAT_LEVEL_ZERO}",
             self.dir.display(),
             identity.format
         );
+        self.check_feature_level(&identity, FeatureLevels::SUPPORTED)?;
         Ok(Some(identity))
+    }
+
+    /// Checks that a process with the `supported` feature levels may use the directory.
+    ///
+    /// # Errors
+    /// The directory is locked to a level outside that range.
+    pub fn check_feature_level(&self, identity: &NodeIdentity, supported: FeatureLevels) -> anyhow::Result<()> {
+        let level = identity.feature_level;
+        ensure!(
+            supported.contains(level),
+            "the data directory {} is at feature level {level}, but this process supports {supported}: {}",
+            self.dir.display(),
+            supported.remedy(level)
+        );
+        Ok(())
     }
 
     /// Writes the identity atomically, then removes the markers of the first start.

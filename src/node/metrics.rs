@@ -81,6 +81,7 @@ async fn read_gauges(handle: PrometheusHandle, sources: GaugeSources, tasks: Tas
             gauge!("raft_term", "group" => label.clone()).set(group.term as f64);
             gauge!("raft_last_index", "group" => label.clone()).set(group.last_index as f64);
             gauge!("raft_applied_index", "group" => label.clone()).set(group.applied_index as f64);
+            gauge!("raft_feature_level", "group" => label.clone()).set(group.feature_level);
             gauge!("raft_is_leader", "group" => label).set(if group.role == "leader" { 1.0 } else { 0.0 });
         }
         let quarantined: u64 = status.shards.iter().map(|shard| shard.quarantined_count).sum();

@@ -11,6 +11,7 @@ mod bootstrap;
 pub mod config;
 mod copy_check;
 mod env;
+mod feature_level;
 mod identity;
 mod metrics;
 mod namespaces;
@@ -25,7 +26,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
-use bristlecone_proto::record;
+use bristlecone_proto::{FeatureLevels, record};
 use bristlecone_raft::{Env as RaftEnv, Groups, RaftConfig};
 use bristlecone_storage::log::{Expect, Log, LogError, LogOptions};
 use parking_lot::RwLock;
@@ -44,7 +45,7 @@ use crate::in_flight::InFlight;
 use crate::matching::Queues;
 use crate::memory::Budget;
 use crate::metadata::{Meta, MetaObserver};
-use crate::routing::{ClusterControl, NamespaceData, NodeInfo, PeerHandler};
+use crate::routing::{ClusterControl, LocalLevels, NamespaceData, NodeInfo, PeerHandler};
 use crate::token::Tokens;
 use crate::transport::{Identity, Peers, Policy};
 
@@ -83,6 +84,8 @@ struct HandshakePolicy {
     /// The node that a cluster member expected at this address, while this node had no identity.
     expected_here: RwLock<Option<String>>,
     boot: u64,
+    supported: FeatureLevels,
+    levels: OnceLock<Arc<dyn LocalLevels>>,
     meta: OnceLock<tokio::sync::watch::Receiver<Arc<crate::metadata::MetaView>>>,
 }
 
@@ -96,6 +99,17 @@ impl Policy for HandshakePolicy {
         let Some(meta) = self.meta.get() else { return false };
         let view = meta.borrow();
         view.member(node_id).is_some_and(|member| member.state() == record::member::State::Removed)
+    }
+
+    fn feature_levels(&self) -> FeatureLevels {
+        self.supported
+    }
+
+    fn excluding_level(&self, levels: FeatureLevels) -> Option<u32> {
+        // The cluster's level is at least the one in this node's metadata, which may be stale, and at most the locked
+        // one. Reject only a peer that supports nothing in between.
+        let (known, locked) = (self.meta.get()?.borrow().cluster.feature_level, self.levels.get()?.locked());
+        (levels.max < known || levels.min > locked.max(known)).then_some(known)
     }
 
     fn expected_here(&self, node_id: u64, cluster_id: &str) {
@@ -133,7 +147,8 @@ impl HandshakePolicy {
 /// is in use; or if joining is rejected or times out.
 pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let boot = (env.entropy.next() as u64).max(1);
-    let policy = Arc::new(HandshakePolicy { boot, ..HandshakePolicy::default() });
+    let supported = config.feature_levels();
+    let policy = Arc::new(HandshakePolicy { boot, supported, ..HandshakePolicy::default() });
     let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&policy) as Arc<dyn Policy>, env.tasks.clone());
     let memory = Budget::new(config.memory);
     peers.set_memory(Arc::clone(&memory));
@@ -173,9 +188,13 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         api_address: api_address.clone(),
         internal_address: internal_address.clone(),
         version: VERSION.to_string(),
+        feature_level_min: supported.min,
+        feature_level_max: supported.max,
         ..record::Member::default()
     };
     let mut startup = bootstrap::identify(&config, &env, &peers, &me).await?;
+    let levels: Arc<dyn LocalLevels> = Arc::new(feature_level::NodeLevels::open(&config, &env, &startup.identity)?);
+    drop(policy.levels.set(Arc::clone(&levels)));
     if !startup.is_new {
         // Set the identity before opening the log, which can be slow. If a copy of this node probes this address in the
         // meantime, it must find that the node is running.
@@ -224,6 +243,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         config: RaftConfig {
             staging_dir: env.snapshots_dir(&config),
             append_window_bytes: config.memory.append_window(),
+            feature_level_max: supported.max,
             ..raft_config
         },
     })?;
@@ -240,6 +260,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
             node_id: identity.node_id,
             name: identity.node_name.clone(),
             version: VERSION.to_string(),
+            levels,
             api_address: api_address.clone(),
             internal_address,
             is_development: config.is_development,
@@ -267,6 +288,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     }
     env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));
     env.tasks.spawn(copy_check.watch(Arc::clone(health), fatal_sender.clone()));
+    env.tasks.spawn(feature_level::reconcile(Arc::clone(&reconciler), me.clone()));
     reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
     env.tasks.spawn(dynamic.watch(env.tasks.clone()));

@@ -1,5 +1,7 @@
 //! Operations on nodes and Raft groups: status reports, leadership transfer and retirement.
 
+mod level_lock;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +22,8 @@ use crate::matching::Queues;
 use crate::metadata::META_GROUP;
 use crate::shard::Shard;
 
+pub use level_lock::LocalLevels;
+
 /// How long a leadership transfer waits for the shard to commit its last batch.
 const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -32,6 +36,8 @@ pub struct NodeInfo {
     pub name: String,
     /// The version of the running binary.
     pub version: String,
+    /// The feature levels of the process and of its data directory.
+    pub levels: Arc<dyn LocalLevels>,
     /// The advertised `host:port` of the gRPC API.
     pub api_address: String,
     /// The advertised `host:port` for other nodes.
@@ -105,6 +111,9 @@ impl ClusterControl {
             node_id: info.node_id,
             name: info.name.clone(),
             version: info.version.clone(),
+            feature_level_min: info.levels.supported().min,
+            feature_level_max: info.levels.supported().max,
+            feature_level_locked: info.levels.locked(),
             uptime: Some(duration(i64::try_from(info.started.elapsed().as_nanos()).unwrap_or(i64::MAX))),
             data_bytes,
             free_bytes,

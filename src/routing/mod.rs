@@ -35,7 +35,7 @@ mod workflows;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::runtime::Entropy;
 
-pub use control::{ClusterControl, NodeInfo};
+pub use control::{ClusterControl, LocalLevels, NodeInfo};
 pub use dispatcher::TaskDispatcher;
 pub(crate) use errors::{deadline_exceeded, overloaded};
 pub use history::HistoryClient;

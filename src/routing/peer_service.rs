@@ -79,7 +79,7 @@ impl Handler for PeerHandler {
             }
             let kind = match request.kind {
                 Some(kind) => service.serve(&from, kind, Instant::now() + time).await,
-                None => response::Kind::Failed(reply::invalid_argument("the request is empty")),
+                None => response::Kind::Failed(reply::not_understood("request")),
             };
             let response = Response { kind: Some(kind) };
             match is_client_request.then(|| memory::charge_response(response.encoded_len())) {
@@ -204,7 +204,7 @@ impl PeerService {
                         }
                     }
                     Some(kind) => self.router.metadata().serve(kind).await,
-                    None => response::Kind::Failed(reply::invalid_argument("the metadata call is empty")),
+                    None => response::Kind::Failed(reply::not_understood("metadata call")),
                 }
             }
             request::Kind::AwaitMetaIndex(index) => {
@@ -224,13 +224,17 @@ impl PeerService {
             }
             request::Kind::ShardControl(control) => {
                 let Some(shard_control::Kind::TransferTo(to)) = control.kind else {
-                    return response::Kind::Failed(reply::invalid_argument("the shard control request is empty"));
+                    return response::Kind::Failed(reply::not_understood("shard control request"));
                 };
                 match self.control.transfer_local_leader(control.group_id, to).await {
                     Ok(()) => response::Kind::Done(Done {}),
                     Err(rejection) => response::Kind::Failed(rejection),
                 }
             }
+            request::Kind::LockFeatureLevel(level) => match self.control.node().levels.lock(level).await {
+                Ok(()) => response::Kind::Done(Done {}),
+                Err(rejection) => response::Kind::Failed(rejection),
+            },
             request::Kind::WithdrawPolls(_) => {
                 self.queues.serve_withdrawal(from.node_id).await;
                 response::Kind::Done(Done {})

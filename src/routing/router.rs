@@ -414,6 +414,9 @@ impl Router {
             }),
         };
         match self.inner.peers.ask(node, message, deadline).await {
+            Ok(None | Some(response::Kind::Reply(Reply { kind: None }))) => {
+                Attempt::Unknown(reply::not_understood("response of the shard's leader"))
+            }
             Ok(Some(response::Kind::Reply(reply))) => Attempt::Done(Box::new(reply)),
             Ok(Some(response::Kind::NotLeader(not))) => {
                 Attempt::NotExecuted(Some(not.node_id).filter(|hint| *hint != 0))

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_raft::{Decision, Epoch, Group, ProposeError};
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
@@ -13,15 +14,14 @@ use super::mailbox::Mailbox;
 use super::status::EpochEndReason;
 use super::{ShardContext, outbox};
 
-/// The row format that this version writes.
-const FEATURE_LEVEL: u16 = 0;
-
 /// Numbers and proposes the decisions of one epoch, and tracks when leadership was last confirmed.
 pub struct Proposer {
     group: Group,
     epoch: Epoch,
     /// Number of the last decision in this epoch.
     number: u64,
+    /// The feature level of the next decision.
+    feature_level: u32,
     /// The latest wall time at which this node is known to have been the leader.
     led_at: UnixNanos,
 }
@@ -29,12 +29,20 @@ pub struct Proposer {
 impl Proposer {
     /// Creates the proposer of a new epoch.
     pub fn new(group: Group, epoch: Epoch) -> Self {
-        Self { group, epoch, number: 0, led_at: 0 }
+        Self { feature_level: group.cursor().feature_level, group, epoch, number: 0, led_at: 0 }
     }
 
     /// Returns the shard's Raft group.
     pub fn group(&self) -> &Group {
         &self.group
+    }
+
+    /// Raises the feature level of later decisions to the cluster's, and returns it. The result is higher than
+    /// `cluster_level` if this node's metadata is older than an earlier leader's.
+    pub fn raise_feature_level(&mut self, cluster_level: u32) -> u32 {
+        let wanted = if planted::has(Bug::LevelUsedEarly) { FEATURE_LEVEL_MAX } else { cluster_level };
+        self.feature_level = self.feature_level.max(wanted);
+        self.feature_level
     }
 
     /// Returns the size limits for a batch.
@@ -84,7 +92,7 @@ impl Proposer {
             EpochEndReason::Unknown
         })?;
         self.number += 1;
-        Ok(Decision { number: self.number, time, meta_index, feature_level: FEATURE_LEVEL, mutations })
+        Ok(Decision { number: self.number, time, meta_index, feature_level: self.feature_level, mutations })
     }
 }
 

@@ -13,6 +13,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::node::{Hello, Refusal};
 use bristlecone_proto::record::NodeRuns;
 use bytes::Bytes;
@@ -66,6 +67,16 @@ pub trait Policy: Debug + Send + Sync + 'static {
 
     /// Returns whether a node was permanently removed from this cluster.
     fn is_removed(&self, node_id: u64) -> bool;
+
+    /// Returns the feature levels that this process supports.
+    fn feature_levels(&self) -> FeatureLevels {
+        FeatureLevels::SUPPORTED
+    }
+
+    /// Returns the cluster's feature level if a member that supports only `levels` cannot run at it.
+    fn excluding_level(&self, _levels: FeatureLevels) -> Option<u32> {
+        None
+    }
 
     /// Reports that a member of a cluster expected the given node at this address, while this node has no identity.
     fn expected_here(&self, _node_id: u64, _cluster_id: &str) {}
@@ -346,7 +357,7 @@ async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello) -> Result<Ad
     Ok(Admitted { lane, attachment: Some(history.admit(me, hello, &peer_state)?), saw_exit: false })
 }
 
-/// Runs the checks that both sides apply: protocol version, cluster id and node id.
+/// Runs the checks that both sides apply: protocol version, cluster id, node id and feature levels.
 pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Result<Access, Refused> {
     if hello.protocol < PROTOCOL_MIN {
         return Err(Refused::other(format!(
@@ -372,11 +383,18 @@ pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Res
         let message = format!("node {} was removed from the cluster and must join under a new id", hello.node_id);
         return Err(Refused::new(Refusal::Removed, message));
     }
+    let levels = FeatureLevels { min: hello.feature_level_min, max: hello.feature_level_max };
+    if let Some(level) = policy.excluding_level(levels) {
+        let (node, remedy) = (hello.node_id, levels.remedy(level));
+        let message = format!("the cluster is at feature level {level}, but node {node} supports {levels}: {remedy}");
+        return Err(Refused::new(Refusal::FeatureLevel, message));
+    }
     Ok(Access::Member)
 }
 
 /// Builds the fields that this node sends in every Hello.
 pub(super) fn own_hello(context: &Context, me: &Identity) -> Hello {
+    let levels = context.policy.feature_levels();
     Hello {
         protocol: PROTOCOL,
         cluster_id: me.cluster_id.clone(),
@@ -384,6 +402,8 @@ pub(super) fn own_hello(context: &Context, me: &Identity) -> Hello {
         incarnation: me.incarnation,
         boot: me.boot,
         version: env!("CARGO_PKG_VERSION").into(),
+        feature_level_min: levels.min,
+        feature_level_max: levels.max,
         ..context.history.hello_fields(me)
     }
 }

@@ -31,6 +31,10 @@ pub enum Bug {
     NameFreedEarly,
     /// A new leader processes requests although its metadata is older than the shard's last fence.
     FenceForgotten,
+    /// A shard uses the binary's highest feature level instead of the cluster's.
+    LevelUsedEarly,
+    /// Finalizing an upgrade trusts the feature levels that an absent member last reported.
+    AbsentMemberTrusted,
     /// Request ids are ignored, so retries are not deduplicated.
     DedupOff,
     /// A new leader does not load pending deadlines.
@@ -89,6 +93,8 @@ impl Bug {
         Self::StaleRetention,
         Self::NameFreedEarly,
         Self::FenceForgotten,
+        Self::LevelUsedEarly,
+        Self::AbsentMemberTrusted,
         Self::DedupOff,
         Self::DeadlinesForgotten,
         Self::DoubleCompletion,

@@ -36,6 +36,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::LostTailAccepted => &["B-1", "B-2", "B-4", "B-5", "replay"],
         Bug::PollsNotWithdrawn => &["B-12"],
         Bug::ShortPages => &["B-2", "B-5"],
+        Bug::LevelUsedEarly | Bug::AbsentMemberTrusted => &["B-13"],
     }
 }
 

@@ -12,6 +12,7 @@ mod remove;
 mod status;
 mod transfer_leader;
 mod undelete;
+mod upgrade;
 mod view;
 
 use clap::{Subcommand, ValueEnum};
@@ -57,6 +58,9 @@ pub(super) enum Command {
     /// Its replicas are recreated on other nodes. Node ids are never reused, so a replacement joins with a new id.
     #[command(after_help = help::CLUSTER_REMOVE)]
     Remove(remove::Args),
+    /// Show or finalize a rolling upgrade.
+    #[command(subcommand)]
+    Upgrade(upgrade::Command),
     /// Transfer the leadership of a Raft group to another replica.
     TransferLeader(transfer_leader::Args),
     /// List quarantined workflows, schedules and standalone activities, with the reason for each.
@@ -78,6 +82,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Undrain(args) => drain::undrain(args).await,
             Command::Leave(args) => leave::run(args).await,
             Command::Remove(args) => remove::run(args).await,
+            Command::Upgrade(command) => upgrade::run(command).await,
             Command::TransferLeader(args) => transfer_leader::run(args).await,
             Command::Quarantined(args) => quarantined::run(args).await,
             Command::Release(args) => release::run(args).await,

@@ -8,6 +8,7 @@
 mod check_visibility;
 mod cluster_status;
 mod drain_node;
+mod finalize_upgrade;
 mod join_node;
 mod leave_node;
 mod quorum;
@@ -16,6 +17,7 @@ mod remove_node;
 mod transfer_leader;
 mod undelete_namespace;
 mod undrain_node;
+mod upgrade_status;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +34,7 @@ use crate::routing::{ClusterControl, Router, VisibilityClient};
 pub(crate) use check_visibility::check_visibility;
 pub(crate) use cluster_status::cluster_status;
 pub(crate) use drain_node::drain_node;
+pub(crate) use finalize_upgrade::finalize_upgrade;
 pub(crate) use join_node::join_node;
 pub(crate) use leave_node::leave_node;
 pub(crate) use release_workflow::release_workflow;
@@ -39,6 +42,7 @@ pub(crate) use remove_node::remove_node;
 pub(crate) use transfer_leader::transfer_leader;
 pub(crate) use undelete_namespace::undelete_namespace;
 pub(crate) use undrain_node::undrain_node;
+pub(crate) use upgrade_status::upgrade_status;
 
 /// Timeout for one node's status report.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);

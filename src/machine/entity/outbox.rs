@@ -79,7 +79,7 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
         Some(ReplyKind::Rejected(rejection)) if is_retryable(&rejection) => return draft.unchanged(reply::done()),
         Some(ReplyKind::Rejected(rejection)) => Err(rejection),
         Some(kind) => Ok(kind),
-        None => return draft.reject(reply::invalid_argument("Request is nil.")),
+        None => return draft.reject(reply::not_understood("reply")),
     };
     draft.take_send(input.sequence);
     let target = send.target.unwrap_or_default();

@@ -25,6 +25,7 @@ fn rejects_inputs_until_released() {
         namespaces: &NoNamespaces,
         caller_timeout_ms: 0,
         schedule_starts_max: usize::MAX,
+        feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
     };
     let mut entity = Entity::new(EntityId { encoded_id: "wf".into(), ..EntityId::default() });
     entity.record = Some(record::Entity {

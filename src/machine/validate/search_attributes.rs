@@ -258,6 +258,7 @@ mod tests {
             namespaces: &NoNamespaces,
             caller_timeout_ms: 0,
             schedule_starts_max: usize::MAX,
+            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
         };
         let indexed_fields = [(name.to_string(), json_payload(text))].into_iter().collect();
         check(Some(&SearchAttributes { indexed_fields }), &ctx)
@@ -318,6 +319,7 @@ mod tests {
             namespaces: &NoNamespaces,
             caller_timeout_ms: 0,
             schedule_starts_max: usize::MAX,
+            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
         };
         let with = |text: &str| SearchAttributes { indexed_fields: [("Whole".to_string(), json_payload(text))].into() };
         let is_kept = |now: &str, inherited: &str| {

@@ -240,6 +240,7 @@ impl Actor {
             namespaces: &lookup,
             caller_timeout_ms,
             schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &cached.entity, input),
+            feature_level: self.proposer.raise_feature_level(meta.cluster.feature_level),
         };
         // Rows store only the namespace id, and deleting a namespace changes its name.
         if cached.entity.id.namespace != namespace.record.name {

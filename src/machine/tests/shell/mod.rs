@@ -127,6 +127,7 @@ impl Shell {
             namespaces: &TwoNamespaces,
             caller_timeout_ms: self.caller_timeout_ms,
             schedule_starts_max: usize::MAX,
+            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
         };
         let step = step(&slot.entity, &input, &ctx);
         let changed = step.next.is_some();

@@ -1,0 +1,135 @@
+//! This node's feature levels: the range that it supports, and the level to which its data directory is locked.
+//!
+//! # Contract
+//! The identity file holds the locked level. It is written before the cluster moves to that level, and never lowered.
+//! A binary that does not support it refuses to start, before it changes anything in the directory.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use anyhow::Context;
+use bristlecone_machine::reply;
+use bristlecone_proto::FeatureLevels;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::node::meta_call;
+use bristlecone_proto::record::{Member, NodeIdentity};
+use bristlecone_storage::runtime::Tasks;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use metrics::gauge;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::config::NodeConfig;
+use super::env::Env;
+use super::identity::{DataDir, format_at};
+use super::reconciler::ReconcilerContext;
+use crate::metadata::feature_level::reported_by;
+use crate::routing::LocalLevels;
+
+/// Timeout of one attempt to correct the member record or the lock, and the pause after it.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The levels of a process and its data directory.
+#[derive(Debug)]
+pub(super) struct NodeLevels {
+    supported: FeatureLevels,
+    locked: Arc<AtomicU32>,
+    /// The mutex serializes changes to the identity file.
+    dir: Arc<Mutex<DataDir>>,
+    tasks: Tasks,
+}
+
+impl NodeLevels {
+    /// Creates the levels of the node with this identity.
+    ///
+    /// # Errors
+    /// The process does not support the level to which the directory is locked.
+    pub fn open(config: &NodeConfig, env: &Env, identity: &NodeIdentity) -> anyhow::Result<Self> {
+        let (dir, supported) = (env.data_dir(config)?, config.feature_levels());
+        dir.check_feature_level(identity, supported)?;
+        let locked = Arc::new(AtomicU32::new(identity.feature_level));
+        Ok(Self { supported, locked, dir: Arc::new(Mutex::new(dir)), tasks: env.tasks.clone() })
+    }
+}
+
+impl LocalLevels for NodeLevels {
+    fn supported(&self) -> FeatureLevels {
+        self.supported
+    }
+
+    fn locked(&self) -> u32 {
+        self.locked.load(Ordering::Acquire)
+    }
+
+    fn lock(&self, level: u32) -> BoxFuture<'_, Result<(), Rejection>> {
+        let (dir, locked) = (Arc::clone(&self.dir), Arc::clone(&self.locked));
+        let write = move || {
+            let dir = dir.lock();
+            if locked.load(Ordering::Acquire) < level {
+                let identity = dir.identity()?.context("the identity file is missing")?;
+                dir.write_identity(&NodeIdentity { format: format_at(level), feature_level: level, ..identity })?;
+                locked.store(level, Ordering::Release);
+                tracing::info!(
+                    level,
+                    "data directory locked; a version without this feature level can no longer use it"
+                );
+            }
+            anyhow::Ok(())
+        };
+        async move {
+            if level > self.supported.max {
+                return Err(reply::failed_precondition(format!("it supports {}", self.supported)));
+            }
+            let written = self.tasks.blocking(write).await;
+            written.map_err(|error| reply::plain(reply::code::UNAVAILABLE, format!("{error:#}")))
+        }
+        .boxed()
+    }
+}
+
+/// Publishes the levels as gauges, and keeps this node's member record and lock in line with them. `me` is the record
+/// that the node reports.
+pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>, me: Member) {
+    let levels = &ctx.control.node().levels;
+    let supported = levels.supported();
+    gauge!("node_feature_level_min").set(supported.min);
+    gauge!("node_feature_level_max").set(supported.max);
+    let mut views = ctx.meta.watch();
+    let mut logged = None;
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        let level = view.cluster.feature_level;
+        let record = view.member(ctx.me);
+        if record.is_some() && logged.replace(level) != Some(level) {
+            gauge!("cluster_feature_level").set(level);
+            tracing::info!(level, supported_max = supported.max, "cluster feature level");
+        }
+        let corrected = if levels.locked() < level {
+            // The identity file was restored from an older copy.
+            levels.lock(level).await
+        } else if record.is_some_and(|record| reported_by(record) != supported) {
+            report(&ctx, &me).await
+        } else if views.changed().await.is_ok() {
+            continue;
+        } else {
+            return;
+        };
+        if let Err(rejection) = corrected {
+            tracing::debug!(reason = rejection.message, "failed to record this node's feature levels; will retry");
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Repeats the registration of this node. Once at startup is not enough, because a metadata leader that predates
+/// feature levels drops them from every record that it writes.
+async fn report(ctx: &ReconcilerContext, me: &Member) -> Result<(), Rejection> {
+    // The first registration is still in progress.
+    if !ctx.health.is_caught_up() {
+        return Ok(());
+    }
+    let update = meta_call::Kind::UpdateMember(Member { node_id: ctx.me, ..me.clone() });
+    ctx.meta.call(update, Instant::now() + RETRY_INTERVAL).await.map(drop)
+}
