@@ -20,6 +20,7 @@ mod debug;
 mod environment;
 mod help;
 mod logging;
+mod membership;
 mod output;
 #[cfg(test)]
 mod reference;
@@ -29,7 +30,6 @@ mod settings;
 mod signals;
 mod start;
 mod start_dev;
-mod unjoined;
 mod version;
 mod visibility;
 

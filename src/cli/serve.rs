@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use super::Outcome;
 use super::signals::Signals;
 use crate::config::DynamicConfig;
-use crate::node::{self, Ending, Env, Node, NodeConfig};
+use crate::node::{self, Ending, Node, NodeConfig};
 
 /// How long startup may continue after a stop signal. A node that has almost started already has roles in the cluster,
 /// and can only give them up gracefully once startup completes.
@@ -43,8 +43,7 @@ pub(super) async fn node(
     signals: &Signals,
     announce: impl FnOnce(&Node),
 ) -> anyhow::Result<Outcome> {
-    let env = Env::system(&config)?;
-    let mut starting = Box::pin(node::start(config, env));
+    let mut starting = Box::pin(node::launch(config));
     let mut node = tokio::select! {
         biased;
         signal = signals.stop_requested() => {

@@ -8,18 +8,18 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use bristlecone_proto::FeatureLevels;
 use serde::Deserialize;
 
 use super::logging::LogFormat;
+use super::membership::{self, RoleFlags};
 use crate::config;
+use crate::listen::host_of;
 use crate::memory::Plan;
+use crate::node::config::REPLACE_AFTER_DEFAULT;
 use crate::node::{NodeConfig, Role};
 
-/// Default number of shards in a new cluster, chosen so that each of three nodes can lead one.
-const SHARDS_DEFAULT: u32 = 3;
-const REPLICATION_FACTOR_DEFAULT: u32 = 3;
 const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
 const LOG_LEVEL_DEFAULT: &str = "info";
 /// Cap on the store's memory if neither the operator nor a cgroup sets a limit, because the machine may be shared.
@@ -44,10 +44,12 @@ pub(super) struct Settings {
     /// API address to advertise to clients and other nodes [default: the --listen address].
     #[arg(long, env = "BRISTLECONE_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// Internal address to advertise to other nodes [default: the --internal-listen address].
+    /// Internal address to advertise to other nodes [default: the --internal-listen address or, if that is a wildcard,
+    /// its port on the --advertise host].
     #[arg(long, env = "BRISTLECONE_INTERNAL_ADVERTISE", value_name = "HOST:PORT")]
     internal_advertise: Option<String>,
-    /// Create a new cluster. Ignored if the data directory is already initialized [default: false].
+    /// Create a new cluster on this node. With --join, do so only if every seed responds that it has none. Ignored if
+    /// the data directory is already initialized [default: false].
     #[arg(
         long,
         env = "BRISTLECONE_BOOTSTRAP",
@@ -57,18 +59,28 @@ pub(super) struct Settings {
         require_equals = true
     )]
     bootstrap: Option<bool>,
-    /// Create a new cluster sized for N nodes. Implies --bootstrap, and N shards unless --shards is set.
+    /// Create a new cluster together with the nodes in --join, once there are at least N and all of them respond that
+    /// they have none. If one has a cluster, join it. Use the same value on every node.
     #[arg(long, env = "BRISTLECONE_BOOTSTRAP_EXPECT", value_name = "N")]
     bootstrap_expect: Option<u32>,
-    /// Number of shards in a new cluster, from 1 to 1024 [default: 3].
+    /// Number of shards in a new cluster, from 1 to 1024 [default: 3, or --bootstrap-expect if that is more].
     #[arg(long, env = "BRISTLECONE_SHARDS", value_name = "N")]
     shards: Option<u32>,
     /// Number of replicas per shard in a new cluster, from 1 to 7 [default: 3].
     #[arg(long, env = "BRISTLECONE_REPLICATION_FACTOR", value_name = "N")]
     replication_factor: Option<u32>,
-    /// Join a cluster through any of these internal addresses. Ignored if the data directory is already initialized.
+    /// Internal addresses at which to look for the cluster: to join it, or to find members that have moved. The list
+    /// may include this node, and a name may have several addresses.
     #[arg(long, env = "BRISTLECONE_JOIN", value_delimiter = ',', value_name = "HOST:PORT,...")]
     join: Option<Vec<String>>,
+    /// How long a node with an empty data directory waits before it replaces a silent member that has its name, such
+    /// as 5m, or "never" [default: 30s].
+    #[arg(long, env = "BRISTLECONE_REPLACE_AFTER", value_name = "DURATION")]
+    replace_after: Option<String>,
+    /// Where the node runs, such as zone=a,region=west. Shown by `cluster members`; it does not affect the placement of
+    /// replicas yet.
+    #[arg(long, env = "BRISTLECONE_LOCALITY", value_delimiter = ',', value_name = "KEY=VALUE,...")]
+    locality: Option<Vec<String>>,
     /// HTTP port on the --listen host for Prometheus metrics (/metrics) and the liveness and readiness probes
     /// (/healthz, /readyz) [default: disabled].
     #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
@@ -131,6 +143,8 @@ impl Settings {
             shards: self.shards.or(other.shards),
             replication_factor: self.replication_factor.or(other.replication_factor),
             join: self.join.or(other.join),
+            replace_after: self.replace_after.or(other.replace_after),
+            locality: self.locality.or(other.locality),
             metrics_port: self.metrics_port.or(other.metrics_port),
             memory_limit: self.memory_limit.or(other.memory_limit),
             shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
@@ -183,15 +197,27 @@ impl Settings {
             self.set.iter().flatten().map(|setting| setting.parse()).collect();
         let mut settings = config::Settings::default();
         config::apply(&mut settings, &given.map_err(anyhow::Error::msg).context("--set")?).context("--set")?;
+        let internal_advertise = self.internal_advertise.or_else(|| {
+            let host = host_of(self.advertise.as_deref()?)?;
+            let port = internal_listen.port();
+            (internal_listen.ip().is_unspecified() && port != 0).then(|| format!("{host}:{port}"))
+        });
+        let replace_after = match self.replace_after.as_deref() {
+            None => Some(REPLACE_AFTER_DEFAULT),
+            Some("never") => None,
+            Some(text) => Some(duration("--replace-after", text)?),
+        };
         Ok(NodeConfig {
             data_dir: Some(data_dir),
             node_name: self.node_name.unwrap_or_default(),
             advertise: advertised_address("--advertise", self.advertise, listen)?,
-            internal_advertise: advertised_address("--internal-advertise", self.internal_advertise, internal_listen)?,
+            internal_advertise: advertised_address("--internal-advertise", internal_advertise, internal_listen)?,
             listen,
             internal_listen,
             tls: None,
             role,
+            replace_after,
+            locality: membership::locality(&self.locality.unwrap_or_default())?,
             auth: crate::auth::AuthOptions::default(),
             namespaces: Vec::new(),
             search_attributes: Vec::new(),
@@ -201,33 +227,23 @@ impl Settings {
             feature_level_max: feature_level_max(self.feature_level_max)?,
             dynamic_config: self.dynamic_config,
             memory: memory_plan(self.memory_limit.as_deref())?,
-            shutdown_delay: self.shutdown_delay.as_deref().map(shutdown_delay).transpose()?,
+            shutdown_delay: self
+                .shutdown_delay
+                .as_deref()
+                .map(|text| duration("--shutdown-delay", text))
+                .transpose()?,
             is_development: false,
         })
     }
 
     fn role(&self) -> anyhow::Result<Role> {
-        let bootstrap = self.bootstrap.unwrap_or(self.bootstrap_expect.is_some());
-        let seeds = self.join.clone().unwrap_or_default();
-        if bootstrap && !seeds.is_empty() {
-            bail!("--bootstrap and --join cannot be used together: a node either creates a cluster or joins one");
-        }
-        if !bootstrap && (self.shards.is_some() || self.replication_factor.is_some() || self.bootstrap_expect.is_some())
-        {
-            bail!("--shards, --replication-factor and --bootstrap-expect apply only to a new cluster; add --bootstrap");
-        }
-        if bootstrap {
-            let shards = self.shards.or(self.bootstrap_expect).unwrap_or(SHARDS_DEFAULT);
-            let flag = if self.shards.is_some() { "--shards" } else { "--bootstrap-expect" };
-            ensure!((1..=1024).contains(&shards), "{flag}: a cluster must have 1 to 1024 shards, not {shards}");
-            let replication_factor = self.replication_factor.unwrap_or(REPLICATION_FACTOR_DEFAULT);
-            ensure!(
-                (1..=7).contains(&replication_factor),
-                "--replication-factor: a shard must have 1 to 7 replicas, not {replication_factor}"
-            );
-            return Ok(Role::Bootstrap { shards, replication_factor });
-        }
-        if seeds.is_empty() { Ok(Role::Restart) } else { Ok(Role::Join { seeds }) }
+        membership::role(RoleFlags {
+            bootstrap: self.bootstrap,
+            expect: self.bootstrap_expect,
+            shards: self.shards,
+            replication_factor: self.replication_factor,
+            seeds: self.join.clone().unwrap_or_default(),
+        })
     }
 }
 
@@ -250,11 +266,11 @@ pub(super) fn require_loopback(flag: &str, address: SocketAddr, insecure: bool) 
     Ok(())
 }
 
-fn shutdown_delay(text: &str) -> anyhow::Result<Duration> {
+fn duration(flag: &str, text: &str) -> anyhow::Result<Duration> {
     // A bare number would be read as nanoseconds.
     let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
     let nanos = crate::query::parse_duration(text).filter(|_| has_unit).and_then(|nanos| u64::try_from(nanos).ok());
-    nanos.map(Duration::from_nanos).with_context(|| format!("--shutdown-delay {text:?} is not a duration such as 5s"))
+    nanos.map(Duration::from_nanos).with_context(|| format!("{flag} {text:?} is not a duration such as 5s"))
 }
 
 fn feature_level_max(given: Option<u32>) -> anyhow::Result<u32> {
@@ -276,8 +292,7 @@ fn port_above(port: u16) -> anyhow::Result<u16> {
 fn advertised_address(flag: &str, given: Option<String>, listening: SocketAddr) -> anyhow::Result<String> {
     match given {
         Some(address) => {
-            let port = address.rsplit_once(':').and_then(|(host, port)| (!host.is_empty()).then_some(port));
-            ensure!(port.is_some_and(|port| port.parse::<u16>().is_ok()), "{flag} {address:?} is not HOST:PORT");
+            membership::check_address(flag, &address)?;
             Ok(address)
         }
         None => {
@@ -359,7 +374,11 @@ mod tests {
     fn flags_determine_the_role() {
         let role = |argv: &str| config(&format!("--data-dir /d {argv}")).expect(argv).role;
         assert_eq!(role(""), Role::Restart);
-        assert_eq!(role("--bootstrap-expect 5"), Role::Bootstrap { shards: 5, replication_factor: 3 });
+        assert_eq!(role("--bootstrap-expect 1"), Role::Bootstrap { shards: 3, replication_factor: 3 });
+        let together =
+            |expect, shards| Role::JoinOrBootstrap { seeds: vec!["a:1".into()], expect, shards, replication_factor: 3 };
+        assert_eq!(role("--bootstrap-expect 5 --join a:1"), together(5, 5));
+        assert_eq!(role("--bootstrap --join a:1"), together(1, 3));
         assert_eq!(
             role("--bootstrap --shards 1 --replication-factor 1"),
             Role::Bootstrap { shards: 1, replication_factor: 1 }
@@ -374,7 +393,14 @@ mod tests {
     fn rejects_invalid_settings_with_a_hint() {
         for (argv, expected) in [
             ("--bootstrap", "--data-dir is required"),
-            ("--data-dir /d --bootstrap --join a:1", "cannot be used together"),
+            ("--data-dir /d --bootstrap-expect 3", "needs --join"),
+            ("--data-dir /d --bootstrap-expect 0", "1 to 64 nodes"),
+            ("--data-dir /d --join a", "is not HOST:PORT"),
+            ("--data-dir /d --join ::1:7234", "[::1]:7234"),
+            ("--data-dir /d --advertise [::]:7233", "wildcard"),
+            ("--data-dir /d --locality zone", "is not KEY=VALUE"),
+            ("--data-dir /d --locality zone=a,zone=b", "twice"),
+            ("--data-dir /d --replace-after 5", "is not a duration"),
             ("--data-dir /d --join a:1 --shards 3", "add --bootstrap"),
             ("--data-dir /d --bootstrap --shards 0", "1 to 1024 shards"),
             ("--data-dir /d --listen 127.0.0.1:65535", "set --internal-listen"),
@@ -407,6 +433,14 @@ mod tests {
     }
 
     #[test]
+    fn internal_address_defaults_to_the_advertised_host() {
+        for (listen, host) in [("0.0.0.0", "n1.example"), ("[::]", "[fd00::1]")] {
+            let config = config(&format!("--data-dir /d --listen {listen}:7233 --insecure --advertise {host}:443"));
+            assert_eq!(config.expect("valid flags").internal_advertise, format!("{host}:7234"));
+        }
+    }
+
+    #[test]
     fn flags_override_the_file() {
         let file: Settings = toml::from_str(
             "data-dir = '/file'\nnode-name = 'f'\nbootstrap = true\nset = ['limit.maxIDLength=7']\nlog-format = 'json'",
@@ -423,6 +457,7 @@ mod tests {
 
     #[test]
     fn the_shutdown_delay_needs_a_unit() {
+        let shutdown_delay = |text: &str| duration("--shutdown-delay", text);
         assert_eq!(shutdown_delay("1m30s").ok(), Some(Duration::from_secs(90)));
         assert_eq!(shutdown_delay("0").ok(), Some(Duration::ZERO));
         assert!(["5", "-1s", "soon", ""].iter().all(|text| shutdown_delay(text).is_err()));

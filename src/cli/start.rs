@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use super::settings::Settings;
 use super::signals::Signals;
-use super::{Outcome, environment, logging, serve, unjoined};
-use crate::node::Role;
+use super::{Outcome, environment, logging, serve};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -24,17 +23,11 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let settings = args.settings.or(file.unwrap_or_default());
     logging::init(settings.log_level(), settings.log_format())?;
     environment::log_service_links::<Args>();
-    let mut config = settings.into_config()?;
+    let config = settings.into_config()?;
     if !config.listen.ip().is_loopback() || !config.internal_listen.ip().is_loopback() {
         tracing::warn!("--insecure: ports are open to other machines without TLS or authorization");
     }
     serve::finish(runtime, async move {
-        if config.role == Role::Restart && unjoined::is_uninitialized(&config) {
-            match unjoined::wait(&config, &signals).await? {
-                Some(seed) => config.role = Role::Join { seeds: vec![seed] },
-                None => return Ok(Outcome::Done),
-            }
-        }
         serve::node(config, &signals, |node| {
             let info = node.info();
             tracing::info!(

@@ -139,7 +139,11 @@ fn banner(node: &Node, metrics: Option<SocketAddr>, data_dir: Option<&Path>) -> 
 fn host(text: &str) -> Result<IpAddr, String> {
     match text {
         "localhost" => Ok(IpAddr::from([127, 0, 0, 1])),
-        text => text.parse().map_err(|_| format!("{text:?} is not an IP address")),
+        text => text
+            .trim_start_matches('[')
+            .trim_end_matches(']')
+            .parse()
+            .map_err(|_| format!("{text:?} is not an IP address")),
     }
 }
 

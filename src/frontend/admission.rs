@@ -78,6 +78,9 @@ impl Endpoint {
             Action::Reject(rejection) => return Err(rejection(rpc.name)),
         };
         version::check(metadata)?;
+        if let Some(reason) = frontend.health().fence() {
+            return Err(errors::fenced(reason));
+        }
         // The caller has already given up and may retry, so starting the work now could duplicate it.
         if call.deadline.is_some_and(|deadline| deadline <= call.started) {
             return Err(errors::deadline_exceeded());

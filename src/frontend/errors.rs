@@ -48,6 +48,11 @@ pub fn stopping() -> Rejection {
     plain(code::UNAVAILABLE, "this node is shutting down")
 }
 
+/// The node rejects all client calls for the given reason.
+pub fn fenced(reason: String) -> Rejection {
+    plain(code::UNAVAILABLE, reason)
+}
+
 /// The node is shedding new workflows for the given reason.
 pub fn overloaded(reason: &str) -> Rejection {
     routing::overloaded(&format!("not accepting new workflows: {reason}"))

@@ -29,7 +29,7 @@ use crate::frontend::{Call, CallMetadata, Frontend, errors};
 use crate::memory::{Priority, Tenant};
 
 /// Service names that health checks may ask about. The empty name means the whole node.
-const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
+pub(super) const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
 
 /// Maximum size in bytes of a request to the admin, health or reflection service.
 pub(super) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;

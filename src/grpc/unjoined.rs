@@ -1,160 +1,132 @@
-//! The admin service of a node that has not joined a cluster yet. It accepts only `JoinNode`.
+//! The API port of a node that has not finished starting, typically because it has not joined a cluster yet.
+//!
+//! # Contract
+//! Health checks get `NOT_SERVING`. `JoinNode` is served if the node is waiting for a seed. Every other call fails with
+//! `UNAVAILABLE` and the reason that `/readyz` gives.
 
+use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 
-use anyhow::Context;
-use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer};
-use bristlecone_proto::admin::{
-    CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
-    DrainNodeResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, JoinNodeRequest, JoinNodeResponse,
-    LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest, ReleaseWorkflowResponse, RemoveNodeRequest,
-    RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse, UndeleteNamespaceRequest,
-    UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse, UpgradeStatusRequest, UpgradeStatusResponse,
-};
+use bristlecone_proto::admin::{JoinNodeRequest, JoinNodeResponse};
 use bristlecone_storage::runtime::Tasks;
+use futures::FutureExt;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::watch;
+use tonic::body::Body;
+use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status};
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
+use tonic_prost::ProstCodec;
+use tower::{ServiceExt, service_fn};
 
 use super::serve::serve_with;
-use super::service::OTHER_REQUEST_BYTES_MAX;
+use super::service::{HEALTH_NAMES, OTHER_REQUEST_BYTES_MAX};
 use crate::config::{DynamicConfig, Settings};
+use crate::health::Health;
+use crate::listen::host_of;
 
-/// Maximum concurrent connections. Only operators connect to such a node.
+/// Maximum concurrent connections. Idle ones are evicted to admit others.
 const CONNECTIONS_MAX: usize = 48;
+const JOIN_NODE_PATH: &str = "/bristlecone.admin.v1.AdminService/JoinNode";
+const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
 
-/// Serves on `listener` until a `JoinNode` call supplies a seed address, then closes the port and returns the seed.
-///
-/// # Errors
-/// Fails if the service stops before it receives a seed.
-pub async fn serve(listener: TcpListener) -> anyhow::Result<String> {
-    let (seeds_tx, mut seeds) = mpsc::channel(1);
-    let service = AdminServiceServer::new(Unjoined { seeds_tx }).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
-    let mut seed = None;
-    let seed_received = async {
-        seed = seeds.recv().await;
-        seeds.close();
-    };
+/// The seed that an operator gives to a node with `cluster join`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Seed {
+    /// The node has data, or finds its cluster by itself.
+    #[default]
+    NotWanted,
+    /// The node is waiting for a seed.
+    Wanted,
+    /// The latest seed. It can be corrected for as long as the node has not joined.
+    Given(String),
+}
+
+/// The services of a starting node.
+#[derive(Debug, Clone)]
+pub struct Unjoined {
+    /// Holds the reason why the node is not ready.
+    pub health: Arc<Health>,
+    /// Receives the seed from `JoinNode`.
+    pub seed: watch::Sender<Seed>,
+}
+
+/// Serves on `listener` until `shutdown` completes, and then sends GOAWAY, so that clients reconnect.
+pub async fn serve(listener: TcpListener, node: Unjoined, tasks: &Tasks, shutdown: impl Future<Output = ()>) {
+    let reporter = HealthReporter::new();
+    for name in HEALTH_NAMES {
+        reporter.set_service_status(name, ServingStatus::NotServing).await;
+    }
+    let health = HealthServer::new(HealthService::from_health_reporter(reporter))
+        .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
+        .accept_compressed(CompressionEncoding::Gzip)
+        .accept_compressed(CompressionEncoding::Zstd);
+    let service = service_fn(move |request: http::Request<Body>| match request.uri().path() {
+        path if path.starts_with(HEALTH_PATH_PREFIX) => health.clone().oneshot(request).boxed(),
+        JOIN_NODE_PATH => node.clone().serve_join_node(request).boxed(),
+        _ => ready(Ok(Status::unavailable(node.reason()).into_http())).boxed(),
+    });
     let dynamic = Arc::new(DynamicConfig::fixed(Settings::default()));
-    serve_with(listener, service, CONNECTIONS_MAX, dynamic, &Tasks::threaded(), seed_received).await;
-    seed.context("the admin service stopped before it received a seed address")
+    serve_with(listener, service, CONNECTIONS_MAX, dynamic, tasks, shutdown).await;
 }
 
-#[derive(Debug)]
-struct Unjoined {
-    seeds_tx: mpsc::Sender<String>,
-}
+impl Unjoined {
+    fn reason(&self) -> String {
+        self.health.unready_reason().unwrap_or_else(|| "the node has just started; retry".to_string())
+    }
 
-fn not_a_member<T>() -> Result<Response<T>, Status> {
-    Err(Status::failed_precondition("this node belongs to no cluster yet: join it to one first"))
-}
+    async fn serve_join_node(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+        let handler = service_fn(move |request: Request<JoinNodeRequest>| ready(self.join_node(request.into_inner())));
+        let codec = ProstCodec::<JoinNodeResponse, JoinNodeRequest>::default();
+        let mut grpc = tonic::server::Grpc::new(codec).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
+        Ok(grpc.unary(handler, request).await)
+    }
 
-#[tonic::async_trait]
-impl AdminService for Unjoined {
-    async fn join_node(&self, request: Request<JoinNodeRequest>) -> Result<Response<JoinNodeResponse>, Status> {
-        let seed = request.into_inner().seed;
-        let port = seed.rsplit_once(':').and_then(|(host, port)| (!host.is_empty()).then_some(port));
-        if port.is_none_or(|port| port.parse::<u16>().is_err()) {
+    fn join_node(&self, JoinNodeRequest { seed, .. }: JoinNodeRequest) -> Result<Response<JoinNodeResponse>, Status> {
+        if host_of(&seed).is_none() {
             return Err(Status::invalid_argument(format!("{seed:?} is not HOST:PORT")));
         }
-        match self.seeds_tx.try_send(seed) {
-            // The node id is assigned during the join. `ClusterStatus` on the same address returns it afterward.
-            Ok(()) => Ok(Response::new(JoinNodeResponse { node_id: 0 })),
-            Err(_) => Err(Status::failed_precondition("this node is already joining a cluster")),
+        if *self.seed.borrow() == Seed::NotWanted {
+            return Err(Status::failed_precondition(format!("this node is not waiting for a seed: {}", self.reason())));
         }
-    }
-
-    async fn cluster_status(
-        &self,
-        _: Request<ClusterStatusRequest>,
-    ) -> Result<Response<ClusterStatusResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn upgrade_status(
-        &self,
-        _: Request<UpgradeStatusRequest>,
-    ) -> Result<Response<UpgradeStatusResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn finalize_upgrade(
-        &self,
-        _: Request<FinalizeUpgradeRequest>,
-    ) -> Result<Response<FinalizeUpgradeResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn drain_node(&self, _: Request<DrainNodeRequest>) -> Result<Response<DrainNodeResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn undrain_node(&self, _: Request<UndrainNodeRequest>) -> Result<Response<UndrainNodeResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn leave_node(&self, _: Request<LeaveNodeRequest>) -> Result<Response<LeaveNodeResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn remove_node(&self, _: Request<RemoveNodeRequest>) -> Result<Response<RemoveNodeResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn transfer_leader(
-        &self,
-        _: Request<TransferLeaderRequest>,
-    ) -> Result<Response<TransferLeaderResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn check_visibility(
-        &self,
-        _: Request<CheckVisibilityRequest>,
-    ) -> Result<Response<CheckVisibilityResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn undelete_namespace(
-        &self,
-        _: Request<UndeleteNamespaceRequest>,
-    ) -> Result<Response<UndeleteNamespaceResponse>, Status> {
-        not_a_member()
-    }
-
-    async fn release_workflow(
-        &self,
-        _: Request<ReleaseWorkflowRequest>,
-    ) -> Result<Response<ReleaseWorkflowResponse>, Status> {
-        not_a_member()
+        self.seed.send_replace(Seed::Given(seed));
+        // The node id is assigned during the join. `ClusterStatus` on the same address returns it afterward.
+        Ok(Response::new(JoinNodeResponse { node_id: 0 }))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bristlecone_proto::admin::ClusterStatusRequest;
     use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
     use tonic::Code;
 
     #[tokio::test]
-    async fn accepts_one_seed_and_frees_the_port() {
+    async fn gives_the_reason_and_accepts_a_seed_only_if_one_is_wanted() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
-        let caller = async move {
+        let node = Unjoined { health: Arc::default(), seed: watch::Sender::default() };
+        let caller = async {
             let mut admin = AdminServiceClient::connect(format!("http://{address}")).await.expect("listening");
-            let code = |status: Status| status.code();
-            let join = |seed: &str| JoinNodeRequest { seed: seed.to_string() };
-            let status = admin.cluster_status(ClusterStatusRequest {}).await.map_err(code);
-            assert_eq!(status.expect_err("no member"), Code::FailedPrecondition);
-            assert_eq!(
-                admin.join_node(join("nowhere")).await.map_err(code).expect_err("no port"),
-                Code::InvalidArgument
-            );
-            admin.join_node(join("127.0.0.1:7234")).await.expect("the seed is accepted");
-            admin.join_node(join("127.0.0.1:7235")).await.expect_err("only once");
+            let status = admin.cluster_status(ClusterStatusRequest {}).await.expect_err("no member");
+            assert_eq!((status.code(), status.message()), (Code::Unavailable, "the node is starting"));
+            let mut join = async |seed: &str| {
+                admin.join_node(JoinNodeRequest { seed: seed.to_string() }).await.err().map(|status| status.code())
+            };
+            assert_eq!(join("a:1").await, Some(Code::FailedPrecondition));
+            node.seed.send_replace(Seed::Wanted);
+            assert_eq!(join("nowhere").await, Some(Code::InvalidArgument));
+            assert_eq!((join("a:1").await, join("[::1]:2").await), (None, None));
         };
-        let (seed, ()) = tokio::join!(serve(listener), caller);
-        assert_eq!(seed.expect("a seed was received"), "127.0.0.1:7234");
-        TcpListener::bind(address).await.expect("the port is free again");
+        let tasks = Tasks::threaded();
+        tokio::select! {
+            () = serve(listener, node.clone(), &tasks, std::future::pending()) => panic!("the server ended"),
+            () = caller => {}
+        }
+        assert_eq!(*node.seed.borrow(), Seed::Given("[::1]:2".to_string()));
     }
 }

@@ -11,7 +11,7 @@ pub mod stall;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bristlecone_proto::node::StopPhase;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
 pub use clocks::Clocks;
@@ -30,6 +30,8 @@ pub struct Health {
     shedding: Mutex<String>,
     /// Whether new workflows are rejected because the disk is nearly full.
     rejects_starts: AtomicBool,
+    /// Why the node rejects all client calls, if it does.
+    fence: RwLock<Option<String>>,
     stop_phase: watch::Sender<StopPhase>,
     retire: Notify,
 }
@@ -43,6 +45,7 @@ impl Default for Health {
             caught_up: AtomicBool::new(false),
             shedding: Mutex::default(),
             rejects_starts: AtomicBool::new(false),
+            fence: RwLock::default(),
             stop_phase: watch::Sender::new(StopPhase::Running),
             retire: Notify::new(),
         }
@@ -50,10 +53,10 @@ impl Default for Health {
 }
 
 impl Health {
-    /// Sets why the node is not ready; `None` makes it ready, unless it is stopping.
+    /// Sets why the node is not ready; `None` makes it ready, unless it is stopping or fenced.
     pub fn set_unready_reason(&self, reason: Option<String>) {
         let mut known = self.unready_reason.lock();
-        *known = if self.is_stopping() { Some("the node is stopping".to_string()) } else { reason };
+        *known = if self.is_stopping() { Some("the node is stopping".to_string()) } else { self.fence().or(reason) };
         let ready = known.is_none();
         self.has_been_ready.fetch_or(ready, Ordering::Relaxed);
         let changed = self.ready.send_if_modified(|was| std::mem::replace(was, ready) != ready);
@@ -69,6 +72,16 @@ impl Health {
     /// Returns why the node is not ready, or `None` if it is ready.
     pub fn unready_reason(&self) -> Option<String> {
         self.unready_reason.lock().clone()
+    }
+
+    /// Sets why the node must reject all client calls. `None` accepts them again.
+    pub fn set_fence(&self, reason: Option<String>) {
+        *self.fence.write() = reason;
+    }
+
+    /// Returns why the node rejects all client calls, or `None` if it accepts them.
+    pub fn fence(&self) -> Option<String> {
+        self.fence.read().clone()
     }
 
     /// Records the progress of a graceful shutdown. The node is unready in every phase except `Running`.

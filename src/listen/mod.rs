@@ -4,6 +4,7 @@
 //! Each port has a separate [`Pool`], sized by the [`FileBudget`], so a flood on one port cannot take descriptors from
 //! another port or from storage. An accept error never ends a listener.
 
+mod address;
 mod budget;
 mod pool;
 
@@ -12,6 +13,7 @@ use std::io;
 use socket2::SockRef;
 use tokio::net::{TcpListener, ToSocketAddrs};
 
+pub use address::host_of;
 pub use budget::FileBudget;
 pub use pool::{Pool, Slot, State, Usage};
 

@@ -40,6 +40,8 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::RaiseFeatureLevel(raise) => {
             reply.cluster = Some(feature_level::raise(view, &mut rows, &raise)?);
         }
+        meta_call::Kind::Initialize(_) if view.is_initialized() => {}
+        meta_call::Kind::Initialize(founding) => reply.cluster = Some(initialize(&mut rows, founding)),
         meta_call::Kind::AllocateNode(request) => reply.member = Some(allocate_node(view, &mut rows, request, now)?),
         meta_call::Kind::SetMemberState(request) => reply.member = Some(set_member_state(view, &mut rows, request)?),
         meta_call::Kind::UpdateMember(member) => reply.member = Some(update_member(view, &mut rows, member)?),
@@ -123,7 +125,24 @@ fn update_queue_config(
     Ok(config)
 }
 
-/// Returns the initial metadata rows of a new cluster.
+/// Writes the initial metadata. All first members request this, and only the first request has an effect.
+fn initialize(rows: &mut BatchBuilder, founding: record::Founding) -> record::Cluster {
+    let cluster = founding.cluster.unwrap_or_default();
+    rows.put_row(META_SLOT, &Key::Cluster, &cluster);
+    for member in &founding.members {
+        rows.put_row(META_SLOT, &Key::Member { node: member.node_id }, member);
+    }
+    for shard in &founding.shards {
+        rows.put_row(META_SLOT, &Key::Shard { group: shard.group_id }, shard);
+    }
+    for namespace in founding.namespaces {
+        create_namespace(rows, namespace);
+    }
+    cluster
+}
+
+/// Returns the metadata rows of a cluster with one member.
+#[cfg(test)]
 pub fn bootstrap_rows(cluster: &record::Cluster, first: &record::Member, shards: &[record::Shard]) -> BatchBuilder {
     let mut rows = BatchBuilder::new();
     rows.put_row(META_SLOT, &Key::Cluster, cluster);

@@ -93,6 +93,11 @@ impl MetaView {
         self.cluster.feature_level >= feature.level()
     }
 
+    /// Returns whether the view has the cluster's initial metadata.
+    pub fn is_initialized(&self) -> bool {
+        !self.cluster.cluster_id.is_empty()
+    }
+
     /// Returns a member by node id, even if it was removed.
     pub fn member(&self, node_id: u64) -> Option<&Arc<record::Member>> {
         self.members.get(&node_id)

@@ -1,5 +1,6 @@
 //! The startup configuration of a node.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,6 +11,11 @@ use crate::auth::AuthOptions;
 use crate::config::Settings;
 use crate::memory::Plan;
 use crate::tls::TlsOptions;
+
+/// The default of [`NodeConfig::replace_after`].
+pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(30);
+/// The most nodes that can create a cluster together. More can join later.
+pub const FIRST_MEMBERS_MAX: usize = 64;
 
 /// Settings of one node.
 #[derive(Debug, Clone)]
@@ -35,6 +41,11 @@ pub struct NodeConfig {
     /// The node behaves like a binary whose highest feature level is this one, and a new cluster starts at it. Values
     /// above [`FEATURE_LEVEL_MAX`] count as that.
     pub feature_level_max: u32,
+    /// How long a node with an empty data directory waits before it replaces a silent member that has its name. With
+    /// `None`, it waits until an operator removes that member.
+    pub replace_after: Option<Duration>,
+    /// Labels that say where the node runs, such as its zone. They are shown, but do not affect placement yet.
+    pub locality: BTreeMap<String, String>,
     /// Namespaces to create at every start if they are missing. A new cluster always gets `default`.
     pub namespaces: Vec<String>,
     /// Search attributes of those namespaces: name to `IndexedValueType`.
@@ -72,6 +83,28 @@ pub enum Role {
         /// Internal addresses of members to ask.
         seeds: Vec<String>,
     },
+    /// Join the seeds' cluster. If all seeds respond that they have none, create one together with those that have the
+    /// same role.
+    JoinOrBootstrap {
+        /// Internal addresses of the first members, which may include this node. A name may have several addresses.
+        seeds: Vec<String>,
+        /// The minimum number of first members.
+        expect: u32,
+        /// The number of shards.
+        shards: u32,
+        /// The desired number of replicas of each shard.
+        replication_factor: u32,
+    },
+}
+
+impl Role {
+    /// Returns the addresses at which the node looks for its cluster.
+    pub fn seeds(&self) -> &[String] {
+        match self {
+            Self::Join { seeds } | Self::JoinOrBootstrap { seeds, .. } => seeds,
+            Self::Restart | Self::Bootstrap { .. } => &[],
+        }
+    }
 }
 
 impl NodeConfig {
@@ -93,6 +126,8 @@ impl NodeConfig {
             internal_advertise: String::new(),
             role: Role::Bootstrap { shards: 1, replication_factor: 1 },
             feature_level_max: FEATURE_LEVEL_MAX,
+            replace_after: Some(REPLACE_AFTER_DEFAULT),
+            locality: BTreeMap::new(),
             namespaces: Vec::new(),
             search_attributes: Vec::new(),
             metrics_listen: None,

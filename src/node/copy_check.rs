@@ -21,6 +21,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::identity::removed_message;
 use crate::health::Health;
 use crate::metadata::MetaView;
 use crate::transport::{Peers, ProbeResult};
@@ -81,7 +82,8 @@ impl CopyCheck {
     /// Waits until a restarted node can safely connect to its peers.
     ///
     /// # Errors
-    /// The data directory is or may be a copy, or it belongs to a different cluster than one of the seeds.
+    /// The data directory is or may be a copy, belongs to a different cluster than one of the seeds, or belongs to a
+    /// node that was removed.
     pub async fn before_start(&mut self) -> anyhow::Result<()> {
         loop {
             let survey = self.survey(false).await;
@@ -147,6 +149,11 @@ impl CopyCheck {
         if !is_established {
             // Also probe this node's own advertised name, which may resolve to another process.
             addresses.extend(self.seeds.iter().cloned().chain([own.current]));
+            // A probe of a name stops at the first member, but each of its addresses may be a member that has moved.
+            for seed in &self.seeds {
+                let resolved = self.peers.resolve(seed, Duration::ZERO).await;
+                addresses.extend(resolved.into_iter().filter(|all| all.len() > 1).flatten());
+            }
         }
         if !is_established || (!is_alone && self.started.elapsed() < FORMER_WATCH_TIME) {
             addresses.extend(own.former.clone());
@@ -173,15 +180,21 @@ impl CopyCheck {
         survey
     }
 
-    /// Returns the message with which this process must exit, if the survey shows that it is a copy, or that it does
-    /// not support the cluster's feature level.
+    /// Returns the message with which this process must exit, if the survey shows that it is a copy, that its node was
+    /// removed, or that it does not support the cluster's feature level.
     fn exit_reason(&mut self, survey: &Survey, is_established: bool) -> Option<String> {
         // The cluster cannot have moved beyond an established process, so only an upgraded copy would reject that.
         if !is_established && let Some(reason) = level_rejection(survey) {
             return Some(reason);
         }
-        let is_running =
-            survey.values().any(|found| matches!(found, ProbeResult::Refused { code: Refusal::Running, .. }));
+        let is_refused = |why: Refusal| {
+            survey.values().any(|found| matches!(found, ProbeResult::Refused { code, .. } if *code == why))
+        };
+        // An established node may be serving its own removal. The reconciler stops it afterwards.
+        if !is_established && is_refused(Refusal::Removed) {
+            return Some(removed_message(self.node_id));
+        }
+        let is_running = is_refused(Refusal::Running);
         self.running_since = is_running.then(|| self.running_since.unwrap_or_else(Instant::now));
         evidence(survey, &self.local_state(is_established)).map(|evidence| self.exit_message(&evidence))
     }

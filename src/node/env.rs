@@ -69,43 +69,47 @@ impl Env {
     /// # Errors
     /// The limit on open files is too low, the directory is locked or unusable, or the store cannot be opened.
     pub fn system(config: &NodeConfig) -> anyhow::Result<Self> {
+        Self::open(config, Self::lock(config)?, Tasks::threaded())
+    }
+
+    /// The quick first step of [`Env::system`]: checks the limit on open files, and locks the data directory.
+    pub(super) fn lock(config: &NodeConfig) -> anyhow::Result<Option<Arc<dyn DirLock>>> {
         // Check early: running out of file descriptors in the log or the store would stop the node later.
+        FileBudget::current().check()?;
+        let Some(dir) = &config.data_dir else { return Ok(None) };
+        DataDir::new(Arc::new(RealVfs), dir)?;
+        Ok(Some(Arc::from(RealVfs.lock(dir)?)))
+    }
+
+    /// The slow second step of [`Env::system`]: prepares the locked data directory and opens the state store.
+    pub(super) fn open(config: &NodeConfig, lock: Option<Arc<dyn DirLock>>, tasks: Tasks) -> anyhow::Result<Self> {
         let files = FileBudget::current();
-        files.check()?;
         let options = |base: RocksOptions| RocksOptions {
             memtable_bytes: config.memory.memtables(),
             cache_bytes: config.memory.store - config.memory.memtables(),
             open_files_max: base.open_files_max.min(i32::try_from(files.store).unwrap_or(i32::MAX)),
             ..base
         };
-        let (vfs, state, lock): (Arc<dyn Vfs>, Arc<dyn StateStore>, _) = match &config.data_dir {
+        let (vfs, state): (Arc<dyn Vfs>, Arc<dyn StateStore>) = match &config.data_dir {
             Some(dir) => {
                 let vfs: Arc<dyn Vfs> = Arc::new(RealVfs);
                 let data = DataDir::new(Arc::clone(&vfs), dir)?;
-                let lock = vfs.lock(dir)?;
                 // Reject a directory with foreign contents before creating anything in it.
                 data.prepare(&config.role, &fresh_key())?;
                 // On a full disk this releases the ballast, so that the store can open.
                 Disk::new(Arc::clone(&vfs), Some(dir)).manage_ballast();
                 let state = RocksStore::open(&data.state(), options(RocksOptions::server()));
                 let state = state.with_context(|| format!("cannot open {}", data.state().display()))?;
-                (vfs, Arc::new(state), Some(Arc::from(lock)))
+                (vfs, Arc::new(state))
             }
             None => {
                 let state = RocksStore::in_memory(options(RocksOptions::small())).context("cannot open the store")?;
                 let vfs: Arc<dyn Vfs> = Arc::new(ModelVfs::volatile());
                 DataDir::new(Arc::clone(&vfs), &root(config))?.prepare(&config.role, &fresh_key())?;
-                (vfs, Arc::new(state), None)
+                (vfs, Arc::new(state))
             }
         };
-        let env = Self::new(
-            Arc::new(TcpNetwork),
-            vfs,
-            state,
-            Arc::new(SystemClock),
-            Arc::new(SystemEntropy),
-            Tasks::threaded(),
-        );
+        let env = Self::new(Arc::new(TcpNetwork), vfs, state, Arc::new(SystemClock), Arc::new(SystemEntropy), tasks);
         Ok(Self { _lock: lock, ..env })
     }
 

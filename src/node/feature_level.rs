@@ -52,6 +52,15 @@ impl NodeLevels {
         let locked = Arc::new(AtomicU32::new(identity.feature_level));
         Ok(Self { supported, locked, dir: Arc::new(Mutex::new(dir)), tasks: env.tasks.clone() })
     }
+
+    /// Changes other fields of the identity file, without undoing a concurrent change of the locked level.
+    ///
+    /// # Errors
+    /// The file cannot be read or written.
+    pub fn change_identity(&self, change: impl FnOnce(NodeIdentity) -> NodeIdentity) -> anyhow::Result<()> {
+        let dir = self.dir.lock();
+        dir.write_identity(&change(dir.identity()?.context("the identity file is missing")?))
+    }
 }
 
 impl LocalLevels for NodeLevels {

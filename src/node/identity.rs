@@ -5,6 +5,7 @@
 //! identity    magic «BCNODE01», CRC-32C of the rest (u32, little endian), record.NodeIdentity
 //! founding    present during bootstrap; means that the log and the store can be discarded
 //! join        the random idempotency key of this directory's join request
+//! promised    like `identity`, with a record.Promise; present while a node creates a cluster with others
 //! LOCK        held while a process uses the directory
 //! log.mark    how far `log/` is synced (`storage::log`)
 //! ```
@@ -16,7 +17,7 @@
 //! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
 //! | `founding` is written | a partial cluster | the next `--bootstrap` discards it and starts over |
-//! | `identity` is written | a complete cluster | any start; `founding` is ignored |
+//! | `identity` is written | all Raft groups | any start; it commits the initial metadata if necessary |
 //! | a node id is allocated | `join`, no `identity` | the next `--join` discards any log and gets the same node id |
 
 use std::io;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_proto::FeatureLevels;
-use bristlecone_proto::record::NodeIdentity;
+use bristlecone_proto::record::{NodeIdentity, Promise};
 use bristlecone_storage::log::{Log, is_log_file, mark_path};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::is_store_file;
@@ -43,14 +44,24 @@ const FORMAT: u32 = 4;
 /// The log stores the record of the last start as the vote of this pseudo-group, which earlier versions ignore.
 const START_RECORD: u64 = 0;
 
-/// Read limit for the identity and marker files, far above their real size.
-const FILE_BYTES_MAX: usize = 64 << 10;
+/// Read limit for the identity and marker files. The identity of a first member holds the initial metadata.
+const FILE_BYTES_MAX: usize = 1 << 20;
+const PROMISE_FILE: &str = "promised";
 /// The files that mark a first start as in progress.
 const MARKERS: [&str; 2] = ["founding", "join"];
 
 /// Appended to every startup error about corrupt data.
 pub const REPLACE_ADVICE: &str = "to replace this node, run `bristlecone cluster remove` on it and join with an empty \
                                   data directory (see docs/durability.md)";
+
+/// Returns the message with which a node exits after it has left its cluster or was removed from it.
+pub fn removed_message(node_id: u64) -> String {
+    format!(
+        "node {node_id} was removed from the cluster, so its data directory cannot be used again. To add this machine \
+         back, delete the directory (on Kubernetes, the pod's volume claim) and start it with --join. Otherwise stop \
+         restarting it"
+    )
+}
 
 type IsOwnName = fn(&str) -> bool;
 
@@ -91,14 +102,7 @@ impl DataDir {
     /// # Errors
     /// The file is unreadable, corrupt, or of an unsupported format or feature level.
     pub fn identity(&self) -> anyhow::Result<Option<NodeIdentity>> {
-        let path = self.dir.join("identity");
-        let Some(bytes) = self.read(&path)? else { return Ok(None) };
-        let corrupt = || format!("{} is corrupt", path.display());
-        let (magic, rest) = bytes.split_first_chunk::<8>().with_context(corrupt)?;
-        ensure!(magic == MAGIC, "{} is not the identity of a Bristlecone node", path.display());
-        let (crc, body) = rest.split_first_chunk::<4>().with_context(corrupt)?;
-        ensure!(u32::from_le_bytes(*crc) == crc32c::crc32c(body), corrupt());
-        let identity = NodeIdentity::decode(body).with_context(corrupt)?;
+        let Some(identity) = self.read_record::<NodeIdentity>("identity")? else { return Ok(None) };
         if identity.format > FORMAT {
             bail!(
                 "the data directory {} has format {}, but this version supports only {FORMAT}: use a newer version",
@@ -137,12 +141,10 @@ impl DataDir {
     /// # Errors
     /// An I/O error.
     pub fn write_identity(&self, identity: &NodeIdentity) -> anyhow::Result<()> {
-        let body = identity.encode_to_vec();
-        let mut bytes = Vec::with_capacity(12 + body.len());
-        bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(&crc32c::crc32c(&body).to_le_bytes());
-        bytes.extend_from_slice(&body);
-        self.replace("identity", &bytes)?;
+        self.write_record("identity", identity)?;
+        if matches!(self.read_record::<Promise>(PROMISE_FILE), Ok(Some(_))) {
+            self.remove(&self.dir.join(PROMISE_FILE))?;
+        }
         for marker in MARKERS {
             if self.has_marker(marker)? {
                 self.remove(&self.dir.join(marker))?;
@@ -212,8 +214,8 @@ impl DataDir {
                 bail!("the data directory is empty: use --bootstrap to create a cluster, or --join to join one")
             }
             Role::Bootstrap { .. } => self.replace("founding", b""),
-            Role::Join { .. } if self.has_marker("join")? => Ok(()),
-            Role::Join { .. } => self.replace("join", fresh_key.as_bytes()),
+            Role::Join { .. } | Role::JoinOrBootstrap { .. } if self.has_marker("join")? => Ok(()),
+            Role::Join { .. } | Role::JoinOrBootstrap { .. } => self.replace("join", fresh_key.as_bytes()),
         }
     }
 
@@ -224,6 +226,40 @@ impl DataDir {
     pub fn join_key(&self) -> anyhow::Result<String> {
         let key = self.read(&self.dir.join("join"))?;
         Ok(String::from_utf8(key.context("the data directory was not prepared for joining")?)?)
+    }
+
+    /// Reads the last promise to create a cluster. It has no candidates if there was none.
+    ///
+    /// # Errors
+    /// The file is unreadable or corrupt.
+    pub fn promise(&self) -> anyhow::Result<Promise> {
+        Ok(self.read_record(PROMISE_FILE)?.unwrap_or_default())
+    }
+
+    /// Replaces the promise atomically.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn write_promise(&self, promise: &Promise) -> anyhow::Result<()> {
+        self.write_record(PROMISE_FILE, promise)
+    }
+
+    fn read_record<M: Message + Default>(&self, name: &str) -> anyhow::Result<Option<M>> {
+        let path = self.dir.join(name);
+        let Some(bytes) = self.read(&path)? else { return Ok(None) };
+        let corrupt = || format!("{} is corrupt", path.display());
+        let (magic, rest) = bytes.split_first_chunk::<8>().with_context(corrupt)?;
+        ensure!(magic == MAGIC, "{} is not the {name} file of a Bristlecone node", path.display());
+        let (crc, body) = rest.split_first_chunk::<4>().with_context(corrupt)?;
+        ensure!(u32::from_le_bytes(*crc) == crc32c::crc32c(body), corrupt());
+        Ok(Some(M::decode(body).with_context(corrupt)?))
+    }
+
+    fn write_record(&self, name: &str, record: &impl Message) -> anyhow::Result<()> {
+        let body = record.encode_to_vec();
+        let bytes = [MAGIC.as_slice(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
+        ensure!(bytes.len() <= FILE_BYTES_MAX, "the {name} file would exceed {FILE_BYTES_MAX} bytes");
+        self.replace(name, &bytes)
     }
 
     /// Returns whether the marker file exists and a node wrote it: `founding` is empty, and `join` holds a UUID.

@@ -36,11 +36,22 @@ pub struct GaugeSources {
     pub memory: Arc<Budget>,
 }
 
-/// Serves metrics and probes on `listener` until the node stops.
+/// Samples the gauges, once the components that they describe exist.
+#[derive(Debug)]
+pub struct Collector(PrometheusHandle);
+
+impl Collector {
+    /// Samples `sources` until the node stops.
+    pub fn spawn(self, sources: GaugeSources, tasks: &Tasks) {
+        tasks.spawn_service("metrics collector", read_gauges(self.0, sources, tasks.clone()));
+    }
+}
+
+/// Installs the metrics recorder, and serves metrics and probes on `listener` until the node stops.
 ///
 /// # Errors
 /// Fails if a different metrics recorder is already installed.
-pub fn serve(listener: TcpListener, health: Arc<Health>, sources: GaugeSources, tasks: &Tasks) -> anyhow::Result<()> {
+pub fn serve(listener: TcpListener, health: Arc<Health>, tasks: &Tasks) -> anyhow::Result<Collector> {
     let handle = match RECORDER.get() {
         Some(handle) => handle.clone(),
         None => {
@@ -55,8 +66,7 @@ pub fn serve(listener: TcpListener, health: Arc<Health>, sources: GaugeSources, 
         .route("/readyz", get(|State(health): State<Arc<Health>>| async move { ready(&health) }))
         .with_state(health);
     tasks.spawn_service("metrics server", server::accept_all(listener, routes, tasks.clone()));
-    tasks.spawn_service("metrics collector", read_gauges(handle, sources, tasks.clone()));
-    Ok(())
+    Ok(Collector(handle))
 }
 
 fn ready(health: &Health) -> (StatusCode, String) {

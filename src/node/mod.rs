@@ -1,36 +1,40 @@
 //! A node: constructs and wires all components at startup, runs their background loops, and shuts them down.
 //!
 //! # Contract
-//! [`start`] returns once the API accepts requests, even if the cluster has no quorum. [`Node::stop`] shuts down
-//! gracefully. After [`Ending::Failed`] the process must exit: storage or a background task has failed, and continuing
-//! could violate the node's guarantees.
+//! [`launch`] and [`start`] return once the API accepts requests. A new node waits for its cluster without a time
+//! limit, but a member starts even without a quorum. Until then, the node's ports say what it is waiting for.
+//! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`] the process must exit: storage or a background task
+//! has failed, and continuing could violate the node's guarantees.
 
 #[cfg(test)]
 mod admission_tests;
 mod bootstrap;
 pub mod config;
 mod copy_check;
+mod discovery;
 mod env;
 mod feature_level;
+mod founding;
 mod identity;
+mod joins;
 mod metrics;
 mod namespaces;
+mod ports;
 mod quorum;
 mod readiness;
 mod reconciler;
+mod second_cluster;
 mod stop;
 mod wiring;
 
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use anyhow::Context;
 use bristlecone_proto::{FeatureLevels, record};
 use bristlecone_raft::{Env as RaftEnv, Groups, RaftConfig};
 use bristlecone_storage::log::{Expect, Log, LogError, LogOptions};
+use bristlecone_storage::runtime::Tasks;
 use parking_lot::RwLock;
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::service::Routes;
@@ -38,6 +42,9 @@ use tonic::service::Routes;
 pub use config::{NodeConfig, Role};
 pub use env::{Env, SystemEntropy, Tuning};
 
+use self::joins::{Gatekeeper, JoinHandler};
+use self::ports::Ports;
+use self::second_cluster::Callers;
 use crate::config::DynamicConfig;
 use crate::grpc::{self, ApiService};
 use crate::health::{Disk, Health};
@@ -49,9 +56,6 @@ use crate::routing::{ClusterControl, LocalLevels, NamespaceData, NodeInfo, PeerH
 use crate::token::Tokens;
 use crate::transport::{Identity, Peers, Policy};
 
-/// How long a bootstrapping node listens for connections from an existing cluster. The members of a cluster dial a
-/// missing node every second.
-const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(2);
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -81,8 +85,7 @@ pub enum Ending {
 #[derive(Debug, Default)]
 struct HandshakePolicy {
     identity: RwLock<Option<Identity>>,
-    /// The node that a cluster member expected at this address, while this node had no identity.
-    expected_here: RwLock<Option<String>>,
+    callers: Callers,
     boot: u64,
     supported: FeatureLevels,
     levels: OnceLock<Arc<dyn LocalLevels>>,
@@ -113,7 +116,7 @@ impl Policy for HandshakePolicy {
     }
 
     fn expected_here(&self, node_id: u64, cluster_id: &str) {
-        *self.expected_here.write() = Some(format!("node {node_id} of cluster {cluster_id}"));
+        self.callers.record(node_id, cluster_id);
     }
 }
 
@@ -126,26 +129,54 @@ impl HandshakePolicy {
             boot: self.boot,
         });
     }
+}
 
-    /// Fails if an existing cluster expects one of its nodes at this address. That node's disk may be unmounted or
-    /// lost. If a new cluster were created here, its workflows would disappear as soon as the old data came back.
-    async fn ensure_no_member_expected_here(&self) -> anyhow::Result<()> {
-        tokio::time::sleep(BOOTSTRAP_LISTEN_TIME).await;
-        let expected_here = self.expected_here.read().clone();
-        let Some(node) = expected_here else { return Ok(()) };
-        anyhow::bail!(
-            "the data directory is empty, but {node} is expected at this address: is its disk mounted? If its data \
-             is lost, remove it from its cluster and start here with --join instead of --bootstrap"
-        )
+/// Starts a node on the operating system's network and disk. Unlike [`Env::system`] followed by [`start`], this
+/// responds to probes while the state store opens, and waits for `cluster join` if the data directory is empty and the
+/// role is [`Role::Restart`]. Dropping the future abandons the start and closes the ports.
+///
+/// # Errors
+/// As for [`Env::system`] and [`start`].
+pub async fn launch(mut config: NodeConfig) -> anyhow::Result<Node> {
+    let tasks = Tasks::threaded();
+    let mut unfinished = StopOnDrop(Some(tasks.clone()));
+    let lock = Env::lock(&config)?;
+    // If the check fails, opening the directory reports the error.
+    let is_empty = config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join("identity").try_exists(), Ok(false)));
+    let ports = Ports::open(&config, true, &tasks).await?;
+    if is_empty && config.role == Role::Restart {
+        config.role = Role::Join { seeds: vec![ports.wait_for_seed().await?] };
+    }
+    ports.report("opening the state store");
+    let (owned_config, owned_tasks) = (config.clone(), tasks.clone());
+    let env = tasks.blocking(move || Env::open(&owned_config, lock, owned_tasks)).await?;
+    let node = start_on(ports, config, env).await?;
+    unfinished.0 = None;
+    Ok(node)
+}
+
+/// Stops the tasks of a start that failed or was abandoned.
+struct StopOnDrop(Option<Tasks>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        if let Some(tasks) = &self.0 {
+            tasks.stop();
+        }
     }
 }
 
-/// Starts a node.
+/// Starts a node in the given environment.
 ///
 /// # Errors
-/// Fails with a message for the operator if the data directory is corrupt, a copy, or from another cluster; if a port
-/// is in use; or if joining is rejected or times out.
+/// Fails with a message for the operator if the data directory is corrupt, a copy, from another cluster, or from a
+/// removed node; if a port is in use; or if joining is rejected for good.
 pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
+    let ports = Ports::open(&config, env.api_port, &env.tasks).await?;
+    start_on(ports, config, env).await
+}
+
+async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let boot = (env.entropy.next() as u64).max(1);
     let supported = config.feature_levels();
     let policy = Arc::new(HandshakePolicy { boot, supported, ..HandshakePolicy::default() });
@@ -161,27 +192,15 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let internal = env.network.listen(&config.internal_listen.to_string()).await;
     let internal = internal.with_context(|| format!("cannot listen on {}", config.internal_listen))?;
     let internal_address = advertised(&config.internal_advertise, &internal.local_address());
-    // Bind the metrics port before the API port, so that a client that reaches the API also reaches the metrics. Bind
-    // it before the data directory is initialized, so that a port conflict leaves nothing behind.
-    let metrics = match config.metrics_listen {
-        Some(address) => Some(bind(address).await?),
-        None => None,
-    };
-    let (api, api_listens) = if env.api_port {
-        let api = bind(config.listen).await?;
-        let address = api.local_addr()?;
-        (Some(api), address)
-    } else {
-        (None, config.listen)
-    };
-    let api_address = advertised(&config.advertise, &api_listens.to_string());
+    let api_address = ports.api_address.clone();
     let dynamic = Arc::new(match config.dynamic_config.clone() {
         Some(path) => DynamicConfig::load(config.settings.clone(), path, &env.tasks).await?,
         None => DynamicConfig::fixed(config.settings.clone()),
     });
     let server = PeerHandler::default();
+    let joins = JoinHandler::new(server.clone());
     peers.hold();
-    peers.serve(internal, Arc::new(server.clone()));
+    peers.serve(internal, Arc::new(joins.clone()));
 
     let me = record::Member {
         name: config.node_name.clone(),
@@ -190,46 +209,51 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         version: VERSION.to_string(),
         feature_level_min: supported.min,
         feature_level_max: supported.max,
+        locality: config.locality.clone(),
         ..record::Member::default()
     };
-    let mut startup = bootstrap::identify(&config, &env, &peers, &me).await?;
-    let levels: Arc<dyn LocalLevels> = Arc::new(feature_level::NodeLevels::open(&config, &env, &startup.identity)?);
-    drop(policy.levels.set(Arc::clone(&levels)));
+    let newcomer = bootstrap::Newcomer {
+        config: &config,
+        env: &env,
+        peers: &peers,
+        ports: &ports,
+        callers: &policy.callers,
+        me: &me,
+    };
+    let mut startup = bootstrap::identify(newcomer, &joins).await?;
+    let levels = Arc::new(feature_level::NodeLevels::open(&config, &env, &startup.identity)?);
+    drop(policy.levels.set(Arc::clone(&levels) as Arc<dyn LocalLevels>));
     if !startup.is_new {
         // Set the identity before opening the log, which can be slow. If a copy of this node probes this address in the
         // meantime, it must find that the node is running.
         policy.set_identity(&record::NodeIdentity { incarnation: 0, ..startup.identity.clone() });
     }
-    // Skip the check for an in-memory node or an ephemeral port, because no cluster can expect a member there.
-    if startup.bootstraps && env.api_port && config.data_dir.is_some() && config.internal_listen.port() != 0 {
-        policy.ensure_no_member_expected_here().await?;
-    }
-    let (fatal_sender, fatal) = mpsc::unbounded_channel();
+    ports.report("opening the log");
+    let (fatal_sender, mut fatal) = mpsc::unbounded_channel();
     let log = open_log(&config, &env, &startup, &fatal_sender).await?;
     bootstrap::persist_identity(&config, &env, &log, &mut startup).await?;
     let identity = startup.identity.clone();
-    // Announce the identity only once it is durable, because peers rely on every node that claims to be a member.
     policy.set_identity(&identity);
-    for member in &startup.members {
-        peers.set_address(member.node_id, &member.internal_address)?;
-    }
 
     let observer = Arc::new(MetaObserver::new(Arc::clone(&env.state), fatal_sender.clone())?);
     let view = observer.watch();
     // From here on, handshakes reject members that the metadata lists as removed.
     drop(policy.meta.set(view.clone()));
-    let seeds = match &config.role {
-        Role::Join { seeds } => seeds.clone(),
-        Role::Restart | Role::Bootstrap { .. } => Vec::new(),
-    };
+    anyhow::ensure!(!policy.is_removed(identity.node_id), identity::removed_message(identity.node_id));
+    let seeds = config.role.seeds().to_vec();
     let registered = view.borrow().member(identity.node_id).map(|member| member.internal_address.clone());
     let loaded = peers.load_history(&log, &internal_address, registered.as_deref());
     loaded.with_context(|| format!("the record of runs in {} cannot be decoded", env.log_dir(&config).display()))?;
     let mut copy_check = copy_check::CopyCheck::new(identity.node_id, peers.clone(), view.clone(), seeds.clone());
     if !startup.is_new {
+        ports.report("checking that this node is not running elsewhere");
         copy_check.before_start().await?;
     }
-    peers.open();
+    // Connect only once the identity is durable, because peers rely on every node that claims to be a member.
+    if !startup.creates_groups() {
+        startup.connect(&peers)?;
+    }
+    ports.report("replaying the log");
     let raft_config = env.tuning.as_ref().map_or_else(RaftConfig::default, |tuning| tuning.raft.clone());
     let groups = Groups::new(RaftEnv {
         node_id: identity.node_id,
@@ -253,14 +277,17 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     for member in view.borrow().present_members().filter(|member| member.node_id != identity.node_id) {
         peers.set_address(member.node_id, &member.internal_address)?;
     }
-    bootstrap::open_meta_group(&config, &env, &groups, &startup, &me, view.clone()).await?;
+    bootstrap::open_groups(&config, &env, &groups, &startup).await?;
+    if startup.creates_groups() {
+        startup.connect(&peers)?;
+    }
 
     let foundation = wiring::Foundation {
         info: NodeInfo {
             node_id: identity.node_id,
             name: identity.node_name.clone(),
             version: VERSION.to_string(),
-            levels,
+            levels: Arc::clone(&levels) as Arc<dyn LocalLevels>,
             api_address: api_address.clone(),
             internal_address,
             is_development: config.is_development,
@@ -268,6 +295,7 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         },
         tokens: Tokens::new(&identity.token_key),
         disk: Disk::new(Arc::clone(&env.vfs), config.data_dir.as_deref()),
+        health: Arc::clone(&ports.health),
         memory: Arc::clone(&memory),
         dynamic: Arc::clone(&dynamic),
         groups,
@@ -280,14 +308,22 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let reconciler::ReconcilerContext { meta, queues, health, .. } = &*reconciler;
     env.tasks.spawn(meta_actor.run());
     env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
+    joins.set_gatekeeper(Gatekeeper::new(&identity, meta.clone(), reconciler.peers.clone(), admin.clone()));
     server.set_service(peer_service);
-    // Install the metrics recorder before the first request, whose metrics would otherwise be lost.
-    if let Some(listener) = metrics {
-        let sources = metrics::GaugeSources { node: Arc::clone(&reconciler), memory };
-        metrics::serve(listener, Arc::clone(health), sources, &env.tasks)?;
-    }
     env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));
     env.tasks.spawn(copy_check.watch(Arc::clone(health), fatal_sender.clone()));
+    tokio::select! {
+        biased;
+        reason = failure(&mut fatal, &env) => anyhow::bail!(reason),
+        founded = bootstrap::finish_founding(&ports, meta, &levels, &identity) => founded?,
+    }
+    let (api, collector) = ports.finish_startup();
+    if let Some(collector) = collector {
+        collector.spawn(metrics::GaugeSources { node: Arc::clone(&reconciler), memory }, &env.tasks);
+    }
+    if matches!(config.role, Role::Bootstrap { .. }) && config.data_dir.is_some() {
+        env.tasks.spawn(second_cluster::watch(policy.callers.clone(), meta.clone(), Arc::clone(health)));
+    }
     env.tasks.spawn(feature_level::reconcile(Arc::clone(&reconciler), me.clone()));
     reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
@@ -325,10 +361,6 @@ pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
         service,
         running: stop::Running { listener, batch_workers },
     })
-}
-
-async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    crate::listen::bind(address).await.with_context(|| format!("cannot listen on {address}"))
 }
 
 async fn open_log(

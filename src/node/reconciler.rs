@@ -20,6 +20,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, interval, sleep_until, timeout};
 
 use super::env::Env;
+use super::identity::removed_message;
 use super::readiness::{self, ReadinessContext};
 use crate::health::{Clocks, Disk, Health, clocks, stall};
 use crate::matching::Queues;
@@ -547,9 +548,8 @@ async fn exit_if_removed(ctx: Arc<ReconcilerContext>, fatal: UnboundedSender<Str
         let known = view.member(ctx.me).is_some_and(|me| me.state() == State::Removed);
         seen = if known || is_rejected_as_removed(&ctx, &view).await { seen + 1 } else { 0 };
         if seen == 2 {
-            let why = format!("node {} was removed from the cluster: join with an empty data directory", ctx.me);
             // The receiver is gone if the node is already stopping.
-            drop(fatal.send(why));
+            drop(fatal.send(removed_message(ctx.me)));
             return;
         }
     }

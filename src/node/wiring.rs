@@ -32,6 +32,7 @@ pub(super) struct Foundation {
     pub info: NodeInfo,
     pub tokens: Tokens,
     pub disk: Disk,
+    pub health: Arc<Health>,
     pub memory: Arc<Budget>,
     pub dynamic: Arc<DynamicConfig>,
     pub groups: Groups,
@@ -54,9 +55,9 @@ pub(super) struct Components {
 
 /// Constructs the components of a node. Starts no tasks.
 pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
-    let Foundation { info, tokens, disk, memory, dynamic, groups, peers, view, fatal } = foundation;
+    let Foundation { info, tokens, disk, health, memory, dynamic, groups, peers, view, fatal } = foundation;
     let (me, tokens, disk) = (info.node_id, Arc::new(tokens), Arc::new(disk));
-    let (health, clocks) = (Arc::new(Health::default()), Arc::new(Clocks::new(env.clock.clone())));
+    let clocks = Arc::new(Clocks::new(env.clock.clone()));
     let read_failures = ReadFailures::new(fatal);
 
     let group = groups.group(META_GROUP).expect("startup has opened the metadata group");

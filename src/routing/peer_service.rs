@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::node::join_reply::Conflict;
 use bristlecone_proto::node::{
     AllocateNode, ClaimResult, Done, JoinReply, JoinRequest, Notice, Request, Response, StopPhase, meta_call, notice,
     request, response, shard_control,
@@ -212,6 +213,7 @@ impl PeerService {
                 response::Kind::Done(Done {})
             }
             request::Kind::Join(join) => self.serve_join(from, join, deadline).await,
+            request::Kind::Promise(_) => response::Kind::Failed(unavailable("the node is in a cluster already")),
             request::Kind::Status(_) => response::Kind::Status(self.control.local_status()),
             request::Kind::DescribeQueue(describe) => {
                 response::Kind::Queue(self.queues.describe(&describe.queue.unwrap_or_default()))
@@ -262,11 +264,15 @@ impl PeerService {
                 cluster: reply.cluster,
                 member: reply.member,
                 members: self.router.meta().present_members().map(|member| (**member).clone()).collect(),
-                refused: String::new(),
+                ..JoinReply::default()
             }),
-            // The joining node retries after `Failed`, and gives up after `refused`.
+            // The joining node retries after `Failed`, and gives up after `refused` unless there is a conflict.
             Err(rejection) if rejection.code == reply::code::UNAVAILABLE => response::Kind::Failed(rejection),
-            Err(rejection) => response::Kind::Join(JoinReply { refused: rejection.message, ..JoinReply::default() }),
+            Err(rejection) => {
+                let is_taken = rejection.code == reply::code::ALREADY_EXISTS;
+                let conflict = if is_taken { Conflict::InUse } else { Conflict::Unspecified }.into();
+                response::Kind::Join(JoinReply { refused: rejection.message, conflict, ..JoinReply::default() })
+            }
         }
     }
 }

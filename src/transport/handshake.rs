@@ -4,7 +4,7 @@
 //! The first frame in each direction is a `node.Hello`, and the dialler sends first. Each side validates the other's
 //! Hello. To reject a dialler, the acceptor puts the reason in its Hello and closes the connection.
 //!
-//! If either side has not joined a cluster, the connection is *restricted* to join and status requests. Between
+//! If either side has not joined a cluster, the connection is *restricted* to join, promise and status requests. Between
 //! members, `history.rs` checks that the process really is the node it claims to be, before any other frame is sent.
 
 use std::fmt::Debug;
@@ -78,7 +78,7 @@ pub trait Policy: Debug + Send + Sync + 'static {
         None
     }
 
-    /// Reports that a member of a cluster expected the given node at this address, while this node has no identity.
+    /// Reports that a member of a cluster that this node is not in expected the given node at this address.
     fn expected_here(&self, _node_id: u64, _cluster_id: &str) {}
 }
 
@@ -115,6 +115,16 @@ pub(super) struct Connection {
 pub(super) enum Expected<'a> {
     Node(&'a Arc<PeerState>),
     AnyNode,
+}
+
+impl Expected<'_> {
+    /// Returns advice for when the listener does not speak this protocol. Only a seed is typed in by an operator.
+    fn port_hint(self) -> &'static str {
+        match self {
+            Self::Node(_) => "",
+            Self::AnyNode => " (is this an API port? A seed is an internal address, by default the API port plus one)",
+        }
+    }
 }
 
 /// Why a handshake is rejected: a code for the other node to act on, and a message for the operator.
@@ -221,7 +231,7 @@ async fn initiate(
         receive(&mut reader).await
     })
     .await
-    .map_err(|error| unreachable(address, format!("handshake failed: {error}")))?;
+    .map_err(|error| unreachable(address, format!("handshake failed: {error}{}", wanted.port_hint())))?;
     if !hello.refused.is_empty() {
         // A node has no id until it has read its data directory or finished joining.
         let code = if hello.node_id == 0 { Refusal::NotYet } else { hello.refusal() };
@@ -302,7 +312,9 @@ pub(super) async fn accept(
     // A dialler that expected another node is not logged here, because addresses are often stale while nodes join or
     // move. The dialler itself logs a warning if the problem persists.
     let is_misaddressed = refused.code == Refusal::Unspecified && ![0, me.node_id].contains(&hello.expected_node_id);
-    if !is_copy && (hello.probe || is_misaddressed || refused.code == Refusal::NotYet) {
+    // A node also dials itself, because it may be among its own seeds.
+    let is_itself = is_same_node && me.node_id != 0 && !is_own_copy;
+    if !is_copy && (hello.probe || is_misaddressed || is_itself || refused.code == Refusal::NotYet) {
         return Err(NotServed::Ignored);
     }
     let reason = if is_own_copy { "REFUSAL_RUNNING" } else { refused.code.as_str_name() };
@@ -333,11 +345,11 @@ struct Admitted {
 /// Runs all of the acceptor's checks.
 async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello) -> Result<Admitted, Refused> {
     let Context { policy, history, .. } = &*peers.context;
+    if hello.expected_node_id != 0 && !hello.cluster_id.is_empty() && hello.cluster_id != me.cluster_id {
+        policy.expected_here(hello.expected_node_id, &hello.cluster_id);
+    }
     let access = validate(me, &**policy, hello)?;
     if hello.expected_node_id != 0 && hello.expected_node_id != me.node_id {
-        if me.node_id == 0 && !hello.cluster_id.is_empty() {
-            policy.expected_here(hello.expected_node_id, &hello.cluster_id);
-        }
         let found = if me.node_id == 0 { "a node that has not joined".into() } else { format!("node {}", me.node_id) };
         let expected = hello.expected_node_id;
         return Err(Refused::other(format!("expected node {expected} at this address, but it is {found}")));

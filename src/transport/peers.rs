@@ -221,10 +221,18 @@ impl Peers {
         async move { response.await.map(|response| response.kind) }
     }
 
+    /// Returns all addresses of `host:port`, waiting at most `max_wait` for the name lookup.
+    ///
+    /// # Errors
+    /// The lookup failed or is still running. In the second case, a later call gets its result.
+    pub async fn resolve(&self, address: &str, max_wait: Duration) -> std::io::Result<Vec<String>> {
+        self.context.network.resolve(address, max_wait).await
+    }
+
     /// Sends one request to whichever node listens at `address`, over a temporary connection.
     ///
     /// # Errors
-    /// As for [`Peers::call`]. If either node has not joined, only join and status requests are accepted.
+    /// As for [`Peers::call`]. If either node has not joined, only join, promise and status requests are accepted.
     pub fn call_address(
         &self,
         address: &str,

@@ -289,7 +289,9 @@ async fn run_request(
         Ok(request) => request,
         Err(error) => return Some(Err(format!("cannot decode the request: {error}"))),
     };
-    if restricted && !matches!(&request.kind, Some(request::Kind::Join(_) | request::Kind::Status(_))) {
+    if restricted
+        && !matches!(&request.kind, Some(request::Kind::Join(_) | request::Kind::Promise(_) | request::Kind::Status(_)))
+    {
         return Some(Err("this request is allowed only between members of the same cluster".into()));
     }
     let limit = match request.timeout_ms {

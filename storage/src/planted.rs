@@ -77,6 +77,8 @@ pub enum Bug {
     CopyAdmitted,
     /// A stopping node ends its polls without withdrawing them from the brokers or waiting for in-flight claims.
     PollsNotWithdrawn,
+    /// A bootstrapping node takes a seed that does not respond for one that has no cluster.
+    SilenceMeansEmpty,
 }
 
 #[cfg(feature = "simulation")]
@@ -116,6 +118,7 @@ impl Bug {
         Self::LostTailAccepted,
         Self::CopyAdmitted,
         Self::PollsNotWithdrawn,
+        Self::SilenceMeansEmpty,
     ];
 
     /// Returns the name used on the simulator's command line.

@@ -35,6 +35,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         // A node that lacks committed entries is elected leader.
         Bug::LostTailAccepted => &["B-1", "B-2", "B-4", "B-5", "replay"],
         Bug::PollsNotWithdrawn => &["B-12"],
+        Bug::SilenceMeansEmpty => &["B-14"],
         Bug::ShortPages => &["B-2", "B-5"],
         Bug::LevelUsedEarly | Bug::AbsentMemberTrusted => &["B-13"],
     }

@@ -134,7 +134,7 @@ pub async fn supervise(world: Arc<World>, mut node_events: mpsc::UnboundedReceiv
                     world.crash(&node, false);
                     continue;
                 }
-                if node.has_power() && !is_injected_disk_error(&world, &why) && !is_transient_startup_error(&why) {
+                if node.has_power() && !is_injected_disk_error(&world, &why) {
                     let log = ["log is corrupt", "is an older copy", "its log begins after"]
                         .iter()
                         .any(|word| why.contains(word));
@@ -158,11 +158,6 @@ fn is_injected_disk_error(world: &World, why: &str) -> bool {
     ];
     let cut = world.options.targeted_power_cuts && why.contains("the power is off");
     cut || reasons.iter().any(|(fault, reason)| world.options.faults.contains(fault) && why.contains(reason))
-}
-
-/// Returns whether startup failed only because peers were unreachable.
-fn is_transient_startup_error(why: &str) -> bool {
-    why.contains("could not be joined") || why.contains("cannot bootstrap the cluster")
 }
 
 pub fn restart_later(world: &Arc<World>, node: Arc<SimNode>, after: Duration) {

@@ -30,14 +30,14 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let until = Instant::now() + Duration::from_secs(args.timeout);
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     admin.join_node(JoinNodeRequest { seed: args.seed.clone() }).await.map_err(rpc_error)?;
-    // The node closes its API port while it joins, and reopens it as a member.
+    // Until the node is a member, its status is an error that says what it is waiting for.
     let node_id = loop {
         let failure = match answered_by(&args.target).await {
             Ok(node_id) => break node_id,
             Err(error) => error,
         };
         if Instant::now() >= until {
-            bail!("timed out waiting for the node to join; check its log: {failure:#}");
+            bail!("timed out waiting for the node to join; it keeps trying: {failure:#}");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };

@@ -1,0 +1,134 @@
+//! The initial state of a cluster, and the Raft groups that its first members create from it.
+//!
+//! # Contract
+//! One node draws up the `Founding`, and the other first members get it when they join. Every group starts with all of
+//! its voters, so even the first write needs a quorum, and losing a first member is like losing any other member.
+
+use anyhow::Context;
+use bristlecone_machine::time::timestamp;
+use bristlecone_proto::node::BootstrapSettings;
+use bristlecone_proto::raft::Extent;
+use bristlecone_proto::record::{Candidate, Cluster, Founding, Member, Shard, member};
+use bristlecone_raft::Groups;
+use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
+
+use super::env::Env;
+use super::namespaces;
+use crate::metadata::{META_GROUP, META_VOTERS_MAX};
+use crate::routing::new_id;
+
+/// The id of the node that draws up the `Founding`.
+pub(super) const FIRST_NODE_ID: u64 = 1;
+
+/// Draws up a new cluster. The candidates get their node ids in the given order, and the feature level is the highest
+/// that all of them support.
+pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Vec<Candidate>) -> Founding {
+    let token_key: Vec<u8> =
+        [env.entropy.next(), env.entropy.next()].iter().flat_map(|bits| bits.to_be_bytes()).collect();
+    let (cluster_id, now) = (new_id(&*env.entropy), env.clock.wall());
+    let mut founding = Founding::default();
+    for (node_id, Candidate { key, member }) in (FIRST_NODE_ID..).zip(candidates) {
+        let member = member.unwrap_or_default();
+        let name = if member.name.is_empty() { default_name(node_id) } else { member.name.clone() };
+        let state = member::State::Active.into();
+        founding.members.push(Member { node_id, name, state, joined: Some(timestamp(now)), ..member });
+        if !key.is_empty() {
+            founding.node_ids.insert(key, node_id);
+        }
+    }
+    let nodes: Vec<u64> = founding.members.iter().map(|member| member.node_id).collect();
+    founding.shards = shard_map(settings, &nodes);
+    founding.namespaces = namespaces::initial(&*env.entropy, now).into();
+    founding.cluster = Some(Cluster {
+        cluster_id,
+        name: "bristlecone".to_string(),
+        created: Some(timestamp(now)),
+        next_node_id: FIRST_NODE_ID + nodes.len() as u64,
+        next_group_id: META_GROUP + 1 + founding.shards.len() as u64,
+        replication_factor: settings.replication_factor,
+        token_key: token_key.into(),
+        feature_level: founding.members.iter().map(|member| member.feature_level_max).min().unwrap_or_default(),
+    });
+    founding
+}
+
+/// Returns the name of a node that was started without one.
+pub(super) fn default_name(node_id: u64) -> String {
+    format!("n{node_id}")
+}
+
+/// Creates the replicas of the groups in which node `me` is one of the first voters.
+///
+/// # Errors
+/// Storage failed, or the `Founding` is invalid.
+pub(super) async fn create_groups(groups: &Groups, founding: &Founding, me: u64) -> anyhow::Result<()> {
+    let meta_voters: Vec<u64> = founding.members.iter().map(|member| member.node_id).take(META_VOTERS_MAX).collect();
+    let first_slot = u32::from(META_SLOT);
+    let meta = Extent { group_id: META_GROUP, generation: 1, first_slot, end_slot: first_slot + 1 };
+    let shards = founding.shards.iter().map(|shard| {
+        let Shard { group_id, generation, first_slot, end_slot, .. } = *shard;
+        (Extent { group_id, generation, first_slot, end_slot }, shard.replicas.clone())
+    });
+    let mut own: Vec<(Extent, Vec<u64>)> = [(meta, meta_voters)].into_iter().chain(shards).collect();
+    own.retain(|(_, voters)| voters.contains(&me));
+    for (extent, voters) in own {
+        let members = founding.members.iter().filter(|member| voters.contains(&member.node_id));
+        let voters = members.map(|member| (member.node_id, member.internal_address.clone())).collect();
+        let created = groups.create(extent.group_id, extent, voters, Default::default()).await;
+        created.with_context(|| format!("cannot create group {}", extent.group_id))?;
+    }
+    Ok(())
+}
+
+/// Divides the slots evenly among the shards, and the shards' replicas and leaders among `nodes`.
+fn shard_map(settings: BootstrapSettings, nodes: &[u64]) -> Vec<Shard> {
+    let slots = u32::from(SLOTS);
+    let shards = settings.shards.clamp(1, slots);
+    let factor = (settings.replication_factor as usize).max(1).min(nodes.len());
+    let shard = |n: u32| {
+        let mut replicas: Vec<u64> = nodes.iter().copied().cycle().skip(n as usize).take(factor).collect();
+        let preferred_leader = replicas.first().copied().unwrap_or_default();
+        replicas.sort_unstable();
+        let (first_slot, end_slot) = (slots * n / shards, slots * (n + 1) / shards);
+        Shard {
+            group_id: META_GROUP + 1 + u64::from(n),
+            generation: 1,
+            first_slot,
+            end_slot,
+            replicas,
+            preferred_leader,
+        }
+    };
+    (0..shards).map(shard).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(shards: u32) -> BootstrapSettings {
+        BootstrapSettings { expect: 1, shards, replication_factor: 3 }
+    }
+
+    #[test]
+    fn shards_partition_the_slots() {
+        for count in [1, 2, 3, 7, 1024, 5000] {
+            let map = shard_map(settings(count), &[1]);
+            let mut next = 0;
+            for shard in &map {
+                assert_eq!((shard.first_slot, shard.replicas.as_slice()), (next, [1].as_slice()));
+                assert!(shard.end_slot > shard.first_slot);
+                next = shard.end_slot;
+            }
+            assert_eq!(next, 1024);
+            assert_eq!(map.len(), usize::try_from(count.min(1024)).expect("small"));
+        }
+    }
+
+    #[test]
+    fn replicas_and_leaders_are_spread() {
+        let map = shard_map(settings(4), &[1, 2, 3, 4]);
+        let placed: Vec<_> = map.into_iter().map(|shard| (shard.preferred_leader, shard.replicas)).collect();
+        assert_eq!(placed, [(1, vec![1, 2, 3]), (2, vec![2, 3, 4]), (3, vec![1, 3, 4]), (4, vec![1, 2, 4])]);
+    }
+}

@@ -1,0 +1,192 @@
+//! Serves join requests at every stage of a node's life, and replaces members that have lost their disk.
+//!
+//! # Contract
+//! A node that is in no cluster says so (`discovery.rs`). A member gives the `Founding` to the other first members
+//! without needing a quorum, since they are the quorum. Any other node gets a new id from the metadata.
+//!
+//! A node with the name of a member is that member with an empty disk. It never gets the old id, because it has
+//! forgotten its votes. Instead the old member is removed, once it has been silent for the delay that the new node asks
+//! for, and with the quorum checks of `cluster remove`.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bristlecone_machine::reply;
+use bristlecone_proto::admin::RemoveNodeRequest;
+use bristlecone_proto::node::join_reply::Conflict;
+use bristlecone_proto::node::{Done, JoinReply, JoinRequest, Notice, Request, Response, request, response};
+use bristlecone_proto::record::member::State;
+use bristlecone_proto::record::{Founding, Member, NodeIdentity};
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::discovery::Applicant;
+use super::founding::default_name;
+use crate::frontend::admin_service::{Admin, remove_node};
+use crate::metadata::feature_level::reported_by;
+use crate::metadata::{Meta, MetaView};
+use crate::routing::PeerHandler;
+use crate::transport::{Handler, Lane, PeerIdentity, Peers};
+
+/// A node that has not heard from a quorum for this long says so, instead of letting the request time out.
+const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(2);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The handler of the internal port. It screens join requests, and passes everything else on.
+#[derive(Debug, Clone)]
+pub(super) struct JoinHandler {
+    inner: PeerHandler,
+    applicant: Arc<OnceLock<Arc<Applicant>>>,
+    gatekeeper: Arc<OnceLock<Gatekeeper>>,
+}
+
+impl JoinHandler {
+    pub fn new(inner: PeerHandler) -> Self {
+        Self { inner, applicant: Arc::default(), gatekeeper: Arc::default() }
+    }
+
+    /// Starts to respond as a node that is in no cluster.
+    pub fn set_applicant(&self, applicant: Arc<Applicant>) {
+        drop(self.applicant.set(applicant));
+    }
+
+    /// Starts to respond as a member.
+    pub fn set_gatekeeper(&self, gatekeeper: Gatekeeper) {
+        drop(self.gatekeeper.set(gatekeeper));
+    }
+
+    /// Returns the response, or `None` to pass the request on.
+    async fn screen(&self, request: &Request) -> Option<response::Kind> {
+        match (request.kind.as_ref()?, self.gatekeeper.get()) {
+            (request::Kind::Join(join), Some(gatekeeper)) => gatekeeper.screen(join).await,
+            (request::Kind::Join(_), None) => self.applicant.get()?.describe().await.map(response::Kind::Unjoined),
+            (request::Kind::Promise(promise), None) => match self.applicant.get()?.promise(promise.clone()).await {
+                Ok(_) => Some(response::Kind::Done(Done {})),
+                Err(reason) => Some(unavailable(reason)),
+            },
+            _ => None,
+        }
+    }
+}
+
+impl Handler for JoinHandler {
+    fn request(&self, from: PeerIdentity, request: Request) -> BoxFuture<'static, Response> {
+        if !matches!(request.kind, Some(request::Kind::Join(_) | request::Kind::Promise(_))) {
+            return self.inner.request(from, request);
+        }
+        let this = self.clone();
+        async move {
+            match this.screen(&request).await {
+                Some(kind) => Response { kind: Some(kind) },
+                None => this.inner.request(from, request).await,
+            }
+        }
+        .boxed()
+    }
+
+    fn notice(&self, from: &PeerIdentity, notice: Notice) {
+        self.inner.notice(from, notice);
+    }
+
+    fn raft(&self, from: &PeerIdentity, lane: Lane, message: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
+        self.inner.raft(from, lane, message)
+    }
+}
+
+/// A member's checks on a join request, before a node id is allocated.
+#[derive(Debug)]
+pub(super) struct Gatekeeper {
+    me: u64,
+    founding: Option<Founding>,
+    meta: Meta,
+    peers: Peers,
+    admin: Admin,
+}
+
+impl Gatekeeper {
+    pub fn new(identity: &NodeIdentity, meta: Meta, peers: Peers, admin: Admin) -> Self {
+        Self { me: identity.node_id, founding: identity.founding.clone(), meta, peers, admin }
+    }
+
+    /// Returns the response, or `None` if the node may get an id from the metadata.
+    async fn screen(&self, join: &JoinRequest) -> Option<response::Kind> {
+        let view = self.meta.view();
+        if let Some(reply) = self.admit_first_member(&view, &join.request_key) {
+            return Some(response::Kind::Join(reply));
+        }
+        if !view.is_initialized() {
+            return Some(unavailable("it has a cluster, but not the cluster's metadata yet".to_string()));
+        }
+        let joining = join.member.as_ref()?;
+        // The metadata rejects such a node, so it must not replace a member first.
+        if !reported_by(joining).contains(view.cluster.feature_level) {
+            return None;
+        }
+        let is_retry = view.node_for_request(&join.request_key).is_some();
+        if let Some(old) = predecessor(&view, joining).filter(|_| !is_retry)
+            && let Err((conflict, why)) = self.replace(old, join.replace_after_ms.map(Duration::from_millis)).await
+        {
+            let refused = format!("node {} ({}) at {} {why}", old.node_id, old.name, old.internal_address);
+            return Some(response::Kind::Join(JoinReply {
+                refused,
+                conflict: conflict.into(),
+                ..JoinReply::default()
+            }));
+        }
+        let has_quorum = self.meta.group().has_quorum_contact(QUORUM_SILENCE_MAX);
+        (!has_quorum).then(|| unavailable("it has a cluster, but is not in contact with a quorum".to_string()))
+    }
+
+    fn admit_first_member(&self, view: &MetaView, key: &str) -> Option<JoinReply> {
+        let founding = self.founding.as_ref()?;
+        let node_id = *founding.node_ids.get(key)?;
+        if view.member(node_id).is_some_and(|member| member.state() == State::Removed) {
+            return None;
+        }
+        let (cluster, members) = match view.is_initialized() {
+            true => (view.cluster.clone(), view.present_members().map(|member| (**member).clone()).collect()),
+            false => (founding.cluster.clone()?, founding.members.clone()),
+        };
+        let member = members.iter().find(|member| member.node_id == node_id).cloned();
+        Some(JoinReply {
+            cluster: Some(cluster),
+            member,
+            members,
+            founding: Some(founding.clone()),
+            ..Default::default()
+        })
+    }
+
+    /// Removes `old` if it has been silent for `delay` and no group needs it. Otherwise says what is true of it.
+    async fn replace(&self, old: &Member, delay: Option<Duration>) -> Result<(), (Conflict, String)> {
+        let node_id = old.node_id;
+        if node_id == self.me || !self.peers.is_silent(node_id) {
+            return Err((Conflict::InUse, "is running under this name; stop it, or use another --node-name".into()));
+        }
+        if delay.is_none_or(|delay| self.peers.heard_within(node_id, delay)) {
+            return Err((Conflict::Silent, "is a member, but does not respond".into()));
+        }
+        let request = RemoveNodeRequest { node_id, ..RemoveNodeRequest::default() };
+        if let Err(rejection) = remove_node(&self.admin, request, Instant::now() + REMOVAL_TIMEOUT).await {
+            return Err((Conflict::Silent, format!("cannot be replaced: {}", rejection.message)));
+        }
+        metrics::counter!("members_replaced").increment(1);
+        tracing::warn!(peer = node_id, name = old.name, "removed a silent member whose machine has an empty disk");
+        Ok(())
+    }
+}
+
+/// Returns the member that `joining` was before it lost its disk. A node without a name is recognized by its address.
+fn predecessor<'a>(view: &'a MetaView, joining: &Member) -> Option<&'a Member> {
+    let is_same = |known: &&Member| match joining.name.as_str() {
+        "" => known.internal_address == joining.internal_address && known.name == default_name(known.node_id),
+        name => known.name == name,
+    };
+    view.present_members().map(|member| &**member).find(is_same)
+}
+
+fn unavailable(reason: String) -> response::Kind {
+    response::Kind::Failed(reply::plain(reply::code::UNAVAILABLE, reason))
+}
