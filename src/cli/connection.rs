@@ -27,6 +27,9 @@ pub(super) struct ConnectionFlags {
     /// API key or JWT to authenticate with.
     #[arg(long, env = "TEMPORAL_API_KEY", hide_env_values = true, value_name = "KEY", help_heading = HEADING)]
     api_key: Option<String>,
+    /// File whose first key is used as --api-key, such as a node's --admin-key-file.
+    #[arg(long, env = "BRISTLECONE_API_KEY_FILE", value_name = "FILE", help_heading = HEADING)]
+    api_key_file: Option<PathBuf>,
     /// Connect with TLS [default: true if an API key or any other TLS setting is given].
     #[arg(
         long,
@@ -135,12 +138,22 @@ impl ConnectionFlags {
         if addresses.is_empty() {
             addresses.push(profile.address.unwrap_or_else(|| ADDRESS_DEFAULT.to_string()));
         }
-        let api_key = self.api_key.clone().or(profile.api_key).filter(|key| !key.is_empty());
+        let api_key = self.given_api_key()?.or(profile.api_key).filter(|key| !key.is_empty());
         let connector = Connector {
             tls: self.client_tls(profile.tls, api_key.is_some())?,
             api_key: api_key.as_deref().map(ApiKey::new).transpose()?.unwrap_or_default(),
         };
         Ok(Connection { addresses, namespace: profile.namespace, connector })
+    }
+
+    fn given_api_key(&self) -> anyhow::Result<Option<String>> {
+        let Some(path) = &self.api_key_file else { return Ok(self.api_key.clone()) };
+        if self.api_key.is_some() {
+            bail!("--api-key (TEMPORAL_API_KEY) and --api-key-file (BRISTLECONE_API_KEY_FILE) cannot be used together");
+        }
+        let text = crate::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let key = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+        key.map(|key| Some(key.to_string())).with_context(|| format!("{} contains no key", path.display()))
     }
 
     fn read_profile(&self) -> anyhow::Result<Profile> {
