@@ -59,7 +59,16 @@ pub enum Decision {
 }
 
 /// Decides whether a caller may make a call.
+///
+/// It is not asked about health checks and `GetSystemInfo`. It can be asked several times about one call: once for each
+/// namespace that the call acts on. The namespace may not exist.
 pub trait Authorizer: Debug + Send + Sync + 'static {
     /// Decides on one call. `claims` is `None` if the caller presented no credentials.
     fn authorize<'a>(&'a self, claims: Option<&'a Claims>, target: CallTarget<'a>) -> BoxFuture<'a, Decision>;
+
+    /// Returns whether [`Authorizer::authorize`] can allow a call without credentials. If not, such calls are rejected
+    /// before their request is read, so that they use no memory.
+    fn may_allow_anonymous(&self) -> bool {
+        true
+    }
 }

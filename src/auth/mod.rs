@@ -1,14 +1,23 @@
 //! Authentication and authorization of client calls.
 //!
 //! A [`ClaimMapper`] turns a call's [`Credentials`] into [`Claims`], and an [`Authorizer`] decides whether these claims
-//! allow the call.
+//! allow the call. The [`Guard`] applies both to every call, and records administrative and denied calls in the
+//! [`AuditLog`].
 
+mod audit;
 mod authorizer;
 mod claims;
+mod default_authorizer;
+mod guard;
 mod mapper;
+mod method;
 mod options;
 
+pub use audit::{AUDIT_TARGET, AuditLog};
 pub use authorizer::{Access, Authorizer, CallTarget, Decision, Permission, Scope};
 pub use claims::{Claims, Roles};
+pub use default_authorizer::DefaultAuthorizer;
+pub use guard::{Caller, Guard, Origin, Refusal, RemoteAddress, TargetIds};
 pub use mapper::{AuthError, ClaimMapper, Credentials};
+pub use method::{Method, Requirement};
 pub use options::AuthOptions;

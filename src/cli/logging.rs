@@ -10,6 +10,7 @@ use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
 
 use self::writer::Lines;
+use crate::auth::AUDIT_TARGET;
 use crate::stdio;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum, serde::Deserialize)]
@@ -60,14 +61,16 @@ pub(super) fn init(level: &str, format: LogFormat) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds the log filter for a `--log-level` value.
+/// Builds the log filter for a `--log-level` value. Only `off` or a directive for their target silences audit records.
 pub(super) fn filter(level: &str) -> anyhow::Result<EnvFilter> {
     let name = level.to_ascii_lowercase();
     let directives = match name.as_str() {
         "never" | "off" => "off".to_string(),
-        "error" | "fatal" => format!("error,{STOPPED_GROUP}"),
-        "trace" | "debug" | "info" | "warn" => format!("{name},{QUIET},{STOPPED_GROUP}"),
-        _ if level.contains(['=', ',', ':']) || level.starts_with("bristlecone") => level.to_string(),
+        "error" | "fatal" => format!("error,{AUDIT_TARGET}=info,{STOPPED_GROUP}"),
+        "trace" | "debug" | "info" | "warn" => format!("{name},{AUDIT_TARGET}=info,{QUIET},{STOPPED_GROUP}"),
+        _ if level.contains(['=', ',', ':']) || level.starts_with("bristlecone") => {
+            format!("{AUDIT_TARGET}=info,{level}")
+        }
         // Reject any other word: the filter would read it as the name of an unknown module, and log nothing.
         _ => anyhow::bail!("--log-level {level:?} is not trace, debug, info, warn, error, off or a filter directive"),
     };
@@ -99,7 +102,11 @@ mod tests {
     fn parses_levels_and_directives() {
         assert_eq!(filter("never").expect("known").to_string(), "off");
         assert!(filter("info").expect("known").to_string().contains("openraft=warn"));
-        assert_eq!(filter("warn,bristlecone=debug").expect("directives").to_string(), "bristlecone=debug,warn");
+        assert_eq!(
+            filter("warn,bristlecone=debug").expect("directives").to_string(),
+            "bristlecone=debug,audit=info,warn"
+        );
+        assert_eq!(filter("warn,audit=off").expect("directives").to_string(), "audit=off,warn");
         assert!(filter("bristlecone=loud").is_err());
         assert!(filter("verbose").is_err());
         assert_eq!(filter("INFO").expect("known").to_string(), filter("info").expect("known").to_string());

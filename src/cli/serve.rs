@@ -10,6 +10,7 @@ use tokio::runtime::Runtime;
 
 use super::Outcome;
 use super::signals::Signals;
+use crate::auth::Guard;
 use crate::config::DynamicConfig;
 use crate::node::{self, Ending, Node, NodeConfig};
 
@@ -58,6 +59,7 @@ pub(super) async fn node(
     };
     announce(&node);
     let dynamic = Arc::clone(node.dynamic());
+    let guard = Arc::clone(node.guard());
     let run = async {
         let cause = tokio::select! {
             ending = node.ending() => match ending {
@@ -72,15 +74,18 @@ pub(super) async fn node(
     };
     tokio::select! {
         ended = run => Ok(outcome(ended)),
-        never = reload_on_request(signals, &dynamic) => match never {},
+        never = reload_on_request(signals, &dynamic, &guard) => match never {},
     }
 }
 
-async fn reload_on_request(signals: &Signals, dynamic: &DynamicConfig) -> Infallible {
+async fn reload_on_request(signals: &Signals, dynamic: &DynamicConfig, guard: &Guard) -> Infallible {
     loop {
         signals.reload_requested().await;
         tracing::info!("SIGHUP: reloading the dynamic configuration file, if there is one");
         dynamic.request_reload();
+        if let Some(audit) = &guard.audit {
+            audit.reopen();
+        }
     }
 }
 

@@ -100,6 +100,10 @@ pub(super) struct Settings {
     /// Log level: trace, debug, info, warn, error, off, or a list of filter directives [default: info].
     #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
     log_level: Option<String>,
+    /// File to append audit records to, as JSON lines. It is reopened on SIGHUP [default: the node's log, if
+    /// authorization is on].
+    #[arg(long, env = "BRISTLECONE_AUDIT_LOG", value_name = "FILE")]
+    audit_log: Option<PathBuf>,
     /// Log format [default: pretty].
     #[arg(long, env = "BRISTLECONE_LOG_FORMAT", value_enum, value_name = "FORMAT")]
     log_format: Option<LogFormat>,
@@ -150,6 +154,7 @@ impl Settings {
             shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
             feature_level_max: self.feature_level_max.or(other.feature_level_max),
             log_level: self.log_level.or(other.log_level),
+            audit_log: self.audit_log.or(other.audit_log),
             log_format: self.log_format.or(other.log_format),
             set: self.set.or(other.set),
             dynamic_config: self.dynamic_config.or(other.dynamic_config),
@@ -218,7 +223,7 @@ impl Settings {
             role,
             replace_after,
             locality: membership::locality(&self.locality.unwrap_or_default())?,
-            auth: crate::auth::AuthOptions::default(),
+            auth: crate::auth::AuthOptions { audit_log: self.audit_log, ..Default::default() },
             namespaces: Vec::new(),
             search_attributes: Vec::new(),
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),

@@ -3,16 +3,19 @@
 //! # Contract
 //! A transport creates one [`Endpoint`] per RPC and takes each call through these steps:
 //!
-//! 1. [`Endpoint::admit`] sees only the call's metadata, before the request is read. It rejects RPCs without a handler,
-//!    unsupported client versions and expired deadlines, in that order.
+//! 1. [`Endpoint::admit`] sees only the call's metadata, before the request is read. It rejects callers that are not
+//!    authenticated, RPCs without a handler, unsupported client versions and expired deadlines, in that order.
 //! 2. [`Admission::run`] wraps the rest of the call in its tracing span, metrics, deadline, panic guard and memory
 //!    scope. The transport reads the request inside it.
-//! 3. [`AdmittedCall::handle`] takes the typed request. It applies the node's rate limit to cluster-wide RPCs, passes
-//!    the metadata read barrier if the RPC needs it, and runs the handler. [`AdmittedCall::handle_encoded`] does the
-//!    same for protobuf bytes, after checking their shape and charging their memory.
+//! 3. [`AdmittedCall::handle`] takes the typed request. It authorizes the call, applies the node's rate limit to
+//!    cluster-wide RPCs, passes the metadata read barrier if the RPC needs it, and runs the handler.
+//!    [`AdmittedCall::handle_encoded`] does the same for protobuf bytes, after checking their shape and charging their
+//!    memory.
 //!
 //! A namespace's rate limit and memory share apply when the handler resolves the namespace (`namespaces.rs`), because
 //! some requests name it only inside a task token.
+
+use std::sync::Arc;
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
@@ -20,12 +23,26 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use super::authorization::{Target, authorize};
 use super::encoded::{self, EncodedResponse};
 use super::freshness::Freshness;
 use super::observe::{Meter, Outcome};
-use super::rpcs::{Action, EncodedHandler, LongPoll, Policy, Rpc, RpcRequest};
+use super::rates::Quota;
+use super::rpcs::{Action, EncodedHandler, LongPoll, MetadataAccess, Policy, Rpc, RpcRequest, UnhandledRequest};
 use super::{Call, CallMetadata, Frontend, Result, errors, version};
-use crate::memory::{self, CallMemory};
+use crate::auth::{Caller, Origin, Requirement};
+use crate::memory::{self, CallMemory, Priority};
+
+/// The memory tenant of all anonymous calls of open RPCs. No namespace has this id.
+pub(crate) const GUESTS: &str = "guests";
+
+/// The policy of RPCs without a handler, whose requests are read only to be authorized.
+const UNHANDLED: Policy = Policy {
+    quota: Quota::Execution(4),
+    priority: Priority::Normal,
+    metadata: MetadataAccess::Cached,
+    long_poll: LongPoll::Never,
+};
 
 /// The client name that the `temporal` CLI sends.
 const CLI_CLIENT_NAME: &str = "temporal-cli";
@@ -46,7 +63,9 @@ pub(crate) struct Admission<'a> {
 
 /// A call that passed the checks on its metadata and is ready for its request.
 pub(crate) struct AdmittedCall {
-    rpc: &'static str,
+    rpc: &'static Rpc,
+    /// `None` if the call is neither authorized nor recorded.
+    caller: Option<Arc<Caller>>,
     policy: &'static Policy,
     encoded_handler: EncodedHandler,
     frontend: Frontend,
@@ -65,16 +84,26 @@ impl Endpoint {
     }
 
     /// Starts a call and makes the checks that do not need its request.
-    pub fn admit(&self, frontend: &Frontend, metadata: &CallMetadata<'_>) -> Admission<'_> {
+    pub async fn admit(&self, frontend: &Frontend, metadata: &CallMetadata<'_>, origin: Origin<'_>) -> Admission<'_> {
         let call = Call::new(metadata, Instant::now());
-        let verdict = self.check(frontend, metadata, &call);
+        let caller = frontend.guard().authenticate(self.rpc.method(), origin).await;
+        let verdict = caller.map_err(Into::into).and_then(|caller| self.check(frontend, metadata, &call, caller));
         Admission { endpoint: self, call, verdict }
     }
 
-    fn check(&self, frontend: &Frontend, metadata: &CallMetadata<'_>, call: &Call) -> Result<AdmittedCall> {
+    fn check(
+        &self,
+        frontend: &Frontend,
+        metadata: &CallMetadata<'_>,
+        call: &Call,
+        caller: Option<Arc<Caller>>,
+    ) -> Result<AdmittedCall> {
         let rpc = self.rpc;
-        let (policy, encoded_handler) = match &rpc.action {
+        let (policy, encoded_handler): (_, EncodedHandler) = match &rpc.action {
             Action::Handle(policy, handler) => (policy, *handler),
+            Action::Reject(_) if caller.is_some() => {
+                (&UNHANDLED, |call, bytes| encoded::handle(bytes, |request| call.reject(request)))
+            }
             Action::Reject(rejection) => return Err(rejection(rpc.name)),
         };
         version::check(metadata)?;
@@ -86,7 +115,8 @@ impl Endpoint {
             return Err(errors::deadline_exceeded());
         }
         Ok(AdmittedCall {
-            rpc: rpc.name,
+            rpc,
+            caller,
             policy,
             encoded_handler,
             frontend: frontend.for_call(rpc.name, policy.quota),
@@ -101,6 +131,7 @@ impl Admission<'_> {
     /// response. If the call was rejected, returns the rejection without running `exchange`.
     pub async fn run<R: Outcome, F: Future<Output = R>>(self, exchange: impl FnOnce(AdmittedCall) -> F) -> R {
         let Self { endpoint, call, verdict } = self;
+        let caller = verdict.as_ref().ok().and_then(|admitted| admitted.caller.clone());
         let work = async {
             match verdict {
                 Ok(admitted) => memory::within(Some(admitted.memory()), exchange(admitted)).await,
@@ -108,7 +139,11 @@ impl Admission<'_> {
             }
         };
         let span = tracing::debug_span!("rpc", method = endpoint.rpc.name);
-        endpoint.meter.observe(&call, work).instrument(span).await
+        let outcome = endpoint.meter.observe(&call, work).instrument(span).await;
+        if let Some(caller) = caller {
+            caller.finish(|| outcome.failure().map(|(code, _)| code));
+        }
+        outcome
     }
 }
 
@@ -116,6 +151,11 @@ impl AdmittedCall {
     /// Returns the call's memory charges. A transport keeps the response's charge until it has sent the response.
     pub fn memory(&self) -> CallMemory {
         self.memory.clone()
+    }
+
+    /// Returns whether this is an anonymous call of an open RPC, whose request must be small.
+    pub fn is_guest(&self) -> bool {
+        self.caller.as_deref().is_some_and(Caller::is_guest)
     }
 
     /// Checks and decodes a protobuf request, [handles](Self::handle) it, and encodes the response.
@@ -127,14 +167,22 @@ impl AdmittedCall {
     /// Runs the RPC's handler. A long poll ends early if its namespace is deleted.
     ///
     /// # Errors
+    /// - `PERMISSION_DENIED`: the caller lacks a permission.
     /// - `RESOURCE_EXHAUSTED`: a rate limit or memory limit is reached.
     /// - `UNAVAILABLE`: the node could not confirm that its metadata is current.
     /// - Any rejection from the handler.
     pub async fn handle<Q: RpcRequest>(self, request: Q) -> Result<Q::Response> {
-        let Self { rpc, policy, frontend, call, .. } = self;
-        debug_assert_eq!(rpc, Q::RPC, "the request belongs to another endpoint");
+        let Self { rpc, caller, policy, frontend, call, .. } = self;
+        debug_assert_eq!(rpc.name, Q::RPC, "the request belongs to another endpoint");
+        if let Some(caller) = &caller {
+            // Boxed, so that it does not enlarge every call while authorization is off.
+            Box::pin(authorize(&frontend, caller, request.target(frontend.tokens()))).await?;
+        }
         let name = request.target_namespace();
-        if name.is_none() {
+        if caller.as_deref().is_some_and(Caller::is_guest) {
+            // Anonymous callers must not use up the node's rate limit or its memory.
+            memory::assign(GUESTS, Some(Priority::Waiter))?;
+        } else if name.is_none() {
             frontend.admit_to_node()?;
         }
         let is_cli = call.client_name == CLI_CLIENT_NAME;
@@ -162,6 +210,19 @@ impl AdmittedCall {
             Ok(response) => Ok(response),
             Err(rejection) => Err(adapt(freshness.confirm(&frontend, rejection).await)),
         }
+    }
+
+    /// Authorizes a call of an RPC that has no handler, and then rejects it.
+    async fn reject(self, request: UnhandledRequest) -> Result<()> {
+        let Self { rpc, caller, frontend, .. } = self;
+        if let Some(caller) = &caller {
+            let name = (rpc.requirement != Requirement::ClusterAdmin).then_some(request.namespace.as_str());
+            authorize(&frontend, caller, Target { name, ..Target::default() }).await?;
+        }
+        Err(match rpc.action {
+            Action::Reject(rejection) => rejection(rpc.name),
+            Action::Handle(..) => errors::unimplemented(rpc.name),
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
 
 use super::Frontend;
+use crate::auth::Guard;
 use crate::config::{DynamicConfig, Settings};
 use crate::health::Health;
 use crate::memory::Budget;
@@ -38,6 +39,8 @@ pub struct Backends {
     pub node: NodeInfo,
     /// Seals and opens task and page tokens.
     pub tokens: Arc<Tokens>,
+    /// Authenticates, authorizes and records client calls.
+    pub guard: Arc<Guard>,
     /// The dynamic configuration.
     pub dynamic: Arc<DynamicConfig>,
     /// The readiness and load-shedding state of this node.
@@ -109,6 +112,11 @@ impl Frontend {
     /// Returns the sealer of task and page tokens.
     pub fn tokens(&self) -> &Tokens {
         &self.backends().tokens
+    }
+
+    /// Returns the guard of client calls.
+    pub fn guard(&self) -> &Arc<Guard> {
+        &self.backends().guard
     }
 
     /// Returns the dynamic configuration.

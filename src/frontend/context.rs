@@ -5,13 +5,14 @@
 //! limit rejects consumes nothing from the others.
 
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::authorization::Confinement;
 use super::freshness::PacedBarriers;
 use super::rates::{Quota, Rates, Tokens};
 use super::starts::{Start, Starts};
@@ -33,13 +34,20 @@ pub struct Frontend {
     call: Option<CallQuota>,
 }
 
-/// The rate limit state of one client call.
+/// The admission state of one client call.
 #[derive(Clone)]
 struct CallQuota {
     rpc: &'static str,
     quota: Quota,
+    state: Arc<CallState>,
+}
+
+#[derive(Default)]
+struct CallState {
     /// The tokens that the call took. `None` until it is admitted.
-    tokens: Arc<Mutex<Option<Tokens>>>,
+    tokens: Mutex<Option<Tokens>>,
+    /// Set once the call is authorized in a namespace.
+    confinement: OnceLock<Confinement>,
 }
 
 struct Inner {
@@ -61,12 +69,24 @@ impl Frontend {
 
     /// Returns a handle for a new client call, which has not been counted against any limit yet.
     pub(super) fn for_call(&self, rpc: &'static str, quota: Quota) -> Self {
-        Self { inner: Arc::clone(&self.inner), call: Some(CallQuota { rpc, quota, tokens: Arc::default() }) }
+        Self { inner: Arc::clone(&self.inner), call: Some(CallQuota { rpc, quota, state: Arc::default() }) }
     }
 
     /// Reclassifies the call as a client's long poll, regardless of its RPC's quota.
     pub(super) fn into_long_poll(self) -> Self {
         Self { call: self.call.map(|call| CallQuota { quota: Quota::LONG_POLL, ..call }), ..self }
+    }
+
+    /// Restricts a client's call to the namespace that it was authorized in.
+    pub(super) fn confine(&self, confinement: Confinement) {
+        if let Some(call) = &self.call {
+            call.state.confinement.get_or_init(|| confinement);
+        }
+    }
+
+    /// Returns the restriction on the call. `None` for the server's own calls, and while authorization is off.
+    pub(super) fn confinement(&self) -> Option<&Confinement> {
+        self.call.as_ref()?.state.confinement.get()
     }
 
     /// Admits a client's call that belongs to no namespace.
@@ -81,15 +101,20 @@ impl Frontend {
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if the namespace's memory share, its rate limit or the node's rate limit is reached.
+    /// `INTERNAL` if the call was authorized in another namespace, which means that its RPC declares a wrong target.
     pub(super) fn admit_to(&self, namespace: &NamespaceEntry) -> Result<()> {
         let Some(call) = &self.call else { return Ok(()) };
+        if self.confinement().is_some_and(|confinement| !confinement.allows(&namespace.record)) {
+            tracing::error!(operation = call.rpc, "rejected a call in a namespace that it was not authorized in");
+            return Err(errors::wrong_namespace());
+        }
         memory::assign(&namespace.record.id, (call.quota == Quota::LONG_POLL).then_some(Priority::Waiter))?;
         self.take_tokens(Some(&namespace.record.name))
     }
 
     fn take_tokens(&self, namespace: Option<&str>) -> Result<()> {
         let Some(call) = &self.call else { return Ok(()) };
-        let mut tokens = call.tokens.lock();
+        let mut tokens = call.state.tokens.lock();
         if tokens.is_none() {
             // The node's limit cannot be overridden per namespace, so any namespace's settings have the right value.
             let settings = namespace.map_or_else(|| self.settings(), |name| self.settings_of(name));
@@ -100,7 +125,7 @@ impl Frontend {
 
     /// Returns the call's tokens to the rate limiters.
     pub(super) fn refund(&self) {
-        if let Some(tokens) = self.call.as_ref().and_then(|call| call.tokens.lock().take()) {
+        if let Some(tokens) = self.call.as_ref().and_then(|call| call.state.tokens.lock().take()) {
             tokens.refund();
         }
     }

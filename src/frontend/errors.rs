@@ -120,6 +120,11 @@ pub fn incomplete_metadata_reply() -> Rejection {
     plain(code::INTERNAL, "the metadata reply lacks the changed record")
 }
 
+/// Returns `INTERNAL` for a handler that resolved a namespace other than the authorized one.
+pub fn wrong_namespace() -> Rejection {
+    plain(code::INTERNAL, "the call was not authorized in the namespace that it acts on")
+}
+
 /// The RPC is not implemented by this server.
 pub fn unimplemented(rpc: &str) -> Rejection {
     plain(code::UNIMPLEMENTED, format!("method {rpc} not implemented"))

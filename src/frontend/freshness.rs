@@ -83,6 +83,17 @@ impl Freshness {
     }
 }
 
+impl Frontend {
+    /// Passes the read barrier for a call that no rate limit covers.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the barrier fails. `RESOURCE_EXHAUSTED` if too many such calls are waiting.
+    pub(super) async fn catch_up_unadmitted(&self) -> Result<()> {
+        self.paced_barriers().next_round().await?;
+        self.metadata().catch_up().await
+    }
+}
+
 impl PacedBarriers {
     /// Waits until the caller may start a barrier. Returns immediately unless there was a recent round.
     ///
@@ -109,11 +120,8 @@ async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejecti
     let wrong_state =
         || detail::<NamespaceInvalidStateFailure>(&rejection).map(|detail| (detail.namespace, Some(detail.state)));
     let Some((name, reported_state)) = missing.or_else(wrong_state) else { return rejection };
-    if let Err(exhausted) = frontend.paced_barriers().next_round().await {
-        return exhausted;
-    }
-    if let Err(unavailable) = frontend.metadata().catch_up().await {
-        return unavailable;
+    if let Err(unconfirmed) = frontend.catch_up_unadmitted().await {
+        return unconfirmed;
     }
     let view = frontend.meta();
     let state = view.namespace(&name).or_else(|| view.namespace_by_id(&name)).map(|entry| entry.record.state);

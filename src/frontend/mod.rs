@@ -11,6 +11,7 @@
 mod activities;
 pub mod admin_service;
 pub(crate) mod admission;
+pub(crate) mod authorization;
 mod backends;
 pub(crate) mod batch;
 mod call;

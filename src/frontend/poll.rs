@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bristlecone_machine::{Limits, reply};
+use bristlecone_machine::{Limits, reply, validate};
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionCapabilities;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentOptions;
@@ -56,6 +56,10 @@ impl Frontend {
         let namespace = self.namespace(&polled.namespace)?;
         let latest = call.poll_until()?;
         let queue = check::task_queue(polled.queue.as_ref(), limits)?;
+        if self.confinement().is_some() {
+            // A client could otherwise pose as the server's own worker, and falsify the results of batch jobs.
+            validate::internal_queue_access(&queue.name, "").map_err(reply::invalid_argument)?;
+        }
         check::identity(&polled.identity, limits)?;
         let longest = self.dynamic().poll_timeout(&polled.namespace, &queue.name, polled.task_type);
         let build = polled.version.as_ref().map(|version| (version.build_id.as_str(), version.use_versioning));

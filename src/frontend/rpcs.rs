@@ -2,6 +2,7 @@
 
 mod disabled;
 mod table;
+mod targets;
 
 use bristlecone_proto::API_DESCRIPTORS;
 use bristlecone_proto::entity::Rejection;
@@ -10,12 +11,16 @@ use prost::{Message, Name};
 use prost_types::FileDescriptorSet;
 
 use super::admission::AdmittedCall;
+use super::authorization::Target;
 use super::encoded::EncodedResponse;
 use super::rates::Quota;
 use super::{Call, Frontend, Result};
+use crate::auth::{Method, Requirement};
 use crate::memory::Priority;
+use crate::token::Tokens;
 
 pub(crate) use table::RPCS;
+pub(super) use targets::UnhandledRequest;
 
 /// Full protobuf name of the workflow service.
 pub(crate) const WORKFLOW_SERVICE: &str = "temporal.api.workflowservice.v1.WorkflowService";
@@ -43,7 +48,16 @@ pub(crate) struct Rpc {
     /// Name of the method, such as `StartWorkflowExecution`.
     pub name: &'static str,
     pub status: RpcStatus,
+    /// What its callers need.
+    pub requirement: Requirement,
     pub(super) action: Action,
+}
+
+impl Rpc {
+    /// Returns what authorization needs to know about the RPC.
+    pub fn method(&self) -> Method {
+        Method { service: self.service, name: self.name, requirement: self.requirement }
+    }
 }
 
 /// What the server does with a call of an RPC.
@@ -51,7 +65,7 @@ pub(crate) struct Rpc {
 pub(super) enum Action {
     /// Admits the call under the policy and runs the handler. The function is the entry point for encoded requests.
     Handle(Policy, EncodedHandler),
-    /// Rejects the call without reading its request. The function takes the name of the RPC.
+    /// Rejects the call. Its request is read only to authorize it. The function takes the name of the RPC.
     Reject(fn(&str) -> Rejection),
 }
 
@@ -102,6 +116,9 @@ pub(crate) trait RpcRequest: Message + Name + Default {
 
     /// Returns the request's namespace field, which may be empty, or `None` if the RPC concerns the whole cluster.
     fn target_namespace(&self) -> Option<&str>;
+
+    /// Returns what the call must be authorized for.
+    fn target(&self, tokens: &Tokens) -> Target<'_>;
 
     /// Runs the handler. Transports call [`AdmittedCall::handle`] instead.
     fn handle(self, frontend: Frontend, call: Call) -> impl Future<Output = Result<Self::Response>> + Send;
@@ -156,6 +173,26 @@ mod tests {
         assert_eq!(declared.symmetric_difference(&api).collect::<Vec<_>>(), Vec::<&(String, String)>::new());
     }
 
+    /// A handler gets a task token's namespace from the token, and an RPC without a handler from the first field.
+    #[test]
+    fn requests_have_the_fields_that_authorization_reads() {
+        let set = FileDescriptorSet::decode(API_DESCRIPTORS).expect("valid descriptors");
+        let table = include_str!("rpcs/table.rs");
+        for rpc in RPCS {
+            let name = format!("{}Request", rpc.name);
+            let files = set.file.iter().filter(|file| rpc.service.starts_with(file.package()));
+            let request =
+                files.flat_map(|file| &file.message_type).find(|message| message.name() == name).expect(&name);
+            let number = |name| request.field.iter().find(|field| field.name() == name).map(|field| field.number());
+            if matches!(rpc.action, Action::Reject(_)) {
+                assert!(rpc.requirement == Requirement::ClusterAdmin || number("namespace") == Some(1), "{name}");
+            } else if number("task_token").or(number("namespace_id")).is_some() {
+                let row = table.split(&format!(" {name} =>")).nth(1).and_then(|rest| rest.split('}').next());
+                assert!(row.is_some_and(|row| row.contains("target:")), "{} needs a target column", rpc.name);
+            }
+        }
+    }
+
     /// The compatibility page lists the RPCs between two markers. `BRISTLECONE_REWRITE=1` regenerates that section.
     #[test]
     fn documented_rpc_table_is_current() {
@@ -190,7 +227,7 @@ mod tests {
         let mut text = format!(
             "{} of the API's {} RPCs are served. {off} more respond as Temporal does when the feature is disabled \
              (deprecated versioning, archives, remote clusters, triggers of workflow rules); the others return \
-             `UNIMPLEMENTED`.\n\n| RPC | |\n| --- | --- |\n",
+             `UNIMPLEMENTED`.\n\n| RPC | Served | [Permission](authorization.md) |\n| --- | --- | --- |\n",
             table.len() - missing - off,
             table.len()
         );
@@ -201,7 +238,8 @@ mod tests {
                 RpcStatus::Off => "off".to_owned(),
                 RpcStatus::Unimplemented => "–".to_owned(),
             };
-            text.push_str(&format!("| {name} | {status} |\n"));
+            let rpc = RPCS.iter().find(|rpc| name.ends_with(&format!(".{}", rpc.name))).expect("it is declared");
+            text.push_str(&format!("| {name} | {status} | {} |\n", rpc.requirement));
         }
         text.trim_end().to_owned()
     }

@@ -1,21 +1,20 @@
-//! Adapts the frontend's admin handlers to the tonic service.
+//! Declares every RPC of the admin service, one row each, and adapts its handler to the tonic service.
+//!
+//! A row has the method's name, its messages, the caller's [`Requirement`], and the handler in `admin_service` with the
+//! fields of [`Arguments`] that it takes. `audit` lists the request fields that the audit log records, which must never
+//! include a secret. An RPC without a row does not compile, because the service's trait requires all methods.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer};
-use bristlecone_proto::admin::{
-    CheckVisibilityRequest, CheckVisibilityResponse, ClusterStatusRequest, ClusterStatusResponse, DrainNodeRequest,
-    DrainNodeResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, JoinNodeRequest, JoinNodeResponse,
-    LeaveNodeRequest, LeaveNodeResponse, ReleaseWorkflowRequest, ReleaseWorkflowResponse, RemoveNodeRequest,
-    RemoveNodeResponse, TransferLeaderRequest, TransferLeaderResponse, UndeleteNamespaceRequest,
-    UndeleteNamespaceResponse, UndrainNodeRequest, UndrainNodeResponse, UpgradeStatusRequest, UpgradeStatusResponse,
-};
-use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::admin::admin_service_server::{AdminService, AdminServiceServer, SERVICE_NAME};
+use bristlecone_proto::admin::*;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::service::OTHER_REQUEST_BYTES_MAX;
 use super::{headers, status};
+use crate::auth::{Caller, Claims, Method, Requirement, TargetIds};
 use crate::frontend::admin_service::{self, Admin};
 
 /// Timeout for calls that have none.
@@ -28,91 +27,68 @@ pub fn admin_server(admin: Admin) -> AdminServiceServer<Admin> {
     AdminServiceServer::new(admin).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
 }
 
-#[tonic::async_trait]
-impl AdminService for Admin {
-    async fn cluster_status(
-        &self,
-        _: Request<ClusterStatusRequest>,
-    ) -> Result<Response<ClusterStatusResponse>, Status> {
-        Ok(Response::new(admin_service::cluster_status(self).await))
-    }
+macro_rules! admin_rpcs {
+    ($(
+        $name:ident($request:ident) -> $response:ident: $requirement:ident,
+        $handler:ident($($argument:ident),*) $(, audit [$($audited:ident),*])?;
+    )*) => {
+        /// Every RPC of the admin service.
+        pub(super) static ADMIN_METHODS: &[Method] = &[$(
+            Method { service: SERVICE_NAME, name: stringify!($name), requirement: Requirement::$requirement },
+        )*];
 
-    async fn upgrade_status(
-        &self,
-        _: Request<UpgradeStatusRequest>,
-    ) -> Result<Response<UpgradeStatusResponse>, Status> {
-        Ok(Response::new(admin_service::upgrade_status(self).await))
-    }
-
-    async fn finalize_upgrade(
-        &self,
-        request: Request<FinalizeUpgradeRequest>,
-    ) -> Result<Response<FinalizeUpgradeResponse>, Status> {
-        respond(admin_service::finalize_upgrade(self, work_deadline(&request)).await)
-    }
-
-    async fn drain_node(&self, request: Request<DrainNodeRequest>) -> Result<Response<DrainNodeResponse>, Status> {
-        let deadline = work_deadline(&request);
-        respond(admin_service::drain_node(self, request.into_inner(), deadline).await)
-    }
-
-    async fn undrain_node(
-        &self,
-        request: Request<UndrainNodeRequest>,
-    ) -> Result<Response<UndrainNodeResponse>, Status> {
-        let deadline = work_deadline(&request);
-        respond(admin_service::undrain_node(self, request.into_inner(), deadline).await)
-    }
-
-    async fn leave_node(&self, request: Request<LeaveNodeRequest>) -> Result<Response<LeaveNodeResponse>, Status> {
-        let deadline = work_deadline(&request);
-        respond(admin_service::leave_node(self, request.into_inner(), deadline).await)
-    }
-
-    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<RemoveNodeResponse>, Status> {
-        let deadline = work_deadline(&request);
-        respond(admin_service::remove_node(self, request.into_inner(), deadline).await)
-    }
-
-    async fn transfer_leader(
-        &self,
-        request: Request<TransferLeaderRequest>,
-    ) -> Result<Response<TransferLeaderResponse>, Status> {
-        let deadline = work_deadline(&request);
-        respond(admin_service::transfer_leader(self, request.into_inner(), deadline).await)
-    }
-
-    async fn join_node(&self, _: Request<JoinNodeRequest>) -> Result<Response<JoinNodeResponse>, Status> {
-        respond(admin_service::join_node(self))
-    }
-
-    async fn check_visibility(
-        &self,
-        request: Request<CheckVisibilityRequest>,
-    ) -> Result<Response<CheckVisibilityResponse>, Status> {
-        let deadline = work_deadline(&request);
-        respond(admin_service::check_visibility(self, request.into_inner(), deadline).await)
-    }
-
-    async fn undelete_namespace(
-        &self,
-        request: Request<UndeleteNamespaceRequest>,
-    ) -> Result<Response<UndeleteNamespaceResponse>, Status> {
-        let deadline = work_deadline(&request);
-        respond(admin_service::undelete_namespace(self, request.into_inner(), deadline).await)
-    }
-
-    async fn release_workflow(
-        &self,
-        request: Request<ReleaseWorkflowRequest>,
-    ) -> Result<Response<ReleaseWorkflowResponse>, Status> {
-        let deadline = work_deadline(&request);
-        respond(admin_service::release_workflow(self, request.into_inner(), deadline).await)
-    }
+        #[tonic::async_trait]
+        impl AdminService for Admin {$(
+            async fn $handler(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
+                let ids = vec![$($((stringify!($audited), request.get_ref().$audited.to_string())),*)?];
+                let _arguments = begin(request, ids);
+                let outcome = admin_service::$handler(self, $(_arguments.$argument),*).await;
+                outcome.map(Response::new).map_err(status::of)
+            }
+        )*}
+    };
 }
 
-fn respond<T>(outcome: Result<T, Rejection>) -> Result<Response<T>, Status> {
-    outcome.map(Response::new).map_err(status::of)
+admin_rpcs! {
+    ClusterStatus(ClusterStatusRequest) -> ClusterStatusResponse: ClusterRead, cluster_status();
+    UpgradeStatus(UpgradeStatusRequest) -> UpgradeStatusResponse: ClusterRead, upgrade_status();
+    FinalizeUpgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse: ClusterAdmin, finalize_upgrade(deadline);
+    DrainNode(DrainNodeRequest) -> DrainNodeResponse: ClusterAdmin, drain_node(request, deadline), audit [node_id];
+    UndrainNode(UndrainNodeRequest) -> UndrainNodeResponse: ClusterAdmin,
+        undrain_node(request, deadline), audit [node_id];
+    LeaveNode(LeaveNodeRequest) -> LeaveNodeResponse: ClusterAdmin, leave_node(request, deadline), audit [node_id];
+    RemoveNode(RemoveNodeRequest) -> RemoveNodeResponse: ClusterAdmin,
+        remove_node(request, deadline), audit [node_id, force, accept_data_loss];
+    TransferLeader(TransferLeaderRequest) -> TransferLeaderResponse: ClusterAdmin,
+        transfer_leader(request, deadline), audit [group_id, node_id];
+    JoinNode(JoinNodeRequest) -> JoinNodeResponse: ClusterAdmin, join_node(), audit [seed];
+    CheckVisibility(CheckVisibilityRequest) -> CheckVisibilityResponse: ClusterAdmin,
+        check_visibility(request, deadline), audit [namespace, slot, rebuild];
+    UndeleteNamespace(UndeleteNamespaceRequest) -> UndeleteNamespaceResponse: ClusterAdmin,
+        undelete_namespace(request, deadline), audit [namespace];
+    ReleaseWorkflow(ReleaseWorkflowRequest) -> ReleaseWorkflowResponse: ClusterAdmin,
+        release_workflow(request, deadline), audit [namespace, workflow_id];
+}
+
+/// What a handler can take after the service itself.
+pub(super) struct Arguments<Q> {
+    pub request: Q,
+    /// When the handler must stop waiting.
+    deadline: Instant,
+    /// `None` if authorization is off.
+    #[allow(dead_code, reason = "for handlers that need to know their caller")]
+    claims: Option<Arc<Claims>>,
+}
+
+/// Begins the call's audit record, and unpacks the call.
+pub(super) fn begin<Q>(request: Request<Q>, mut ids: TargetIds) -> Arguments<Q> {
+    let caller = request.extensions().get::<Arc<Caller>>();
+    if let Some(caller) = caller {
+        let namespace = ids.iter().position(|(field, _)| *field == "namespace").map(|index| ids.remove(index).1);
+        caller.begin(&namespace.unwrap_or_default(), ids);
+    }
+    let claims = caller.and_then(|caller| caller.claims().cloned());
+    Arguments { deadline: work_deadline(&request), claims, request: request.into_inner() }
 }
 
 /// Returns when the handler must stop waiting, shortly before the caller's deadline.

@@ -8,6 +8,7 @@
 //! [`serve()`] accepts connections and passes their requests to an [`ApiService`]. The simulation calls the service
 //! directly, without a network.
 
+mod access;
 mod admin;
 mod codec;
 mod connections;

@@ -27,6 +27,7 @@ use tonic::body::Body;
 use super::ApiService;
 use super::connections::{Client, Socket};
 use super::lifetime::{Lifetime, Step, drain_time, limit};
+use crate::auth::RemoteAddress;
 use crate::config::{ConnectionSettings, DynamicConfig};
 use crate::listen::{FileBudget, Pool, Slot};
 
@@ -98,7 +99,8 @@ pub(super) async fn serve_with<S: GrpcService>(
         };
         if let Some(slot) = slot {
             let (service, dynamic) = (service.clone(), Arc::clone(&dynamic));
-            let connection = Connection { service, dynamic, is_reserved, stopping: stopping.subscribe() };
+            let remote = stream.peer_addr().ok().map(RemoteAddress);
+            let connection = Connection { service, dynamic, remote, is_reserved, stopping: stopping.subscribe() };
             tasks.spawn_request(connection.run(stream, slot));
         }
     };
@@ -130,6 +132,7 @@ pub(super) async fn serve_with<S: GrpcService>(
 struct Connection<S> {
     service: S,
     dynamic: Arc<DynamicConfig>,
+    remote: Option<RemoteAddress>,
     is_reserved: bool,
     /// When the listener stopped.
     stopping: watch::Receiver<Option<Instant>>,
@@ -154,7 +157,13 @@ impl<S: GrpcService> Connection<S> {
     /// Serves HTTP/2 until the connection ends. Returns whether it ended gracefully.
     async fn serve_calls(&mut self, socket: &mut Socket, client: &Client, slot: &Slot) -> bool {
         let (service, caller, is_reserved) = (self.service.clone(), client.clone(), self.is_reserved);
-        let service = hyper::service::service_fn(move |request| call(service.clone(), &caller, is_reserved, request));
+        let remote = self.remote;
+        let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
+            if let Some(remote) = remote {
+                request.extensions_mut().insert(remote);
+            }
+            call(service.clone(), &caller, is_reserved, request)
+        });
         let mut http = pin!(builder(&self.settings()).serve_connection(TokioIo::new(socket), service));
         let mut lifetime = Lifetime::new(Instant::now(), rand::random_range(0.9..=1.1));
         loop {

@@ -22,8 +22,9 @@ use tower::ServiceExt;
 
 use super::connections::{Client, Running, until_sent};
 use super::upload::Uploads;
-use super::{codec, headers, status};
-use crate::frontend::admission::{AdmittedCall, Endpoint};
+use super::{access, codec, headers, status};
+use crate::auth::{Caller, Origin};
+use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
 use crate::frontend::rpcs::{OPERATOR_SERVICE, RPCS, WORKFLOW_SERVICE};
 use crate::frontend::{Call, CallMetadata, Frontend, errors};
 use crate::memory::{Priority, Tenant};
@@ -33,6 +34,8 @@ pub(super) const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVI
 
 /// Maximum size in bytes of a request to the admin, health or reflection service.
 pub(super) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
+/// Maximum size in bytes of an anonymous request to an open method, while authorization is on.
+const GUEST_REQUEST_BYTES_MAX: usize = 1 << 10;
 
 /// All gRPC services of the API port: Temporal's API, health checks, reflection and the node's additional services.
 #[derive(Clone)]
@@ -48,7 +51,7 @@ pub struct ApiService {
 impl ApiService {
     /// Creates the service, with the additional services in `own`. The metrics recorder must already be installed.
     pub fn new(frontend: Frontend, own: Routes) -> Self {
-        let endpoints = RPCS.iter().map(|rpc| (format!("/{}/{}", rpc.service, rpc.name), Endpoint::new(rpc)));
+        let endpoints = RPCS.iter().map(|rpc| (rpc.method().path(), Endpoint::new(rpc)));
         let endpoints = Arc::new(endpoints.collect());
         let reporter = HealthReporter::new();
         // SDKs that use compression also compress their health checks.
@@ -88,17 +91,19 @@ impl ApiService {
 
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
         let Some(endpoint) = self.endpoints.get(request.uri().path()) else {
-            return Box::pin(self.serve_other_in_time(request)).await;
+            let serve = |request| self.serve_other_in_time(request);
+            return Box::pin(access::guarded(self.frontend.guard(), request, serve)).await;
         };
         let polls_end = request.extensions().get::<Client>().and_then(Client::polls_end);
-        let admission =
-            endpoint.admit(&self.frontend, &CallMetadata { polls_end, ..headers::metadata(request.headers()) });
+        let metadata = CallMetadata { polls_end, ..headers::metadata(request.headers()) };
+        let origin = Origin::of(request.headers(), request.extensions());
+        let admission = endpoint.admit(&self.frontend, &metadata, origin).await;
         admission.run(|call| self.exchange(call, request)).await
     }
 
     /// Reads the request of an admitted call, passes it to the frontend, and builds the response.
     async fn exchange(&self, call: AdmittedCall, request: http::Request<Body>) -> http::Response<Body> {
-        let (request, running) = match self.receive(request).await {
+        let (request, running) = match self.receive(request, call.is_guest()).await {
             Ok(received) => received,
             Err(status) => return status.into_http(),
         };
@@ -111,6 +116,7 @@ impl ApiService {
     async fn receive(
         &self,
         request: http::Request<Body>,
+        is_guest: bool,
     ) -> Result<(http::Request<Body>, Option<Running>), tonic::Status> {
         const ENCODING: &str = "grpc-encoding";
         let mut received = http::Request::new(Body::empty());
@@ -119,9 +125,14 @@ impl ApiService {
         if let Some(encoding) = request.headers().get(ENCODING) {
             received.headers_mut().insert(ENCODING, encoding.clone());
         }
+        if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
+            received.extensions_mut().insert(Arc::clone(caller));
+        }
+        let bytes_max = if is_guest { GUEST_REQUEST_BYTES_MAX } else { codec::REQUEST_BYTES_MAX };
         let client = request.extensions().get::<Client>().cloned();
         let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
-        *received.body_mut() = Body::new(Full::new(self.uploads.receive(connection, request.into_body()).await?));
+        *received.body_mut() =
+            Body::new(Full::new(self.uploads.receive(connection, request.into_body(), bytes_max).await?));
         Ok((received, client.map(Client::begin_call)))
     }
 
@@ -138,8 +149,10 @@ impl ApiService {
         let connection = request.extensions().get::<Client>().map_or(Tenant::NONE, Client::tenant);
         let path = request.uri().path();
         let is_stream = path.starts_with("/grpc.reflection.") || path.ends_with("/Watch");
+        let is_guest = request.extensions().get::<Arc<Caller>>().is_some_and(|caller| caller.is_guest());
         let admitted = if is_stream {
-            let charge = budget.requests.try_charge(connection, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter);
+            let tenant = if is_guest { Tenant::of(GUESTS) } else { connection };
+            let charge = budget.requests.try_charge(tenant, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter);
             charge.map(|charge| (request, charge, None)).map_err(|exhausted| status::of(exhausted.into()))
         } else {
             // Unread responses count against the connection's memory share, as for any other call.
@@ -151,7 +164,7 @@ impl ApiService {
                 Ok(charge) => Ok((request, charge, running)),
                 Err(exhausted) => Err(status::of(exhausted.into())),
             };
-            self.receive(request).await.and_then(admit)
+            self.receive(request, is_guest).await.and_then(admit)
         };
         match admitted {
             Ok((request, charge, running)) => match self.others.clone().oneshot(request).await {

@@ -1,8 +1,8 @@
 //! The API port of a node that has not finished starting, typically because it has not joined a cluster yet.
 //!
 //! # Contract
-//! Health checks get `NOT_SERVING`. `JoinNode` is served if the node is waiting for a seed. Every other call fails with
-//! `UNAVAILABLE` and the reason that `/readyz` gives.
+//! Health checks get `NOT_SERVING`. `JoinNode` is authorized, and served if the node is waiting for a seed. Every other
+//! call fails with `UNAVAILABLE` and the reason that `/readyz` gives to any caller.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -22,8 +22,10 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
+use super::{access, admin};
 use super::serve::serve_with;
 use super::service::{HEALTH_NAMES, OTHER_REQUEST_BYTES_MAX};
+use crate::auth::Guard;
 use crate::config::{DynamicConfig, Settings};
 use crate::health::Health;
 use crate::listen::host_of;
@@ -50,6 +52,8 @@ pub enum Seed {
 pub struct Unjoined {
     /// Holds the reason why the node is not ready.
     pub health: Arc<Health>,
+    /// Authorizes and records `JoinNode`.
+    pub guard: Arc<Guard>,
     /// Receives the seed from `JoinNode`.
     pub seed: watch::Sender<Seed>,
 }
@@ -79,10 +83,14 @@ impl Unjoined {
     }
 
     async fn serve_join_node(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
-        let handler = service_fn(move |request: Request<JoinNodeRequest>| ready(self.join_node(request.into_inner())));
+        let guard = Arc::clone(&self.guard);
+        let handler = service_fn(move |request: Request<JoinNodeRequest>| {
+            let ids = vec![("seed", request.get_ref().seed.clone())];
+            ready(self.join_node(admin::begin(request, ids).request))
+        });
         let codec = ProstCodec::<JoinNodeResponse, JoinNodeRequest>::default();
         let mut grpc = tonic::server::Grpc::new(codec).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
-        Ok(grpc.unary(handler, request).await)
+        Ok(access::guarded(&guard, request, |request| async move { grpc.unary(handler, request).await }).await)
     }
 
     fn join_node(&self, JoinNodeRequest { seed, .. }: JoinNodeRequest) -> Result<Response<JoinNodeResponse>, Status> {
@@ -109,7 +117,7 @@ mod tests {
     async fn gives_the_reason_and_accepts_a_seed_only_if_one_is_wanted() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
-        let node = Unjoined { health: Arc::default(), seed: watch::Sender::default() };
+        let node = Unjoined { health: Arc::default(), guard: Arc::default(), seed: watch::Sender::default() };
         let caller = async {
             let mut admin = AdminServiceClient::connect(format!("http://{address}")).await.expect("listening");
             let status = admin.cluster_status(ClusterStatusRequest {}).await.expect_err("no member");

@@ -15,7 +15,6 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::codec::REQUEST_BYTES_MAX;
 use super::status;
 use crate::memory::{Account, Charge, Exhausted, LARGE_BYTES, Priority, Tenant};
 
@@ -62,13 +61,13 @@ impl Uploads {
         Self { account, table: Mutex::default() }
     }
 
-    /// Reads a body that holds one gRPC message. A truncated or oversized message is returned as far as it was read,
-    /// and the decoder rejects it.
+    /// Reads a body that holds one gRPC message. A message that is truncated or longer than `bytes_max` is returned as
+    /// far as it was read, and the decoder rejects it.
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if memory is short or the upload was evicted, `INVALID_ARGUMENT` if the body holds more
     /// than one message, or the stream's own error.
-    pub async fn receive(&self, connection: Tenant, mut body: Body) -> Result<Bytes, Status> {
+    pub async fn receive(&self, connection: Tenant, mut body: Body, bytes_max: usize) -> Result<Bytes, Status> {
         let mut upload = self.begin(connection);
         upload.reserve(STREAM_BYTES).map_err(rejected)?;
         let mut buffer = BytesMut::new();
@@ -79,7 +78,7 @@ impl Uploads {
                 && let Some([_, length @ ..]) = buffer.first_chunk::<PREFIX_BYTES>()
             {
                 let length = u32::from_be_bytes(*length) as usize;
-                if length > REQUEST_BYTES_MAX {
+                if length > bytes_max {
                     break;
                 }
                 let whole = *declared.insert(PREFIX_BYTES + length);
@@ -177,6 +176,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::grpc::codec::REQUEST_BYTES_MAX;
     use crate::memory::{Budget, Plan};
 
     fn message(declared: usize, sent: usize) -> Full<Bytes> {
@@ -195,14 +195,18 @@ mod tests {
             let uploads = Uploads::new(account.clone());
             let mut stalled = Vec::new();
             for connection in (0..5_000).map(Tenant::numbered) {
-                let mut upload =
-                    Box::pin(tokio::task::unconstrained(uploads.receive(connection, unfinished(declared))));
+                let mut upload = Box::pin(tokio::task::unconstrained(uploads.receive(
+                    connection,
+                    unfinished(declared),
+                    REQUEST_BYTES_MAX,
+                )));
                 if (&mut upload).now_or_never().is_none() {
                     stalled.push(upload);
                 }
                 assert!(account.used() <= account.capacity());
             }
-            let whole = |bytes| uploads.receive(Tenant::of("honest"), Body::new(message(bytes, bytes)));
+            let whole =
+                |bytes| uploads.receive(Tenant::of("honest"), Body::new(message(bytes, bytes)), REQUEST_BYTES_MAX);
             assert_eq!(whole(1_000).await.expect("a small upload is admitted immediately").len(), 1_005);
             tokio::time::advance(STALLED_AFTER).await;
             assert_eq!(
@@ -218,7 +222,8 @@ mod tests {
     #[tokio::test]
     async fn bytes_beyond_the_message_are_rejected() {
         let uploads = Uploads::new(Budget::new(Plan::development()).uploads.clone());
-        let rejected = uploads.receive(Tenant::NONE, Body::new(message(10, 11))).await.expect_err("too long");
+        let rejected =
+            uploads.receive(Tenant::NONE, Body::new(message(10, 11)), REQUEST_BYTES_MAX).await.expect_err("too long");
         assert_eq!(rejected.code(), Code::InvalidArgument);
     }
 }

@@ -7,13 +7,14 @@ use bristlecone_machine::reply::code;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
 
 use super::{Env, NodeConfig, start};
+use crate::auth::Origin;
 use crate::frontend::admission::Endpoint;
 use crate::frontend::rpcs::{RPCS, RpcRequest};
 use crate::frontend::{CallMetadata, Frontend, Result};
 
 async fn call<Q: RpcRequest>(frontend: &Frontend, metadata: CallMetadata<'_>, request: Q) -> Result<Q::Response> {
     let endpoint = Endpoint::new(RPCS.iter().find(|rpc| rpc.name == Q::RPC).expect("the RPC is declared"));
-    endpoint.admit(frontend, &metadata).run(|call| call.handle(request)).await
+    endpoint.admit(frontend, &metadata, Origin::default()).await.run(|call| call.handle(request)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
 //! Serves Prometheus metrics and probes over HTTP: `/metrics`, `/healthz` (liveness) and `/readyz` (readiness).
 
+mod access;
 mod server;
 
 use std::sync::{Arc, OnceLock};
@@ -17,6 +18,7 @@ use tokio::net::TcpListener;
 
 use self::server::Renderer;
 use super::reconciler::ReconcilerContext;
+use crate::auth::Guard;
 use crate::health::Health;
 use crate::listen::FileBudget;
 use crate::memory::Budget;
@@ -51,7 +53,7 @@ impl Collector {
 ///
 /// # Errors
 /// Fails if a different metrics recorder is already installed.
-pub fn serve(listener: TcpListener, health: Arc<Health>, tasks: &Tasks) -> anyhow::Result<Collector> {
+pub fn serve(listener: TcpListener, health: Arc<Health>, guard: Arc<Guard>, tasks: &Tasks) -> anyhow::Result<Collector> {
     let handle = match RECORDER.get() {
         Some(handle) => handle.clone(),
         None => {
@@ -61,7 +63,7 @@ pub fn serve(listener: TcpListener, health: Arc<Health>, tasks: &Tasks) -> anyho
     };
     let renderer = Renderer::new(handle.clone(), tasks.clone());
     let routes = Router::new()
-        .route("/metrics", get(move || renderer.clone().render()))
+        .route("/metrics", access::guarded(get(move || renderer.clone().render()), guard))
         .route("/healthz", get(|| async { "ok" }))
         .route("/readyz", get(|State(health): State<Arc<Health>>| async move { ready(&health) }))
         .with_state(health);

@@ -15,6 +15,7 @@ mod discovery;
 mod env;
 mod feature_level;
 mod founding;
+mod guard;
 mod identity;
 mod joins;
 mod metrics;
@@ -45,6 +46,7 @@ pub use env::{Env, SystemEntropy, Tuning};
 use self::joins::{Gatekeeper, JoinHandler};
 use self::ports::Ports;
 use self::second_cluster::Callers;
+use crate::auth::Guard;
 use crate::config::DynamicConfig;
 use crate::grpc::{self, ApiService};
 use crate::health::{Disk, Health};
@@ -282,6 +284,9 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
         startup.connect(&peers)?;
     }
 
+    if let Some(audit) = &ports.guard.audit {
+        audit.set_node(&identity.node_name);
+    }
     let foundation = wiring::Foundation {
         info: NodeInfo {
             node_id: identity.node_id,
@@ -294,6 +299,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
             started: Instant::now(),
         },
         tokens: Tokens::new(&identity.token_key),
+        guard: Arc::clone(&ports.guard),
         disk: Disk::new(Arc::clone(&env.vfs), config.data_dir.as_deref()),
         health: Arc::clone(&ports.health),
         memory: Arc::clone(&memory),
@@ -424,6 +430,11 @@ impl Node {
     /// Returns the dynamic configuration.
     pub fn dynamic(&self) -> &Arc<DynamicConfig> {
         self.service.frontend().dynamic()
+    }
+
+    /// Returns the guard of client calls.
+    pub fn guard(&self) -> &Arc<Guard> {
+        self.service.frontend().guard()
     }
 
     /// Returns handles to the node's components, for tests.

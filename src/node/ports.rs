@@ -10,14 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_storage::runtime::{SystemClock, Tasks};
 use socket2::SockRef;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::timeout;
 
+use super::guard::new_guard;
 use super::metrics::{self, Collector};
 use super::{NodeConfig, advertised};
+use crate::auth::Guard;
 use crate::grpc::unjoined::{self, Seed, Unjoined};
 use crate::health::Health;
 
@@ -28,6 +30,8 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Ports {
     pub health: Arc<Health>,
+    /// Checks the calls on both ports, during and after startup.
+    pub guard: Arc<Guard>,
     /// The advertised address of the API.
     pub api_address: String,
     api: Option<TcpListener>,
@@ -43,12 +47,14 @@ impl Ports {
     /// Binds and serves the metrics port if one is configured, and the API port if `has_api_port` is set.
     ///
     /// # Errors
-    /// A port is in use, or a different metrics recorder is already installed.
+    /// A port is in use, the audit log cannot be opened, or a different metrics recorder is already installed.
     pub async fn open(config: &NodeConfig, has_api_port: bool, tasks: &Tasks) -> anyhow::Result<Self> {
         let health = Arc::new(Health::default());
+        let guard = new_guard(config, config.auth.claim_mapper.clone(), Arc::new(SystemClock))?;
+        let metrics_guard = if config.metrics_insecure { Arc::default() } else { Arc::clone(&guard) };
         // Bind the metrics port first, so that a client that reaches the API also reaches the metrics.
         let collector = match config.metrics_listen {
-            Some(address) => Some(metrics::serve(bind(address).await?, Arc::clone(&health), tasks)?),
+            Some(address) => Some(metrics::serve(bind(address).await?, Arc::clone(&health), metrics_guard, tasks)?),
             None => None,
         };
         let api = if has_api_port { Some(bind(config.listen).await?) } else { None };
@@ -58,11 +64,11 @@ impl Ports {
         if let Some(api) = &api {
             // Both servers use the same socket, so the port stays open when the real one takes over.
             let listener = TcpListener::from_std(SockRef::from(api).try_clone()?.into())?;
-            let node = Unjoined { health: Arc::clone(&health), seed: seed.clone() };
+            let node = Unjoined { health: Arc::clone(&health), guard: Arc::clone(&guard), seed: seed.clone() };
             tasks.spawn(serve_unjoined(listener, node, Arc::clone(&waiting), started, tasks.clone()));
         }
         let api_address = advertised(&config.advertise, &listens.to_string());
-        Ok(Self { health, api_address, api, collector, seed, waiting, _starting: starting })
+        Ok(Self { health, guard, api_address, api, collector, seed, waiting, _starting: starting })
     }
 
     /// Reports a step of startup that needs no other node.

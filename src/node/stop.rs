@@ -69,6 +69,9 @@ impl Node {
             reason = failure(&mut fatal, &env) => return Err(reason),
             by = drain(&ctx, &env, &service, running, delay) => by,
         };
+        if let Some(audit) = &service.frontend().guard().audit {
+            audit.flush().await;
+        }
         close_storage(&ctx, flushed_by).await;
         env.tasks.stop();
         Ok(())

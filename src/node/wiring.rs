@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, watch};
 use super::Env;
 use super::readiness::ReadinessContext;
 use super::reconciler::ReconcilerContext;
+use crate::auth::Guard;
 use crate::config::DynamicConfig;
 use crate::frontend::admin_service::Admin;
 use crate::frontend::{Backends, Frontend};
@@ -31,6 +32,7 @@ const ENTITIES_MAX: usize = 8_000;
 pub(super) struct Foundation {
     pub info: NodeInfo,
     pub tokens: Tokens,
+    pub guard: Arc<Guard>,
     pub disk: Disk,
     pub health: Arc<Health>,
     pub memory: Arc<Budget>,
@@ -55,7 +57,7 @@ pub(super) struct Components {
 
 /// Constructs the components of a node. Starts no tasks.
 pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
-    let Foundation { info, tokens, disk, health, memory, dynamic, groups, peers, view, fatal } = foundation;
+    let Foundation { info, tokens, guard, disk, health, memory, dynamic, groups, peers, view, fatal } = foundation;
     let (me, tokens, disk) = (info.node_id, Arc::new(tokens), Arc::new(disk));
     let clocks = Arc::new(Clocks::new(env.clock.clone()));
     let read_failures = ReadFailures::new(fatal);
@@ -126,6 +128,7 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
         metadata: meta.clone(),
         node: info,
         tokens,
+        guard,
         dynamic,
         health: health.clone(),
         memory,

@@ -11,6 +11,7 @@ use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
 use super::LogFormat;
+use crate::auth::AUDIT_TARGET;
 use crate::stdio::{self, Urgency};
 
 /// Longer lines are truncated. The limit leaves enough space for a backtrace.
@@ -46,6 +47,10 @@ impl Lines {
         if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone::config") {
             return true;
         }
+        // The audit log has its own limits.
+        if statement.target() == AUDIT_TARGET {
+            return true;
+        }
         let now = Instant::now();
         let mut windows = self.windows.lock();
         let (start, lines) = windows.entry(statement.callsite()).or_insert((now, 0));
@@ -65,7 +70,9 @@ impl MakeWriter<'_> for Lines {
     }
 
     fn make_writer_for(&self, statement: &Metadata<'_>) -> Line {
-        let urgency = if *statement.level() == Level::ERROR { Urgency::High } else { Urgency::Normal };
+        let is_administrative = statement.target() == AUDIT_TARGET && *statement.level() == Level::INFO;
+        let urgency =
+            if *statement.level() == Level::ERROR || is_administrative { Urgency::High } else { Urgency::Normal };
         Line { format: self.format, urgency: self.admit(statement).then_some(urgency) }
     }
 }

@@ -6,9 +6,10 @@ use bristlecone_proto::record::member::State;
 use bytes::Bytes;
 use futures::future::join_all;
 
+use super::super::Result;
 use super::{Admin, STATUS_TIMEOUT};
 
-pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
+pub(crate) async fn cluster_status(admin: &Admin) -> Result<ClusterStatusResponse> {
     let view = admin.meta.view();
     let asked = view.members().filter(|member| member.state() != State::Removed).map(|member| {
         let node = member.node_id;
@@ -25,7 +26,7 @@ pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
         failures.filter_map(|node| Some((node, admin.control.connection_failure(node)?))).collect();
     // The token signing key is secret.
     let cluster = record::Cluster { token_key: Bytes::new(), ..view.cluster.clone() };
-    ClusterStatusResponse {
+    Ok(ClusterStatusResponse {
         cluster: Some(cluster),
         members: view.members().map(|member| (**member).clone()).collect(),
         shards: view.shards().map(|shard| (**shard).clone()).collect(),
@@ -33,5 +34,5 @@ pub(crate) async fn cluster_status(admin: &Admin) -> ClusterStatusResponse {
         answered_by: admin.control.node().node_id,
         last_seen_ms,
         connection_failures,
-    }
+    })
 }

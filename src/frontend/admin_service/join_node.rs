@@ -6,7 +6,7 @@ use bristlecone_proto::admin::JoinNodeResponse;
 use super::super::Result;
 use super::Admin;
 
-pub(crate) fn join_node(admin: &Admin) -> Result<JoinNodeResponse> {
+pub(crate) async fn join_node(admin: &Admin) -> Result<JoinNodeResponse> {
     let (node, view) = (admin.control.node().node_id, admin.meta.view());
     let cluster = &view.cluster.cluster_id;
     Err(reply::failed_precondition(format!(

@@ -6,24 +6,29 @@
 //! | `types` | The request and response messages. |
 //! | `handler` | The module with `async fn handle(Frontend, Call, Request) -> Result<Response>`. |
 //! | `status` | How completely the RPC is supported; see [`RpcStatus`]. |
+//! | `permission` | What the caller needs; see [`Requirement`]. It is the same as in Temporal. |
+//! | `target` | A function of [`targets`], if the request has a task token, a namespace id or ids to audit. |
 //! | `scope` | `Namespace` if the request names an existing namespace, otherwise `Cluster`. |
 //! | `quota`, `priority`, `metadata`, `long_poll` | How calls are admitted; see [`Policy`]. |
 //!
-//! A new per-RPC property, such as a required permission, is a field of [`Policy`] and a column here.
-//!
 //! An RPC under `disabled` has no handler and returns the rejection from the named function of [`disabled`]. An RPC
-//! under `unimplemented` returns `UNIMPLEMENTED`. A test checks that the table covers the whole API.
+//! under `unimplemented` returns `UNIMPLEMENTED`. Both declare a permission too, which is checked first. A test checks
+//! that the table covers the whole API.
 
 use bristlecone_proto::temporal::api::operatorservice::v1::*;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 
 use super::{
     Action, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, RpcStatus, WORKFLOW_SERVICE, disabled,
+    targets,
 };
+use crate::auth::Requirement;
+use crate::frontend::authorization::Target;
 use crate::frontend::history::HistoryResponse;
 use crate::frontend::rates::Quota;
 use crate::frontend::{Call, Frontend, Result, encoded, errors, operator_service, workflow_service};
 use crate::memory::Priority;
+use crate::token::Tokens;
 
 macro_rules! rpcs {
     ($(
@@ -31,12 +36,13 @@ macro_rules! rpcs {
             $name:ident {
                 types: $request:ident => $response:ident,
                 handler: $handler:ident, status: $status:ident $(($missing:literal))?,
+                permission: $permission:ident, $(target: $target:ident $(($field:ident))?,)?
                 scope: $scope:ident, quota: $quota:ident $(($level:literal))?, priority: $priority:ident,
                 metadata: $metadata:ident, long_poll: $long_poll:ident,
             }
         )*}
-        disabled { $($disabled:ident: $rejection:ident,)* }
-        unimplemented { $($unimplemented:ident,)* }
+        disabled { $($disabled:ident: $disabled_permission:ident, $rejection:ident;)* }
+        unimplemented { $($unimplemented:ident: $unimplemented_permission:ident;)* }
     )*) => {
         /// Every RPC of the workflow service and the operator service.
         pub(crate) static RPCS: &[Rpc] = &[$(
@@ -44,6 +50,7 @@ macro_rules! rpcs {
                 service: $service,
                 name: stringify!($name),
                 status: RpcStatus::$status $(($missing))?,
+                requirement: Requirement::$permission,
                 action: Action::Handle(
                     Policy {
                         quota: Quota::$quota $(($level))?,
@@ -58,12 +65,14 @@ macro_rules! rpcs {
                 service: $service,
                 name: stringify!($disabled),
                 status: RpcStatus::Off,
+                requirement: Requirement::$disabled_permission,
                 action: Action::Reject(disabled::$rejection),
             },)*
             $(Rpc {
                 service: $service,
                 name: stringify!($unimplemented),
                 status: RpcStatus::Unimplemented,
+                requirement: Requirement::$unimplemented_permission,
                 action: Action::Reject(errors::unimplemented),
             },)*
         )*];
@@ -76,6 +85,11 @@ macro_rules! rpcs {
                 rpcs!(@namespace $scope self)
             }
 
+            fn target(&self, _tokens: &Tokens) -> Target<'_> {
+                let target = rpcs!(@target $(targets::$target(&(*self)$(.$field)?, _tokens))?);
+                Target { name: rpcs!(@authorized $permission self), ..target }
+            }
+
             fn handle(self, frontend: Frontend, call: Call) -> impl Future<Output = Result<$response>> + Send {
                 $handlers::$handler::handle(frontend, call, self)
             }
@@ -83,6 +97,12 @@ macro_rules! rpcs {
     };
     (@namespace Namespace $request:expr) => { Some($request.namespace.as_str()) };
     (@namespace Cluster $request:expr) => { None };
+    (@target) => { Target::default() };
+    (@target $target:expr) => { $target };
+    (@authorized NamespaceRead $request:expr) => { Some($request.namespace.as_str()) };
+    (@authorized NamespaceWrite $request:expr) => { Some($request.namespace.as_str()) };
+    (@authorized NamespaceAdmin $request:expr) => { Some($request.namespace.as_str()) };
+    (@authorized $cluster_wide:ident $request:expr) => { None };
 }
 
 rpcs! {
@@ -90,528 +110,624 @@ rpcs! {
         GetSystemInfo {
             types: GetSystemInfoRequest => GetSystemInfoResponse,
             handler: get_system_info, status: Served,
+            permission: Open,
             scope: Cluster, quota: Execution(0), priority: Normal, metadata: Cached, long_poll: Never,
         }
         GetClusterInfo {
             types: GetClusterInfoRequest => GetClusterInfoResponse,
             handler: get_cluster_info, status: Served,
+            permission: ClusterRead,
             scope: Cluster, quota: Execution(0), priority: Normal, metadata: Cached, long_poll: Never,
         }
         GetSearchAttributes {
             types: GetSearchAttributesRequest => GetSearchAttributesResponse,
             handler: get_search_attributes, status: Served,
+            permission: ClusterRead,
             scope: Cluster, quota: Execution(0), priority: Normal, metadata: Cached, long_poll: Never,
         }
         RegisterNamespace {
             types: RegisterNamespaceRequest => RegisterNamespaceResponse,
             handler: register_namespace, status: Partly("local namespaces only, no archival"),
+            permission: NamespaceAdmin,
             scope: Cluster, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
         }
         DescribeNamespace {
             types: DescribeNamespaceRequest => DescribeNamespaceResponse,
             handler: describe_namespace, status: Served,
+            permission: NamespaceRead, target: describe_namespace,
             scope: Namespace, quota: Execution(0), priority: Normal, metadata: Read, long_poll: Never,
         }
         ListNamespaces {
             types: ListNamespacesRequest => ListNamespacesResponse,
             handler: list_namespaces, status: Served,
+            permission: ClusterRead,
             scope: Cluster, quota: Execution(0), priority: Normal, metadata: Read, long_poll: Never,
         }
         UpdateNamespace {
             types: UpdateNamespaceRequest => UpdateNamespaceResponse,
             handler: update_namespace, status: Partly("local namespaces only, no archival"),
+            permission: NamespaceAdmin,
             scope: Namespace, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
         }
         DeprecateNamespace {
             types: DeprecateNamespaceRequest => DeprecateNamespaceResponse,
             handler: deprecate_namespace, status: Served,
+            permission: NamespaceAdmin,
             scope: Namespace, quota: Execution(0), priority: Normal, metadata: Write, long_poll: Never,
         }
         StartWorkflowExecution {
             types: StartWorkflowExecutionRequest => StartWorkflowExecutionResponse,
             handler: start_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Cached, long_poll: Never,
         }
         SignalWorkflowExecution {
             types: SignalWorkflowExecutionRequest => SignalWorkflowExecutionResponse,
             handler: signal_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Normal, metadata: Cached, long_poll: Never,
         }
         SignalWithStartWorkflowExecution {
             types: SignalWithStartWorkflowExecutionRequest => SignalWithStartWorkflowExecutionResponse,
             handler: signal_with_start_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Cached, long_poll: Never,
         }
         RequestCancelWorkflowExecution {
             types: RequestCancelWorkflowExecutionRequest => RequestCancelWorkflowExecutionResponse,
             handler: request_cancel_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         TerminateWorkflowExecution {
             types: TerminateWorkflowExecutionRequest => TerminateWorkflowExecutionResponse,
             handler: terminate_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
         }
         DeleteWorkflowExecution {
             types: DeleteWorkflowExecutionRequest => DeleteWorkflowExecutionResponse,
             handler: delete_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
         }
         DescribeWorkflowExecution {
             types: DescribeWorkflowExecutionRequest => DescribeWorkflowExecutionResponse,
             handler: describe_workflow_execution, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
         }
         GetWorkflowExecutionHistory {
             types: GetWorkflowExecutionHistoryRequest => HistoryResponse,
             handler: get_workflow_execution_history, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Event,
         }
         GetWorkflowExecutionHistoryReverse {
             types: GetWorkflowExecutionHistoryReverseRequest => HistoryResponse,
             handler: get_workflow_execution_history_reverse, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(4), priority: Normal, metadata: Cached, long_poll: Never,
         }
         PollWorkflowTaskQueue {
             types: PollWorkflowTaskQueueRequest => PollWorkflowTaskQueueResponse,
             handler: poll_workflow_task_queue, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Poll, metadata: Cached, long_poll: Task,
         }
         RespondWorkflowTaskCompleted {
             types: RespondWorkflowTaskCompletedRequest => RespondWorkflowTaskCompletedResponse,
             handler: respond_workflow_task_completed, status: Partly("no Nexus operations"),
+            permission: NamespaceWrite, target: commands,
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
         }
         RespondWorkflowTaskFailed {
             types: RespondWorkflowTaskFailedRequest => RespondWorkflowTaskFailedResponse,
             handler: respond_workflow_task_failed, status: Served,
+            permission: NamespaceWrite, target: workflow_task(task_token),
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
         }
         PollActivityTaskQueue {
             types: PollActivityTaskQueueRequest => PollActivityTaskQueueResponse,
             handler: poll_activity_task_queue, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Poll, metadata: Cached, long_poll: Task,
         }
         RecordActivityTaskHeartbeat {
             types: RecordActivityTaskHeartbeatRequest => RecordActivityTaskHeartbeatResponse,
             handler: record_activity_task_heartbeat, status: Served,
+            permission: NamespaceWrite, target: activity_task(task_token),
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
         }
         RecordActivityTaskHeartbeatById {
             types: RecordActivityTaskHeartbeatByIdRequest => RecordActivityTaskHeartbeatByIdResponse,
             handler: record_activity_task_heartbeat_by_id, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
         }
         RespondActivityTaskCompleted {
             types: RespondActivityTaskCompletedRequest => RespondActivityTaskCompletedResponse,
             handler: respond_activity_task_completed, status: Served,
+            permission: NamespaceWrite, target: activity_task(task_token),
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
         }
         RespondActivityTaskCompletedById {
             types: RespondActivityTaskCompletedByIdRequest => RespondActivityTaskCompletedByIdResponse,
             handler: respond_activity_task_completed_by_id, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
         }
         RespondActivityTaskFailed {
             types: RespondActivityTaskFailedRequest => RespondActivityTaskFailedResponse,
             handler: respond_activity_task_failed, status: Served,
+            permission: NamespaceWrite, target: activity_task(task_token),
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
         }
         RespondActivityTaskFailedById {
             types: RespondActivityTaskFailedByIdRequest => RespondActivityTaskFailedByIdResponse,
             handler: respond_activity_task_failed_by_id, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
         }
         RespondActivityTaskCanceled {
             types: RespondActivityTaskCanceledRequest => RespondActivityTaskCanceledResponse,
             handler: respond_activity_task_canceled, status: Served,
+            permission: NamespaceWrite, target: activity_task(task_token),
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
         }
         RespondActivityTaskCanceledById {
             types: RespondActivityTaskCanceledByIdRequest => RespondActivityTaskCanceledByIdResponse,
             handler: respond_activity_task_canceled_by_id, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
         }
         PauseActivity {
             types: PauseActivityRequest => PauseActivityResponse,
             handler: pause_activity, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         UnpauseActivity {
             types: UnpauseActivityRequest => UnpauseActivityResponse,
             handler: unpause_activity, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         ResetActivity {
             types: ResetActivityRequest => ResetActivityResponse,
             handler: reset_activity, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         UpdateActivityOptions {
             types: UpdateActivityOptionsRequest => UpdateActivityOptionsResponse,
             handler: update_activity_options, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         CreateWorkflowRule {
             types: CreateWorkflowRuleRequest => CreateWorkflowRuleResponse,
             handler: create_workflow_rule, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
         }
         DescribeWorkflowRule {
             types: DescribeWorkflowRuleRequest => DescribeWorkflowRuleResponse,
             handler: describe_workflow_rule, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Read, long_poll: Never,
         }
         DeleteWorkflowRule {
             types: DeleteWorkflowRuleRequest => DeleteWorkflowRuleResponse,
             handler: delete_workflow_rule, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
         }
         ListWorkflowRules {
             types: ListWorkflowRulesRequest => ListWorkflowRulesResponse,
             handler: list_workflow_rules, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Read, long_poll: Never,
         }
         PauseWorkflowExecution {
             types: PauseWorkflowExecutionRequest => PauseWorkflowExecutionResponse,
             handler: pause_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         UnpauseWorkflowExecution {
             types: UnpauseWorkflowExecutionRequest => UnpauseWorkflowExecutionResponse,
             handler: unpause_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         UpdateWorkflowExecutionOptions {
             types: UpdateWorkflowExecutionOptionsRequest => UpdateWorkflowExecutionOptionsResponse,
             handler: update_workflow_execution_options, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         StartActivityExecution {
             types: StartActivityExecutionRequest => StartActivityExecutionResponse,
             handler: start_activity_execution, status: Partly("no completion callbacks"),
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Cached, long_poll: Never,
         }
         DescribeActivityExecution {
             types: DescribeActivityExecutionRequest => DescribeActivityExecutionResponse,
             handler: describe_activity_execution, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Event,
         }
         PollActivityExecution {
             types: PollActivityExecutionRequest => PollActivityExecutionResponse,
             handler: poll_activity_execution, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(4), priority: Waiter, metadata: Cached, long_poll: Event,
         }
         ListActivityExecutions {
             types: ListActivityExecutionsRequest => ListActivityExecutionsResponse,
             handler: list_activity_executions, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
         }
         CountActivityExecutions {
             types: CountActivityExecutionsRequest => CountActivityExecutionsResponse,
             handler: count_activity_executions, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
         }
         RequestCancelActivityExecution {
             types: RequestCancelActivityExecutionRequest => RequestCancelActivityExecutionResponse,
             handler: request_cancel_activity_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         TerminateActivityExecution {
             types: TerminateActivityExecutionRequest => TerminateActivityExecutionResponse,
             handler: terminate_activity_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
         }
         DeleteActivityExecution {
             types: DeleteActivityExecutionRequest => DeleteActivityExecutionResponse,
             handler: delete_activity_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
         }
         PauseActivityExecution {
             types: PauseActivityExecutionRequest => PauseActivityExecutionResponse,
             handler: pause_activity_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         UnpauseActivityExecution {
             types: UnpauseActivityExecutionRequest => UnpauseActivityExecutionResponse,
             handler: unpause_activity_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         ResetActivityExecution {
             types: ResetActivityExecutionRequest => ResetActivityExecutionResponse,
             handler: reset_activity_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         UpdateActivityExecutionOptions {
             types: UpdateActivityExecutionOptionsRequest => UpdateActivityExecutionOptionsResponse,
             handler: update_activity_execution_options, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         UpdateWorkflowExecution {
             types: UpdateWorkflowExecutionRequest => UpdateWorkflowExecutionResponse,
             handler: update_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Waiter, metadata: Cached, long_poll: Event,
         }
         PollWorkflowExecutionUpdate {
             types: PollWorkflowExecutionUpdateRequest => PollWorkflowExecutionUpdateResponse,
             handler: poll_workflow_execution_update, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(4), priority: Waiter, metadata: Cached, long_poll: Event,
         }
         ExecuteMultiOperation {
             types: ExecuteMultiOperationRequest => ExecuteMultiOperationResponse,
             handler: execute_multi_operation, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Waiter, metadata: Cached, long_poll: Event,
         }
         ResetWorkflowExecution {
             types: ResetWorkflowExecutionRequest => ResetWorkflowExecutionResponse,
             handler: reset_workflow_execution, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         QueryWorkflow {
             types: QueryWorkflowRequest => QueryWorkflowResponse,
             handler: query_workflow, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(3), priority: Waiter, metadata: Cached, long_poll: Event,
         }
         RespondQueryTaskCompleted {
             types: RespondQueryTaskCompletedRequest => RespondQueryTaskCompletedResponse,
             handler: respond_query_task_completed, status: Served,
+            permission: NamespaceWrite, target: query_task(task_token),
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
         }
         ResetStickyTaskQueue {
             types: ResetStickyTaskQueueRequest => ResetStickyTaskQueueResponse,
             handler: reset_sticky_task_queue, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Normal, metadata: Cached, long_poll: Never,
         }
         PollNexusTaskQueue {
             types: PollNexusTaskQueueRequest => PollNexusTaskQueueResponse,
             handler: poll_nexus_task_queue, status: Partly("always empty: there are no Nexus tasks"),
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Poll, metadata: Cached, long_poll: Task,
         }
         ShutdownWorker {
             types: ShutdownWorkerRequest => ShutdownWorkerResponse,
             handler: shutdown_worker, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Normal, metadata: Cached, long_poll: Never,
         }
         RecordWorkerHeartbeat {
             types: RecordWorkerHeartbeatRequest => RecordWorkerHeartbeatResponse,
             handler: record_worker_heartbeat, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Normal, metadata: Cached, long_poll: Never,
         }
         ListWorkers {
             types: ListWorkersRequest => ListWorkersResponse,
             handler: list_workers, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Cached, long_poll: Never,
         }
         CountWorkers {
             types: CountWorkersRequest => CountWorkersResponse,
             handler: count_workers, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Cached, long_poll: Never,
         }
         DescribeWorker {
             types: DescribeWorkerRequest => DescribeWorkerResponse,
             handler: describe_worker, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Cached, long_poll: Never,
         }
         ListWorkflowExecutions {
             types: ListWorkflowExecutionsRequest => ListWorkflowExecutionsResponse,
             handler: list_workflow_executions, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
         }
         ScanWorkflowExecutions {
             types: ScanWorkflowExecutionsRequest => ScanWorkflowExecutionsResponse,
             handler: scan_workflow_executions, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
         }
         ListOpenWorkflowExecutions {
             types: ListOpenWorkflowExecutionsRequest => ListOpenWorkflowExecutionsResponse,
             handler: list_open_workflow_executions, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Cached, long_poll: Never,
         }
         ListClosedWorkflowExecutions {
             types: ListClosedWorkflowExecutionsRequest => ListClosedWorkflowExecutionsResponse,
             handler: list_closed_workflow_executions, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Cached, long_poll: Never,
         }
         ListArchivedWorkflowExecutions {
             types: ListArchivedWorkflowExecutionsRequest => ListArchivedWorkflowExecutionsResponse,
             handler: list_archived_workflow_executions, status: Off,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Cached, long_poll: Never,
         }
         CountWorkflowExecutions {
             types: CountWorkflowExecutionsRequest => CountWorkflowExecutionsResponse,
             handler: count_workflow_executions, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
         }
         StartBatchOperation {
             types: StartBatchOperationRequest => StartBatchOperationResponse,
             handler: start_batch_operation, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Read, long_poll: Never,
         }
         StopBatchOperation {
             types: StopBatchOperationRequest => StopBatchOperationResponse,
             handler: stop_batch_operation, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         DescribeBatchOperation {
             types: DescribeBatchOperationRequest => DescribeBatchOperationResponse,
             handler: describe_batch_operation, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
         }
         ListBatchOperations {
             types: ListBatchOperationsRequest => ListBatchOperationsResponse,
             handler: list_batch_operations, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Cached, long_poll: Never,
         }
         DescribeTaskQueue {
             types: DescribeTaskQueueRequest => DescribeTaskQueueResponse,
             handler: describe_task_queue, status: Partly("no versions"),
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
         }
         UpdateTaskQueueConfig {
             types: UpdateTaskQueueConfigRequest => UpdateTaskQueueConfigResponse,
             handler: update_task_queue_config, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Metadata, priority: Normal, metadata: Cached, long_poll: Never,
         }
         ListTaskQueuePartitions {
             types: ListTaskQueuePartitionsRequest => ListTaskQueuePartitionsResponse,
             handler: list_task_queue_partitions, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
         }
         CreateSchedule {
             types: CreateScheduleRequest => CreateScheduleResponse,
             handler: create_schedule, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Cached, long_poll: Never,
         }
         DescribeSchedule {
             types: DescribeScheduleRequest => DescribeScheduleResponse,
             handler: describe_schedule, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
         }
         UpdateSchedule {
             types: UpdateScheduleRequest => UpdateScheduleResponse,
             handler: update_schedule, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         PatchSchedule {
             types: PatchScheduleRequest => PatchScheduleResponse,
             handler: patch_schedule, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         ListScheduleMatchingTimes {
             types: ListScheduleMatchingTimesRequest => ListScheduleMatchingTimesResponse,
             handler: list_schedule_matching_times, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
         }
         DeleteSchedule {
             types: DeleteScheduleRequest => DeleteScheduleResponse,
             handler: delete_schedule, status: Served,
+            permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
         }
         ListSchedules {
             types: ListSchedulesRequest => ListSchedulesResponse,
             handler: list_schedules, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
         }
         CountSchedules {
             types: CountSchedulesRequest => CountSchedulesResponse,
             handler: count_schedules, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
         }
     } disabled {
-        UpdateWorkerBuildIdCompatibility: version_sets,
-        GetWorkerBuildIdCompatibility: version_sets,
-        UpdateWorkerVersioningRules: versioning_rules,
-        GetWorkerVersioningRules: versioning_rules,
-        GetWorkerTaskReachability: versioning_rules,
-        DescribeDeployment: deployments,
-        ListDeployments: deployments,
-        GetDeploymentReachability: deployments,
-        GetCurrentDeployment: deployments,
-        SetCurrentDeployment: deployments,
-        FetchWorkerConfig: worker_commands,
-        UpdateWorkerConfig: worker_commands,
-        TriggerWorkflowRule: not_supported,
+        UpdateWorkerBuildIdCompatibility: NamespaceWrite, version_sets;
+        GetWorkerBuildIdCompatibility: NamespaceRead, version_sets;
+        UpdateWorkerVersioningRules: NamespaceWrite, versioning_rules;
+        GetWorkerVersioningRules: NamespaceRead, versioning_rules;
+        GetWorkerTaskReachability: NamespaceRead, versioning_rules;
+        DescribeDeployment: NamespaceRead, deployments;
+        ListDeployments: NamespaceRead, deployments;
+        GetDeploymentReachability: NamespaceRead, deployments;
+        GetCurrentDeployment: NamespaceRead, deployments;
+        SetCurrentDeployment: NamespaceWrite, deployments;
+        FetchWorkerConfig: NamespaceRead, worker_commands;
+        UpdateWorkerConfig: NamespaceWrite, worker_commands;
+        TriggerWorkflowRule: NamespaceWrite, not_supported;
     } unimplemented {
-        DescribeWorkerDeploymentVersion,
-        SetWorkerDeploymentCurrentVersion,
-        DescribeWorkerDeployment,
-        DeleteWorkerDeployment,
-        DeleteWorkerDeploymentVersion,
-        SetWorkerDeploymentRampingVersion,
-        ListWorkerDeployments,
-        CreateWorkerDeployment,
-        CreateWorkerDeploymentVersion,
-        UpdateWorkerDeploymentVersionComputeConfig,
-        ValidateWorkerDeploymentVersionComputeConfig,
-        UpdateWorkerDeploymentVersionMetadata,
-        SetWorkerDeploymentManager,
-        RespondNexusTaskCompleted,
-        RespondNexusTaskFailed,
-        StartNexusOperationExecution,
-        DescribeNexusOperationExecution,
-        PollNexusOperationExecution,
-        ListNexusOperationExecutions,
-        CountNexusOperationExecutions,
-        RequestCancelNexusOperationExecution,
-        TerminateNexusOperationExecution,
-        DeleteNexusOperationExecution,
-        PollWorkflowExecutionTimeSkipping,
+        DescribeWorkerDeploymentVersion: NamespaceRead;
+        SetWorkerDeploymentCurrentVersion: NamespaceWrite;
+        DescribeWorkerDeployment: NamespaceRead;
+        DeleteWorkerDeployment: NamespaceWrite;
+        DeleteWorkerDeploymentVersion: NamespaceWrite;
+        SetWorkerDeploymentRampingVersion: NamespaceWrite;
+        ListWorkerDeployments: NamespaceRead;
+        CreateWorkerDeployment: NamespaceWrite;
+        CreateWorkerDeploymentVersion: NamespaceWrite;
+        UpdateWorkerDeploymentVersionComputeConfig: NamespaceWrite;
+        ValidateWorkerDeploymentVersionComputeConfig: NamespaceRead;
+        UpdateWorkerDeploymentVersionMetadata: NamespaceWrite;
+        SetWorkerDeploymentManager: NamespaceWrite;
+        RespondNexusTaskCompleted: NamespaceWrite;
+        RespondNexusTaskFailed: NamespaceWrite;
+        StartNexusOperationExecution: NamespaceWrite;
+        DescribeNexusOperationExecution: NamespaceRead;
+        PollNexusOperationExecution: NamespaceRead;
+        ListNexusOperationExecutions: NamespaceRead;
+        CountNexusOperationExecutions: NamespaceRead;
+        RequestCancelNexusOperationExecution: NamespaceWrite;
+        TerminateNexusOperationExecution: NamespaceWrite;
+        DeleteNexusOperationExecution: NamespaceWrite;
+        PollWorkflowExecutionTimeSkipping: NamespaceRead;
     }
 
     OPERATOR_SERVICE in operator_service {
         AddSearchAttributes {
             types: AddSearchAttributesRequest => AddSearchAttributesResponse,
             handler: add_search_attributes, status: Served,
+            permission: NamespaceAdmin, target: added_attributes,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
         }
         RemoveSearchAttributes {
             types: RemoveSearchAttributesRequest => RemoveSearchAttributesResponse,
             handler: remove_search_attributes, status: Served,
+            permission: NamespaceAdmin, target: removed_attributes,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
         }
         ListSearchAttributes {
             types: ListSearchAttributesRequest => ListSearchAttributesResponse,
             handler: list_search_attributes, status: Served,
+            permission: NamespaceRead,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Read, long_poll: Never,
         }
         DeleteNamespace {
             types: DeleteNamespaceRequest => DeleteNamespaceResponse,
             handler: delete_namespace, status: Served,
+            permission: NamespaceAdmin, target: delete_namespace,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
         }
         ListClusters {
             types: ListClustersRequest => ListClustersResponse,
             handler: list_clusters, status: Served,
+            permission: ClusterAdmin,
             scope: Cluster, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
         }
         CreateNexusEndpoint {
             types: CreateNexusEndpointRequest => CreateNexusEndpointResponse,
             handler: create_nexus_endpoint, status: Served,
+            permission: ClusterAdmin, target: created_endpoint,
             scope: Cluster, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
         }
         UpdateNexusEndpoint {
             types: UpdateNexusEndpointRequest => UpdateNexusEndpointResponse,
             handler: update_nexus_endpoint, status: Served,
+            permission: ClusterAdmin, target: updated_endpoint,
             scope: Cluster, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
         }
         DeleteNexusEndpoint {
             types: DeleteNexusEndpointRequest => DeleteNexusEndpointResponse,
             handler: delete_nexus_endpoint, status: Served,
+            permission: ClusterAdmin, target: deleted_endpoint,
             scope: Cluster, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
         }
         GetNexusEndpoint {
             types: GetNexusEndpointRequest => GetNexusEndpointResponse,
             handler: get_nexus_endpoint, status: Served,
+            permission: ClusterAdmin,
             scope: Cluster, quota: Execution(2), priority: Normal, metadata: Read, long_poll: Never,
         }
         ListNexusEndpoints {
             types: ListNexusEndpointsRequest => ListNexusEndpointsResponse,
             handler: list_nexus_endpoints, status: Served,
+            permission: ClusterAdmin,
             scope: Cluster, quota: Execution(2), priority: Normal, metadata: Read, long_poll: Never,
         }
     } disabled {
-        RemoveRemoteCluster: remote_clusters,
+        RemoveRemoteCluster: ClusterAdmin, remote_clusters;
     } unimplemented {
-        AddOrUpdateRemoteCluster,
+        AddOrUpdateRemoteCluster: ClusterAdmin;
     }
 }

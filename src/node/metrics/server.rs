@@ -17,6 +17,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 use tower::ServiceExt;
 
+use crate::auth::RemoteAddress;
 use crate::listen::{FileBudget, Pool, Slot, State};
 
 /// Timeout for receiving the request line and headers.
@@ -45,7 +46,11 @@ pub(super) async fn accept_all(listener: TcpListener, routes: Router, tasks: Tas
 }
 
 async fn serve_connection(stream: TcpStream, routes: Router, slot: &Slot) {
-    let service = hyper::service::service_fn(|request: http::Request<hyper::body::Incoming>| {
+    let remote = stream.peer_addr().ok().map(RemoteAddress);
+    let service = hyper::service::service_fn(|mut request: http::Request<hyper::body::Incoming>| {
+        if let Some(remote) = remote {
+            request.extensions_mut().insert(remote);
+        }
         slot.usage().set(State::IdleSince(Instant::now()));
         routes.clone().oneshot(request)
     });

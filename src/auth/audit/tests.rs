@@ -1,0 +1,68 @@
+//! Tests of the audit log's limits.
+
+use bristlecone_storage::runtime::SystemClock;
+use serde_json::Value;
+
+use super::*;
+
+const METHOD: Method = Method { service: "Admin", name: "DrainNode", requirement: Requirement::ClusterAdmin };
+
+fn open(path: &Path) -> AuditLog {
+    AuditLog::open(Some(path), Arc::new(SystemClock)).expect("the file opens")
+}
+
+fn event<'a>(outcome: Outcome, claims: Option<&'a Claims>, namespace: &'a str) -> Event<'a> {
+    Event { outcome, method: METHOD, claims, remote: None, namespace, ids: &[], reason: "" }
+}
+
+/// Waits until `is_done`. A flush alone may time out on a busy machine.
+async fn flush_until(log: &AuditLog, is_done: impl Fn() -> bool) {
+    let deadline = Instant::now() + std::time::Duration::from_secs(60);
+    while !is_done() {
+        assert!(Instant::now() < deadline, "the records were not written");
+        log.flush().await;
+    }
+}
+
+#[tokio::test]
+async fn a_flood_of_denials_is_bounded_and_displaces_nothing() {
+    const FLOOD: u64 = 20_000;
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let (log, claims) = (open(file.path()), Claims::default());
+    for _ in 0..FLOOD {
+        log.record(&event(Outcome::Denied, None, "flood"));
+    }
+    log.record(&event(Outcome::Denied, Some(&claims), &"\n\"é".repeat(1 << 20)));
+    log.record(&event(Outcome::Ok, Some(&claims), "last"));
+    let read = || std::fs::read_to_string(file.path()).expect("readable");
+    flush_until(&log, || read().contains("last") && read().ends_with('\n')).await;
+
+    let text = read();
+    assert!(text.lines().all(|line| line.len() < 1_000));
+    let records: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let dropped: u64 = records.iter().filter_map(|record| record["dropped_before"].as_u64()).sum();
+    assert!(dropped > FLOOD / 2);
+    assert_eq!(records.len() as u64 + dropped, FLOOD + 2);
+    assert!(records[records.len() - 2]["namespace"].as_str().is_some_and(|name| name.ends_with('…')));
+}
+
+#[tokio::test]
+async fn a_large_file_takes_only_administrative_records() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    file.as_file().set_len(file::DENIALS_FILE_BYTES_MAX).expect("a sparse file");
+    let log = open(file.path());
+    log.record(&event(Outcome::Denied, None, ""));
+    flush_until(&log, || log.dropped.0.load(Ordering::Relaxed) == 1).await;
+    log.record(&event(Outcome::Ok, None, ""));
+    flush_until(&log, || file.as_file().metadata().expect("it exists").len() > file::DENIALS_FILE_BYTES_MAX).await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_full_disk_drops_and_counts_records() {
+    let log = open(Path::new("/dev/full"));
+    for _ in 0..3 {
+        log.record(&event(Outcome::Ok, None, ""));
+    }
+    flush_until(&log, || log.dropped.0.load(Ordering::Relaxed) == 3).await;
+}

@@ -1,0 +1,261 @@
+//! Combines the claim mapper, the authorizer and the audit log into the checks that every client call passes.
+//!
+//! # Contract
+//! 1. [`Guard::authenticate`] runs before the request is read, and returns the [`Caller`].
+//! 2. [`Caller::authorize`] runs once the namespace is known, before the call uses any shared resource.
+//! 3. [`Caller::begin`] and [`Caller::finish`] record an administrative call and its outcome. A call that is dropped
+//!    between the two is recorded as interrupted.
+//!
+//! Every [`Refusal`] has already been counted, and recorded if it is a denial.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
+use parking_lot::Mutex;
+
+use super::audit::{AuditLog, Event, Outcome, bounded};
+use super::default_authorizer::NO_CREDENTIALS;
+use super::{AuthError, Authorizer, CallTarget, ClaimMapper, Claims, Credentials, Decision, Method, Requirement};
+use crate::tls::ClientCertificate;
+
+/// How long the claim mapper may take. The call has no other time limit until it is authenticated.
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longest reason for a denial. Reasons may quote the request.
+const REASON_BYTES_MAX: usize = 512;
+
+/// Checks and records the calls of one node. The default allows everything and records nothing.
+#[derive(Debug, Default)]
+pub struct Guard {
+    /// `None` if every caller is anonymous.
+    pub mapper: Option<Arc<dyn ClaimMapper>>,
+    /// `None` if every call is allowed.
+    pub authorizer: Option<Arc<dyn Authorizer>>,
+    /// `None` if nothing is recorded.
+    pub audit: Option<AuditLog>,
+}
+
+/// The address of a connection's peer. Listeners attach it to each request as an extension.
+#[derive(Debug, Clone, Copy)]
+pub struct RemoteAddress(pub SocketAddr);
+
+/// Where a call comes from, and what it presents.
+#[derive(Clone, Copy, Default)]
+pub struct Origin<'a> {
+    /// The credentials of the call and its connection.
+    pub credentials: Credentials<'a>,
+    /// The peer's address. `None` for an in-process call.
+    pub remote: Option<SocketAddr>,
+}
+
+/// The authenticated caller of one call.
+#[derive(Debug)]
+pub struct Caller {
+    guard: Arc<Guard>,
+    method: Method,
+    claims: Option<Arc<Claims>>,
+    remote: Option<SocketAddr>,
+    /// Set while an administrative call runs.
+    running: Mutex<Option<Running>>,
+}
+
+/// The ids of what an administrative call acts on, by the name of their field.
+pub type TargetIds = Vec<(&'static str, String)>;
+
+/// Why a call may not proceed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Refusal {
+    /// The credentials are missing or invalid.
+    Unauthenticated(String),
+    /// The caller lacks a permission.
+    Forbidden(String),
+    /// The credentials cannot be checked now.
+    Unavailable(String),
+}
+
+#[derive(Debug)]
+struct Running {
+    namespace: String,
+    ids: TargetIds,
+}
+
+impl Guard {
+    /// Returns whether calls need authorization.
+    pub fn is_enforcing(&self) -> bool {
+        self.authorizer.is_some()
+    }
+
+    /// Identifies the caller of `method`. Returns `None` if the call needs neither authorization nor an audit record.
+    ///
+    /// # Errors
+    /// The credentials are invalid or cannot be checked, or there are none and no request could make up for that.
+    pub async fn authenticate(
+        self: &Arc<Self>,
+        method: Method,
+        origin: Origin<'_>,
+    ) -> Result<Option<Arc<Caller>>, Refusal> {
+        if !self.watches(method) {
+            return Ok(None);
+        }
+        let mut caller =
+            Caller { guard: Arc::clone(self), method, claims: None, remote: origin.remote, running: Mutex::default() };
+        match self.claims(origin.credentials).await {
+            Ok(claims) => caller.claims = claims,
+            Err(_) if method.requirement == Requirement::Open => {}
+            Err(AuthError::Invalid(reason)) => {
+                return Err(Refusal::Unauthenticated(caller.record_denial("invalid_credentials", "", &reason)));
+            }
+            Err(AuthError::Unavailable(reason)) => {
+                metrics::counter!("service_errors_authorize_failed", "operation" => method.name).increment(1);
+                return Err(Refusal::Unavailable(reason));
+            }
+        }
+        if caller.claims.is_none() && self.needs_credentials(method) {
+            return Err(caller.deny("", NO_CREDENTIALS));
+        }
+        Ok(Some(Arc::new(caller)))
+    }
+
+    /// Authenticates and authorizes a call that concerns no namespace.
+    ///
+    /// # Errors
+    /// As for [`Guard::authenticate`] and [`Caller::authorize`].
+    pub async fn admit(self: &Arc<Self>, method: Method, origin: Origin<'_>) -> Result<Option<Arc<Caller>>, Refusal> {
+        let Some(caller) = self.authenticate(method, origin).await? else { return Ok(None) };
+        caller.authorize("").await.map(|()| Some(caller))
+    }
+
+    /// Returns whether calls of `method` are authorized or recorded.
+    fn watches(&self, method: Method) -> bool {
+        self.is_enforcing() || (self.audit.is_some() && method.requirement.is_administrative())
+    }
+
+    async fn claims(&self, credentials: Credentials<'_>) -> Result<Option<Arc<Claims>>, AuthError> {
+        let Some(mapper) = &self.mapper else { return Ok(None) };
+        let claims = tokio::time::timeout(AUTHENTICATION_TIMEOUT, mapper.claims(credentials)).await;
+        claims.unwrap_or_else(|_| Err(AuthError::Unavailable("checking the credentials timed out; retry".to_owned())))
+    }
+
+    fn needs_credentials(&self, method: Method) -> bool {
+        self.authorizer.as_ref().is_some_and(|authorizer| {
+            let is_open = method.requirement == Requirement::Open;
+            method.requirement == Requirement::Authenticated || !(is_open || authorizer.may_allow_anonymous())
+        })
+    }
+}
+
+impl<'a> Origin<'a> {
+    /// Reads the origin from an HTTP request's headers, and from the extensions that its listener attached.
+    pub fn of(headers: &'a http::HeaderMap, extensions: &'a http::Extensions) -> Self {
+        let header = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+        let credentials = Credentials {
+            authorization: header("authorization"),
+            extras: header("authorization-extras"),
+            certificate: extensions.get::<Arc<ClientCertificate>>().map(Arc::as_ref),
+        };
+        Self { credentials, remote: extensions.get::<RemoteAddress>().map(|remote| remote.0) }
+    }
+}
+
+impl Caller {
+    /// Returns the method that is being called.
+    pub fn method(&self) -> Method {
+        self.method
+    }
+
+    /// Returns the caller's claims, or `None` if it is anonymous.
+    pub fn claims(&self) -> Option<&Arc<Claims>> {
+        self.claims.as_ref()
+    }
+
+    /// Returns whether this is an anonymous call of an open method. Such calls get minimal resources.
+    pub fn is_guest(&self) -> bool {
+        self.claims.is_none() && self.method.requirement == Requirement::Open
+    }
+
+    /// Checks that the caller may make this call in `namespace`, which is empty if there is none.
+    ///
+    /// # Errors
+    /// The authorizer denies the call.
+    pub async fn authorize(&self, namespace: &str) -> Result<(), Refusal> {
+        match self.decide(self.method.name, namespace).await {
+            Decision::Allow => Ok(()),
+            Decision::Deny(reason) => Err(self.deny(namespace, &reason)),
+        }
+    }
+
+    /// Asks the authorizer about `method`, which has the same service and permission as this call. Records nothing.
+    pub async fn decide(&self, method: &str, namespace: &str) -> Decision {
+        let (Some(authorizer), Some(permission)) = (&self.guard.authorizer, self.method.requirement.permission())
+        else {
+            return Decision::Allow;
+        };
+        let target = CallTarget { service: self.method.service, method, namespace, permission };
+        authorizer.authorize(self.claims.as_deref(), target).await
+    }
+
+    /// Records that the call is denied in `namespace`. Only `reason` is sent to the caller.
+    pub fn deny(&self, namespace: &str, reason: &str) -> Refusal {
+        match self.claims {
+            Some(_) => Refusal::Forbidden(self.record_denial("forbidden", namespace, reason)),
+            None => Refusal::Unauthenticated(self.record_denial("no_credentials", namespace, reason)),
+        }
+    }
+
+    /// Notes what an authorized call acts on. Does nothing unless the call is administrative.
+    pub fn begin(&self, namespace: &str, ids: TargetIds) {
+        if self.method.requirement.is_administrative() {
+            *self.running.lock() = Some(Running { namespace: namespace.to_owned(), ids });
+        }
+    }
+
+    /// Records the outcome of a call that has [begun](Self::begin). `failure` returns its `google.rpc.Code` if it
+    /// failed. The error message is not recorded, because it may quote the request.
+    pub fn finish(&self, failure: impl FnOnce() -> Option<i32>) {
+        let Some(Running { namespace, ids }) = self.running.lock().take() else { return };
+        match failure() {
+            None => self.record(Outcome::Ok, &namespace, &ids, ""),
+            Some(code) => self.record(Outcome::Failed, &namespace, &ids, &format!("{:?}", tonic::Code::from_i32(code))),
+        }
+    }
+
+    /// Counts and records a denial, and returns the reason within its size limit.
+    fn record_denial(&self, cause: &'static str, namespace: &str, reason: &str) -> String {
+        let reason = bounded(reason, REASON_BYTES_MAX);
+        metrics::counter!("service_errors_unauthorized", "operation" => self.method.name, "cause" => cause)
+            .increment(1);
+        self.record(Outcome::Denied, namespace, &[], &reason);
+        reason
+    }
+
+    fn record(&self, outcome: Outcome, namespace: &str, ids: &[(&'static str, String)], reason: &str) {
+        if let Some(audit) = &self.guard.audit {
+            let (method, claims, remote) = (self.method, self.claims.as_deref(), self.remote);
+            audit.record(&Event { outcome, method, claims, remote, namespace, ids, reason });
+        }
+    }
+}
+
+impl Drop for Caller {
+    fn drop(&mut self) {
+        if let Some(Running { namespace, ids }) = self.running.get_mut().take() {
+            self.record(Outcome::Interrupted, &namespace, &ids, "");
+        }
+    }
+}
+
+impl From<Refusal> for Rejection {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Unauthenticated(reason) | Refusal::Forbidden(reason) => reply::with_detail(
+                code::PERMISSION_DENIED,
+                "Request unauthorized.",
+                &PermissionDeniedFailure { reason },
+            ),
+            Refusal::Unavailable(reason) => reply::plain(code::UNAVAILABLE, reason),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! What each method of the API declares about its callers.
+
+use std::fmt;
+
+use super::{Access, Permission, Scope};
+
+/// What a caller needs in order to call a method.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Requirement {
+    /// Nothing. Invalid credentials are ignored.
+    Open,
+    /// Valid credentials, with or without roles.
+    Authenticated,
+    /// Read access to the namespace that the call acts on.
+    NamespaceRead,
+    /// Write access to that namespace.
+    NamespaceWrite,
+    /// Admin access to that namespace.
+    NamespaceAdmin,
+    /// Read access to the cluster.
+    ClusterRead,
+    /// Admin access to the cluster.
+    ClusterAdmin,
+}
+
+/// An RPC or an HTTP route.
+#[derive(Debug, Clone, Copy)]
+pub struct Method {
+    /// Full protobuf name of the service.
+    pub service: &'static str,
+    /// Name of the method, such as `StartWorkflowExecution`.
+    pub name: &'static str,
+    /// What its callers need.
+    pub requirement: Requirement,
+}
+
+impl Requirement {
+    /// Returns the permission to ask the authorizer for, or `None` if the authorizer is not asked.
+    pub fn permission(self) -> Option<Permission> {
+        let (scope, access) = match self {
+            Self::Open | Self::Authenticated => return None,
+            Self::NamespaceRead => (Scope::Namespace, Access::Read),
+            Self::NamespaceWrite => (Scope::Namespace, Access::Write),
+            Self::NamespaceAdmin => (Scope::Namespace, Access::Admin),
+            Self::ClusterRead => (Scope::Cluster, Access::Read),
+            Self::ClusterAdmin => (Scope::Cluster, Access::Admin),
+        };
+        Some(Permission { scope, access })
+    }
+
+    /// Returns whether calls are recorded in the audit log even if they are allowed.
+    pub fn is_administrative(self) -> bool {
+        self.permission().is_some_and(|permission| permission.access == Access::Admin)
+    }
+}
+
+impl fmt::Display for Requirement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Open => "none",
+            Self::Authenticated => "any credentials",
+            Self::NamespaceRead => "namespace read",
+            Self::NamespaceWrite => "namespace write",
+            Self::NamespaceAdmin => "namespace admin",
+            Self::ClusterRead => "cluster read",
+            Self::ClusterAdmin => "cluster admin",
+        })
+    }
+}
+
+impl Method {
+    /// Returns the path of the method's gRPC requests.
+    pub fn path(&self) -> String {
+        format!("/{}/{}", self.service, self.name)
+    }
+}
