@@ -22,7 +22,7 @@ use super::{Admin, upgrade_status};
 pub(crate) async fn finalize_upgrade(admin: &Admin, deadline: Instant) -> Result<FinalizeUpgradeResponse> {
     admin.meta.catch_up().await?;
     let UpgradeStatusResponse { feature_level: previous_level, target_level, members, blockers } =
-        upgrade_status(admin).await;
+        upgrade_status(admin).await?;
     if !blockers.is_empty() {
         let message = format!("cannot finalize feature level {target_level}: {}", blockers.join("; "));
         return Err(reply::failed_precondition(message));

@@ -6,9 +6,10 @@ use bristlecone_proto::record::Member;
 use bristlecone_storage::planted::{self, Bug};
 use futures::future::join_all;
 
+use super::super::Result;
 use super::{Admin, STATUS_TIMEOUT};
 
-pub(crate) async fn upgrade_status(admin: &Admin) -> UpgradeStatusResponse {
+pub(crate) async fn upgrade_status(admin: &Admin) -> Result<UpgradeStatusResponse> {
     let view = admin.meta.view();
     let members = join_all(view.present_members().map(|member| levels_of(admin, member))).await;
     let feature_level = view.cluster.feature_level;
@@ -16,7 +17,7 @@ pub(crate) async fn upgrade_status(admin: &Admin) -> UpgradeStatusResponse {
     let target_level = members.iter().map(|member| member.feature_level_max).fold(feature_level, u32::max);
     let pending = members.iter().filter(|_| target_level > feature_level);
     let blockers = pending.filter_map(|member| blocker(member, target_level)).collect();
-    UpgradeStatusResponse { feature_level, target_level, members, blockers }
+    Ok(UpgradeStatusResponse { feature_level, target_level, members, blockers })
 }
 
 /// Asks a member for its levels, and falls back to its record if it does not respond.
