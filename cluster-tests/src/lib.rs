@@ -15,6 +15,7 @@ pub mod api;
 pub mod cluster;
 pub mod disk;
 pub mod flood;
+pub mod jwt;
 pub mod limits;
 pub mod load;
 pub mod mode;

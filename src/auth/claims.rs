@@ -43,4 +43,7 @@ pub struct Claims {
     pub system: Roles,
     /// Roles by namespace name.
     pub namespaces: BTreeMap<String, Roles>,
+    /// For names in `namespaces` whose roles were granted to one particular namespace, the id of that namespace. A call
+    /// then cannot reach another namespace that takes over the name while the call is in flight.
+    pub namespace_ids: BTreeMap<String, String>,
 }

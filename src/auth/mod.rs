@@ -5,6 +5,7 @@
 //! [`AuditLog`].
 
 mod audit;
+mod authn;
 mod authorizer;
 mod claims;
 mod default_authorizer;
@@ -14,6 +15,7 @@ mod method;
 mod options;
 
 pub use audit::{AUDIT_TARGET, AuditLog};
+pub use authn::{BuiltinClaimMapper, api_key};
 pub use authorizer::{Access, Authorizer, CallTarget, Decision, Permission, Scope};
 pub use claims::{Claims, Roles};
 pub use default_authorizer::DefaultAuthorizer;

@@ -10,7 +10,7 @@ use super::{Authorizer, ClaimMapper};
 pub struct AuthOptions {
     /// TOML file that configures JWT issuers and the roles of client certificates. Reloaded when it changes.
     pub config: Option<PathBuf>,
-    /// File with a key that has the cluster-wide admin role. Reloaded when it changes.
+    /// File with keys that have the cluster-wide admin role, one per line. Reloaded when it changes.
     pub admin_key_file: Option<PathBuf>,
     /// File that audit records are appended to. With `None`, they go to the node's log.
     pub audit_log: Option<PathBuf>,

@@ -13,6 +13,7 @@ use super::cluster::Output;
 use super::output::print_line;
 use super::settings::Settings;
 use super::{Outcome, help, logging};
+use crate::auth::BuiltinClaimMapper;
 use crate::config::{self, Problem, Setting, Severity};
 
 const COMMAND_LINE: &str = "command line";
@@ -110,6 +111,7 @@ fn check(args: Args) -> Report {
     let mut flag_problems = check_set(set.as_deref().unwrap_or_default(), None);
     if node_files.is_empty() {
         flag_problems.extend(check_values(&flags, Table::new(), &BTreeMap::new()));
+        check_auth_files(&flags, &mut report);
     }
     if set.is_some() || !flag_problems.is_empty() {
         report.add(COMMAND_LINE.into(), flag_problems);
@@ -117,6 +119,7 @@ fn check(args: Args) -> Report {
     for path in node_files {
         let (problems, named) = check_node_file(&path, &flags);
         report.add(path.display().to_string(), problems);
+        check_auth_files(&flags.clone().or(Settings::from_file(&path).unwrap_or_default()), &mut report);
         dynamic_files.extend(named.filter(|_| dynamic_config.is_none()));
     }
     dynamic_files.extend(dynamic_config);
@@ -125,6 +128,17 @@ fn check(args: Args) -> Report {
         report.add(path.display().to_string(), config::check_file(&path));
     }
     report
+}
+
+/// Checks the authentication files that `settings` names. Only the first error in each file is found.
+fn check_auth_files(settings: &Settings, report: &mut Report) {
+    let (config, admin_keys) = settings.auth_files();
+    let config = config.map(|path| (path, BuiltinClaimMapper::check_config(path)));
+    let admin_keys = admin_keys.map(|path| (path, BuiltinClaimMapper::check_admin_keys(path)));
+    for (path, outcome) in config.into_iter().chain(admin_keys) {
+        let problem = outcome.err().map(|error| Problem::new(Severity::Error, None, "", format_args!("{error:#}")));
+        report.add(path.display().to_string(), problem.into_iter().collect());
+    }
 }
 
 /// Returns the problems in a node configuration file, and the path of the dynamic configuration that it refers to.

@@ -135,6 +135,22 @@ Exit codes:
   1  The command failed
   2  The index has inconsistencies (verify), or some could not be repaired (rebuild)";
 
+pub(super) const AUTH: &str = "\
+Examples:
+  # Check which roles a key or a JWT has
+  TEMPORAL_API_KEY=$(cat admin.key) bristlecone auth whoami
+
+  bristlecone auth key list
+  bristlecone auth key revoke 3f2a9c0d1e4b5a67";
+
+pub(super) const AUTH_KEY_CREATE: &str = "\
+Examples:
+  # A key for the workers and clients of one namespace
+  bristlecone auth key create orders-worker --namespace orders --role write > worker.key
+
+  # A key with which Prometheus can read the metrics
+  bristlecone auth key create prometheus --cluster --role read --ttl 365d";
+
 pub(super) const CONFIG_VALIDATE: &str = "\
 Examples:
   bristlecone config validate node.toml dynamic.yaml

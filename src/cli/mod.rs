@@ -11,6 +11,7 @@
 //! | 3 | A running node stopped because of a fatal error |
 //! | 4 | The cluster has lost a quorum |
 
+mod auth;
 mod bench;
 mod cluster;
 mod completion;
@@ -83,6 +84,9 @@ enum Command {
     /// Inspect and manage a cluster.
     #[command(subcommand, after_help = help::CLUSTER)]
     Cluster(cluster::Command),
+    /// Manage API keys, and check credentials.
+    #[command(subcommand, after_help = help::AUTH)]
+    Auth(auth::Command),
     /// Verify or rebuild the visibility index.
     #[command(subcommand, after_help = help::VISIBILITY)]
     Visibility(visibility::Command),
@@ -163,6 +167,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Start(args) => start::run(*args),
         Command::StartDev(args) | Command::Server(Server::StartDev(args)) => start_dev::run(args),
         Command::Cluster(command) => cluster::run(command),
+        Command::Auth(command) => auth::run(command),
         Command::Visibility(command) => visibility::run(command),
         Command::Config(command) => config::run(command),
         Command::Bench(args) => bench::run(args),

@@ -85,6 +85,14 @@ pub(super) struct Settings {
     /// (/healthz, /readyz) [default: disabled].
     #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
     metrics_port: Option<u16>,
+    /// TOML file with the JWT issuers to trust and the roles of client certificates. Turns authorization on, and is
+    /// reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_AUTH_CONFIG", value_name = "FILE")]
+    auth_config: Option<PathBuf>,
+    /// File with keys that have the cluster's admin role, one per line and at least 32 characters long. Turns
+    /// authorization on, and is reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_ADMIN_KEY_FILE", value_name = "FILE")]
+    admin_key_file: Option<PathBuf>,
     /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least
     /// 256MiB [default: the cgroup limit, or half of the machine's memory].
     #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
@@ -150,6 +158,8 @@ impl Settings {
             replace_after: self.replace_after.or(other.replace_after),
             locality: self.locality.or(other.locality),
             metrics_port: self.metrics_port.or(other.metrics_port),
+            auth_config: self.auth_config.or(other.auth_config),
+            admin_key_file: self.admin_key_file.or(other.admin_key_file),
             memory_limit: self.memory_limit.or(other.memory_limit),
             shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
             feature_level_max: self.feature_level_max.or(other.feature_level_max),
@@ -165,6 +175,11 @@ impl Settings {
     /// Removes and returns the values of `--set` and `--dynamic-config`.
     pub(super) fn take_dynamic(&mut self) -> (Option<Vec<String>>, Option<PathBuf>) {
         (self.set.take(), self.dynamic_config.take())
+    }
+
+    /// Returns the values of `--auth-config` and `--admin-key-file`.
+    pub(super) fn auth_files(&self) -> (Option<&Path>, Option<&Path>) {
+        (self.auth_config.as_deref(), self.admin_key_file.as_deref())
     }
 
     pub(super) fn has_data_dir(&self) -> bool {
@@ -223,7 +238,12 @@ impl Settings {
             role,
             replace_after,
             locality: membership::locality(&self.locality.unwrap_or_default())?,
-            auth: crate::auth::AuthOptions { audit_log: self.audit_log, ..Default::default() },
+            auth: crate::auth::AuthOptions {
+                config: self.auth_config,
+                admin_key_file: self.admin_key_file,
+                audit_log: self.audit_log,
+                ..Default::default()
+            },
             namespaces: Vec::new(),
             search_attributes: Vec::new(),
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),

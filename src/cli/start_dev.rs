@@ -61,6 +61,12 @@ pub(super) struct Args {
     /// Register a search attribute. TYPE is Text, Keyword, Int, Double, Bool, Datetime or KeywordList. May be repeated.
     #[arg(long, value_name = "NAME=TYPE", value_parser = search_attribute)]
     search_attribute: Vec<(String, i32)>,
+    /// TOML file with the JWT issuers to trust and the roles of client certificates. Turns authorization on.
+    #[arg(long, value_name = "FILE")]
+    auth_config: Option<PathBuf>,
+    /// File with keys that have the cluster's admin role, one per line. Turns authorization on.
+    #[arg(long, value_name = "FILE")]
+    admin_key_file: Option<PathBuf>,
     /// Log level: debug, info, warn, error, never, or a list of filter directives.
     #[arg(long, default_value = "warn", value_name = "LEVEL")]
     log_level: String,
@@ -126,6 +132,8 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         metrics_listen: args.metrics_port.map(|port| SocketAddr::new(args.ip, port)),
         ..NodeConfig::development(listen)
     };
+    config.auth.config = args.auth_config;
+    config.auth.admin_key_file = args.admin_key_file;
     config::apply(&mut config.settings, &args.dynamic_config_value)?;
     Ok(config)
 }

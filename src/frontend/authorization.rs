@@ -31,13 +31,15 @@ pub(crate) struct Target<'a> {
 pub(super) enum Confinement {
     Name(String),
     Id(String),
+    /// The id in [`Claims::namespace_ids`](crate::auth::Claims::namespace_ids).
+    Granted(String),
 }
 
 impl Confinement {
     pub fn allows(&self, namespace: &record::Namespace) -> bool {
         match self {
             Self::Name(name) => *name == namespace.name,
-            Self::Id(id) => *id == namespace.id,
+            Self::Id(id) | Self::Granted(id) => *id == namespace.id,
         }
     }
 }
@@ -66,8 +68,11 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
     }
     caller.begin(&own, audit_ids);
     if name.is_some() && frontend.guard().is_enforcing() {
-        frontend
-            .confine(id.filter(|_| given.is_empty()).map_or_else(|| Confinement::Name(given.into()), Confinement::Id));
+        frontend.confine(match (caller.claims().and_then(|claims| claims.namespace_ids.get(&own)), id) {
+            (Some(granted), _) => Confinement::Granted(granted.clone()),
+            (None, Some(id)) if given.is_empty() => Confinement::Id(id),
+            (None, _) => Confinement::Name(given.into()),
+        });
     }
     Ok(())
 }

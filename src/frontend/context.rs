@@ -8,6 +8,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_machine::reply;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -101,10 +102,14 @@ impl Frontend {
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if the namespace's memory share, its rate limit or the node's rate limit is reached.
+    /// `UNAVAILABLE` if another namespace has taken over the name that the call was authorized in.
     /// `INTERNAL` if the call was authorized in another namespace, which means that its RPC declares a wrong target.
     pub(super) fn admit_to(&self, namespace: &NamespaceEntry) -> Result<()> {
         let Some(call) = &self.call else { return Ok(()) };
-        if self.confinement().is_some_and(|confinement| !confinement.allows(&namespace.record)) {
+        if let Some(confinement) = self.confinement().filter(|confinement| !confinement.allows(&namespace.record)) {
+            if matches!(confinement, Confinement::Granted(_)) {
+                return Err(reply::plain(reply::code::UNAVAILABLE, "the namespace has just changed; retry"));
+            }
             tracing::error!(operation = call.rpc, "rejected a call in a namespace that it was not authorized in");
             return Err(errors::wrong_namespace());
         }

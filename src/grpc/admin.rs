@@ -62,6 +62,12 @@ admin_rpcs! {
     TransferLeader(TransferLeaderRequest) -> TransferLeaderResponse: ClusterAdmin,
         transfer_leader(request, deadline), audit [group_id, node_id];
     JoinNode(JoinNodeRequest) -> JoinNodeResponse: ClusterAdmin, join_node(), audit [seed];
+    CreateApiKey(CreateApiKeyRequest) -> CreateApiKeyResponse: ClusterAdmin,
+        create_api_key(request, claims, deadline), audit [id, name, role, cluster_wide];
+    ListApiKeys(ListApiKeysRequest) -> ListApiKeysResponse: ClusterAdmin, list_api_keys();
+    RevokeApiKey(RevokeApiKeyRequest) -> RevokeApiKeyResponse: ClusterAdmin,
+        revoke_api_key(request, deadline), audit [id];
+    WhoAmI(WhoAmIRequest) -> WhoAmIResponse: Authenticated, who_am_i(claims);
     CheckVisibility(CheckVisibilityRequest) -> CheckVisibilityResponse: ClusterAdmin,
         check_visibility(request, deadline), audit [namespace, slot, rebuild];
     UndeleteNamespace(UndeleteNamespaceRequest) -> UndeleteNamespaceResponse: ClusterAdmin,
@@ -76,7 +82,6 @@ pub(super) struct Arguments<Q> {
     /// When the handler must stop waiting.
     deadline: Instant,
     /// `None` if authorization is off.
-    #[allow(dead_code, reason = "for handlers that need to know their caller")]
     claims: Option<Arc<Claims>>,
 }
 

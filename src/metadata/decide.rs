@@ -15,7 +15,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
-use super::{endpoints, feature_level, rules, size};
+use super::{api_keys, endpoints, feature_level, rules, size};
 
 /// Maximum number of members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;
@@ -58,6 +58,8 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::UpdateEndpoint(requested) => {
             reply.endpoint = Some(endpoints::update(view, &mut rows, requested, now)?);
         }
+        meta_call::Kind::CreateApiKey(create) => reply.api_key = Some(api_keys::create(view, &mut rows, create, now)?),
+        meta_call::Kind::RevokeApiKey(id) => reply.api_key = Some(api_keys::revoke(view, &mut rows, &id, now)?),
         meta_call::Kind::DeleteEndpoint(id) => endpoints::delete(view, &mut rows, &id)?,
         meta_call::Kind::DeleteNamespace(delete) => {
             let namespace = delete.namespace.unwrap_or_default();

@@ -5,6 +5,7 @@
 //! Every node holds a replica (up to five are voters, the rest learners), so routing needs no remote lookup. A change
 //! is acknowledged when every live member has applied it, or two seconds after it commits.
 
+pub mod api_keys;
 pub mod decide;
 mod deletions;
 pub mod endpoints;

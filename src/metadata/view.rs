@@ -34,6 +34,7 @@ pub struct MetaView {
     namespaces: BTreeMap<String, Arc<NamespaceEntry>>,
     namespace_ids: BTreeMap<String, String>,
     node_requests: BTreeMap<String, u64>,
+    api_keys: Arc<BTreeMap<String, Arc<record::ApiKey>>>,
     queue_configs: QueueConfigs,
     endpoints: Endpoints,
 }
@@ -161,6 +162,11 @@ impl MetaView {
         self.queue_configs.get(&(queue.namespace_id.clone(), queue.kind, queue.name.clone()))
     }
 
+    /// Returns the API keys by id, including expired and revoked keys that have not been deleted yet.
+    pub fn api_keys(&self) -> &BTreeMap<String, Arc<record::ApiKey>> {
+        &self.api_keys
+    }
+
     /// Returns all Nexus endpoints.
     pub fn endpoints(&self) -> &Endpoints {
         &self.endpoints
@@ -194,6 +200,9 @@ impl MetaView {
                 let node = value.try_into().map(u64::from_be_bytes).context("node id")?;
                 self.node_requests.insert(request.into_owned(), node);
             }
+            Key::ApiKey { id } => {
+                Arc::make_mut(&mut self.api_keys).insert(id.into_owned(), Arc::new(record::ApiKey::decode(value)?));
+            }
             Key::NexusEndpoint { endpoint } => {
                 let stored = Arc::new(Endpoint::decode(value)?);
                 Arc::make_mut(&mut self.endpoints).insert(endpoint.to_string(), stored);
@@ -221,6 +230,9 @@ impl MetaView {
             }
             Key::NodeRequest { request } => {
                 self.node_requests.remove(request.as_ref());
+            }
+            Key::ApiKey { id } => {
+                Arc::make_mut(&mut self.api_keys).remove(id.as_ref());
             }
             Key::NexusEndpoint { endpoint } => {
                 Arc::make_mut(&mut self.endpoints).remove(&endpoint.to_string());

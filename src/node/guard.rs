@@ -2,10 +2,30 @@
 
 use std::sync::Arc;
 
-use bristlecone_storage::runtime::Clock;
+use anyhow::ensure;
+use bristlecone_storage::runtime::{Clock, Tasks};
 
 use super::NodeConfig;
-use crate::auth::{AuditLog, ClaimMapper, DefaultAuthorizer, Guard};
+use crate::auth::{AuditLog, AuthOptions, BuiltinClaimMapper, ClaimMapper, DefaultAuthorizer, Guard};
+
+/// Starts the built-in claim mapper, unless authorization is off or the application supplies its own mapper.
+///
+/// # Errors
+/// A file is invalid, or would be ignored.
+pub(super) async fn start_builtin_mapper(
+    options: &AuthOptions,
+    clock: Arc<dyn Clock>,
+    tasks: &Tasks,
+) -> anyhow::Result<Option<Arc<BuiltinClaimMapper>>> {
+    if options.is_enabled() && options.claim_mapper.is_none() {
+        return BuiltinClaimMapper::start(options, clock, tasks).await.map(Some);
+    }
+    ensure!(
+        options.config.is_none() && options.admin_key_file.is_none(),
+        "a custom claim mapper replaces the auth configuration and the admin key file; set one or the other"
+    );
+    Ok(None)
+}
 
 /// Creates the guard that `config` asks for, around the node's claim mapper.
 ///

@@ -313,6 +313,9 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
         wiring::assemble(&env, foundation);
     let reconciler::ReconcilerContext { meta, queues, health, .. } = &*reconciler;
     env.tasks.spawn(meta_actor.run());
+    if let Some(mapper) = &ports.builtin_mapper {
+        mapper.attach(meta.clone());
+    }
     env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
     joins.set_gatekeeper(Gatekeeper::new(&identity, meta.clone(), reconciler.peers.clone(), admin.clone()));
     server.set_service(peer_service);

@@ -16,10 +16,10 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::timeout;
 
-use super::guard::new_guard;
+use super::guard::{new_guard, start_builtin_mapper};
 use super::metrics::{self, Collector};
 use super::{NodeConfig, advertised};
-use crate::auth::Guard;
+use crate::auth::{BuiltinClaimMapper, ClaimMapper, Guard};
 use crate::grpc::unjoined::{self, Seed, Unjoined};
 use crate::health::Health;
 
@@ -32,6 +32,8 @@ pub(super) struct Ports {
     pub health: Arc<Health>,
     /// Checks the calls on both ports, during and after startup.
     pub guard: Arc<Guard>,
+    /// The guard's claim mapper, if it is the built-in one. It needs the metadata once the node has joined.
+    pub builtin_mapper: Option<Arc<BuiltinClaimMapper>>,
     /// The advertised address of the API.
     pub api_address: String,
     api: Option<TcpListener>,
@@ -47,10 +49,13 @@ impl Ports {
     /// Binds and serves the metrics port if one is configured, and the API port if `has_api_port` is set.
     ///
     /// # Errors
-    /// A port is in use, the audit log cannot be opened, or a different metrics recorder is already installed.
+    /// A port is in use, an authentication file is invalid, the audit log cannot be opened, or a different metrics
+    /// recorder is already installed.
     pub async fn open(config: &NodeConfig, has_api_port: bool, tasks: &Tasks) -> anyhow::Result<Self> {
         let health = Arc::new(Health::default());
-        let guard = new_guard(config, config.auth.claim_mapper.clone(), Arc::new(SystemClock))?;
+        let builtin_mapper = start_builtin_mapper(&config.auth, Arc::new(SystemClock), tasks).await?;
+        let mapper = builtin_mapper.clone().map(|mapper| mapper as Arc<dyn ClaimMapper>);
+        let guard = new_guard(config, mapper.or(config.auth.claim_mapper.clone()), Arc::new(SystemClock))?;
         let metrics_guard = if config.metrics_insecure { Arc::default() } else { Arc::clone(&guard) };
         // Bind the metrics port first, so that a client that reaches the API also reaches the metrics.
         let collector = match config.metrics_listen {
@@ -68,7 +73,7 @@ impl Ports {
             tasks.spawn(serve_unjoined(listener, node, Arc::clone(&waiting), started, tasks.clone()));
         }
         let api_address = advertised(&config.advertise, &listens.to_string());
-        Ok(Self { health, guard, api_address, api, collector, seed, waiting, _starting: starting })
+        Ok(Self { health, guard, builtin_mapper, api_address, api, collector, seed, waiting, _starting: starting })
     }
 
     /// Reports a step of startup that needs no other node.

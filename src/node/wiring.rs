@@ -114,7 +114,7 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
         queues.clone(),
         clocks.clone(),
     );
-    let admin = Admin::new(meta.clone(), router.clone(), visibility.clone(), control.clone());
+    let admin = Admin::new(meta.clone(), router.clone(), visibility.clone(), control.clone(), env.clock.clone());
     let namespace_deletion =
         NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
     let frontend = Frontend::new(Backends {

@@ -25,6 +25,12 @@ pub enum Bug {
     StaleMetadataFinal,
     /// A shard rejects a message for an unknown namespace without first catching up with the metadata.
     StaleShardFinal,
+    /// A node accepts API keys without confirming that its metadata is recent.
+    StaleKeyAccepted,
+    /// A node denies an unknown API key without first catching up with the metadata.
+    StaleKeyDenied,
+    /// A retried request to create an API key overwrites the key's revocation.
+    RevokedKeyRecreated,
     /// A retention sweep starts without catching up with the metadata first.
     StaleRetention,
     /// The name of a deleted namespace is freed while a shard's leader may not know of the deletion.
@@ -92,6 +98,9 @@ impl Bug {
         Self::StepNotMeasured,
         Self::StaleMetadataFinal,
         Self::StaleShardFinal,
+        Self::StaleKeyAccepted,
+        Self::StaleKeyDenied,
+        Self::RevokedKeyRecreated,
         Self::StaleRetention,
         Self::NameFreedEarly,
         Self::FenceForgotten,

@@ -14,7 +14,7 @@ use crate::cli::output::print_line;
 use crate::tls::client::ApiChannel;
 
 /// Timeout for quick requests. Commands that can take long set their own.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(in crate::cli) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connected client of the admin service.
 pub(in crate::cli) type Admin = AdminServiceClient<ApiChannel>;

@@ -7,17 +7,21 @@
 
 mod check_visibility;
 mod cluster_status;
+mod create_api_key;
 mod drain_node;
 mod finalize_upgrade;
 mod join_node;
 mod leave_node;
+mod list_api_keys;
 mod quorum;
 mod release_workflow;
 mod remove_node;
+mod revoke_api_key;
 mod transfer_leader;
 mod undelete_namespace;
 mod undrain_node;
 mod upgrade_status;
+mod who_am_i;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +29,7 @@ use std::time::Duration;
 use bristlecone_machine::reply;
 use bristlecone_proto::node::{SetMemberState, StopPhase, meta_call};
 use bristlecone_proto::record::member::State;
+use bristlecone_storage::runtime::Clock;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Result;
@@ -33,16 +38,20 @@ use crate::routing::{ClusterControl, Router, VisibilityClient};
 
 pub(crate) use check_visibility::check_visibility;
 pub(crate) use cluster_status::cluster_status;
+pub(crate) use create_api_key::create_api_key;
 pub(crate) use drain_node::drain_node;
 pub(crate) use finalize_upgrade::finalize_upgrade;
 pub(crate) use join_node::join_node;
 pub(crate) use leave_node::leave_node;
+pub(crate) use list_api_keys::list_api_keys;
 pub(crate) use release_workflow::release_workflow;
 pub(crate) use remove_node::remove_node;
+pub(crate) use revoke_api_key::revoke_api_key;
 pub(crate) use transfer_leader::transfer_leader;
 pub(crate) use undelete_namespace::undelete_namespace;
 pub(crate) use undrain_node::undrain_node;
 pub(crate) use upgrade_status::upgrade_status;
+pub(crate) use who_am_i::who_am_i;
 
 /// Timeout for one node's status report.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,12 +69,19 @@ pub struct Admin {
     router: Router,
     visibility: Arc<VisibilityClient>,
     control: Arc<ClusterControl>,
+    clock: Arc<dyn Clock>,
 }
 
 impl Admin {
     /// Creates the service for a node that belongs to a cluster.
-    pub fn new(meta: Meta, router: Router, visibility: Arc<VisibilityClient>, control: Arc<ClusterControl>) -> Self {
-        Self { meta, router, visibility, control }
+    pub fn new(
+        meta: Meta,
+        router: Router,
+        visibility: Arc<VisibilityClient>,
+        control: Arc<ClusterControl>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self { meta, router, visibility, control, clock }
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {

@@ -94,6 +94,8 @@ tagged! {
         0x65 => NodeRequest { request: Text<'a> },
         /// A Nexus endpoint (`temporal.api.nexus.v1.Endpoint`). The target namespace is stored as an id.
         0x66 => NexusEndpoint { endpoint: Id<'a> },
+        /// An API key (`ApiKey`), by key id.
+        0x67 => ApiKey { id: Text<'a> },
 
         /// Operator settings for a task queue (`temporal.api.taskqueue.v1.TaskQueueConfig`). `kind` is a
         /// `node.TaskKind`. The tag is taken from the end of the meta group's range, 0x60 to 0x6F.

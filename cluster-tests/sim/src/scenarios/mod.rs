@@ -4,6 +4,7 @@
 //! A scenario has no random faults and no background workload. Like a seeded run, it is deterministic for a given
 //! build. Run one with `sim scenario --name NAME`.
 
+mod api_keys;
 mod batch;
 mod metadata;
 
@@ -30,11 +31,14 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 6] = [
+pub const ALL: [(&str, Option<Bug>); 9] = [
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
     ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
     ("deletion-before-stale-leader", Some(Bug::FenceForgotten)),
+    ("key-created-behind-partition", Some(Bug::StaleKeyDenied)),
+    ("key-revoked-behind-partition", Some(Bug::StaleKeyAccepted)),
+    ("key-created-again", Some(Bug::RevokedKeyRecreated)),
     ("batch-runner-killed", None),
     ("task-dies", None),
 ];
@@ -58,6 +62,13 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "deletion-before-stale-leader" => {
                 metadata::deletion_before_stale_leader(&TestCluster::new(seed, 1).await?).await
             }
+            "key-created-behind-partition" => {
+                api_keys::created_behind_a_partition(&TestCluster::new(seed, 1).await?).await
+            }
+            "key-revoked-behind-partition" => {
+                api_keys::revoked_behind_a_partition(&TestCluster::new(seed, 1).await?).await
+            }
+            "key-created-again" => api_keys::created_again_after_revocation(&TestCluster::new(seed, 1).await?).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
             _ => bail!("unknown scenario {name}"),

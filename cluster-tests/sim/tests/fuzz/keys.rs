@@ -55,6 +55,7 @@ fn corpus() -> Vec<(Slot, Key<'static>)> {
         (META_SLOT, Key::Member { node: 1 }),
         (META_SLOT, Key::NamespaceName { name: "default".into() }),
         (META_SLOT, Key::NexusEndpoint { endpoint: run() }),
+        (META_SLOT, Key::ApiKey { id: "0123456789abcdef".into() }),
         (META_SLOT, Key::QueueConfig { namespace: namespace(), kind: 1, queue: queue() }),
         (GROUP_SLOT, Key::Group { group: 258, row: GroupRow::Extent }),
         (NODE_SLOT, Key::Node { name: "name".into() }),

@@ -131,6 +131,7 @@ fn key() -> impl Strategy<Value = Key<'static>> {
         text().prop_map(|name| Key::NamespaceName { name }),
         text().prop_map(|request| Key::NodeRequest { request }),
         id().prop_map(|endpoint| Key::NexusEndpoint { endpoint }),
+        text().prop_map(|id| Key::ApiKey { id }),
         (id(), any::<u8>(), text()).prop_map(|(namespace, kind, queue)| Key::QueueConfig { namespace, kind, queue }),
         (0u64..3, any::<bool>()).prop_map(|(group, state)| Key::Group {
             group,

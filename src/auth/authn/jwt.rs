@@ -1,0 +1,141 @@
+//! Verifies JWTs from the configured issuers.
+//!
+//! # Contract
+//! A verified token is cached until it expires or its issuer removes a key. A new configuration gets a new cache.
+//! Signature checks run on a few blocking threads behind a bounded queue, so forged tokens delay neither Raft nor
+//! callers whose tokens are cached. Keys come only from the configuration, never from a token's `jwk`, `jku` or `x5u`.
+
+use std::sync::Arc;
+
+use bristlecone_storage::runtime::Tasks;
+use jsonwebtoken::Header;
+use jsonwebtoken::crypto::{CryptoProvider, rust_crypto};
+use serde_json::Value;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::api_key::Digest;
+use super::config::IssuerConfig;
+use super::issuer::Issuer;
+use super::token_cache::{TokenCache, Verified};
+use super::{invalid, shorten};
+use crate::auth::{AuthError, Claims};
+
+const TOKEN_BYTES_MAX: usize = 32 << 10;
+/// Maximum number of calls that wait for a signature check. Checking them all takes about a second.
+const WAITING_MAX: usize = 2_048;
+/// Signature checks may use one core in this many, and at least one.
+const CORES_PER_CHECK: usize = 4;
+
+/// The issuers of one configuration, and the tokens that they have verified.
+#[derive(Debug)]
+pub(super) struct JwtVerifier {
+    issuers: Vec<Arc<Issuer>>,
+    cache: TokenCache,
+    waiting: Semaphore,
+    threads: Arc<Semaphore>,
+    tasks: Tasks,
+}
+
+impl JwtVerifier {
+    /// Starts to fetch the issuers' keys in the background. `previous` is the verifier that this one replaces.
+    pub fn start(configs: Vec<IssuerConfig>, previous: Option<&Self>, tasks: &Tasks) -> Self {
+        // The library has no default provider, and panics, if an embedding application enables a second one.
+        if !configs.is_empty() && CryptoProvider::try_get_default().is_none() {
+            // This fails only if another thread has just installed one, which serves as well.
+            rust_crypto::DEFAULT_PROVIDER.install_default().ok();
+        }
+        let start = |config: IssuerConfig| {
+            let known = previous.and_then(|previous| previous.issuer(&config.issuer));
+            Arc::new(Issuer::start(config, known.map(|(_, issuer)| &**issuer), tasks))
+        };
+        let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(CORES_PER_CHECK));
+        Self {
+            issuers: configs.into_iter().map(start).collect(),
+            cache: TokenCache::default(),
+            waiting: Semaphore::new(WAITING_MAX),
+            threads: Arc::new(Semaphore::new(threads)),
+            tasks: tasks.clone(),
+        }
+    }
+
+    /// Returns the claims of the token with this text and digest. `now` is in Unix seconds.
+    pub async fn claims(&self, token: &str, digest: &Digest, now: i64) -> Result<Arc<Claims>, AuthError> {
+        match self.cached(digest, now) {
+            Some(claims) => Ok(claims),
+            // Boxed, because it is rare and would otherwise enlarge the future of every call.
+            None => Box::pin(self.verify(token, digest, now)).await,
+        }
+    }
+
+    fn cached(&self, digest: &Digest, now: i64) -> Option<Arc<Claims>> {
+        let found = self.cache.get(digest)?;
+        let has_same_keys = self.issuers.get(found.issuer)?.key_generation() == found.key_generation;
+        (has_same_keys && now < found.valid_until).then_some(found.claims)
+    }
+
+    async fn verify(&self, token: &str, digest: &Digest, now: i64) -> Result<Arc<Claims>, AuthError> {
+        // The payload is dropped before any wait, because a parsed payload can be far larger than its text.
+        let (position, issuer, valid_until) = {
+            let payload = unverified_payload(token)?;
+            let (position, issuer) = self.issuer_of(&payload)?;
+            (position, issuer, issuer.valid_until(&payload, now)?)
+        };
+        let header = unverified_header(token)?;
+        let key_generation = issuer.key_generation();
+        let keys = issuer.keys_for(&header).await?;
+        let permit = self.wait_for_thread().await?;
+        // A worker's pollers all present a new token at the same moment.
+        if let Some(claims) = self.cached(digest, now) {
+            return Ok(claims);
+        }
+        let (issuer, token) = (Arc::clone(issuer), token.to_string());
+        let check = move || {
+            // Held by the thread, so that cancelling the call does not admit another check early.
+            let _permit = permit;
+            metrics::counter!("auth_jwt_signature_checks").increment(1);
+            issuer.validate(&token, &header, &keys)?;
+            issuer.claims(&unverified_payload(&token)?)
+        };
+        let claims = Arc::new(self.tasks.blocking(check).await?);
+        let verified = Verified { claims: Arc::clone(&claims), valid_until, issuer: position, key_generation };
+        self.cache.insert(*digest, verified);
+        Ok(claims)
+    }
+
+    async fn wait_for_thread(&self) -> Result<OwnedSemaphorePermit, AuthError> {
+        let overloaded = || {
+            metrics::counter!("auth_jwt_checks_shed").increment(1);
+            AuthError::Unavailable("too many new tokens are waiting to be verified; retry".to_string())
+        };
+        let _waiting = self.waiting.try_acquire().map_err(|_| overloaded())?;
+        Arc::clone(&self.threads).acquire_owned().await.map_err(|_| overloaded())
+    }
+
+    fn issuer_of(&self, payload: &Value) -> Result<(usize, &Arc<Issuer>), AuthError> {
+        let name = payload.get("iss").and_then(Value::as_str);
+        let name = name.ok_or_else(|| invalid("the token has no `iss` claim that is a string"))?;
+        self.issuer(name).ok_or_else(|| {
+            let remedy = "it must equal the `issuer` of a [[jwt]] entry, including any trailing slash";
+            invalid(format!("the token's `iss` claim {:?} is not trusted; {remedy}", shorten(name)))
+        })
+    }
+
+    fn issuer(&self, name: &str) -> Option<(usize, &Arc<Issuer>)> {
+        self.issuers.iter().enumerate().find(|(_, issuer)| issuer.name() == name)
+    }
+}
+
+fn unverified_payload(token: &str) -> Result<Value, AuthError> {
+    if token.len() > TOKEN_BYTES_MAX {
+        return Err(invalid(format!("the token is longer than {TOKEN_BYTES_MAX} bytes")));
+    }
+    let payload = jsonwebtoken::dangerous::insecure_decode_claims(token);
+    payload.map_err(|_| invalid("the token is not a JWT, an API key or one of this node's admin keys"))
+}
+
+/// Returns the two fields of the header that select a key.
+fn unverified_header(token: &str) -> Result<Header, AuthError> {
+    let header = jsonwebtoken::decode_header(token)
+        .map_err(|_| invalid("the token's header is malformed, or its `alg` is not supported"))?;
+    Ok(Header { kid: header.kid, ..Header::new(header.alg) })
+}

@@ -1,0 +1,115 @@
+//! Keeps the last good copy of one key set, and refreshes it periodically and on request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use bristlecone_storage::runtime::Tasks;
+use parking_lot::RwLock;
+use tokio::sync::Semaphore;
+
+use super::fetch::KeyLocation;
+use super::jwks::PublicKey;
+use super::rounds::Rounds;
+
+/// Minimum time between two fetches that tokens cause. Anyone can send such a token.
+const REFRESH_PAUSE: Duration = Duration::from_secs(2);
+/// Time until a failed fetch is retried, unless a token asks for it earlier.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of calls that wait for a fetch.
+const WAITERS_MAX: usize = 1_024;
+/// Maximum number of threads that a hung file system can block.
+const READS_MAX: usize = 2;
+
+/// One key set of an issuer.
+#[derive(Debug)]
+pub(super) struct KeySource {
+    pub location: KeyLocation,
+    current: RwLock<KeySet>,
+    fetches: Rounds,
+    waiters: Semaphore,
+}
+
+#[derive(Debug, Clone, Default)]
+struct KeySet {
+    /// Incremented when a key is removed.
+    generation: u64,
+    keys: Vec<Arc<PublicKey>>,
+}
+
+impl KeySource {
+    /// Creates a source. It starts with the keys of `previous`, so that a reload during an outage loses none.
+    pub fn new(location: KeyLocation, previous: Option<&Self>) -> Self {
+        let current = RwLock::new(previous.map(|previous| previous.current.read().clone()).unwrap_or_default());
+        Self { location, current, fetches: Rounds::default(), waiters: Semaphore::new(WAITERS_MAX) }
+    }
+
+    /// Returns a number that grows whenever a key is removed.
+    pub fn generation(&self) -> u64 {
+        self.current.read().generation
+    }
+
+    /// Returns the keys that `wanted` accepts.
+    pub fn keys(&self, wanted: impl Fn(&PublicKey) -> bool) -> Vec<Arc<PublicKey>> {
+        self.current.read().keys.iter().filter(|key| wanted(key)).cloned().collect()
+    }
+
+    /// Asks for a refresh without waiting for it.
+    pub fn request_refresh(&self) {
+        self.fetches.request();
+    }
+
+    /// Waits for a refresh, or until `is_done`. Returns `false` if the keys could not be refreshed in time.
+    pub async fn refresh(&self, is_done: impl Fn() -> bool) -> bool {
+        self.fetches.wait(&self.waiters, is_done).await
+    }
+
+    /// Fetches the keys now, every `interval`, and on request. Never ends.
+    pub async fn run(self: Arc<Self>, issuer: String, interval: Duration, tasks: Tasks) {
+        let threads = Arc::new(Semaphore::new(READS_MAX));
+        let mut last_error = None;
+        loop {
+            let fetch = async {
+                let outcome = self.location.fetch(&tasks, &threads).await.and_then(|keys| self.install(&issuer, keys));
+                self.report(&issuer, outcome.err().map(|error| format!("{error:#}")), &mut last_error);
+                last_error.is_none()
+            };
+            let succeeded = self.fetches.run(fetch).await;
+            self.fetches.rest(REFRESH_PAUSE, if succeeded { interval } else { interval.min(RETRY_INTERVAL) }).await;
+        }
+    }
+
+    /// Replaces the keys. A valid set without usable keys withdraws the previous keys, but also counts as a failure,
+    /// so that callers retry and the operator is told.
+    fn install(&self, issuer: &str, keys: Vec<PublicKey>) -> anyhow::Result<()> {
+        let keys: Vec<_> = keys.into_iter().map(Arc::new).collect();
+        let count = keys.len();
+        let mut current = self.current.write();
+        let has_removals = current.keys.iter().any(|old| keys.iter().all(|new| new.jwk != old.jwk));
+        let has_changed = has_removals || count != current.keys.len();
+        *current = KeySet { generation: current.generation + u64::from(has_removals), keys };
+        drop(current);
+        if has_changed {
+            tracing::info!(issuer, source = %self.location, count, "loaded JWT signing keys");
+        }
+        ensure!(count > 0, "the key set has no RSA (2048 bits or more), P-256, P-384 or Ed25519 signing key");
+        Ok(())
+    }
+
+    /// Counts a fetch, and logs it if its outcome differs from that of the previous one.
+    fn report(&self, issuer: &str, error: Option<String>, last_error: &mut Option<String>) {
+        let result = if error.is_none() { "success" } else { "failure" };
+        metrics::counter!("auth_jwks_fetches", "issuer" => issuer.to_string(), "result" => result).increment(1);
+        if error == *last_error {
+            return;
+        }
+        let (source, keys) = (&self.location, self.current.read().keys.len());
+        match &error {
+            Some(error) => {
+                tracing::warn!(issuer, %source, keys, "failed to fetch JWT signing keys; will retry: {error}")
+            }
+            None => tracing::info!(issuer, %source, "JWT signing keys can be fetched again"),
+        }
+        *last_error = error;
+    }
+}

@@ -1,0 +1,70 @@
+//! `bristlecone auth key create`: generates an API key, and registers its digest with the cluster.
+
+use anyhow::Context;
+use bristlecone_machine::time::{Units, duration, parse_duration};
+use bristlecone_proto::admin::CreateApiKeyRequest;
+
+use super::keys::{call_with_retries, time, to_json};
+use crate::auth::api_key;
+use crate::cli::cluster::Output;
+use crate::cli::cluster::client::Target;
+use crate::cli::output::print_line;
+use crate::stdio;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    /// A name for the key, which appears in `auth key list` and in the audit log. It need not be unique.
+    name: String,
+    /// The key's role: read, write or admin. Workers need write.
+    #[arg(long, value_parser = role)]
+    role: String,
+    /// A namespace in which the role applies. May be repeated.
+    #[arg(long, short, value_name = "NAME", required_unless_present = "cluster")]
+    namespace: Vec<String>,
+    /// Apply the role to the cluster and to all namespaces.
+    #[arg(long, conflicts_with = "namespace")]
+    cluster: bool,
+    /// Time until the key expires, such as 12h or 365d [default: 90d].
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    ttl: Option<i64>,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<()> {
+    let (id, text) = api_key::generate();
+    let request = CreateApiKeyRequest {
+        id,
+        digest: api_key::digest(&text).to_vec().into(),
+        name: args.name,
+        role: args.role,
+        cluster_wide: args.cluster,
+        namespaces: args.namespace,
+        ttl: args.ttl.map(duration),
+    };
+    let response = call_with_retries(&args.target, async |admin| admin.create_api_key(request.clone()).await).await?;
+    let key = response.key.context("the response has no key")?;
+    if key.created_by.is_empty() {
+        stdio::report(
+            "authorization is off on this node; keys are checked only with --admin-key-file or --auth-config",
+        );
+    }
+    match args.target.output {
+        Output::Json => print_line(format_args!("{:#}", to_json(&key, Some(&text)))),
+        Output::Table => {
+            let (id, expires) = (&key.id, time(key.expires).unwrap_or_default());
+            stdio::report(format_args!("created key {id}, which expires at {expires}; it cannot be shown again"));
+            print_line(text);
+        }
+    }
+    Ok(())
+}
+
+fn role(word: &str) -> Result<String, String> {
+    api_key::check_role(word).map(|()| word.to_ascii_lowercase())
+}
+
+/// Returns nanoseconds.
+fn ttl(text: &str) -> Result<i64, &'static str> {
+    parse_duration(text, Units::GoAndDays).ok_or("expected a duration such as 12h or 365d")
+}

@@ -1,0 +1,108 @@
+//! `bristlecone auth key list` and `revoke`, and what the key commands share.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_proto::admin::{ApiKeyInfo, ListApiKeysRequest, RevokeApiKeyRequest};
+use prost_types::Timestamp;
+use serde_json::{Value, json};
+use tonic::{Code, Response, Status};
+
+use crate::auth::api_key;
+use crate::cli::cluster::client::{Admin, REQUEST_TIMEOUT, Target, rpc_error};
+use crate::cli::cluster::{Output, table};
+use crate::cli::output::print_line;
+use crate::tls::format_time;
+
+/// Number of attempts of a call. Together they outlast an election.
+const ATTEMPTS: u32 = 4;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Room for the largest number of keys, each with the largest number of namespaces.
+const RESPONSE_BYTES_MAX: usize = 128 << 20;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ListArgs {
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct RevokeArgs {
+    /// The key's id, as shown by `auth key list`, or the whole key.
+    key: String,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn list(ListArgs { target }: ListArgs) -> anyhow::Result<()> {
+    let keys = call_with_retries(&target, async |admin| admin.list_api_keys(ListApiKeysRequest {}).await).await?.keys;
+    if target.output == Output::Json {
+        print_line(format_args!("{:#}", keys.iter().map(|key| to_json(key, None)).collect::<Value>()));
+        return Ok(());
+    }
+    let mut rows = table(&["ID", "NAME", "STATE", "ROLE", "NAMESPACES", "EXPIRES", "CREATED BY"]);
+    for key in keys {
+        let namespaces = if key.cluster_wide { "(cluster)".to_string() } else { key.namespaces.join(",") };
+        let expires = time(key.expires).unwrap_or_default();
+        let cells = [key.id, key.name, key.state, key.role, namespaces, expires, key.created_by];
+        rows.add_row(cells.map(|cell| if cell.is_empty() { "-".to_string() } else { cell }));
+    }
+    print_line(&rows);
+    Ok(())
+}
+
+pub(super) async fn revoke(RevokeArgs { key, target }: RevokeArgs) -> anyhow::Result<()> {
+    let id = api_key::id_of(&key).unwrap_or(&key);
+    // Checked here too, so that part of a key cannot reach the audit log.
+    ensure!(api_key::is_id(id), "expected a whole key, or a key id as shown by `bristlecone auth key list`");
+    let request = RevokeApiKeyRequest { id: id.to_string() };
+    let response = call_with_retries(&target, async |admin| admin.revoke_api_key(request.clone()).await).await?;
+    let key = response.key.context("the response has no key")?;
+    match target.output {
+        Output::Json => print_line(format_args!("{:#}", to_json(&key, None))),
+        Output::Table => print_line(format_args!("key {} ({}) is revoked", key.id, key.name)),
+    }
+    Ok(())
+}
+
+/// Makes an idempotent call, and repeats it if the cluster is briefly unavailable or the outcome is unknown.
+pub(super) async fn call_with_retries<T>(
+    target: &Target,
+    call: impl AsyncFn(&mut Admin) -> Result<Response<T>, Status>,
+) -> anyhow::Result<T> {
+    let mut admin = target.connect(REQUEST_TIMEOUT).await?.max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let mut outcome = call(&mut admin).await;
+    for _ in 1..ATTEMPTS {
+        let code = outcome.as_ref().err().map(Status::code);
+        if !matches!(code, Some(Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)) {
+            break;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+        outcome = call(&mut admin).await;
+    }
+    outcome.map(Response::into_inner).map_err(rpc_error)
+}
+
+/// Describes a key. `text` is the key itself, which is known only when it is created.
+pub(super) fn to_json(key: &ApiKeyInfo, text: Option<&str>) -> Value {
+    let mut described = json!({
+        "id": key.id,
+        "name": key.name,
+        "state": key.state,
+        "role": key.role,
+        "cluster": key.cluster_wide,
+        "namespaces": key.namespaces,
+        "created": time(key.created),
+        "created_by": key.created_by,
+        "expires": time(key.expires),
+        "revoked": time(key.revoked),
+    });
+    if let (Some(fields), Some(text)) = (described.as_object_mut(), text) {
+        fields.insert("key".to_string(), text.into());
+    }
+    described
+}
+
+pub(super) fn time(time: Option<Timestamp>) -> Option<String> {
+    time.map(|time| format_time(time.seconds))
+}

@@ -1,0 +1,24 @@
+//! `RevokeApiKey` permanently revokes an API key.
+
+use bristlecone_machine::reply;
+use bristlecone_proto::admin::{RevokeApiKeyRequest, RevokeApiKeyResponse};
+use bristlecone_proto::node::meta_call;
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::Admin;
+use super::list_api_keys::describe;
+use crate::auth::api_key;
+
+pub(crate) async fn revoke_api_key(
+    admin: &Admin,
+    request: RevokeApiKeyRequest,
+    deadline: Instant,
+) -> Result<RevokeApiKeyResponse> {
+    // The error does not quote the id, which may be a whole key that was sent by mistake.
+    if !api_key::is_id(&request.id) {
+        return Err(reply::invalid_argument("a key id is 16 hexadecimal digits; see: bristlecone auth key list"));
+    }
+    let revoked = admin.meta.call(meta_call::Kind::RevokeApiKey(request.id), deadline).await?.api_key;
+    Ok(RevokeApiKeyResponse { key: revoked.map(|key| describe(admin, &admin.meta.view(), &key)) })
+}
