@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use anyhow::Context;
 use rustls::pki_types::UnixTime;
 use x509_parser::extensions::GeneralName;
+use x509_parser::x509::{AttributeTypeAndValue, RelativeDistinguishedName, X509Name};
 
 /// A description of a certificate. Parsing verifies nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,7 +53,7 @@ impl CertificateInfo {
         let usage = certificate.extended_key_usage().context("invalid extended key usage")?;
         let (server, client) = usage.map_or((true, true), |usage| (usage.value.server_auth, usage.value.client_auth));
         let mut info = Self {
-            subject: certificate.subject().to_string(),
+            subject: unambiguous(certificate.subject()),
             common_name: match common_names.as_slice() {
                 [only] => only.as_str().unwrap_or_default().to_string(),
                 _ => String::new(),
@@ -107,6 +108,16 @@ pub fn format_time(seconds: i64) -> String {
     // The year 9999, which marks a certificate without expiry, ends slightly beyond the library's range.
     let time = jiff::Timestamp::from_second(seconds.clamp(0, jiff::Timestamp::MAX.as_second()));
     time.unwrap_or_default().to_string()
+}
+
+/// Formats a name, with a backslash before any separator within a value. The library does not escape these, so the
+/// common name `a, O=b` would get the roles of the subject `CN=a, O=b`.
+fn unambiguous(name: &X509Name<'_>) -> String {
+    let escaped = |attribute: &AttributeTypeAndValue<'_>| {
+        let alone = X509Name::new(vec![RelativeDistinguishedName::new(vec![attribute.clone()])], &[]);
+        alone.to_string().replace('\\', "\\\\").replace(',', "\\,").replace('+', "\\+")
+    };
+    name.iter().map(|part| part.iter().map(escaped).collect::<Vec<_>>().join(" + ")).collect::<Vec<_>>().join(", ")
 }
 
 fn ip_address(bytes: &[u8]) -> Option<IpAddr> {

@@ -1,8 +1,11 @@
 // Smoke test for the Go SDK: runs one workflow with one activity on the cluster at BRISTLECONE_ADDRESS.
+// It uses TLS and credentials if the TEMPORAL_* variables name them.
 package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"fmt"
 	"log"
 	"os"
@@ -24,12 +27,33 @@ func Greeting(ctx workflow.Context, name string) (string, error) {
 	return greeting, err
 }
 
-func run() error {
-	address := os.Getenv("BRISTLECONE_ADDRESS")
-	if address == "" {
-		address = client.DefaultHostPort
+func clientOptions() (client.Options, error) {
+	options := client.Options{HostPort: os.Getenv("BRISTLECONE_ADDRESS")}
+	caPath := os.Getenv("TEMPORAL_TLS_SERVER_CA_CERT_PATH")
+	if caPath == "" {
+		return options, nil
 	}
-	connection, err := client.Dial(client.Options{HostPort: address})
+	ca, err := os.ReadFile(caPath)
+	if err != nil {
+		return options, err
+	}
+	options.ConnectionOptions.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
+	options.ConnectionOptions.TLS.RootCAs.AppendCertsFromPEM(ca)
+	if key := os.Getenv("TEMPORAL_API_KEY"); key != "" {
+		options.Credentials = client.NewAPIKeyStaticCredentials(key)
+		return options, nil
+	}
+	pair, err := tls.LoadX509KeyPair(os.Getenv("TEMPORAL_TLS_CLIENT_CERT_PATH"), os.Getenv("TEMPORAL_TLS_CLIENT_KEY_PATH"))
+	options.Credentials = client.NewMTLSCredentials(pair)
+	return options, err
+}
+
+func run() error {
+	options, err := clientOptions()
+	if err != nil {
+		return err
+	}
+	connection, err := client.Dial(options)
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 //! The built-in claim mapper: JWTs, admin keys, API keys and client certificates.
 
 mod api_keys;
+mod certificates;
 mod files;
 mod provider;
 mod rotation;

@@ -5,6 +5,9 @@ use std::time::Duration;
 use anyhow::{anyhow, bail, ensure};
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
+use bristlecone_proto::google::rpc;
+use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
+use prost::Message;
 use tonic::{Code, Status};
 
 use super::super::Outcome;
@@ -82,11 +85,18 @@ pub(in crate::cli) fn rpc_error(status: Status) -> anyhow::Error {
         Code::Unavailable => anyhow!("unavailable: {message}"),
         Code::PermissionDenied | Code::Unauthenticated => anyhow!(
             "permission denied: {}; authenticate with --api-key or --tls-cert-path as a caller that has the required role",
-            message.trim_end_matches('.')
+            denial_reason(&status).as_deref().unwrap_or(message).trim_end_matches('.')
         ),
         code if message.is_empty() => anyhow!("{code}"),
         _ => anyhow!("{message}"),
     }
+}
+
+/// Returns the reason in the details of a denial. The message itself is always the same, as in Temporal.
+fn denial_reason(status: &Status) -> Option<String> {
+    let details = rpc::Status::decode(status.details()).ok()?.details;
+    let reason = PermissionDeniedFailure::decode(details.first()?.value.as_slice()).ok()?.reason;
+    (!reason.is_empty()).then_some(reason)
 }
 
 /// Prints the result of a membership change. `left` is the number of `items` that had not moved by the timeout.
