@@ -106,7 +106,7 @@ impl KeySource {
         let (source, keys) = (&self.location, self.current.read().keys.len());
         match &error {
             Some(error) => {
-                tracing::warn!(issuer, %source, keys, "failed to fetch JWT signing keys; will retry: {error}")
+                tracing::warn!(issuer, %source, keys, "failed to fetch JWT signing keys; will retry: {error}");
             }
             None => tracing::info!(issuer, %source, "JWT signing keys can be fetched again"),
         }
