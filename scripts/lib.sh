@@ -200,6 +200,32 @@ need_fault_tools() {
   if has python3; then need_python_sdk; fi
 }
 
+# Installs what scripts/deploy/release needs besides Rust.
+need_release_tools() { need_conda_program helm kubernetes-helm && need_conda_program syft syft; }
+
+# Installs the tools that the tests of scripts/deploy use. Fails if one is not available.
+need_deploy_tools() {
+  need_release_tools &&
+    need_conda_program etcd etcd &&
+    need_conda_program kube-apiserver kubernetes-server &&
+    need_conda_program kubectl kubernetes-client &&
+    need_conda_program docker-compose docker-compose &&
+    need_conda_program temporal temporalio-cli &&
+    { { has buildah && has openssl && has systemd-analyze; } ||
+      install_packages --no-install-recommends buildah ca-certificates openssl systemd; }
+}
+
+# Builds the server of Temporal's Web UI in the chart's version, and exports its directory as BRISTLECONE_WEB_UI.
+need_web_ui() {
+  local module=github.com/temporalio/ui-server/v2 version
+  version=v$(sed -n 's/^    tag: //p' "$root/scripts/deploy/helm/bristlecone/values.yaml")
+  export BRISTLECONE_WEB_UI=$tools/web-ui-$version
+  [ ! -e "$BRISTLECONE_WEB_UI/config/docker.yaml" ] || return 0
+  say "building the Web UI"
+  CGO_ENABLED=0 GOBIN=$BRISTLECONE_WEB_UI go install "$module/cmd/server@$version"
+  install -D -m 644 -t "$BRISTLECONE_WEB_UI/config" "$(go env GOMODCACHE)/$module@$version/config/docker.yaml"
+}
+
 # ---------------------------------------------------------------- nodes
 
 api_port() { echo $((first_port + 100 * ($1 - 1))); }

@@ -353,7 +353,11 @@ fn scripts_are_executable() {
     use std::os::unix::fs::PermissionsExt;
     let mut found = Vec::new();
     for (name, path) in files() {
-        let is_script = (name.starts_with("scripts/") && !name.ends_with(".sh")) || name.starts_with(".ci/");
+        let is_script = if name.starts_with("scripts/deploy/") {
+            fs::read(&path).expect("readable").starts_with(b"#!")
+        } else {
+            (name.starts_with("scripts/") && !name.ends_with(".sh")) || name.starts_with(".ci/")
+        };
         let mode = fs::metadata(&path).expect("it exists").permissions().mode();
         if is_script && mode & 0o111 == 0 {
             found.push(name);

@@ -1,0 +1,98 @@
+"""A Python SDK client and worker that run workflows in the background."""
+
+import asyncio
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+from temporalio import activity, workflow
+from temporalio.client import Client, TLSConfig
+from temporalio.common import WorkflowIDReusePolicy
+from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio.service import RPCError, RPCStatusCode
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+from support import TIMEOUT, until
+
+# What an application would retry after the SDK has given up.
+TRANSIENT = {RPCStatusCode.UNAVAILABLE, RPCStatusCode.DEADLINE_EXCEEDED, RPCStatusCode.CANCELLED}
+
+
+@activity.defn
+async def greet(name: str) -> str:
+    return f"Hello, {name}"
+
+
+@workflow.defn
+class Greeting:
+    @workflow.run
+    async def run(self, name: str) -> str:
+        return await workflow.execute_activity(greet, name, start_to_close_timeout=timedelta(seconds=5))
+
+
+class Load:
+    """Runs one workflow after another during a `with` block, and then checks that none is lost.
+
+    `ca` is the PEM text of the CA to trust, or None for no TLS.
+    """
+
+    def __init__(self, address, ca=None, api_key=None):
+        self.address, self.api_key = address, api_key
+        self.tls = TLSConfig(server_root_ca_cert=ca.encode()) if ca else False
+        self.completed = []
+        self.is_stopping = False
+
+    def __enter__(self):
+        self.loop = ThreadPoolExecutor(1).submit(asyncio.run, self.run())
+        self.wait_for_progress()
+        return self
+
+    def __exit__(self, error, *_):
+        if not error:
+            self.wait_for_progress()
+        self.is_stopping = True
+        if not error:
+            self.loop.result(TIMEOUT)
+
+    def wait_for_progress(self):
+        """Waits for a workflow that starts after this call."""
+        count = len(self.completed) + 2
+        until("a workflow completes", lambda: self.loop.result() if self.loop.done() else len(self.completed) >= count)
+
+    async def run(self):
+        client = await Client.connect(self.address, tls=self.tls, api_key=self.api_key)
+        runner = UnsandboxedWorkflowRunner()
+        async with Worker(
+            client, task_queue="deploy", workflows=[Greeting], activities=[greet], workflow_runner=runner
+        ):
+            while not self.is_stopping:
+                name = str(uuid.uuid4())
+                await retry(start, client, name)
+                await retry(check_result, client, name)
+                self.completed.append(name)
+                await asyncio.sleep(0.2)
+        for name in self.completed:
+            await retry(check_result, client, name)
+
+
+async def start(client, name):
+    policy = WorkflowIDReusePolicy.REJECT_DUPLICATE
+    try:
+        await client.start_workflow(Greeting.run, name, id=name, task_queue="deploy", id_reuse_policy=policy)
+    except WorkflowAlreadyStartedError:
+        pass
+
+
+async def check_result(client, name):
+    assert await client.get_workflow_handle(name).result() == f"Hello, {name}"
+
+
+async def retry(call, *arguments):
+    async with asyncio.timeout(TIMEOUT):
+        while True:
+            try:
+                return await call(*arguments)
+            except RPCError as error:
+                if error.status not in TRANSIENT:
+                    raise
+            await asyncio.sleep(0.2)

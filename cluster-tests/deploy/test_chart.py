@@ -1,0 +1,177 @@
+"""The chart's values, and its objects in a real API server. No pod runs here."""
+
+import json
+import re
+import tomllib
+
+import pytest
+
+from support import CHART, PROGRAM, ROOT, CommandFailed, run, until
+
+OIDC = {
+    "providerUrl": "https://id.test",
+    "clientId": "ui",
+    "existingSecret": "oidc",
+    "callbackUrl": "https://ui.test/cb",
+}
+JWT = [{"issuer": "https://id.test", "audience": ["bristlecone"], "allow-http": False}]
+EVERYTHING = {
+    "replicas": 5,
+    "ipv6": True,
+    "image": {"digest": "sha256:" + "0" * 64},
+    "imagePullSecrets": [{"name": "pull"}],
+    "tls": {
+        "certManager": {"enabled": True, "issuerRef": {"name": "ca", "kind": "ClusterIssuer"}},
+        "extraDnsNames": ["*.example.com"],
+        "clientCASecret": "clients",
+    },
+    "auth": {"jwt": JWT, "certificate": [{"common-name": "worker", "permissions": ["orders:write"]}]},
+    "dynamicConfig": {"limit.blobSize.error": [{"value": 4194304, "constraints": {"namespace": "reports"}}]},
+    "persistence": {"storageClass": "fast"},
+    "service": {"type": "LoadBalancer", "annotations": {"a": "b"}, "loadBalancerSourceRanges": ["10.0.0.0/8"]},
+    "spread": {"hosts": "preferred", "zones": "required"},
+    "networkPolicy": {"apiFrom": [{"namespaceSelector": {"matchLabels": {"team": "orders"}}}]},
+    "metrics": {"serviceMonitor": {"enabled": True, "apiKeySecret": "scrape", "labels": {"release": "prometheus"}}},
+    "ui": {"enabled": True, "oidc": OIDC, "extraEnv": [{"name": "A", "value": "b"}]},
+    "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
+    "serviceAccountName": "default",
+    "podLabels": {"team": "platform"},
+    "podAnnotations": {"a": "b"},
+    "nodeSelector": {"disk": "ssd"},
+    "nodeAffinity": {
+        "requiredDuringSchedulingIgnoredDuringExecution": {
+            "nodeSelectorTerms": [{"matchExpressions": [{"key": "pool", "operator": "Exists"}]}]
+        }
+    },
+    "tolerations": [{"key": "pool", "operator": "Exists"}],
+    "extraArgs": ["--audit-log=/audit/log"],
+    "extraEnv": [{"name": "A", "value": "b"}],
+    "extraVolumes": [{"name": "audit", "emptyDir": {}}],
+    "extraVolumeMounts": [{"name": "audit", "mountPath": "/audit"}],
+}
+
+
+def render(values, release="test"):
+    return run("helm", "template", release, CHART, "--values=-", input=json.dumps(values))
+
+
+def wait_for_pods(namespace, count):
+    """Pod Security rejects pods, not their controllers, so only their existence shows that they comply."""
+    until(f"there are {count} pods", lambda: len(namespace.objects("pods")) == count)
+    return namespace.objects("pods")
+
+
+def test_lints_and_has_the_servers_version():
+    run("helm", "lint", "--strict", CHART)
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    versions = re.findall(r'^(?:version|appVersion): "?([^"\n]+)', (CHART / "Chart.yaml").read_text(), re.MULTILINE)
+    assert versions == [version, version]
+
+
+@pytest.mark.parametrize(
+    "values, message",
+    [
+        ({"replicaCount": 5}, "replicaCount"),
+        ({"tls": {"enabled": False}}, "enabled"),
+        ({"insecure": "false"}, "insecure"),
+        ({"resources": {"limits": {"memory": None}}}, "memory"),
+        ({"dynamicConfig": {"limit.maxIDLength": 255}}, "limit.maxIDLength"),
+        ({"auth": {"jwt": [{"issuer": "https://id.test"}]}}, "audience"),
+        ({"replicas": 1}, "Set bootstrap.expect=1"),
+        ({"bootstrap": {"expect": 1}}, "second cluster"),
+        ({"shutdownDelaySeconds": 20}, "at least 45"),
+        ({"insecure": True, "auth": {"jwt": JWT}}, "auth.jwt would have no effect"),
+        ({"tls": {"certManager": {"enabled": True}}}, "issuerRef.name"),
+        ({"auth": EVERYTHING["auth"]}, "needs tls.clientCASecret"),
+        ({"metrics": {"serviceMonitor": {"enabled": True}}}, "apiKeySecret"),
+        ({"ui": {"enabled": True}}, "sign in"),
+        ({"ui": {"enabled": True, "oidc": OIDC}}, "auth.jwt"),
+    ],
+)
+def test_rejects_bad_values(values, message):
+    with pytest.raises(CommandFailed, match=message):
+        render(values)
+
+
+def test_renders_the_same_every_time_with_existing_secrets():
+    values = {
+        "tls": {"existingSecret": "a"},
+        "nodeTls": {"existingTokenSecret": "b"},
+        "auth": {"existingAdminKeySecret": "c"},
+    }
+    manifest = render(values)
+    assert "kind: Secret" not in manifest
+    assert render(values) == manifest
+
+
+def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
+    release = "1.release-".ljust(53, "x")
+    namespace.deploy(release, EVERYTHING)
+    pods = wait_for_pods(namespace, 6)
+    [name] = namespace.objects("statefulsets")
+    assert name not in render({"insecure": True}, release[:-1] + "y"), "truncated names must stay unique"
+
+    volumes = {volume["name"]: volume for volume in pods[f"{name}-4"]["spec"]["volumes"]}
+    certificate = namespace.get(f"certificates/{name}")["spec"]
+    assert certificate["secretName"] == volumes["tls"]["secret"]["secretName"]
+    monitor = namespace.get(f"servicemonitors/{name}")
+    assert monitor["metadata"]["labels"]["release"] == "prometheus"
+    assert monitor["spec"]["endpoints"][0]["tlsConfig"]["serverName"] in certificate["dnsNames"]
+
+    # The UI gets the CA's certificate and its own OIDC secret, and nothing that the cluster would accept.
+    [ui] = [pod["spec"] for pod in pods.values() if pod["metadata"]["labels"]["app.kubernetes.io/component"] == "ui"]
+    assert [volume["secret"]["items"] for volume in ui["volumes"]] == [[{"key": "ca.crt", "path": "ca.crt"}]]
+    sources = [variable["valueFrom"] for variable in ui["containers"][0]["env"] if "valueFrom" in variable]
+    assert sources == [{"secretKeyRef": {"name": "oidc", "key": "client-secret"}}]
+
+    files = namespace.get(f"configmaps/{name}")["data"]
+    assert tomllib.loads(files["auth.toml"]) == EVERYTHING["auth"]
+    (tmp_path / "dynamic.yaml").write_text(files["dynamic.yaml"])
+    assert "errors 0, warnings 0" in run(PROGRAM, "config", "validate", tmp_path / "dynamic.yaml")
+
+
+def test_only_ports_that_authenticate_are_open_to_other_namespaces(namespace):
+    def sources():
+        rules = namespace.get("networkpolicies/bristlecone")["spec"]["ingress"]
+        return {rule["ports"][0]["port"]: rule.get("from") for rule in rules}
+
+    namespace.deploy("bristlecone", {"insecure": True})
+    servers = [{"podSelector": namespace.get("statefulsets/bristlecone")["spec"]["selector"]}]
+    assert sources() == {7233: [{"podSelector": {}}], 7234: servers, 9090: [{"podSelector": {}}]}
+    namespace.helm("uninstall", "bristlecone")
+    namespace.deploy("bristlecone", {"metrics": {"insecure": True}})
+    assert sources() == {7233: None, 7234: servers, 9090: [{"podSelector": {}}]}
+
+
+def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
+    def secrets():
+        return {name: namespace.secret(f"bristlecone-{name}") for name in ["admin-key", "join-token", "ca", "tls"]}
+
+    def template():
+        return namespace.get("statefulsets/bristlecone")["spec"]["template"]
+
+    namespace.deploy("bristlecone", {})
+    wait_for_pods(namespace, 3)
+    expected, first_template = secrets(), template()
+
+    reloaded = {"auth": {"jwt": JWT}, "dynamicConfig": EVERYTHING["dynamicConfig"]}
+    namespace.deploy("bristlecone", {"replicas": 5, **reloaded})
+    assert (secrets(), template()) == (expected, first_template)
+
+    # The API server rejects this if a version is part of an immutable field. The new name needs a new certificate.
+    run("helm", "package", CHART, "--version=9.0.0+build", "--app-version=9.0.0", "--destination", tmp_path)
+    namespace.deploy("bristlecone", {"tls": {"extraDnsNames": ["lb.test"]}}, tmp_path / "bristlecone-9.0.0+build.tgz")
+    assert template()["spec"]["containers"][0]["image"] == "bristlecone:9.0.0"
+    reissued = namespace.secret("bristlecone-tls")
+    assert "DNS:lb.test" in run("openssl", "x509", "-noout", "-text", input=reissued["tls.crt"])
+    assert reissued["ca.crt"] == expected["tls"]["ca.crt"]
+    expected["tls"] = reissued
+
+    # Neither a rollback nor a reinstall brings back a key that was rotated.
+    expected["admin-key"] = {"key": "rotated"}
+    namespace.send("PATCH", "secrets/bristlecone-admin-key", {"stringData": expected["admin-key"]})
+    namespace.helm("rollback", "bristlecone", "1")
+    namespace.helm("uninstall", "bristlecone")
+    namespace.deploy("bristlecone", {"tls": {"extraDnsNames": ["lb.test"]}})
+    assert secrets() == expected
+    assert "data-bristlecone-0" in namespace.objects("persistentvolumeclaims")

@@ -1,0 +1,113 @@
+"""The release files, the image, the compose file and the systemd unit."""
+
+import json
+import re
+import shlex
+import shutil
+
+import pytest
+
+from containers import Container
+from load import Load
+from support import CommandFailed, run, until
+
+
+@pytest.fixture
+def containers():
+    """A map of containers that are killed after the test."""
+    containers = {}
+    yield containers
+    for container in containers.values():
+        container.kill()
+
+
+def test_release_files(release_files, archive):
+    checked = run("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=release_files)
+    assert sorted(re.findall("(.+): OK", checked) + ["SHA256SUMS"]) == sorted(
+        path.name for path in release_files.iterdir()
+    )
+    version = json.loads(run(archive / "bristlecone", "version", "-o", "json"))["version"]
+    assert f"bristlecone:{version}" in run("helm", "template", release_files / f"bristlecone-{version}.tgz")
+    assert f"bristlecone:{version}" in (archive / "compose.yaml").read_text()
+
+    [path] = release_files.glob("*.cdx.json")
+    sbom = json.loads(path.read_text())
+    crates = {component["name"] for component in sbom["components"] if component["purl"].startswith("pkg:cargo/")}
+    assert sbom["bomFormat"] == "CycloneDX"
+    assert {"bristlecone", "librocksdb-sys", "openraft", "rustls"} <= crates
+    assert not {"bristlecone-sim", "proptest", "temporalio-sdk-core"} & crates, "only tests use these"
+
+
+def test_compose_file_runs_a_secured_cluster(archive, image, network, containers, tmp_path):
+    assert re.fullmatch(r"[1-9]\d*:[1-9]\d*", image.user)
+    services = json.loads(run("docker-compose", "--file", archive / "compose.yaml", "config", "--format=json"))[
+        "services"
+    ]
+    for name, service in services.items():
+        command = (service.get("entrypoint") or image.entrypoint) + service["command"]
+        mounts = [named_volume(volume, image, tmp_path) for volume in service["volumes"]]
+        log, env = tmp_path / f"{name}.log", service.get("environment", {})
+        containers[name] = Container(image, network, network.attach(), command, image.user, log, env, mounts)
+    network.publish({name: container.address for name, container in containers.items()})
+
+    def set_up():
+        containers["setup"].start()
+        assert containers["setup"].wait() == 0
+        return [(tmp_path / "secrets" / name).read_text().strip() for name in ["ca.crt", "admin-key"]]
+
+    ca, admin_key = set_up()
+    assert set_up() == [ca, admin_key], "every `up` runs the setup again"
+    assert [path.name for path in (tmp_path / "secrets").rglob("*.key")] == ["server.key"]
+
+    nodes = [containers[name] for name in ["n1", "n2", "n3"]]
+    for node in nodes:
+        node.start()
+    for node in nodes:
+        until("the health check passes", lambda: node.exec(*services["n1"]["healthcheck"]["test"][1:]))
+    with pytest.raises(CommandFailed, match="(?i)API key|unauthenticated"):
+        nodes[0].exec("/bin/sh", "-c", "BRISTLECONE_API_KEY_FILE= bristlecone cluster status")
+    with Load("n2:7233", ca, admin_key):
+        pass
+
+
+def named_volume(volume, image, directory):
+    """Returns a mount. Like Docker, fills a new volume from the image, and keeps the owner."""
+    path = directory / volume["source"]
+    if not path.exists():
+        run("cp", "--archive", f"{image.root}{volume['target']}", path)
+    return path, volume["target"], volume.get("read_only")
+
+
+def test_systemd_unit_is_valid_and_hardened(archive):
+    unit = archive / "systemd" / "bristlecone.service"
+    # `verify` checks that the program exists, and only warns about unknown settings.
+    verify = f"mount --bind {archive} /usr/local/bin && systemd-analyze verify {unit} 2>&1"
+    assert "bristlecone.service" not in run("unshare", "--mount", "sh", "-c", verify)
+    # The exposure is out of 100. What remains is network access.
+    run("systemd-analyze", "security", "--offline=true", "--threshold=20", unit)
+
+
+def test_systemd_command_runs_a_secured_cluster(archive, image, network, containers, tmp_path):
+    unit = dict(re.findall(r"^(\w+)=(.*)$", (archive / "systemd" / "bristlecone.service").read_text(), re.MULTILINE))
+    hosts = {name: f"{name}.example.com" for name in ["n1", "n2", "n3"]}
+    secrets = tmp_path / "secrets"
+    run(archive / "bristlecone", "cert", "init", "--dir", secrets, "--host", ",".join(hosts.values()))
+    for name, host in hosts.items():
+        config, state = tmp_path / f"{name}-config", tmp_path / f"{name}-state"
+        config.mkdir()
+        state.mkdir(mode=int(unit["StateDirectoryMode"], 8))
+        for file in ["server.crt", "server.key", "join-token", "admin-key"]:
+            shutil.copy(secrets / file, config)
+        settings = (archive / "systemd" / "node.toml").read_text()
+        (config / "node.toml").write_text(re.sub(r'(?m)^(node-name|advertise) = "n1', rf'\1 = "{name}', settings))
+        run("chown", "-R", "999:999", config, state)
+        mounts = [(config, "/etc/bristlecone", True), (state, f"/var/lib/{unit['StateDirectory']}", False)]
+        command, log = shlex.split(unit["ExecStart"]), tmp_path / f"{name}.log"
+        containers[host] = Container(image, network, network.attach(), command, "999:999", log, mounts=mounts)
+    network.publish({host: container.address for host, container in containers.items()})
+
+    for container in containers.values():
+        container.start()
+    credentials = ["--tls-ca-path", secrets / "ca.crt", "--api-key-file", secrets / "admin-key"]
+    health = [archive / "bristlecone", "cluster", "health", "--address=n1.example.com:7233", *credentials]
+    until("the cluster is healthy", lambda: run(*health))

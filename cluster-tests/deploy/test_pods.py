@@ -1,0 +1,194 @@
+"""Runs the chart's pods, and the commands of docs/kubernetes.md against them."""
+
+import socket
+import ssl
+import urllib.request
+
+import pytest
+
+from control_plane import http_client
+from load import Load
+from support import PROGRAM, CommandFailed, documented_commands, run
+
+
+def procedure(heading):
+    return documented_commands("kubernetes.md", heading)
+
+
+def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release, kubelet):
+    notes = release.deploy({"extraArgs": ["--feature-level-max=0"]}).split("NOTES:")[1]
+    release.wait_until_healthy(3)
+    kubelet.shell("\n".join(line for line in notes.splitlines() if line.startswith("  ")))
+    with pytest.raises(CommandFailed, match="(?i)unauthenticated|unauthorized|credentials"):
+        run(PROGRAM, "cluster", "status", "--address", release.address, f"--tls-ca-data={release.ca()}")
+    cluster_id = release.cli("cluster", "status")["cluster_id"]
+
+    with Load(release.address, release.ca(), release.admin_key()) as load:
+        upgrade, finalize = procedure("Upgrade")
+        # Without the flag, the same binary acts as a newer version.
+        kubelet.shell("VERSION=next\n" + upgrade.replace("--set ", "--set-json 'extraArgs=[]' --set "))
+        stopped = [(pod.name, pod.container.wait()) for pod in kubelet.deleted]
+        assert stopped == [("bristlecone-2", 0), ("bristlecone-1", 0), ("bristlecone-0", 0)]
+        release.wait_until_healthy(3)
+        assert release.cli("cluster", "upgrade", "status")["state"] == "ready"
+        kubelet.wait_until("the upgrade is finalized", lambda: kubelet.shell(finalize))
+        load.wait_for_progress()
+
+        kubelet.shell(*procedure("Replace a volume"))
+        status = release.wait_until_healthy(3)
+        assert status["cluster_id"] == cluster_id
+        assert [node["state"] for node in status["nodes"] if node["name"] == "bristlecone-0"] == ["removed", "active"]
+    assert not any(pod.restarts for pod in [*kubelet.deleted, *kubelet.pods.values()])
+
+
+@pytest.mark.full
+def test_scales_and_is_reinstalled(release, kubelet, namespace):
+    release.deploy({})
+    release.wait_until_healthy(3)
+    worker_key = kubelet.shell(*procedure("Connect")).strip()
+    with Load(release.address, release.ca(), worker_key):
+        # Twice, because the second new pod has the name of a removed member.
+        for _ in range(2):
+            kubelet.shell(*procedure("Scale up"))
+            release.wait_until_healthy(4)
+            kubelet.shell(*procedure("Scale down"))
+            release.wait_until_healthy(3)
+        kubelet.shell(*procedure("Enlarge the volumes"))
+        kubelet.shell("kubectl rollout status statefulset/bristlecone")
+        assert [pod.name for pod in kubelet.deleted] == ["bristlecone-3"] * 2
+
+        uninstall, delete_data = procedure("Uninstall")
+        for stop in ['helm upgrade bristlecone "$CHART" --reset-then-reuse-values --set replicas=0', uninstall]:
+            kubelet.shell(stop)
+            kubelet.wait_until("all pods are gone", lambda: not namespace.objects("pods"))
+            release.deploy({"persistence": {"size": "50Gi"}})
+            release.wait_until_healthy(3)
+    kubelet.shell(uninstall + delete_data)
+    assert not namespace.objects("secrets") and not namespace.objects("persistentvolumeclaims")
+
+
+@pytest.mark.full
+def test_settings_and_secrets_change_without_a_restart(release, kubelet, namespace, tmp_path):
+    run(PROGRAM, "cert", "init", "--dir", tmp_path / "clients")
+    namespace.create_secret("clients", {"ca.crt": (tmp_path / "clients/client-ca.crt").read_text()})
+    values = {"tls": {"clientCASecret": "clients"}, "ipv6": True}
+    release.deploy(values)
+    release.wait_until_healthy(3)
+    ca, old_key = release.ca(), release.admin_key()
+    hosts = [f"{name}.bristlecone-headless.{namespace.name}.svc.cluster.local" for name in kubelet.pods]
+
+    def accepts(host, *credentials):
+        try:
+            return run(PROGRAM, "cluster", "members", f"--address={host}:7233", f"--tls-ca-data={ca}", *credentials)
+        except CommandFailed:
+            return False
+
+    def wait_on_all_pods(what, condition):
+        kubelet.wait_until(what, lambda: all(condition(host) for host in hosts))
+
+    with Load(release.address, ca, kubelet.shell(*procedure("Connect")).strip()):
+        add_key, remove_key, reissue, new_token = procedure("Rotate secrets")
+        kubelet.shell(add_key)
+        new_key = namespace.secret("bristlecone-admin-key")["key"].split()[1]
+        wait_on_all_pods(
+            "both keys work", lambda host: all(accepts(host, "--api-key", key) for key in [old_key, new_key])
+        )
+        kubelet.shell(remove_key)
+        wait_on_all_pods("the old key is rejected", lambda host: not accepts(host, "--api-key", old_key))
+
+        kubelet.shell(reissue)
+        certificate = ssl.PEM_cert_to_DER_cert(namespace.secret("bristlecone-tls")["tls.crt"])
+        wait_on_all_pods("the new certificate is served", lambda host: served_certificate(host, ca) == certificate)
+
+        admin = tmp_path / "clients/clients/admin"
+        identity = [f"--tls-cert-path={admin}.crt", f"--tls-key-path={admin}.key"]
+        assert not accepts(hosts[0], *identity)
+        values["auth"] = {"certificate": [{"common-name": "admin", "permissions": ["temporal-system:admin"]}]}
+        values["dynamicConfig"] = {"limit.maxIDLength": [{"value": 100}]}
+        release.deploy(values)
+        wait_on_all_pods("the client certificate has a role", lambda host: accepts(host, *identity))
+        start = ["temporal", "workflow", "start", "--type=T", "--task-queue=q", f"--workflow-id={'x' * 101}"]
+        start += ["--address", release.address, "--tls-ca-data", ca, "--api-key", new_key]
+        kubelet.wait_until("the limit applies", lambda: "length exceeds limit" in output_of(start))
+
+        old_token = namespace.secret("bristlecone-join-token")
+        kubelet.shell(new_token + procedure("Scale up")[0])
+        assert namespace.secret("bristlecone-join-token") != old_token
+        release.wait_until_healthy(4)
+
+        kubelet.shell(*procedure("Metrics"))
+        assert all("raft_term" in scrape(namespace, host) for host in hosts)
+    assert not kubelet.deleted and not any(pod.restarts for pod in kubelet.pods.values())
+
+
+def served_certificate(host, ca):
+    with socket.create_connection((host, 7233)) as connection:
+        with ssl.create_default_context(cadata=ca).wrap_socket(connection, server_hostname=host) as tls:
+            return tls.getpeercert(binary_form=True)
+
+
+def output_of(command):
+    try:
+        return run(*command)
+    except CommandFailed as error:
+        return str(error)
+
+
+def scrape(namespace, host):
+    """Reads a pod's metrics with the CA and the key that the ServiceMonitor names."""
+    [endpoint] = namespace.get("servicemonitors/bristlecone")["spec"]["endpoints"]
+    references = endpoint["tlsConfig"]["ca"]["secret"], endpoint["authorization"]["credentials"]
+    ca, key = (namespace.secret(reference["name"])[reference["key"]] for reference in references)
+    request = urllib.request.Request(
+        f"{endpoint['scheme']}://{host}:9090/metrics", None, {"Authorization": f"Bearer {key}"}
+    )
+    with http_client(ssl.create_default_context(cadata=ca)).open(request) as response:
+        return response.read().decode()
+
+
+@pytest.mark.full
+def test_runs_with_existing_secrets(release, namespace, tmp_path):
+    run(PROGRAM, "cert", "init", "--dir", tmp_path / "api", "--host", f"bristlecone.{namespace.name}.svc,api.test")
+    files = {"tls.crt": "server.crt", "tls.key": "server.key", "root.crt": "ca.crt", "key": "admin-key"}
+    api = {key: (tmp_path / "api" / name).read_text() for key, name in files.items()}
+    namespace.create_secret("api", api)
+    namespace.create_secret("nodes", node_certificate(tmp_path))
+    release.deploy(
+        {
+            "tls": {"existingSecret": "api", "caKey": "root.crt", "serverName": "api.test"},
+            "nodeTls": {"existingCertificateSecret": "nodes"},
+            "auth": {"existingAdminKeySecret": "api"},
+            "metrics": {"insecure": True},
+        }
+    )
+    release.wait_until_healthy(3)
+    with Load(release.address, api["root.crt"], api["key"].strip()):
+        pass
+
+
+def node_certificate(directory):
+    new = ["openssl", "req", "-x509", "-noenc", "-newkey=ec", "-pkeyopt=ec_paramgen_curve:P-256"]
+    run(*new, "-subj=/CN=ca", "-keyout=ca.key", "-out=ca.crt", cwd=directory)
+    extensions = ["-addext=basicConstraints=CA:false", "-addext=subjectAltName=DNS:bristlecone-peer"]
+    run(
+        *new,
+        "-subj=/CN=node",
+        "-keyout=tls.key",
+        "-out=tls.crt",
+        "-CA=ca.crt",
+        "-CAkey=ca.key",
+        *extensions,
+        cwd=directory,
+    )
+    return {name: (directory / name).read_text() for name in ["tls.crt", "tls.key", "ca.crt"]}
+
+
+@pytest.mark.full
+def test_a_single_insecure_node_grows(release, kubelet):
+    release.deploy({"insecure": True, "replicas": 1, "bootstrap": {"expect": 1}})
+    kubelet.shell("kubectl rollout status statefulset/bristlecone")
+    kubelet.wait_until("the node serves", lambda: run(PROGRAM, "cluster", "members", "--address", release.address))
+    with Load(release.address):
+        release.deploy({"insecure": True})
+        kubelet.shell("kubectl rollout status statefulset/bristlecone")
+        release.wait_until_healthy(3)

@@ -1,0 +1,30 @@
+{{- $monitor := .Values.metrics.serviceMonitor }}
+{{- if $monitor.enabled }}
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  {{- $metadata := include "bristlecone.metadata" (list . "server" "") | fromYaml }}
+  {{- merge $metadata (dict "labels" $monitor.labels) | toYaml | nindent 2 }}
+spec:
+  selector:
+    matchLabels: {{- include "bristlecone.selectorLabels" (list . "server") | nindent 6 }}
+  endpoints:
+    # Only the headless Service has this port, so pods that are not ready are scraped too.
+    - port: metrics
+      interval: {{ $monitor.interval }}
+      {{- if include "bristlecone.metricsSecure" . }}
+      scheme: https
+      authorization:
+        credentials:
+          name: {{ quote $monitor.apiKeySecret }}
+          key: key
+      tlsConfig:
+        serverName: {{ include "bristlecone.serverName" . }}
+        {{- with .Values.tls.caKey }}
+        ca:
+          secret:
+            name: {{ include "bristlecone.tlsSecret" $ | quote }}
+            key: {{ quote . }}
+        {{- end }}
+      {{- end }}
+{{- end }}

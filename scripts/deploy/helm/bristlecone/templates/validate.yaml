@@ -1,0 +1,70 @@
+{{- /* Rejects combinations of values that the schema cannot explain well. Renders nothing. */ -}}
+{{- $replicas := int .Values.replicas -}}
+{{- $expect := int .Values.bootstrap.expect -}}
+{{- $tls := .Values.tls -}}
+
+{{- if and (gt $replicas 0) (lt $replicas $expect) -}}
+{{- fail (printf "replicas (%d) is below bootstrap.expect (%d), so a new cluster would never form. Set bootstrap.expect=%d" $replicas $expect $replicas) -}}
+{{- end -}}
+{{- if and (gt $replicas 1) (eq $expect 1) -}}
+{{- fail (printf "with bootstrap.expect=1, the first pod would create a second cluster if it lost its volume. Set bootstrap.expect=%d" (min $replicas 3)) -}}
+{{- end -}}
+{{- $graceMin := add .Values.shutdownDelaySeconds 25 -}}
+{{- if lt (int64 .Values.terminationGracePeriodSeconds) $graceMin -}}
+{{- fail (printf "terminationGracePeriodSeconds must be at least %d, or a stopping node may be killed" $graceMin) -}}
+{{- end -}}
+
+{{- if .Values.insecure -}}
+{{- $ignored := dict
+  "tls.existingSecret" $tls.existingSecret
+  "tls.certManager.enabled" $tls.certManager.enabled
+  "tls.extraDnsNames" $tls.extraDnsNames
+  "tls.serverName" $tls.serverName
+  "tls.clientCASecret" $tls.clientCASecret
+  "nodeTls.existingTokenSecret" .Values.nodeTls.existingTokenSecret
+  "nodeTls.existingCertificateSecret" .Values.nodeTls.existingCertificateSecret
+  "auth.existingAdminKeySecret" .Values.auth.existingAdminKeySecret
+  "auth.jwt" .Values.auth.jwt
+  "auth.certificate" .Values.auth.certificate -}}
+{{- range $key, $value := $ignored -}}
+{{- if $value -}}
+{{- fail (printf "insecure=true turns off TLS and authorization, so %s would have no effect. Remove one of them" $key) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- if and $tls.existingSecret (or $tls.certManager.enabled $tls.extraDnsNames) -}}
+{{- fail "tls.existingSecret supplies the certificate. Remove tls.certManager and tls.extraDnsNames" -}}
+{{- end -}}
+{{- if ne $tls.certManager.enabled (not (empty $tls.certManager.issuerRef.name)) -}}
+{{- fail "set both tls.certManager.enabled and tls.certManager.issuerRef.name, or neither" -}}
+{{- end -}}
+{{- if and (not $tls.existingSecret) (not $tls.certManager.enabled) (ne $tls.caKey "ca.crt") -}}
+{{- fail "tls.caKey applies only with tls.existingSecret or tls.certManager. Remove it" -}}
+{{- end -}}
+{{- if and .Values.nodeTls.existingTokenSecret .Values.nodeTls.existingCertificateSecret -}}
+{{- fail "nodes with their own certificate need no token. Remove nodeTls.existingTokenSecret or nodeTls.existingCertificateSecret" -}}
+{{- end -}}
+{{- if and .Values.auth.certificate (not $tls.clientCASecret) -}}
+{{- fail "auth.certificate needs tls.clientCASecret, the CA that verifies client certificates" -}}
+{{- end -}}
+
+{{- with .Values.metrics.serviceMonitor -}}
+{{- if and .enabled (include "bristlecone.metricsSecure" $) (not .apiKeySecret) -}}
+{{- fail "Prometheus needs a key to read the metrics. Set metrics.serviceMonitor.apiKeySecret, or metrics.insecure=true" -}}
+{{- end -}}
+{{- if and .apiKeySecret (not (include "bristlecone.metricsSecure" $)) -}}
+{{- fail "the metrics port is insecure, so it needs no key. Remove metrics.serviceMonitor.apiKeySecret" -}}
+{{- end -}}
+{{- end -}}
+
+{{- if .Values.ui.enabled -}}
+{{- $oidc := .Values.ui.oidc -}}
+{{- $given := compact (list $oidc.providerUrl $oidc.clientId $oidc.existingSecret $oidc.callbackUrl) -}}
+{{- if and (or $given (not .Values.insecure)) (lt (len $given) 4) -}}
+{{- fail "users of the Web UI sign in with OpenID Connect. Set providerUrl, clientId, existingSecret and callbackUrl in ui.oidc" -}}
+{{- end -}}
+{{- if not (or .Values.insecure .Values.auth.jwt) -}}
+{{- fail "the Web UI passes on its users' tokens. Add their issuer to auth.jwt" -}}
+{{- end -}}
+{{- end -}}

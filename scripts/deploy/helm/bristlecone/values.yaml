@@ -1,0 +1,193 @@
+# Default values. docs/kubernetes.md has the procedures. Unknown keys are errors.
+
+image:
+  # Where you pushed the image (docs/packaging.md).
+  repository: bristlecone
+  # Defaults to the chart's appVersion.
+  tag: ""
+  # Such as sha256:0123…. Pins the tag's content.
+  digest: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Name of the StatefulSet and prefix of all other names. Defaults to RELEASE-bristlecone. It cannot be changed later.
+fullnameOverride: ""
+
+# Number of nodes. Run `bristlecone cluster leave` for a node BEFORE you lower this. 0 stops the cluster.
+replicas: 3
+
+# How a new cluster is created. Leave these alone when you scale: changing them restarts every pod.
+bootstrap:
+  # The first `expect` pods create the cluster together, and are the seeds through which other pods join.
+  expect: 3
+  # Fixed when the cluster is created. Only shards spread load, so choose at least the largest planned number of nodes.
+  shards: 3
+  # Copies of each shard. Fixed when the cluster is created. With fewer nodes, the cluster reports under-replication.
+  replicationFactor: 3
+
+# How long a pod with an empty volume waits before it replaces the member that had its name, or `never`.
+replaceAfter: 30s
+
+# Turns off TLS, node TLS and authorization. Whoever reaches a port can read all data and stop the cluster.
+insecure: false
+
+# TLS on the API and metrics ports. By default, Helm generates a CA and a certificate.
+tls:
+  # A Secret with tls.crt and tls.key to use instead.
+  existingSecret: ""
+  # Or have cert-manager issue and renew the certificate.
+  certManager:
+    enabled: false
+    # Such as {name: internal-ca, kind: ClusterIssuer}.
+    issuerRef: {}
+  # More names for a generated or issued certificate, such as that of a load balancer.
+  extraDnsNames: []
+  # How the CLI in the pods, the Web UI and Prometheus verify an existing or issued certificate: the key of its Secret
+  # that holds the CA ("" for a public CA), and a name in the certificate (by default NAME.NAMESPACE.svc).
+  caKey: ca.crt
+  serverName: ""
+  # A Secret whose ca.crt verifies client certificates. Map them to roles in auth.certificate.
+  clientCASecret: ""
+
+# Mutual TLS between nodes. By default, nodes get certificates from the built-in CA with a join token that Helm
+# generates. Set at most one of these.
+nodeTls:
+  # A Secret whose `token` is a random string of at least 32 characters.
+  existingTokenSecret: ""
+  # A Secret with tls.crt, tls.key and ca.crt, shared by all nodes. The certificate has the DNS name bristlecone-peer,
+  # and is valid for servers and clients.
+  existingCertificateSecret: ""
+
+auth:
+  # A Secret whose `key` has admin keys of at least 32 characters, one per line. By default, Helm generates one.
+  existingAdminKeySecret: ""
+  # The [[jwt]] and [[certificate]] tables of docs/authentication.md. Changes need no restart.
+  jwt: []
+  # - issuer: https://login.example.com/realms/main
+  #   audience: bristlecone
+  certificate: []
+  # - common-name: orders-worker
+  #   permissions: ["orders:write"]
+
+# Temporal's dynamic configuration (docs/dynamic-config.md). Changes need no restart.
+dynamicConfig: {}
+#  limit.blobSize.error:
+#    - value: 1048576
+
+log:
+  level: info
+  format: json
+
+# Kubernetes does not allow changing these for an existing StatefulSet. See "Enlarge the volumes".
+persistence:
+  size: 20Gi
+  # Defaults to the cluster's default class. Every write waits for fsync, so choose SSDs.
+  storageClass: ""
+
+# A node plans its memory from the limit. There is no CPU limit, because throttling makes nodes lose elections.
+resources:
+  requests:
+    cpu: "1"
+    memory: 2Gi
+  limits:
+    memory: 2Gi
+
+# How long a stopping pod keeps serving, so that it is out of the Service before its port closes.
+shutdownDelaySeconds: 5
+# At least the delay plus 25.
+terminationGracePeriodSeconds: 40
+
+# The Service for clients and workers. It has only the API port, 7233.
+service:
+  type: ClusterIP
+  annotations: {}
+  loadBalancerSourceRanges: []
+
+clusterDomain: cluster.local
+# Listen on [::] instead of 0.0.0.0. Needed where pods have IPv6 addresses.
+ipv6: false
+
+# Lets a drain evict one pod at a time.
+podDisruptionBudget:
+  enabled: true
+
+# Each of required, preferred or none.
+spread:
+  # At most one pod on each Kubernetes node. Relax this only for a trial: one machine could then hold a quorum.
+  hosts: required
+  # The same number of pods in each zone. `required` needs a zone label on the Kubernetes nodes.
+  zones: preferred
+
+# The port between nodes admits only this release's pods. The lists hold NetworkPolicy peers. An empty list admits
+# every source to a port that authenticates its callers, and only this namespace to one that does not.
+networkPolicy:
+  enabled: true
+  apiFrom: []
+  metricsFrom: []
+  uiFrom: []
+
+metrics:
+  # Serves port 9090 without TLS or authorization.
+  insecure: false
+  # Needs the Prometheus Operator.
+  serviceMonitor:
+    enabled: false
+    # A Secret whose `key` is an API key with read access to the cluster. Required unless the port is insecure.
+    apiKeySecret: ""
+    interval: 30s
+    labels: {}
+
+# Temporal's Web UI. It holds no credential for the cluster: it passes on the token of the user who signed in, whose
+# issuer must be in auth.jwt. With `insecure` and no sign-in, it is read-only.
+ui:
+  enabled: false
+  image:
+    repository: temporalio/ui
+    tag: 2.54.1
+    digest: ""
+    pullPolicy: IfNotPresent
+  replicas: 1
+  oidc:
+    providerUrl: ""
+    clientId: ""
+    # A Secret whose `client-secret` is the OIDC client's secret.
+    existingSecret: ""
+    # Such as https://temporal.example.com/auth/sso/callback.
+    callbackUrl: ""
+    scopes: [openid, profile, email]
+  resources:
+    requests:
+      cpu: 50m
+      memory: 128Mi
+    limits:
+      memory: 256Mi
+  extraEnv: []
+
+# Both meet the `restricted` Pod Security Standard. On OpenShift, set the three ids to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+
+# The rest applies to the server's pods only.
+serviceAccountName: ""
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+nodeSelector: {}
+nodeAffinity: {}
+tolerations: []
+# More flags for `bristlecone start`.
+extraArgs: []
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
