@@ -164,6 +164,28 @@ build_bristlecone() {
   bristlecone=$target/release/bristlecone
 }
 
+# The version from which the rolling upgrade test starts. It must have a lower feature level than this one.
+previous_commit=52776727f504cfc4ced990fe6113e82c8607af63
+
+# Builds the previous version, once, and exports its path as BRISTLECONE_PREVIOUS_BIN, unless that is set already. In a
+# clone that lacks the commit the variable stays unset, and the test reports itself as skipped.
+build_previous_bristlecone() {
+  [ -z "${BRISTLECONE_PREVIOUS_BIN:-}" ] || return 0
+  git -C "$root" cat-file -e "$previous_commit" 2>/dev/null || return 0
+  local dir=$tools/previous-$previous_commit
+  if [ ! -x "$dir/bristlecone" ]; then
+    say "building the previous version (about twelve minutes on two cores)"
+    need_build_tools
+    rm -rf "$dir/source"
+    git -C "$root" worktree add --quiet --force --detach "$dir/source" "$previous_commit"
+    (cd "$dir/source" && CARGO_TARGET_DIR=$dir/target cargo build --release --package bristlecone --bin bristlecone)
+    mv "$dir/target/release/bristlecone" "$dir/bristlecone"
+    git -C "$root" worktree remove --force "$dir/source"
+    rm -rf "$dir/target"
+  fi
+  export BRISTLECONE_PREVIOUS_BIN=$dir/bristlecone
+}
+
 # Lists the name and path of each test binary, one per line. Written by build_tests.
 test_programs=$target/test-programs
 

@@ -65,6 +65,8 @@ pub struct Node {
     data_dir: PathBuf,
     disk: Option<Disk>,
     start_mode: StartMode,
+    /// The server binary for the next start, if it is not [`server_binary`].
+    pub binary: Option<PathBuf>,
     /// Additional command-line flags.
     pub flags: Vec<String>,
     /// Additional environment variables.
@@ -85,6 +87,7 @@ impl Node {
             data_dir,
             disk: None,
             start_mode,
+            binary: None,
             flags: Vec::new(),
             environment: Vec::new(),
             open_files: None,
@@ -162,12 +165,13 @@ impl Node {
 
     /// Returns the command that [`Node::start`] runs.
     pub fn command(&self) -> Command {
+        let binary = self.binary.clone().unwrap_or_else(server_binary);
         let mut command = match &self.location.namespace {
-            None => Command::new(server_binary()),
+            None => Command::new(binary),
             Some(namespace) => {
                 // `ip netns exec` would copy the mount table, which would keep other nodes' disks from unmounting.
                 let mut command = Command::new("nsenter");
-                command.arg(format!("--net=/run/netns/{namespace}")).arg(server_binary());
+                command.arg(format!("--net=/run/netns/{namespace}")).arg(binary);
                 command
             }
         };

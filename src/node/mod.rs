@@ -14,6 +14,8 @@ mod copy_check;
 mod discovery;
 mod env;
 mod feature_level;
+#[cfg(test)]
+mod format_tests;
 mod founding;
 mod guard;
 mod identity;

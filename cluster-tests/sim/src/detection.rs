@@ -7,7 +7,7 @@ use bristlecone_storage::planted::Bug;
 
 use super::run::Outcome;
 
-/// Returns the prefixes of the violation messages that count as detecting `bug`.
+/// Returns the labels of the violation messages that count as detecting `bug`.
 pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
     match bug {
         // Acknowledged data is lost from histories, the log or one replica. Opening the log detects corruption.
@@ -47,6 +47,11 @@ pub fn detecting_violation(bug: Bug, outcome: &Outcome) -> Option<&String> {
     outcome.violations.iter().find(|violation| {
         // Strip the timestamp.
         let what = violation.split_once(" s: ").map_or(violation.as_str(), |(_, what)| what);
-        expected_violations(bug).iter().any(|word| what.starts_with(word))
+        expected_violations(bug).iter().any(|label| has_label(what, label))
     })
+}
+
+/// Returns whether `violation` starts with the whole of `label`, so that `B-1` does not match `B-12`.
+fn has_label(violation: &str, label: &str) -> bool {
+    violation.strip_prefix(label).is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_alphanumeric()))
 }

@@ -37,6 +37,7 @@ mod script;
 mod tenants;
 mod trace;
 mod updates;
+mod upgrade;
 mod wire;
 mod worker;
 mod world;

@@ -134,7 +134,9 @@ pub async fn supervise(world: Arc<World>, mut node_events: mpsc::UnboundedReceiv
                     world.crash(&node, false);
                     continue;
                 }
-                if node.has_power() && !is_injected_disk_error(&world, &why) {
+                if why.contains("feature level") {
+                    super::upgrade::recover(&world, &node, &why);
+                } else if node.has_power() && !is_injected_disk_error(&world, &why) {
                     let log = ["log is corrupt", "is an older copy", "its log begins after"]
                         .iter()
                         .any(|word| why.contains(word));
@@ -337,7 +339,7 @@ fn heal_later(world: &Arc<World>, node: &SimNode, other: &SimNode, after: Durati
     });
 }
 
-fn admin(world: &World, node: &Arc<SimNode>) -> AdminServiceClient<Wire> {
+pub fn admin(world: &World, node: &Arc<SimNode>) -> AdminServiceClient<Wire> {
     AdminServiceClient::new(Wire { node: Arc::clone(node), call_faults: Arc::clone(&world.call_faults) })
 }
 

@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bristlecone::config::Settings;
@@ -15,6 +15,7 @@ use bristlecone::grpc::ApiService;
 use bristlecone::node::Internals;
 use bristlecone::node::{Ending, Env, NodeConfig, Role, Tuning};
 use bristlecone::transport::Model;
+use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
 use bristlecone_storage::runtime::{Entropy, Tasks};
@@ -52,6 +53,8 @@ pub struct SimNode {
     pub clock: Arc<SimClock>,
     /// Whether the disk was deliberately corrupted. If so, the node is allowed to exit and may be replaced.
     pub corrupted: AtomicBool,
+    /// The highest feature level of the installed binary, which the next process runs.
+    pub installed_level: AtomicU32,
     /// Inspects the machine's network traffic. Set only if its disk is a copy of another machine's.
     wiretap: Option<Wiretap>,
     store: Mutex<Arc<ModelStore>>,
@@ -98,7 +101,8 @@ impl SimNode {
         let store = Mutex::new(Arc::new(Self::fresh_store(&disk)));
         let host = host(number);
         let (corrupted, state) = (AtomicBool::new(false), Mutex::default());
-        Self { number, host, disk, clock: Arc::new(clock), corrupted, wiretap: None, store, state }
+        let installed_level = AtomicU32::new(FEATURE_LEVEL_MAX);
+        Self { number, host, disk, clock: Arc::new(clock), corrupted, installed_level, wiretap: None, store, state }
     }
 
     /// Creates a machine with a snapshot of this one's disk and none of its faults.
@@ -362,6 +366,7 @@ impl SimNode {
             role,
             settings: Settings { core: limits, ..usual.settings.clone() },
             shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),
+            feature_level_max: self.installed_level.load(Ordering::Relaxed),
             memory,
             ..usual
         }

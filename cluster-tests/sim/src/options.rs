@@ -138,6 +138,8 @@ pub struct Options {
     pub copies_after: Option<Duration>,
     /// Whether nodes have different limits, as in a mixed-version cluster.
     pub mixed: bool,
+    /// Whether the cluster starts at feature level 0 and is upgraded under faults; see `upgrade.rs`.
+    pub upgrade: bool,
     /// Whether caches fit only a few task queues and deadlines, which forces eviction and reloading.
     pub small_caches: bool,
     /// Size of a log segment, in KiB.
@@ -192,6 +194,7 @@ impl Options {
             targeted_power_cuts: Rng::of(seed, "the power goes again in the rain").per_mille(400),
             copies_after: (seed % 8 == 3).then(|| Rng::of(seed, "copies").millis(0..=8_000)),
             mixed: more.per_mille(300),
+            upgrade: false,
             small_caches: seed % 4 == 3,
             segment_kib: if rng.per_mille(500) { 256 } else { 1024 },
             flush_interval: Duration::from_millis(rng.between(500..=15_000)),

@@ -14,13 +14,14 @@ use tonic::Status;
 use super::invariants::b2_replicas::{self, Replicas};
 use super::invariants::{
     b1_durable, b2_visibility, b3_liveness, b3_rows, b4_once, b4_schedules, b5_linear, b6_timers, b12_shutdown,
+    b13_levels,
 };
 use super::ledger;
 use super::options::Options;
 use super::rng::Rng;
 use super::worker::{Kind, Poller};
 use super::world::World;
-use super::{clients, copies, nemesis, schedules, tenants, updates};
+use super::{clients, copies, nemesis, schedules, tenants, updates, upgrade};
 
 /// How long a healthy cluster may take to form, converge or recover.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -96,6 +97,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
             for tick in 0_u64.. {
                 every.tick().await;
                 replicas.sample(&world);
+                b13_levels::sample(&world);
                 b6_timers::track_readiness(&world);
                 if tick % 50 == 0 {
                     b3_rows::check(&world);
@@ -105,9 +107,13 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     });
     let workload = workload(world);
     let tenants = tokio::spawn(tenants::run(Arc::clone(world)));
+    let upgrade = world.options.upgrade.then(|| tokio::spawn(upgrade::run(Arc::clone(world))));
     fault_phase(world).await;
     if !world.ledger.has_failed() {
         nemesis::heal(world);
+        if let Some(upgrade) = upgrade {
+            upgrade::finish(world, upgrade).await;
+        }
         world.ledger.known.lock().healed_since = Some(Instant::now());
         b3_liveness::wait(world).await;
     }

@@ -6,6 +6,7 @@ mod crashes;
 mod elections;
 mod epochs;
 mod faults;
+mod feature_levels;
 mod members;
 mod mutated;
 mod network;

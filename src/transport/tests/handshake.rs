@@ -36,6 +36,15 @@ over_both!(a_wrong_address_is_noticed, |net: Net| async move {
     assert_eq!(answer, refused("expected node 4 at this address, but it is a node that has not joined"));
 });
 
+over_both!(a_node_without_the_feature_level_is_refused_in_both_directions, |net: Net| async move {
+    let (one, two) = (Node::start(&net, 1).await, Node::start(&net, 2).await);
+    *two.policy.cluster_level.lock() = 999;
+    for answer in [one.add_peer(&two).ask(2, "hello").await, two.add_peer(&one).ask(1, "hello").await] {
+        let expected = "the cluster is at feature level 999, but node 1 supports";
+        assert!(matches!(&answer, Err(PeerError::Refused(why)) if why.starts_with(expected)), "{answer:?}");
+    }
+});
+
 over_both!(a_removed_node_is_refused, |net: Net| async move {
     let (one, two) = pair(&net).await;
     two.policy.removed.lock().insert(1);

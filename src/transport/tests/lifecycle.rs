@@ -232,7 +232,8 @@ impl Network for RefusingNetwork {
 #[tokio::test(start_paused = true)]
 async fn calls_fail_fast_during_backoff() {
     let network = Arc::new(RefusingNetwork::default());
-    let policy = Arc::new(TestPolicy { identity: identity(1), removed: Mutex::default() });
+    let policy =
+        Arc::new(TestPolicy { identity: identity(1), removed: Mutex::default(), cluster_level: Mutex::default() });
     let peers = Peers::new(Arc::clone(&network) as Arc<dyn Network>, policy, Tasks::single_threaded());
     peers.set_address(2, "unreachable:1").expect("few nodes");
     let start = Instant::now();

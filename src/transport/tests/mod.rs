@@ -81,6 +81,7 @@ impl Net {
 pub(super) struct TestPolicy {
     pub(super) identity: Identity,
     pub(super) removed: Mutex<BTreeSet<u64>>,
+    pub(super) cluster_level: Mutex<u32>,
 }
 
 impl Policy for TestPolicy {
@@ -90,6 +91,10 @@ impl Policy for TestPolicy {
 
     fn is_removed(&self, node_id: u64) -> bool {
         self.removed.lock().contains(&node_id)
+    }
+
+    fn excluding_level(&self, levels: bristlecone_proto::FeatureLevels) -> Option<u32> {
+        Some(*self.cluster_level.lock()).filter(|level| !levels.contains(*level))
     }
 }
 
@@ -113,7 +118,7 @@ impl Node {
 
     async fn start_as(net: &Net, host: &str, identity: Identity, address: Option<&str>) -> Self {
         let tasks = Tasks::single_threaded();
-        let policy = Arc::new(TestPolicy { identity, removed: Mutex::default() });
+        let policy = Arc::new(TestPolicy { identity, removed: Mutex::default(), cluster_level: Mutex::default() });
         let peers = Peers::new(net.host(host), Arc::clone(&policy) as Arc<dyn Policy>, tasks.clone());
         let listener = net.listen(host, address).await;
         let address = listener.local_address();

@@ -1,12 +1,13 @@
 //! Scripted three-node runs, for situations that random faults rarely reach or that the invariants cannot check.
 //!
 //! # Contract
-//! A scenario has no random faults and no background workload. Like a seeded run, it is deterministic for a given
-//! build. Run one with `sim scenario --name NAME`.
+//! Except for `upgrade-under-faults`, a scenario has no random faults and no background workload. Like a seeded run, it
+//! is deterministic for a given build. Run one with `sim scenario --name NAME`.
 
 mod api_keys;
 mod batch;
 mod metadata;
+mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 9] = [
+pub const ALL: [(&str, Option<Bug>); 11] = [
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
     ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
@@ -39,6 +40,8 @@ pub const ALL: [(&str, Option<Bug>); 9] = [
     ("key-created-behind-partition", Some(Bug::StaleKeyDenied)),
     ("key-revoked-behind-partition", Some(Bug::StaleKeyAccepted)),
     ("key-created-again", Some(Bug::RevokedKeyRecreated)),
+    ("upgrade-under-faults", Some(Bug::LevelUsedEarly)),
+    ("upgrade-with-absent-member", Some(Bug::AbsentMemberTrusted)),
     ("batch-runner-killed", None),
     ("task-dies", None),
 ];
@@ -51,6 +54,9 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// # Errors
 /// Fails if the scenario is unknown or does not pass. If a guarantee was broken, the message starts with `violated`.
 pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
+    if name == "upgrade-under-faults" {
+        return upgrade::under_faults(seed);
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     runtime.block_on(async {
         match name {
@@ -69,6 +75,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 api_keys::revoked_behind_a_partition(&TestCluster::new(seed, 1).await?).await
             }
             "key-created-again" => api_keys::created_again_after_revocation(&TestCluster::new(seed, 1).await?).await,
+            "upgrade-with-absent-member" => {
+                let options = Options { upgrade: true, shards: 1, ..Options::draw(seed) };
+                upgrade::absent_member(&TestCluster::with_options(options).await?).await
+            }
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
             _ => bail!("unknown scenario {name}"),
@@ -84,7 +94,11 @@ struct TestCluster {
 
 impl TestCluster {
     async fn new(seed: u64, shards: u32) -> anyhow::Result<Self> {
-        let options = Options { nodes: 3, shards, faults: Vec::new(), call_ms_max: 3, ..Options::draw(seed) };
+        Self::with_options(Options { shards, ..Options::draw(seed) }).await
+    }
+
+    async fn with_options(options: Options) -> anyhow::Result<Self> {
+        let options = Options { nodes: 3, faults: Vec::new(), call_ms_max: 3, ..options };
         let (world, node_events) = World::new(options, None)?;
         world.call_faults.heal();
         for _ in 0..world.options.nodes {
