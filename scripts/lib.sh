@@ -9,6 +9,8 @@ target=${CARGO_TARGET_DIR:-$root/target}
 tools=$target/tools
 # Holds each node's data, log and pid file.
 cluster_dir=${BRISTLECONE_CLUSTER_DIR:-$root/.cluster}
+# Exists only if the cluster was created with `scripts/cluster up --secure`.
+certs_dir=$cluster_dir/certs
 first_port=${BRISTLECONE_FIRST_PORT:-7233}
 
 say() { printf '%s\n' "$*" >&2; }
@@ -270,6 +272,23 @@ addresses() {
   echo "$list"
 }
 
+is_secure() { [ -f "$certs_dir/join-token" ]; }
+
+# Prints the shell commands that point our CLI, the Temporal CLI and the SDKs at the cluster. The admin key stays in
+# its file, so the output holds no secret.
+client_exports() {
+  local certs
+  echo "export TEMPORAL_ADDRESS=$(api_address 1)"
+  if is_secure; then
+    certs=$(printf %q "$(cd "$certs_dir" && pwd)")
+    echo "export TEMPORAL_TLS=true"
+    echo "export TEMPORAL_TLS_SERVER_CA_CERT_PATH=$certs/ca.crt"
+    echo "export TEMPORAL_API_KEY=\"\$(cat $certs/admin-key)\""
+  else
+    echo "export TEMPORAL_TLS=false"
+  fi
+}
+
 node_pid() { cat "$(node_dir "$1")/pid" 2>/dev/null || echo 0; }
 
 is_running() {
@@ -287,7 +306,7 @@ require_node() {
 # Starts node N in the background. The first node bootstraps the cluster, and later nodes join it. A node that already
 # has data restarts as the same member.
 start_node() {
-  local n=$1 dir seeds='' other role
+  local n=$1 dir seeds='' other role secure=()
   dir=$(node_dir "$n")
   is_running "$n" && return
   for other in $(nodes); do
@@ -297,11 +316,16 @@ start_node() {
     fi
   done
   if [ -z "$seeds" ]; then role=(--bootstrap); else role=(--join "$seeds"); fi
+  if is_secure; then
+    secure=(--tls-dir "$certs_dir" --auth-config "$certs_dir/auth.toml" --admin-key-file "$certs_dir/admin-key"
+      --join-token-file "$certs_dir/join-token")
+  fi
   mkdir -p "$dir"
   # Use a separate process group, so that Ctrl-C reaches only this script, which then stops the nodes gracefully.
   set -m
   nohup "$bristlecone" start --data-dir "$dir/data" --node-name "n$n" --listen "$(api_address "$n")" \
-    --internal-listen "$(internal_address "$n")" "${role[@]}" >>"$dir/log" 2>&1 </dev/null &
+    --internal-listen "$(internal_address "$n")" "${role[@]}" ${secure[@]+"${secure[@]}"} \
+    >>"$dir/log" 2>&1 </dev/null &
   echo $! >"$dir/pid"
   set +m
 }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 /// The namespace that the harness uses.
@@ -42,7 +42,7 @@ impl Api {
     /// Creates a client that connects lazily and tries `addresses` in order.
     pub fn new(addresses: &[String]) -> Self {
         let connect = |address: &String| {
-            let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("address is host:port");
+            let endpoint = crate::secure::endpoint(address).expect("address is host:port");
             endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy()
         };
         let nodes = addresses.iter().map(connect).collect();

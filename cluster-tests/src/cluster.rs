@@ -10,11 +10,12 @@ use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
 use bristlecone_proto::record::member::State;
 use bristlecone_storage::state::keys::slot_of;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use crate::disk::Disk;
 use crate::network::Network;
 use crate::node::{Location, Node, StartMode, server_binary};
+use crate::secure::{self, Certs, TlsClient};
 use crate::wait::until;
 
 /// How long a cluster may take to become healthy after any fault.
@@ -36,6 +37,8 @@ pub struct Cluster {
     forgotten: Vec<usize>,
     /// Set if each node runs in its own network namespace.
     network: Option<Network>,
+    /// Set if the nodes are secured.
+    certs: Option<Certs>,
 }
 
 impl Cluster {
@@ -47,13 +50,29 @@ impl Cluster {
         cluster
     }
 
+    /// Creates `count` local nodes with API TLS, node TLS and authorization, without starting them. The harness calls
+    /// them with the admin's certificate.
+    pub fn secured(name: &str, count: usize) -> Self {
+        let mut cluster = Self::unstarted(name, count);
+        let certs = cluster.certs.insert(Certs::init(cluster.dir.join("certs")));
+        for node in &mut cluster.nodes {
+            certs.secure(node);
+        }
+        cluster
+    }
+
+    /// Returns the files of a cluster created by [`Cluster::secured`]. Panics for any other cluster.
+    pub fn certs(&self) -> &Certs {
+        self.certs.as_ref().expect("cluster was created by secured")
+    }
+
     /// Creates a cluster with a temporary directory and no nodes.
     pub fn empty(name: &str) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = std::env::temp_dir().join(format!("bristlecone-{name}-{}-{number}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("write to the temporary directory");
-        Self { dir, nodes: Vec::new(), forgotten: Vec::new(), network: None }
+        Self { dir, nodes: Vec::new(), forgotten: Vec::new(), network: None, certs: None }
     }
 
     /// Creates `count` nodes without starting them. Each gets its own network namespace and file system.
@@ -130,7 +149,11 @@ impl Cluster {
     pub fn create(&mut self, location: Location, start_mode: StartMode) -> usize {
         let number = self.nodes.len() + 1;
         let name = format!("n{number}");
-        self.nodes.push(Node::new(self.dir.join(&name), name, location, start_mode));
+        let mut node = Node::new(self.dir.join(&name), name, location, start_mode);
+        if let Some(certs) = &self.certs {
+            certs.secure(&mut node);
+        }
+        self.nodes.push(node);
         number
     }
 
@@ -320,6 +343,9 @@ impl Cluster {
     fn command_line(&self, number: usize, name: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(server_binary());
         command.arg(name).args(arguments).args(["--address", &self.address(number)]);
+        if let Some(client) = TlsClient::of(&self.address(number)) {
+            command.envs(client.environment());
+        }
         // A test that chose fewer nodes than the default replication factor does not consider that a problem.
         if self.numbers().len() < 3 {
             command.env("BRISTLECONE_ALLOW_TOO_FEW_NODES", "true");
@@ -345,7 +371,7 @@ pub async fn fetch_status(address: &str) -> anyhow::Result<ClusterStatusResponse
 /// # Errors
 /// Fails if the address is invalid or the connection is not established within a second.
 pub async fn connect(address: &str) -> anyhow::Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
+    let endpoint = secure::endpoint(address)?;
     Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT).connect().await?)
 }
 

@@ -27,6 +27,7 @@ pub mod raw;
 pub mod relay;
 mod replicas;
 pub mod scrape;
+pub mod secure;
 pub mod wait;
 pub mod work;
 pub mod worker;

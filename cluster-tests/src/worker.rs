@@ -12,6 +12,7 @@ use temporalio_client::{Client, ClientOptions, Connection, ConnectionOptions, Ur
 use temporalio_sdk::{Runtime, Worker as SdkWorker};
 use tokio::sync::oneshot;
 
+use crate::secure::TlsClient;
 use crate::wait::{until, within};
 use crate::work;
 
@@ -24,7 +25,9 @@ pub async fn client(address: &str) -> Client {
 }
 
 async fn try_client(address: &str) -> anyhow::Result<Client> {
-    let options = ConnectionOptions::new(Url::from_str(&format!("http://{address}"))?).build();
+    let tls = TlsClient::of(address).map(|client| client.sdk_options()).transpose()?;
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let options = ConnectionOptions::new(Url::from_str(&format!("{scheme}://{address}"))?).maybe_tls_options(tls).build();
     Ok(Client::new(Connection::connect(options).await?, ClientOptions::new("default").build())?)
 }
 

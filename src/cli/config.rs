@@ -15,6 +15,7 @@ use super::settings::Settings;
 use super::{Outcome, help, logging};
 use crate::auth::BuiltinClaimMapper;
 use crate::config::{self, Problem, Setting, Severity};
+use crate::tls::ServerTls;
 
 const COMMAND_LINE: &str = "command line";
 
@@ -111,6 +112,7 @@ fn check(args: Args) -> Report {
     let mut flag_problems = check_set(set.as_deref().unwrap_or_default(), None);
     if node_files.is_empty() {
         flag_problems.extend(check_values(&flags, Table::new(), &BTreeMap::new()));
+        check_tls_files(&flags, &mut report);
         check_auth_files(&flags, &mut report);
     }
     if set.is_some() || !flag_problems.is_empty() {
@@ -119,7 +121,9 @@ fn check(args: Args) -> Report {
     for path in node_files {
         let (problems, named) = check_node_file(&path, &flags);
         report.add(path.display().to_string(), problems);
-        check_auth_files(&flags.clone().or(Settings::from_file(&path).unwrap_or_default()), &mut report);
+        let settings = flags.clone().or(Settings::from_file(&path).unwrap_or_default());
+        check_tls_files(&settings, &mut report);
+        check_auth_files(&settings, &mut report);
         dynamic_files.extend(named.filter(|_| dynamic_config.is_none()));
     }
     dynamic_files.extend(dynamic_config);
@@ -138,6 +142,15 @@ fn check_auth_files(settings: &Settings, report: &mut Report) {
     for (path, outcome) in config.into_iter().chain(admin_keys) {
         let problem = outcome.err().map(|error| Problem::new(Severity::Error, None, "", format_args!("{error:#}")));
         report.add(path.display().to_string(), problem.into_iter().collect());
+    }
+}
+
+/// Checks the certificate, key and client CA files. Invalid settings are reported with the file that has them.
+fn check_tls_files(settings: &Settings, report: &mut Report) {
+    if let Ok(Some(options)) = settings.tls_options() {
+        for (path, problems) in ServerTls::check(&options) {
+            report.add(path.display().to_string(), problems);
+        }
     }
 }
 

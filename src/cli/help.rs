@@ -138,7 +138,7 @@ Exit codes:
 pub(super) const AUTH: &str = "\
 Examples:
   # Check which roles a key or a JWT has
-  TEMPORAL_API_KEY=$(cat admin.key) bristlecone auth whoami
+  TEMPORAL_API_KEY=$(cat admin-key) bristlecone auth whoami
 
   bristlecone auth key list
   bristlecone auth key revoke 3f2a9c0d1e4b5a67";
@@ -150,6 +150,23 @@ Examples:
 
   # A key with which Prometheus can read the metrics
   bristlecone auth key create prometheus --cluster --role read --ttl 365d";
+
+pub(super) const CERT: &str = "\
+Examples:
+  # Create everything for a cluster of three nodes
+  bristlecone cert init --dir certs --host n1.example.com,n2.example.com,n3.example.com
+
+  # Issue a certificate for a worker
+  bristlecone cert client orders-worker --dir certs
+
+  # Renew the server certificate
+  bristlecone cert server --dir certs --force";
+
+pub(super) const CERT_INSPECT: &str = "\
+Exit codes:
+  0  All certificates are within their validity period
+  1  A file could not be read
+  2  A certificate has expired, expires soon, or is not valid yet";
 
 pub(super) const CONFIG_VALIDATE: &str = "\
 Examples:

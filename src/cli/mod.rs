@@ -13,6 +13,7 @@
 
 mod auth;
 mod bench;
+mod cert;
 mod cluster;
 mod completion;
 mod config;
@@ -31,6 +32,7 @@ mod settings;
 mod signals;
 mod start;
 mod start_dev;
+mod tls_flags;
 mod version;
 mod visibility;
 
@@ -90,6 +92,9 @@ enum Command {
     /// Verify or rebuild the visibility index.
     #[command(subcommand, after_help = help::VISIBILITY)]
     Visibility(visibility::Command),
+    /// Create, renew and inspect TLS certificates.
+    #[command(subcommand, after_help = help::CERT)]
+    Cert(cert::Command),
     /// Validate configuration files.
     #[command(subcommand)]
     Config(config::Command),
@@ -169,6 +174,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Cluster(command) => cluster::run(command),
         Command::Auth(command) => auth::run(command),
         Command::Visibility(command) => visibility::run(command),
+        Command::Cert(command) => cert::run(command),
         Command::Config(command) => config::run(command),
         Command::Bench(args) => bench::run(args),
         Command::Debug(command) => debug::run(&command),

@@ -81,7 +81,7 @@ pub(super) async fn node(
 async fn reload_on_request(signals: &Signals, dynamic: &DynamicConfig, guard: &Guard) -> Infallible {
     loop {
         signals.reload_requested().await;
-        tracing::info!("SIGHUP: reloading the dynamic configuration file, if there is one");
+        tracing::info!("SIGHUP: reloading configuration files and certificates");
         dynamic.request_reload();
         if let Some(audit) = &guard.audit {
             audit.reopen();

@@ -14,11 +14,13 @@ use serde::Deserialize;
 
 use super::logging::LogFormat;
 use super::membership::{self, RoleFlags};
+use super::tls_flags::TlsFlags;
 use crate::config;
 use crate::listen::host_of;
 use crate::memory::Plan;
 use crate::node::config::REPLACE_AFTER_DEFAULT;
 use crate::node::{NodeConfig, Role};
+use crate::tls::{ClientAuth, TlsOptions, TlsVersion};
 
 const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
 const LOG_LEVEL_DEFAULT: &str = "info";
@@ -121,8 +123,37 @@ pub(super) struct Settings {
     /// Dynamic configuration file in Temporal's YAML format. It overrides --set and is reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_DYNAMIC_CONFIG", value_name = "FILE")]
     dynamic_config: Option<PathBuf>,
-    /// Allow listening on non-loopback addresses. There is no TLS or authorization, so anyone who can reach a port has
-    /// full access [default: false].
+    /// Directory with server.crt, server.key and optionally client-ca.crt. It replaces the flags for those files.
+    #[arg(long, env = "BRISTLECONE_TLS_DIR", value_name = "DIR")]
+    tls_dir: Option<PathBuf>,
+    /// PEM file with the certificate for the API and metrics ports, followed by any intermediate certificates.
+    /// Reloaded when it changes [default: no TLS].
+    #[arg(long, env = "BRISTLECONE_TLS_CERT", value_name = "FILE")]
+    tls_cert: Option<PathBuf>,
+    /// PEM file with the certificate's private key. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_TLS_KEY", hide_env_values = true, value_name = "FILE")]
+    tls_key: Option<PathBuf>,
+    /// PEM file with the CAs that client certificates must chain to. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_TLS_CLIENT_CA", value_name = "FILE")]
+    tls_client_ca: Option<PathBuf>,
+    /// Whether clients of the API port must present a certificate [default: optional].
+    #[arg(long, env = "BRISTLECONE_TLS_CLIENT_AUTH", value_enum, value_name = "MODE")]
+    tls_client_auth: Option<ClientAuth>,
+    /// Oldest TLS version that clients may use [default: 1.3].
+    #[arg(long, env = "BRISTLECONE_TLS_MIN_VERSION", value_enum, value_name = "VERSION")]
+    tls_min_version: Option<TlsVersion>,
+    /// Serve the metrics port without TLS or authorization [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_METRICS_INSECURE",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
+    metrics_insecure: Option<bool>,
+    /// Allow listening on non-loopback addresses without TLS, authorization or node TLS. It turns none of them off
+    /// [default: false].
     #[arg(
         long,
         env = "BRISTLECONE_INSECURE",
@@ -168,6 +199,13 @@ impl Settings {
             log_format: self.log_format.or(other.log_format),
             set: self.set.or(other.set),
             dynamic_config: self.dynamic_config.or(other.dynamic_config),
+            tls_dir: self.tls_dir.or(other.tls_dir),
+            tls_cert: self.tls_cert.or(other.tls_cert),
+            tls_key: self.tls_key.or(other.tls_key),
+            tls_client_ca: self.tls_client_ca.or(other.tls_client_ca),
+            tls_client_auth: self.tls_client_auth.or(other.tls_client_auth),
+            tls_min_version: self.tls_min_version.or(other.tls_min_version),
+            metrics_insecure: self.metrics_insecure.or(other.metrics_insecure),
             insecure: self.insecure.or(other.insecure),
         }
     }
@@ -180,6 +218,15 @@ impl Settings {
     /// Returns the values of `--auth-config` and `--admin-key-file`.
     pub(super) fn auth_files(&self) -> (Option<&Path>, Option<&Path>) {
         (self.auth_config.as_deref(), self.admin_key_file.as_deref())
+    }
+
+    /// Returns the TLS settings of the API and metrics ports, without reading their files.
+    ///
+    /// # Errors
+    /// The settings are incomplete or conflict.
+    pub(super) fn tls_options(&self) -> anyhow::Result<Option<TlsOptions>> {
+        let Self { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version, .. } = self.clone();
+        TlsFlags { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version }.into_options()
     }
 
     pub(super) fn has_data_dir(&self) -> bool {
@@ -209,9 +256,7 @@ impl Settings {
             listen != internal_listen || listen.port() == 0,
             "--listen and --internal-listen are the same address: {listen}"
         );
-        let insecure = self.insecure.unwrap_or(false);
-        require_loopback("--listen", listen, insecure)?;
-        require_loopback("--internal-listen", internal_listen, insecure)?;
+        let tls = self.tls_options()?;
         let role = self.role()?;
         let given: Result<Vec<config::Setting>, String> =
             self.set.iter().flatten().map(|setting| setting.parse()).collect();
@@ -227,14 +272,14 @@ impl Settings {
             Some("never") => None,
             Some(text) => Some(duration("--replace-after", text)?),
         };
-        Ok(NodeConfig {
+        let config = NodeConfig {
             data_dir: Some(data_dir),
             node_name: self.node_name.unwrap_or_default(),
             advertise: advertised_address("--advertise", self.advertise, listen)?,
             internal_advertise: advertised_address("--internal-advertise", internal_advertise, internal_listen)?,
             listen,
             internal_listen,
-            tls: None,
+            tls,
             role,
             replace_after,
             locality: membership::locality(&self.locality.unwrap_or_default())?,
@@ -247,7 +292,8 @@ impl Settings {
             namespaces: Vec::new(),
             search_attributes: Vec::new(),
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),
-            metrics_insecure: false,
+            metrics_insecure: self.metrics_insecure.unwrap_or(false),
+            insecure: self.insecure.unwrap_or(false),
             settings,
             feature_level_max: feature_level_max(self.feature_level_max)?,
             dynamic_config: self.dynamic_config,
@@ -258,7 +304,9 @@ impl Settings {
                 .map(|text| duration("--shutdown-delay", text))
                 .transpose()?,
             is_development: false,
-        })
+        };
+        config.check_exposure()?;
+        Ok(config)
     }
 
     fn role(&self) -> anyhow::Result<Role> {
@@ -279,16 +327,6 @@ pub(super) fn address(flag: &str, text: &str) -> anyhow::Result<SocketAddr> {
         _ => anyhow::anyhow!("{flag} {text:?}: the name lookup failed: {error}"),
     })?;
     resolved.into_iter().next().with_context(|| format!("{flag} {text:?} does not resolve to any address"))
-}
-
-/// Rejects a non-loopback address unless `insecure` is set, because there is no TLS or authorization.
-pub(super) fn require_loopback(flag: &str, address: SocketAddr, insecure: bool) -> anyhow::Result<()> {
-    ensure!(
-        insecure || address.ip().is_loopback(),
-        "{flag} {address} is reachable from other machines, and TLS and authorization are not supported yet, so anyone \
-         who can connect has full access. Pass --insecure if the network is trusted"
-    );
-    Ok(())
 }
 
 fn duration(flag: &str, text: &str) -> anyhow::Result<Duration> {
@@ -431,8 +469,8 @@ mod tests {
             ("--data-dir /d --listen 127.0.0.1:65535", "set --internal-listen"),
             ("--data-dir /d --listen 127.0.0.1:1 --internal-listen 127.0.0.1:1", "the same address"),
             ("--data-dir /d --listen nonsense", "is not HOST:PORT"),
-            ("--data-dir /d --listen 0.0.0.0:7233", "Pass --insecure"),
-            ("--data-dir /d --internal-listen 0.0.0.0:7234", "Pass --insecure"),
+            ("--data-dir /d --listen 192.0.2.1:7233", "Pass --insecure"),
+            ("--data-dir /d --internal-listen 192.0.2.1:7234", "Pass --insecure"),
             ("--data-dir /d --listen 0.0.0.0:7233 --insecure", "set --advertise HOST:PORT"),
             ("--data-dir /d --advertise here", "is not HOST:PORT"),
             ("--data-dir /d --set limit.x=1,limit.maxIDLength=x", "limit.maxIDLength: \"x\" is not a whole number"),

@@ -24,9 +24,6 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     logging::init(settings.log_level(), settings.log_format())?;
     environment::log_service_links::<Args>();
     let config = settings.into_config()?;
-    if !config.listen.ip().is_loopback() || !config.internal_listen.ip().is_loopback() {
-        tracing::warn!("--insecure: ports are open to other machines without TLS or authorization");
-    }
     serve::finish(runtime, async move {
         serve::node(config, &signals, |node| {
             let info = node.info();

@@ -10,8 +10,8 @@ use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
 use clap::CommandFactory;
 
 use super::logging::{self, LogFormat};
-use super::settings::require_loopback;
 use super::signals::Signals;
+use super::tls_flags::TlsFlags;
 use super::{Cli, Outcome, serve};
 use crate::config::{self, Setting};
 use crate::node::{Node, NodeConfig, Role};
@@ -76,8 +76,12 @@ pub(super) struct Args {
     /// Print the effective configuration at startup.
     #[arg(long)]
     log_config: bool,
-    /// Allow listening on a non-loopback address. There is no TLS or authorization, so anyone who can reach a port has
-    /// full access.
+    #[command(flatten)]
+    tls: TlsFlags,
+    /// Serve the metrics port without TLS or authorization.
+    #[arg(long)]
+    metrics_insecure: bool,
+    /// Allow listening on a non-loopback address without TLS or authorization. It turns neither off.
     #[arg(long)]
     insecure: bool,
 }
@@ -95,7 +99,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     if log_config {
         print(&format!("{config:#?}\n"));
     }
-    let metrics = config.metrics_listen;
+    let scheme = if config.tls.is_some() && !config.metrics_insecure { "https" } else { "http" };
+    let metrics = config.metrics_listen.map(|address| format!("{scheme}://{address}"));
     let data_dir = config.data_dir.clone();
     let greet = move |node: &Node| print(&banner(node, metrics, data_dir.as_deref()));
     serve::finish(runtime, serve::node(config, &signals, greet))
@@ -108,7 +113,6 @@ fn print(text: &str) {
 
 fn config(args: Args) -> anyhow::Result<NodeConfig> {
     let listen = SocketAddr::new(args.ip, args.port);
-    require_loopback("--ip", listen, args.insecure)?;
     ensure!(!(args.headless && args.ui_port.is_some()), "--headless and --ui-port cannot be used together");
     if let Some(path) = args.db_filename.as_deref().filter(|path| path.is_file()) {
         bail!("{} is a file, but --db-filename must be a directory", path.display());
@@ -130,17 +134,21 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         namespaces,
         search_attributes: args.search_attribute,
         metrics_listen: args.metrics_port.map(|port| SocketAddr::new(args.ip, port)),
+        metrics_insecure: args.metrics_insecure,
+        tls: args.tls.into_options()?,
+        insecure: args.insecure,
         ..NodeConfig::development(listen)
     };
     config.auth.config = args.auth_config;
     config.auth.admin_key_file = args.admin_key_file;
     config::apply(&mut config.settings, &args.dynamic_config_value)?;
+    config.check_exposure()?;
     Ok(config)
 }
 
-fn banner(node: &Node, metrics: Option<SocketAddr>, data_dir: Option<&Path>) -> String {
+fn banner(node: &Node, metrics: Option<String>, data_dir: Option<&Path>) -> String {
     let data = data_dir.map_or("in memory (use -f DIR to persist it)".to_string(), |dir| dir.display().to_string());
-    let metrics = metrics.map_or(String::new(), |address| format!("Metrics:  http://{address}/metrics\n"));
+    let metrics = metrics.map_or(String::new(), |url| format!("Metrics:  {url}/metrics\n"));
     format!("Bristlecone {}\n\nServer:   {}\n{metrics}Data:     {data}\n", crate::node::VERSION, node.api_address())
 }
 
@@ -194,6 +202,8 @@ pub(super) fn drop_unknown(argv: Vec<OsString>) -> Vec<OsString> {
                     kept.extend(rest.next());
                 }
             }
+            // Ignoring a misspelled flag of this kind would leave the server less protected than intended.
+            None if ["--tls", "--auth", "--admin"].iter().any(|prefix| text.starts_with(prefix)) => kept.push(word),
             None if matches!(text.as_str(), "--help" | "-h") => kept.push(word),
             None => {
                 let warning = format!("bristlecone: ignoring unknown start-dev argument {text}\n");
@@ -259,6 +269,7 @@ mod tests {
     fn rejects_insecure_and_invalid_flags() {
         assert!(parse("start-dev --ip 0.0.0.0").is_err());
         assert!(parse("start-dev --ip 0.0.0.0 --insecure").is_ok());
+        assert!(parse("start-dev --tls-certificate server.crt").is_err());
         assert!(parse("start-dev --headless --ui-port 1").is_err());
         assert!(parse("start-dev --search-attribute Color=Colour").is_err());
     }

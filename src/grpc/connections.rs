@@ -15,13 +15,13 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::codegen::Body as _;
 
 use crate::listen::{State, Usage};
 use crate::memory::{Charge, Tenant};
+use crate::tls::Stream;
 
 /// A connection yields after reading this many bytes. The HTTP/2 library buffers everything it reads, and those bytes
 /// are not charged to the memory budget until the calls run.
@@ -181,7 +181,7 @@ pub(super) fn until_sent(
 
 /// An accepted socket.
 pub(super) struct Socket {
-    stream: TcpStream,
+    stream: Stream,
     /// `None` once the handshake is complete.
     handshake: Option<Handshake>,
     read_since_yield: usize,
@@ -195,9 +195,7 @@ struct Handshake {
 }
 
 impl Socket {
-    pub fn new(stream: TcpStream, client: Client) -> Self {
-        // Send small responses without delay. The socket still works if this fails.
-        let _ = stream.set_nodelay(true);
+    pub fn new(stream: Stream, client: Client) -> Self {
         Self { stream, handshake: Some(Handshake { client, head: Vec::new(), received: 0 }), read_since_yield: 0 }
     }
 

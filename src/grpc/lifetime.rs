@@ -16,9 +16,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Default of `frontend.shutdownDrainDuration`.
 const DRAIN_TIME: Duration = Duration::from_secs(10);
 /// Minimum time that a stopping node waits for a client to react to GOAWAY.
-const DRAIN_TIME_MIN: Duration = Duration::from_secs(1);
+pub(super) const DRAIN_TIME_MIN: Duration = Duration::from_secs(1);
 /// Long polls return this long before the grace period ends, so that their responses arrive in time.
 const RESPONSE_TIME: Duration = Duration::from_secs(1);
+/// GOAWAY is sent this long before the client's certificate expires, so that a client with a renewed one loses no call.
+const CERTIFICATE_NOTICE: Duration = Duration::from_secs(5);
 /// Represents "no limit" without overflowing an `Instant`.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 
@@ -30,6 +32,8 @@ pub(super) struct Lifetime {
     jitter: f64,
     /// When GOAWAY was sent.
     goaway: Option<Instant>,
+    /// When the client's certificate stops being trusted, if it has one.
+    trusted_until: Option<Instant>,
 }
 
 /// The next action for a connection. The strings are reasons, used as metric labels.
@@ -43,7 +47,12 @@ pub(super) enum Step {
 impl Lifetime {
     /// Starts the timers. `jitter` multiplies the maximum age.
     pub fn new(accepted: Instant, jitter: f64) -> Self {
-        Self { accepted, jitter, goaway: None }
+        Self { accepted, jitter, goaway: None, trusted_until: None }
+    }
+
+    /// Closes the connection `time_left` after `now`, whatever calls are in flight.
+    pub fn trust_for(&mut self, now: Instant, time_left: Duration) {
+        self.trusted_until = Some(now + time_left.min(NEVER));
     }
 
     /// Decides the next step. `stopping` is when the node began to close its connections.
@@ -65,7 +74,11 @@ impl Lifetime {
         let idle_since = progress.last_call.unwrap_or(self.accepted);
         // An admin call, such as a drain, may run longer than the grace period.
         let graced = self.goaway.filter(|_| progress.admin_requests == 0);
+        // The minimum age keeps a client that has not renewed its certificate from reconnecting in a tight loop.
+        let notice = self.trusted_until.map(|at| before(at, CERTIFICATE_NOTICE).max(self.accepted + DRAIN_TIME_MIN));
         let timers = [
+            (self.trusted_until, Step::Close("client_certificate")),
+            (notice.filter(|_| is_open), Step::GoAway("client_certificate")),
             ((!progress.has_handshake).then_some(self.accepted + HANDSHAKE_TIME), Step::Close("handshake_timeout")),
             (progress.unread_since.map(|since| since + UNREAD_TIME_MAX), Step::Close("unread_response")),
             (stopping.filter(|_| is_open), Step::GoAway("shutdown")),
@@ -93,7 +106,8 @@ impl Lifetime {
     /// with a poll still in flight, a task that the poll was about to deliver would be lost.
     pub fn polls_end(&self, settings: &ConnectionSettings) -> Instant {
         let grace = limit(settings.grace_ms);
-        self.goaway.unwrap_or_else(|| self.expiry(settings)) + (grace - RESPONSE_TIME.min(grace / 2))
+        let end = self.goaway.unwrap_or_else(|| self.expiry(settings)) + (grace - RESPONSE_TIME.min(grace / 2));
+        self.trusted_until.map_or(end, |at| end.min(before(at, RESPONSE_TIME)))
     }
 
     fn expiry(&self, settings: &ConnectionSettings) -> Instant {
@@ -109,6 +123,10 @@ pub(super) fn drain_time(settings: &ConnectionSettings) -> Duration {
 /// Converts a setting in milliseconds, where zero means no limit.
 pub(super) fn limit(milliseconds: i64) -> Duration {
     if milliseconds == 0 { NEVER } else { Duration::from_millis(milliseconds.unsigned_abs()).min(NEVER) }
+}
+
+fn before(at: Instant, time: Duration) -> Instant {
+    at.checked_sub(time).unwrap_or(at)
 }
 
 #[cfg(test)]
@@ -169,6 +187,19 @@ mod tests {
         assert_eq!(steps(default, called_at(17), Some(20)), closed_at(27));
         assert_eq!(steps(default, called_at(2), Some(20)), closed_at(21));
         assert_eq!(steps(default, |_| IDLE, Some(20)), closed_at(21));
+    }
+
+    #[test]
+    fn a_connection_ends_with_its_certificate() {
+        let (start, settings) = (Instant::now(), ConnectionSettings::default());
+        let at = |second| start + Duration::from_secs(second);
+        let mut lifetime = Lifetime::new(start, 1.0);
+        lifetime.trust_for(start, Duration::from_secs(20));
+        let admin = ConnectionState { admin_requests: 1, ..BUSY };
+        assert_eq!(lifetime.step(at(14), &settings, &admin, None), Step::ServeUntil(at(15)));
+        assert_eq!(lifetime.step(at(15), &settings, &admin, None), Step::GoAway("client_certificate"));
+        assert_eq!(lifetime.polls_end(&settings), at(19));
+        assert_eq!(lifetime.step(at(20), &settings, &admin, None), Step::Close("client_certificate"));
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //!   few more are accepted for health checks and operators. API calls on these extra connections get `UNAVAILABLE`.
 //! - Clients may ping at any rate, with or without calls in flight. A connection that does not acknowledge the server's
 //!   pings is closed. The other time limits are in `lifetime.rs`.
+//! - A connection is closed when its client certificate expires, or the CA of that certificate is removed.
 //! - GOAWAY has two phases (RFC 9113, section 6.8). The second frame is sent after the client acknowledges a ping, so a
 //!   call that the client sent before it saw the first frame is still served.
 
@@ -15,21 +16,23 @@ use std::time::Duration;
 
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::ApiService;
 use super::connections::{Client, Socket};
-use super::lifetime::{Lifetime, Step, drain_time, limit};
+use super::lifetime::{DRAIN_TIME_MIN, Lifetime, Step, drain_time, limit};
 use crate::auth::RemoteAddress;
 use crate::config::{ConnectionSettings, DynamicConfig};
 use crate::listen::{FileBudget, Pool, Slot};
+use crate::tls::{self, Accepted, Listener, Port, ServerTls, VerifiedClient};
 
 /// Maximum concurrent calls per connection. A worker uses one connection, with a call for each poller and each running
 /// activity.
@@ -47,9 +50,9 @@ const LAST_ACCEPTS_MAX: usize = 128;
 
 /// Serves the API until `shutdown` completes, then closes the port and sends GOAWAY. Returns when all connections are
 /// closed, which takes at most `frontend.shutdownDrainDuration` (default 10 s). The caller must end long polls first.
-pub async fn serve(listener: TcpListener, service: ApiService, shutdown: impl Future<Output = ()>) {
+pub async fn serve(listener: Listener, service: ApiService, shutdown: impl Future<Output = ()>) {
     let frontend = service.frontend().clone();
-    let limit = FileBudget::current().api.min(frontend.memory().plan.connections_max());
+    let limit = FileBudget::current().api.min(frontend.memory().plan.connections_max(listener.tls.is_some()));
     let dynamic = Arc::clone(frontend.dynamic());
     tokio::select! {
         () = serve_with(listener, service.clone(), limit, dynamic, frontend.tasks(), shutdown) => {}
@@ -78,13 +81,14 @@ impl<S> GrpcService for S where
 
 /// Like [`serve`], for any service that is always ready, with at most `connections_max` connections.
 pub(super) async fn serve_with<S: GrpcService>(
-    listener: TcpListener,
+    listener: Listener,
     service: S,
     connections_max: usize,
     dynamic: Arc<DynamicConfig>,
     tasks: &Tasks,
     shutdown: impl Future<Output = ()>,
 ) {
+    let Listener { socket: listener, tls } = listener;
     let regular = Pool::new("api", connections_max.saturating_sub(RESERVED_CONNECTIONS));
     let reserved = Pool::new("api_reserved", RESERVED_CONNECTIONS);
     // Each connection holds a receiver.
@@ -100,7 +104,7 @@ pub(super) async fn serve_with<S: GrpcService>(
         if let Some(slot) = slot {
             let (service, dynamic) = (service.clone(), Arc::clone(&dynamic));
             let remote = stream.peer_addr().ok().map(RemoteAddress);
-            let connection = Connection { service, dynamic, remote, is_reserved, stopping: stopping.subscribe() };
+            let connection = Connection { service, dynamic, tls: tls.clone(), remote, is_reserved, stopping: stopping.subscribe() };
             tasks.spawn_request(connection.run(stream, slot));
         }
     };
@@ -132,6 +136,7 @@ pub(super) async fn serve_with<S: GrpcService>(
 struct Connection<S> {
     service: S,
     dynamic: Arc<DynamicConfig>,
+    tls: Option<ServerTls>,
     remote: Option<RemoteAddress>,
     is_reserved: bool,
     /// When the listener stopped.
@@ -146,21 +151,48 @@ impl<S: GrpcService> Connection<S> {
     }
 
     async fn serve(&mut self, stream: TcpStream, slot: &Slot) {
+        let Some(Accepted { stream, client: verified }) = self.handshake(stream, slot).await else { return };
         let client = Client::new(slot.usage().clone());
         let mut socket = Socket::new(stream, client.clone());
-        if self.serve_calls(&mut socket, &client, slot).await {
+        if self.serve_calls(&mut socket, &client, verified, slot).await {
             let since = self.stopping.borrow().unwrap_or_else(Instant::now);
             socket.linger(since + drain_time(&self.settings())).await;
         }
     }
 
+    /// Completes the TLS handshake, if the port uses TLS. A stopping node waits only briefly for it.
+    async fn handshake(&self, stream: TcpStream, slot: &Slot) -> Option<Accepted> {
+        let mut stopping = self.stopping.clone();
+        let stopped = async move {
+            // This fails only if the listener has been dropped, which also means that it has stopped.
+            drop(stopping.wait_for(Option::is_some).await);
+            sleep(DRAIN_TIME_MIN).await;
+        };
+        tokio::select! {
+            biased;
+            // Boxed, so that an established connection does not keep the memory of its handshake.
+            accepted = Box::pin(tls::accept(self.tls.as_ref(), Port::Api, stream, slot)) => accepted,
+            () = stopped => None,
+        }
+    }
+
     /// Serves HTTP/2 until the connection ends. Returns whether it ended gracefully.
-    async fn serve_calls(&mut self, socket: &mut Socket, client: &Client, slot: &Slot) -> bool {
+    async fn serve_calls(
+        &mut self,
+        socket: &mut Socket,
+        client: &Client,
+        mut verified: Option<VerifiedClient>,
+        slot: &Slot,
+    ) -> bool {
         let (service, caller, is_reserved) = (self.service.clone(), client.clone(), self.is_reserved);
+        let certificate = verified.as_ref().map(|verified| Arc::clone(verified.certificate()));
         let remote = self.remote;
         let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
             if let Some(remote) = remote {
                 request.extensions_mut().insert(remote);
+            }
+            if let Some(certificate) = &certificate {
+                request.extensions_mut().insert(Arc::clone(certificate));
             }
             call(service.clone(), &caller, is_reserved, request)
         });
@@ -168,6 +200,9 @@ impl<S: GrpcService> Connection<S> {
         let mut lifetime = Lifetime::new(Instant::now(), rand::random_range(0.9..=1.1));
         loop {
             let (settings, stopping) = (self.settings(), *self.stopping.borrow_and_update());
+            if let Some(verified) = &verified {
+                lifetime.trust_for(Instant::now(), verified.time_left());
+            }
             client.set_polls_end(lifetime.polls_end(&settings));
             let progress = client.progress();
             match lifetime.step(Instant::now(), &settings, &progress, stopping) {
@@ -177,6 +212,7 @@ impl<S: GrpcService> Connection<S> {
                         biased;
                         () = sleep_until(until) => {}
                         Ok(()) = self.stopping.changed() => {}
+                        Some(()) = OptionFuture::from(verified.as_mut().map(VerifiedClient::follow_reload)) => continue,
                         ended = &mut http => return ended.is_ok(),
                     }
                     // If this process was paused, data that the client sent in time may still be unread.

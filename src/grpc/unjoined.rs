@@ -11,7 +11,6 @@ use std::sync::Arc;
 use bristlecone_proto::admin::{JoinNodeRequest, JoinNodeResponse};
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -29,6 +28,7 @@ use crate::auth::Guard;
 use crate::config::{DynamicConfig, Settings};
 use crate::health::Health;
 use crate::listen::host_of;
+use crate::tls::Listener;
 
 /// Maximum concurrent connections. Idle ones are evicted to admit others.
 const CONNECTIONS_MAX: usize = 48;
@@ -59,7 +59,7 @@ pub struct Unjoined {
 }
 
 /// Serves on `listener` until `shutdown` completes, and then sends GOAWAY, so that clients reconnect.
-pub async fn serve(listener: TcpListener, node: Unjoined, tasks: &Tasks, shutdown: impl Future<Output = ()>) {
+pub async fn serve(listener: Listener, node: Unjoined, tasks: &Tasks, shutdown: impl Future<Output = ()>) {
     let reporter = HealthReporter::new();
     for name in HEALTH_NAMES {
         reporter.set_service_status(name, ServingStatus::NotServing).await;
@@ -111,6 +111,7 @@ mod tests {
     use super::*;
     use bristlecone_proto::admin::ClusterStatusRequest;
     use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+    use tokio::net::TcpListener;
     use tonic::Code;
 
     #[tokio::test]
@@ -132,7 +133,7 @@ mod tests {
         };
         let tasks = Tasks::threaded();
         tokio::select! {
-            () = serve(listener, node.clone(), &tasks, std::future::pending()) => panic!("the server ended"),
+            () = serve(Listener { socket: listener, tls: None }, node.clone(), &tasks, std::future::pending()) => panic!("the server ended"),
             () = caller => {}
         }
         assert_eq!(*node.seed.borrow(), Seed::Given("[::1]:2".to_string()));

@@ -44,6 +44,8 @@ pub struct Usage(Arc<Entry>);
 pub enum State {
     /// No complete request has arrived yet.
     Unused,
+    /// Like `Unused`, but the client has begun a TLS handshake, so silent connections are evicted before it.
+    Handshaking,
     /// Evictable. The connection that has been idle longest is evicted first.
     IdleSince(Instant),
     /// Never evicted.
@@ -155,16 +157,22 @@ impl Pool {
         let now = Instant::now();
         let table = self.0.table.lock();
         let (mut oldest_unused, mut unused) = (None, 0);
+        let (mut oldest_handshaking, mut handshaking) = (None, 0);
         let mut longest_idle: Option<(Instant, &Arc<Entry>)> = None;
+        let must_yield = |oldest: &Entry, count: usize| count > self.0.limit / 4 || now - oldest.accepted >= STALE_AGE;
         for entry in table.open.values() {
             let state = *entry.state.lock();
             match state {
                 State::Unused => {
                     let oldest = *oldest_unused.get_or_insert(entry);
                     unused += 1;
-                    if unused > self.0.limit / 4 || now - oldest.accepted >= STALE_AGE {
+                    if must_yield(oldest, unused) {
                         return Some(Arc::clone(oldest));
                     }
+                }
+                State::Handshaking => {
+                    oldest_handshaking.get_or_insert(entry);
+                    handshaking += 1;
                 }
                 State::IdleSince(since) if longest_idle.is_none_or(|(longest, _)| since < longest) => {
                     longest_idle = Some((since, entry));
@@ -172,7 +180,8 @@ impl Pool {
                 State::IdleSince(_) | State::Busy => {}
             }
         }
-        longest_idle.map(|(_, entry)| entry).or(oldest_unused).cloned()
+        let stuck = oldest_handshaking.filter(|oldest| must_yield(oldest, handshaking));
+        stuck.or(longest_idle.map(|(_, entry)| entry)).or(oldest_unused).or(oldest_handshaking).cloned()
     }
 
     fn evict(&self, victim: &Entry) {
@@ -260,7 +269,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_silent_flood_evicts_only_itself_and_at_a_bounded_rate() {
         let pool = Pool::new("test", 8);
-        let used = [connect(&pool, idle()).await, connect(&pool, State::Busy).await];
+        let handshaking = connect(&pool, State::Handshaking).await;
+        let used = [connect(&pool, idle()).await, connect(&pool, State::Busy).await, handshaking];
         let start = Instant::now();
         for _ in 0..66 {
             connect(&pool, State::Unused).await;
@@ -279,6 +289,16 @@ mod tests {
             connect(&pool, idle()).await;
         }
         assert!(start.elapsed() >= STALE_AGE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_handshakes_evicts_only_itself() {
+        let pool = Pool::new("test", 8);
+        let used = connect(&pool, idle()).await;
+        for _ in 0..66 {
+            connect(&pool, State::Handshaking).await;
+        }
+        assert!(!used.is_finished());
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,6 +9,8 @@ const LIMIT_MIN: usize = 256 * MIB;
 const BASE: usize = 64 * MIB;
 /// Memory for the buffers and tables of one HTTP/2 connection.
 const CONNECTION_BYTES: usize = 48 << 10;
+/// Additional memory for the keys and record buffers of a TLS connection.
+const TLS_BYTES: usize = 32 << 10;
 /// A limit for development servers and the simulation, which must not depend on the machine.
 const DEVELOPMENT_LIMIT: usize = 4095 * MIB;
 
@@ -98,8 +100,8 @@ impl Plan {
     }
 
     /// Returns the maximum number of open client connections.
-    pub fn connections_max(&self) -> usize {
-        self.connections / CONNECTION_BYTES
+    pub fn connections_max(&self, has_tls: bool) -> usize {
+        self.connections / (CONNECTION_BYTES + if has_tls { TLS_BYTES } else { 0 })
     }
 
     /// Returns the maximum number of concurrent history page reads.

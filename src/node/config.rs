@@ -54,6 +54,8 @@ pub struct NodeConfig {
     pub metrics_listen: Option<SocketAddr>,
     /// Serves the metrics port without TLS or authorization, even if the API port has them.
     pub metrics_insecure: bool,
+    /// Allows ports that other machines can reach to lack TLS or authorization. It turns neither off.
+    pub insecure: bool,
     /// Settings given at startup.
     pub settings: Settings,
     /// The dynamic configuration file, which overrides `settings` and is reloaded when it changes.
@@ -132,6 +134,7 @@ impl NodeConfig {
             search_attributes: Vec::new(),
             metrics_listen: None,
             metrics_insecure: false,
+            insecure: false,
             settings: Settings::default(),
             dynamic_config: None,
             memory: Plan::development(),

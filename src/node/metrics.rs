@@ -14,7 +14,6 @@ use axum::routing::get;
 use bristlecone_storage::runtime::Tasks;
 use metrics::gauge;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use tokio::net::TcpListener;
 
 use self::server::Renderer;
 use super::reconciler::ReconcilerContext;
@@ -22,6 +21,7 @@ use crate::auth::Guard;
 use crate::health::Health;
 use crate::listen::FileBudget;
 use crate::memory::Budget;
+use crate::tls::Listener;
 
 /// Interval between samples of the polled gauges. Histogram upkeep runs at the same interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ impl Collector {
 ///
 /// # Errors
 /// Fails if a different metrics recorder is already installed.
-pub fn serve(listener: TcpListener, health: Arc<Health>, guard: Arc<Guard>, tasks: &Tasks) -> anyhow::Result<Collector> {
+pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: &Tasks) -> anyhow::Result<Collector> {
     let handle = match RECORDER.get() {
         Some(handle) => handle.clone(),
         None => {

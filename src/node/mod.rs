@@ -13,6 +13,7 @@ pub mod config;
 mod copy_check;
 mod discovery;
 mod env;
+mod exposure;
 mod feature_level;
 #[cfg(test)]
 mod format_tests;

@@ -22,6 +22,7 @@ use super::{NodeConfig, advertised};
 use crate::auth::{BuiltinClaimMapper, ClaimMapper, Guard};
 use crate::grpc::unjoined::{self, Seed, Unjoined};
 use crate::health::Health;
+use crate::tls::{Listener, ServerTls};
 
 /// The longest that a starting node leaves API connections unanswered.
 const QUIET_TIME: Duration = Duration::from_secs(5);
@@ -36,7 +37,7 @@ pub(super) struct Ports {
     pub builtin_mapper: Option<Arc<BuiltinClaimMapper>>,
     /// The advertised address of the API.
     pub api_address: String,
-    api: Option<TcpListener>,
+    api: Option<Listener>,
     collector: Option<Collector>,
     seed: watch::Sender<Seed>,
     /// Ends the quiet time.
@@ -49,26 +50,30 @@ impl Ports {
     /// Binds and serves the metrics port if one is configured, and the API port if `has_api_port` is set.
     ///
     /// # Errors
-    /// A port is in use, an authentication file is invalid, the audit log cannot be opened, or a different metrics
+    /// A port is in use, a TLS or authentication file is invalid, the audit log cannot be opened, or a different metrics
     /// recorder is already installed.
     pub async fn open(config: &NodeConfig, has_api_port: bool, tasks: &Tasks) -> anyhow::Result<Self> {
+        config.log_exposure();
+        let tls = ServerTls::load(config.tls.as_ref(), tasks).await?;
         let health = Arc::new(Health::default());
         let builtin_mapper = start_builtin_mapper(&config.auth, Arc::new(SystemClock), tasks).await?;
         let mapper = builtin_mapper.clone().map(|mapper| mapper as Arc<dyn ClaimMapper>);
         let guard = new_guard(config, mapper.or(config.auth.claim_mapper.clone()), Arc::new(SystemClock))?;
         let metrics_guard = if config.metrics_insecure { Arc::default() } else { Arc::clone(&guard) };
+        let metrics_tls = tls.clone().filter(|_| !config.metrics_insecure);
         // Bind the metrics port first, so that a client that reaches the API also reaches the metrics.
         let collector = match config.metrics_listen {
-            Some(address) => Some(metrics::serve(bind(address).await?, Arc::clone(&health), metrics_guard, tasks)?),
+            Some(address) => Some(metrics::serve(bind(address, metrics_tls).await?, Arc::clone(&health), metrics_guard, tasks)?),
             None => None,
         };
-        let api = if has_api_port { Some(bind(config.listen).await?) } else { None };
-        let listens = api.as_ref().map_or(Ok(config.listen), TcpListener::local_addr)?;
+        let api = if has_api_port { Some(bind(config.listen, tls).await?) } else { None };
+        let listens = api.as_ref().map_or(Ok(config.listen), |api| api.socket.local_addr())?;
         let (seed, waiting) = (watch::Sender::default(), Arc::new(Notify::new()));
         let (starting, started) = oneshot::channel();
         if let Some(api) = &api {
             // Both servers use the same socket, so the port stays open when the real one takes over.
-            let listener = TcpListener::from_std(SockRef::from(api).try_clone()?.into())?;
+            let socket = TcpListener::from_std(SockRef::from(&api.socket).try_clone()?.into())?;
+            let listener = Listener { socket, tls: api.tls.clone() };
             let node = Unjoined { health: Arc::clone(&health), guard: Arc::clone(&guard), seed: seed.clone() };
             tasks.spawn(serve_unjoined(listener, node, Arc::clone(&waiting), started, tasks.clone()));
         }
@@ -115,17 +120,18 @@ impl Ports {
     }
 
     /// Stops serving the API port, and returns its listener and the metrics collector for the running node.
-    pub fn finish_startup(self) -> (Option<TcpListener>, Option<Collector>) {
+    pub fn finish_startup(self) -> (Option<Listener>, Option<Collector>) {
         (self.api, self.collector)
     }
 }
 
-async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    crate::listen::bind(address).await.with_context(|| format!("cannot listen on {address}"))
+async fn bind(address: SocketAddr, tls: Option<ServerTls>) -> anyhow::Result<Listener> {
+    let socket = crate::listen::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    Ok(Listener { socket, tls })
 }
 
 async fn serve_unjoined(
-    listener: TcpListener,
+    listener: Listener,
     node: Unjoined,
     waiting: Arc<Notify>,
     mut started: oneshot::Receiver<()>,

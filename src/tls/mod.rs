@@ -2,23 +2,41 @@
 
 mod certificate;
 pub mod client;
+mod handshake;
 mod options;
 pub mod pem;
 pub mod reload;
+mod server;
+mod verified;
 
 use std::io;
 use std::sync::{Arc, LazyLock};
 
 use rustls::crypto::CryptoProvider;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
 
 pub use certificate::{CertificateInfo, Purpose, format_time, unix_now};
+pub use handshake::{Accepted, Port, accept};
 pub use options::{ClientAuth, TlsOptions, TlsVersion};
+pub use server::ServerTls;
+pub use verified::VerifiedClient;
 
 /// The name of HTTP/2 in TLS's protocol negotiation.
 const ALPN_HTTP2: &[u8] = b"h2";
 /// The first byte of a TLS record that holds an alert.
 const ALERT_RECORD: u8 = 21;
+/// The first byte of a TLS record that holds a handshake message.
+const HANDSHAKE_RECORD: u8 = 22;
+
+/// A bound client-facing port. Each of its connections must go through [`accept`].
+#[derive(Debug)]
+pub struct Listener {
+    /// The listening socket.
+    pub socket: TcpListener,
+    /// `None` serves the port in plaintext.
+    pub tls: Option<ServerTls>,
+}
 
 /// A connection, with or without TLS.
 pub type Stream = Box<dyn Duplex>;

@@ -230,6 +230,8 @@ impl<T: Send + Sync + 'static, B: Fn(&Files) -> anyhow::Result<T> + Send + Sync 
 }
 
 fn read_text(path: &Path) -> anyhow::Result<Arc<str>> {
+    // The error below would print the text, which may be a key.
+    ensure!(!path.to_string_lossy().contains("-----BEGIN"), "a setting that needs a file name holds PEM text instead");
     read_file(path).map(Arc::from).map_err(|error| {
         let path = path.display();
         match error.kind() {

@@ -26,6 +26,7 @@ mod rejections;
 mod release;
 mod shutdown;
 mod stalls;
+mod tls;
 mod upgrades;
 mod visibility;
 

@@ -12,13 +12,14 @@ use bristlecone_storage::runtime::Tasks;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use metrics_exporter_prometheus::PrometheusHandle;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 use tower::ServiceExt;
 
 use crate::auth::RemoteAddress;
 use crate::listen::{FileBudget, Pool, Slot, State};
+use crate::tls::{self, Accepted, Listener, Port, ServerTls};
 
 /// Timeout for receiving the request line and headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,15 +30,15 @@ const HEADER_BYTES_MAX: usize = 32 << 10;
 const PAUSE_FACTOR: u32 = 4;
 
 /// Serves `routes` on `listener`; never returns.
-pub(super) async fn accept_all(listener: TcpListener, routes: Router, tasks: Tasks) {
+pub(super) async fn accept_all(listener: Listener, routes: Router, tasks: Tasks) {
     let pool = Pool::new("metrics", FileBudget::current().metrics);
     loop {
-        match listener.accept().await {
+        match listener.socket.accept().await {
             Ok((stream, _)) => {
                 let Some(slot) = pool.admit().await else { continue };
-                let routes = routes.clone();
+                let (routes, tls) = (routes.clone(), listener.tls.clone());
                 tasks.spawn_request(async move {
-                    slot.run(serve_connection(stream, routes, &slot)).await;
+                    slot.run(serve_connection(stream, tls.as_ref(), routes, &slot)).await;
                 });
             }
             Err(error) => pool.accept_failed(&error).await,
@@ -45,13 +46,17 @@ pub(super) async fn accept_all(listener: TcpListener, routes: Router, tasks: Tas
     }
 }
 
-async fn serve_connection(stream: TcpStream, routes: Router, slot: &Slot) {
+async fn serve_connection(stream: TcpStream, tls: Option<&ServerTls>, routes: Router, slot: &Slot) {
     let remote = stream.peer_addr().ok().map(RemoteAddress);
+    let Some(Accepted { stream, client }) = tls::accept(tls, Port::Metrics, stream, slot).await else { return };
     let service = hyper::service::service_fn(|mut request: http::Request<hyper::body::Incoming>| {
         if let Some(remote) = remote {
             request.extensions_mut().insert(remote);
         }
         slot.usage().set(State::IdleSince(Instant::now()));
+        if let Some(client) = &client {
+            request.extensions_mut().insert(Arc::clone(client.certificate()));
+        }
         routes.clone().oneshot(request)
     });
     let connection = http1::Builder::new()

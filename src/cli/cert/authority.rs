@@ -1,0 +1,147 @@
+//! A certificate authority that issues server and client certificates.
+//!
+//! Keys are ECDSA P-256, which every SDK supports. Certificates have the key identifiers, key usages and constraints
+//! that strict verifiers demand.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, SanType,
+};
+use rustls::pki_types::{CertificateDer, DnsName};
+use rustls::sign::CertifiedKey;
+use time::OffsetDateTime;
+
+use super::write::NewFile;
+use crate::tls::reload::Files;
+use crate::tls::{self, CertificateInfo, format_time, unix_now};
+
+const CA_DAYS: u16 = 3_650;
+/// Certificates are backdated, so that they are already valid on a machine whose clock is behind.
+const BACKDATE_SECONDS: i64 = 3_600;
+/// Included in every server certificate, so that commands work on the node's own machine.
+const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// A root CA with its key.
+pub(super) struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    not_after: i64,
+}
+
+/// A new certificate and its key, in PEM.
+pub(super) struct Issued {
+    pub info: CertificateInfo,
+    cert: String,
+    key: String,
+}
+
+impl Authority {
+    /// Creates a CA. A random suffix keeps its name distinct from that of the CA that it may replace.
+    pub fn create(name: &str) -> anyhow::Result<(Self, Issued)> {
+        let mut params = params(&format!("{name} {:08x}", rand::random::<u32>()), after_days(CA_DAYS))?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let key = KeyPair::generate()?;
+        let issued = Issued::new(&params.self_signed(&key)?, &key)?;
+        Ok((Self { issuer: Issuer::new(params, key), not_after: issued.info.not_after }, issued))
+    }
+
+    /// Loads `NAME.crt` and `NAME.key`. During a rotation the first holds several CAs, and the key selects one.
+    pub fn load(dir: &Path, name: &str) -> anyhow::Result<Self> {
+        let (cert_path, key_path) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
+        let (cert_name, key_name) = (cert_path.display(), key_path.display());
+        let files = Files::read([&cert_path, &key_path]).context("--dir must have been created by `cert init`")?;
+        let key = files.pem(&key_path).private_key()?;
+        let has_key = |der: &CertificateDer<'static>| {
+            CertifiedKey::from_der(vec![der.clone()], key.clone_key(), &tls::provider()).is_ok()
+        };
+        let der = files.pem(&cert_path).certificates()?.into_iter().find(has_key);
+        let der = der.with_context(|| format!("the key in {key_name} belongs to no certificate in {cert_name}"))?;
+        let CertificateInfo { is_ca, not_after, .. } = CertificateInfo::parse(&der)?;
+        ensure!(is_ca, "{cert_name} is not a CA certificate");
+        ensure!(
+            not_after > unix_now(),
+            "the CA in {cert_name} expired at {}; create a new one with `cert init` in another directory",
+            format_time(not_after)
+        );
+        let key = KeyPair::try_from(&key).with_context(|| format!("convert {key_name} to PKCS#8 with `openssl pkey`"))?;
+        Ok(Self { issuer: Issuer::from_ca_cert_der(&der, key)?, not_after })
+    }
+
+    /// Issues a certificate for `hosts` and the loopback addresses.
+    pub fn server(&self, hosts: &[String], days: u16) -> anyhow::Result<Issued> {
+        let mut names = Vec::new();
+        for host in hosts.iter().map(String::as_str).chain(LOOPBACK_HOSTS) {
+            let name = host_name(host)?;
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        self.issue("Bristlecone server", names, ExtendedKeyUsagePurpose::ServerAuth, days)
+    }
+
+    /// Issues a certificate whose common name is `name`.
+    pub fn client(&self, name: &str, days: u16) -> anyhow::Result<Issued> {
+        self.issue(name, Vec::new(), ExtendedKeyUsagePurpose::ClientAuth, days)
+    }
+
+    fn issue(
+        &self,
+        common_name: &str,
+        names: Vec<SanType>,
+        usage: ExtendedKeyUsagePurpose,
+        days: u16,
+    ) -> anyhow::Result<Issued> {
+        let mut params = params(common_name, after_days(days).min(self.not_after))?;
+        params.subject_alt_names = names;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![usage];
+        params.use_authority_key_identifier_extension = true;
+        let key = KeyPair::generate()?;
+        Issued::new(&params.signed_by(&key, &self.issuer)?, &key)
+    }
+}
+
+impl Issued {
+    /// Returns the files `NAME.crt` and `NAME.key` in `dir`.
+    pub fn files(&self, dir: &Path, name: &str) -> [NewFile; 2] {
+        [
+            NewFile::public(dir.join(format!("{name}.crt")), &self.cert),
+            NewFile::secret(dir.join(format!("{name}.key")), &self.key),
+        ]
+    }
+
+    fn new(certificate: &rcgen::Certificate, key: &KeyPair) -> anyhow::Result<Self> {
+        Ok(Self { info: CertificateInfo::parse(certificate.der())?, cert: certificate.pem(), key: key.serialize_pem() })
+    }
+}
+
+fn params(common_name: &str, not_after: i64) -> anyhow::Result<CertificateParams> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params.not_before = OffsetDateTime::from_unix_timestamp(unix_now() - BACKDATE_SECONDS)?;
+    params.not_after = OffsetDateTime::from_unix_timestamp(not_after)?;
+    Ok(params)
+}
+
+fn after_days(days: u16) -> i64 {
+    unix_now() + i64::from(days) * 86_400
+}
+
+fn host_name(host: &str) -> anyhow::Result<SanType> {
+    if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        ensure!(!address.is_unspecified(), "--host {host} is a wildcard address; name what clients connect to");
+        return Ok(SanType::IpAddress(address));
+    }
+    let name = host.trim_end_matches('.').to_ascii_lowercase();
+    ensure!(
+        DnsName::try_from(name.strip_prefix("*.").unwrap_or(&name)).is_ok(),
+        "--host {host:?} is neither a host name nor an IP address; leave out any scheme or port"
+    );
+    Ok(SanType::DnsName(name.try_into()?))
+}

@@ -1,0 +1,92 @@
+//! `bristlecone cert init`: creates everything that a secured cluster needs, and explains how to use it.
+
+use std::path::PathBuf;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+use super::authority::Authority;
+use super::write::{NewFile, write_all};
+use super::{CLIENT_CA, CLIENTS, DAYS_DEFAULT, SERVER_CA};
+use crate::cli::Outcome;
+use crate::cli::output::print_line;
+use crate::tls::{CertificateInfo, format_time};
+
+const AUTH_CONFIG: &str = r#"# Authentication settings, for `bristlecone start --auth-config`. The file is reloaded when it changes.
+# A permission is "NAMESPACE:ROLE", where the role is read, write or admin. temporal-system stands for the whole cluster.
+
+[[certificate]]
+common-name = "admin"
+permissions = ["temporal-system:admin"]
+"#;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    /// Directory to create the files in.
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// Names and IP addresses that clients connect to, including load balancers. The loopback addresses are always
+    /// added. May be repeated.
+    #[arg(long, value_delimiter = ',', value_name = "HOST,...")]
+    host: Vec<String>,
+    /// Lifetime of the server and admin certificates. The CAs last ten years.
+    #[arg(long, default_value_t = DAYS_DEFAULT, value_parser = clap::value_parser!(u16).range(1..))]
+    days: u16,
+    /// Replace existing files. Everything that was issued before stops working.
+    #[arg(long)]
+    force: bool,
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
+    let dir = &args.dir;
+    let (server_ca, server_ca_pair) = Authority::create("Bristlecone CA")?;
+    let (client_ca, client_ca_pair) = Authority::create("Bristlecone client CA")?;
+    let server = server_ca.server(&args.host, args.days)?;
+    let mut files = Vec::from(server_ca_pair.files(dir, SERVER_CA));
+    files.extend(server.files(dir, "server"));
+    files.extend(client_ca_pair.files(dir, CLIENT_CA));
+    files.extend(client_ca.client("admin", args.days)?.files(&dir.join(CLIENTS), "admin"));
+    files.push(NewFile::secret(dir.join("join-token"), &random_secret()));
+    files.push(NewFile::secret(dir.join("admin-key"), &random_secret()));
+    files.push(NewFile::public(dir.join("auth.toml"), AUTH_CONFIG));
+    write_all(&files, args.force)?;
+    print_line(instructions(args, &server.info));
+    Ok(Outcome::Done)
+}
+
+/// Returns a line with 256 random bits. The prefix keeps it from starting with a hyphen, like a flag.
+fn random_secret() -> String {
+    format!("s{}\n", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
+}
+
+fn instructions(args: &Args, server: &CertificateInfo) -> String {
+    let dir = args.dir.display().to_string();
+    let dir = dir.trim_end_matches('/');
+    let (hosts, expiry) = (server.hosts().join(", "), format_time(server.not_after));
+    let (listen, address) = match args.host.iter().find(|host| !host.starts_with('*')) {
+        Some(host) if host.contains(':') => ("[::]", format!("[{}]:7233", host.trim_matches(['[', ']']))),
+        Some(host) => ("0.0.0.0", format!("{host}:7233")),
+        None => ("127.0.0.1", "127.0.0.1:7233".to_string()),
+    };
+    format!(
+        "\
+Created in {dir}:
+  For every node:    server.crt server.key client-ca.crt auth.toml admin-key join-token
+  For every client:  ca.crt
+  For the operator:  clients/admin.crt clients/admin.key
+  Keep offline:      ca.key client-ca.key
+
+The server certificate is valid for {hosts} until {expiry}.
+
+Start the first node. On the others, replace --bootstrap with --join and advertise their own address:
+  bristlecone start --data-dir data --bootstrap --listen {listen}:7233 --advertise {address} \\
+    --tls-dir {dir} --auth-config {dir}/auth.toml --admin-key-file {dir}/admin-key --join-token-file {dir}/join-token
+
+Connect with bristlecone or the temporal CLI:
+  export TEMPORAL_ADDRESS={address}
+  export TEMPORAL_TLS_SERVER_CA_CERT_PATH={dir}/ca.crt
+  export TEMPORAL_TLS_CLIENT_CERT_PATH={dir}/clients/admin.crt
+  export TEMPORAL_TLS_CLIENT_KEY_PATH={dir}/clients/admin.key
+  bristlecone cluster status"
+    )
+}

@@ -1,0 +1,42 @@
+//! `bristlecone cert`: creates and inspects the certificates and secrets of a small installation.
+
+mod authority;
+mod init;
+mod inspect;
+mod issue;
+mod write;
+
+use clap::Subcommand;
+
+use super::{Outcome, help};
+
+/// The CA that issues server certificates, as a file name without its extension.
+const SERVER_CA: &str = "ca";
+/// The CA that issues client certificates.
+const CLIENT_CA: &str = "client-ca";
+/// The subdirectory for client certificates.
+const CLIENTS: &str = "clients";
+/// Default lifetime of server and client certificates.
+const DAYS_DEFAULT: u16 = 365;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Create the certificates, keys and secrets for a new installation.
+    Init(init::Args),
+    /// Issue or renew a server certificate. Running nodes pick it up without a restart.
+    Server(issue::ServerArgs),
+    /// Issue or renew a client certificate.
+    Client(issue::ClientArgs),
+    /// Show the subject, names and expiry of certificates.
+    #[command(after_help = help::CERT_INSPECT)]
+    Inspect(inspect::Args),
+}
+
+pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
+    match command {
+        Command::Init(args) => init::run(&args),
+        Command::Server(args) => issue::server(&args),
+        Command::Client(args) => issue::client(&args),
+        Command::Inspect(args) => inspect::run(&args),
+    }
+}

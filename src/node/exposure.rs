@@ -1,0 +1,58 @@
+//! Keeps a node from listening beyond loopback without encryption and authorization.
+
+use std::net::SocketAddr;
+
+use anyhow::ensure;
+
+use super::NodeConfig;
+
+impl NodeConfig {
+    /// Checks that every port which other machines can reach is protected, unless `insecure` is set.
+    ///
+    /// # Errors
+    /// The message lists what each port lacks, and how to get it.
+    pub fn check_exposure(&self) -> anyhow::Result<()> {
+        let gaps = self.gaps();
+        ensure!(
+            self.insecure || gaps.is_empty(),
+            "{}. `bristlecone cert init --dir DIR --host HOST` creates all of these files. Pass --insecure to start \
+             without them on a trusted network",
+            gaps.join("; ")
+        );
+        Ok(())
+    }
+
+    /// Logs each port that `insecure` leaves unprotected.
+    pub(super) fn log_exposure(&self) {
+        for gap in self.gaps().iter().filter(|_| self.insecure) {
+            tracing::warn!("--insecure: {gap}");
+        }
+    }
+
+    fn gaps(&self) -> Vec<String> {
+        let mut for_clients = Vec::new();
+        if self.tls.is_none() {
+            for_clients.push("TLS (--tls-dir, or --tls-cert and --tls-key)");
+        }
+        if !self.auth.is_enabled() {
+            for_clients.push("authorization (--auth-config or --admin-key-file)");
+        }
+        let for_nodes = vec!["node TLS (--join-token-file, or --peer-cert, --peer-key and --peer-ca)"];
+        // On the API's host, the metrics port would only repeat the API's problem.
+        let metrics = self.metrics_listen.filter(|_| !self.metrics_insecure && !is_exposed(self.listen));
+        let ports = [
+            ("API", Some(self.listen), &for_clients),
+            ("metrics", metrics, &for_clients),
+            ("internal", Some(self.internal_listen), &for_nodes),
+        ];
+        let gap = |(port, address, missing): (&str, Option<SocketAddr>, &Vec<&str>)| {
+            let address = address.filter(|address| is_exposed(*address) && !missing.is_empty())?;
+            Some(format!("the {port} address {address} is reachable from other machines, but lacks {}", missing.join(" and ")))
+        };
+        ports.into_iter().filter_map(gap).collect()
+    }
+}
+
+fn is_exposed(address: SocketAddr) -> bool {
+    !address.ip().to_canonical().is_loopback()
+}
