@@ -27,7 +27,8 @@ pub async fn client(address: &str) -> Client {
 async fn try_client(address: &str) -> anyhow::Result<Client> {
     let tls = TlsClient::of(address).map(|client| client.sdk_options()).transpose()?;
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let options = ConnectionOptions::new(Url::from_str(&format!("{scheme}://{address}"))?).maybe_tls_options(tls).build();
+    let options =
+        ConnectionOptions::new(Url::from_str(&format!("{scheme}://{address}"))?).maybe_tls_options(tls).build();
     Ok(Client::new(Connection::connect(options).await?, ClientOptions::new("default").build())?)
 }
 

@@ -50,8 +50,8 @@ impl TlsFlags {
             (None, None, None) => {
                 ensure!(
                     tls_client_ca.is_none() && tls_client_auth.is_none() && tls_min_version.is_none(),
-                    "--tls-client-ca, --tls-client-auth and --tls-min-version need a server certificate; add --tls-dir, \
-                     or --tls-cert and --tls-key"
+                    "--tls-client-ca, --tls-client-auth and --tls-min-version need a server certificate; add \
+                     --tls-dir, or --tls-cert and --tls-key"
                 );
                 return Ok(None);
             }

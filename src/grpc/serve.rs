@@ -104,7 +104,8 @@ pub(super) async fn serve_with<S: GrpcService>(
         if let Some(slot) = slot {
             let (service, dynamic) = (service.clone(), Arc::clone(&dynamic));
             let remote = stream.peer_addr().ok().map(RemoteAddress);
-            let connection = Connection { service, dynamic, tls: tls.clone(), remote, is_reserved, stopping: stopping.subscribe() };
+            let connection =
+                Connection { service, dynamic, tls: tls.clone(), remote, is_reserved, stopping: stopping.subscribe() };
             tasks.spawn_request(connection.run(stream, slot));
         }
     };

@@ -21,9 +21,9 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
-use super::{access, admin};
 use super::serve::serve_with;
 use super::service::{HEALTH_NAMES, OTHER_REQUEST_BYTES_MAX};
+use super::{access, admin};
 use crate::auth::Guard;
 use crate::config::{DynamicConfig, Settings};
 use crate::health::Health;
@@ -118,6 +118,7 @@ mod tests {
     async fn gives_the_reason_and_accepts_a_seed_only_if_one_is_wanted() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound");
+        let listener = Listener { socket: listener, tls: None };
         let node = Unjoined { health: Arc::default(), guard: Arc::default(), seed: watch::Sender::default() };
         let caller = async {
             let mut admin = AdminServiceClient::connect(format!("http://{address}")).await.expect("listening");
@@ -133,7 +134,7 @@ mod tests {
         };
         let tasks = Tasks::threaded();
         tokio::select! {
-            () = serve(Listener { socket: listener, tls: None }, node.clone(), &tasks, std::future::pending()) => panic!("the server ended"),
+            () = serve(listener, node.clone(), &tasks, std::future::pending()) => panic!("the server ended"),
             () = caller => {}
         }
         assert_eq!(*node.seed.borrow(), Seed::Given("[::1]:2".to_string()));

@@ -47,7 +47,10 @@ impl NodeConfig {
         ];
         let gap = |(port, address, missing): (&str, Option<SocketAddr>, &Vec<&str>)| {
             let address = address.filter(|address| is_exposed(*address) && !missing.is_empty())?;
-            Some(format!("the {port} address {address} is reachable from other machines, but lacks {}", missing.join(" and ")))
+            Some(format!(
+                "the {port} address {address} is reachable from other machines, but lacks {}",
+                missing.join(" and ")
+            ))
         };
         ports.into_iter().filter_map(gap).collect()
     }

@@ -50,8 +50,8 @@ impl Ports {
     /// Binds and serves the metrics port if one is configured, and the API port if `has_api_port` is set.
     ///
     /// # Errors
-    /// A port is in use, a TLS or authentication file is invalid, the audit log cannot be opened, or a different metrics
-    /// recorder is already installed.
+    /// A port is in use, a TLS or authentication file is invalid, the audit log cannot be opened, or a different
+    /// metrics recorder is already installed.
     pub async fn open(config: &NodeConfig, has_api_port: bool, tasks: &Tasks) -> anyhow::Result<Self> {
         config.log_exposure();
         let tls = ServerTls::load(config.tls.as_ref(), tasks).await?;
@@ -63,7 +63,9 @@ impl Ports {
         let metrics_tls = tls.clone().filter(|_| !config.metrics_insecure);
         // Bind the metrics port first, so that a client that reaches the API also reaches the metrics.
         let collector = match config.metrics_listen {
-            Some(address) => Some(metrics::serve(bind(address, metrics_tls).await?, Arc::clone(&health), metrics_guard, tasks)?),
+            Some(address) => {
+                Some(metrics::serve(bind(address, metrics_tls).await?, Arc::clone(&health), metrics_guard, tasks)?)
+            }
             None => None,
         };
         let api = if has_api_port { Some(bind(config.listen, tls).await?) } else { None };

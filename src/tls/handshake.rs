@@ -5,8 +5,8 @@
 //! - The expensive step, answering the client's hello, runs on a blocking thread, on at most a quarter of the cores.
 //!   Client addresses take turns, so a flood from one address delays others by one handshake. A client that is slow to
 //!   send holds no turn.
-//! - Failures are counted, and logged at most once per 10 seconds for each reason. Connections that just open and close,
-//!   as TCP health checks do, are not failures.
+//! - Failures are counted, and logged at most once per 10 seconds for each reason. Connections that just open and
+//!   close, as TCP health checks do, are not failures.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -37,7 +37,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of queues that client addresses are hashed into.
 const QUEUES: usize = 256;
 const HTTPS_REQUIRED: &[u8] =
-    b"HTTP/1.0 400 Bad Request\r\ncontent-type: text/plain\r\n\r\nThis port uses TLS. Use https:// instead of http://.\n";
+    b"HTTP/1.0 400 Bad Request\r\ncontent-type: text/plain\r\n\r\nThis port uses TLS. Use https:// in the URL.\n";
 
 /// A client-facing port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -85,9 +85,9 @@ impl ServerTls {
             checked.push((path, cas.map(|cas| cas.certificates)));
         }
         let problems = |path: &Path, loaded: anyhow::Result<Vec<CertificateInfo>>| match loaded {
-            Ok(certificates) => {
-                expiry_warnings(path, &certificates).map(|text| Problem::new(Severity::Warning, None, "", text)).collect()
-            }
+            Ok(certificates) => expiry_warnings(path, &certificates)
+                .map(|text| Problem::new(Severity::Warning, None, "", text))
+                .collect(),
             Err(error) => vec![Problem::new(Severity::Error, None, "", format_args!("{error:#}"))],
         };
         checked.into_iter().map(|(path, loaded)| (path.clone(), problems(path, loaded))).collect()

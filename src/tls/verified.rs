@@ -24,7 +24,8 @@ impl VerifiedClient {
     /// Returns `None` if the client's certificate cannot be parsed.
     pub(super) fn new(chain: &[CertificateDer<'static>], cas: &Reloadable<ClientCas>) -> Option<Self> {
         let (leaf, intermediates) = chain.split_first()?;
-        let CertificateInfo { subject, common_name, dns_names, uris, not_after, .. } = CertificateInfo::parse(leaf).ok()?;
+        let CertificateInfo { subject, common_name, dns_names, uris, not_after, .. } =
+            CertificateInfo::parse(leaf).ok()?;
         let certificate = ClientCertificate { subject, common_name, dns_names, uris, not_after, der: leaf.to_vec() };
         // The handshake succeeded, so it did not rely on any certificate that had expired by then.
         let now = unix_now();

@@ -67,7 +67,8 @@ impl Authority {
             "the CA in {cert_name} expired at {}; create a new one with `cert init` in another directory",
             format_time(not_after)
         );
-        let key = KeyPair::try_from(&key).with_context(|| format!("convert {key_name} to PKCS#8 with `openssl pkey`"))?;
+        let key =
+            KeyPair::try_from(&key).with_context(|| format!("convert {key_name} to PKCS#8 with `openssl pkey`"))?;
         Ok(Self { issuer: Issuer::from_ca_cert_der(&der, key)?, not_after })
     }
 

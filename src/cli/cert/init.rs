@@ -12,8 +12,9 @@ use crate::cli::Outcome;
 use crate::cli::output::print_line;
 use crate::tls::{CertificateInfo, format_time};
 
-const AUTH_CONFIG: &str = r#"# Authentication settings, for `bristlecone start --auth-config`. The file is reloaded when it changes.
-# A permission is "NAMESPACE:ROLE", where the role is read, write or admin. temporal-system stands for the whole cluster.
+const AUTH_CONFIG: &str = r#"# Authentication settings, for `bristlecone start --auth-config`.
+# The file is reloaded when it changes. A permission is "NAMESPACE:ROLE", where the role is read, write or admin.
+# The namespace temporal-system stands for the whole cluster.
 
 [[certificate]]
 common-name = "admin"

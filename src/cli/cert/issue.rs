@@ -94,6 +94,8 @@ fn client_name(name: &str) -> Result<String, String> {
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.@".contains(c));
     is_valid.then(|| name.to_string()).ok_or_else(|| {
-        format!("use up to {NAME_BYTES_MAX} letters, digits and the characters - _ . @, starting with a letter or digit")
+        format!(
+            "use up to {NAME_BYTES_MAX} letters, digits and the characters - _ . @, starting with a letter or digit"
+        )
     })
 }

@@ -84,7 +84,7 @@ pub(in crate::cli) fn rpc_error(status: Status) -> anyhow::Error {
         }
         Code::Unavailable => anyhow!("unavailable: {message}"),
         Code::PermissionDenied | Code::Unauthenticated => anyhow!(
-            "permission denied: {}; authenticate with --api-key or --tls-cert-path as a caller that has the required role",
+            "permission denied: {}; authenticate with --api-key or --tls-cert-path as a caller with the required role",
             denial_reason(&status).as_deref().unwrap_or(message).trim_end_matches('.')
         ),
         code if message.is_empty() => anyhow!("{code}"),

@@ -49,7 +49,8 @@ async fn commands_use_the_temporal_settings_and_explain_failures() {
     succeeds(with(members(""), &[key, ("SSL_CERT_FILE", "ca.crt")])).await;
     let unverified = [key, ("TEMPORAL_TLS_DISABLE_HOST_VERIFICATION", "true"), ("TEMPORAL_TLS_SERVER_NAME", "other")];
     succeeds(with(members(""), &unverified)).await;
-    let profile = format!("address = '{address}'\napi_key = '{}'\ntls.server_ca_cert_path = 'ca.crt'", admin_key.trim());
+    let profile =
+        format!("address = '{address}'\napi_key = '{}'\ntls.server_ca_cert_path = 'ca.crt'", admin_key.trim());
     fs::create_dir(certs.path("temporalio")).expect("create the directory");
     fs::write(certs.path("temporalio/temporal.toml"), format!("[profile.prod]\n{profile}")).expect("write the file");
     succeeds(with(bristlecone(certs, "cluster members"), &[("TEMPORAL_PROFILE", "prod")])).await;
@@ -80,9 +81,7 @@ async fn commands_use_the_temporal_settings_and_explain_failures() {
         assert!(help.contains("TEMPORAL_API_KEY") && !help.contains(admin_key.trim()) && !help.contains("PRIVATE KEY"));
     }
 
-    let status = async |client: TlsClient, path| {
-        client.get(metrics_port, path).await.expect("a response").0
-    };
+    let status = async |client: TlsClient, path| client.get(metrics_port, path).await.expect("a response").0;
     assert_eq!(status(certs.anonymous(), "/healthz").await, 200);
     assert!(matches!(status(certs.anonymous(), "/metrics").await, 401 | 403));
     assert_eq!(status(certs.client("admin"), "/metrics").await, 200);

@@ -65,7 +65,8 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     };
     let progress = async || {
         let target = completed.get() + 6;
-        until("more workflows", RECOVERY_TIMEOUT, || async { (completed.get() >= target).then_some(()).ok_or(()) }).await;
+        until("more workflows", RECOVERY_TIMEOUT, || async { (completed.get() >= target).then_some(()).ok_or(()) })
+            .await;
     };
     let all_serve = async |client: &TlsClient, cert: &str| {
         for address in &addresses {
@@ -99,7 +100,12 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     is_done.set(false);
     let revoke = async {
         worker.stop().await;
-        first_client.clone().with_timeouts(Duration::from_secs(5), RECOVERY_TIMEOUT).namespace_id().await.expect("open");
+        first_client
+            .clone()
+            .with_timeouts(Duration::from_secs(5), RECOVERY_TIMEOUT)
+            .namespace_id()
+            .await
+            .expect("open");
         publish(&old, "v4", &new_cert, &new_key, &new_ca);
         until("the old client to be rejected", RECOVERY_TIMEOUT, || async {
             let rejected = first_client.namespace_id().await.err();
