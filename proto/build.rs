@@ -43,6 +43,14 @@ const BOXED: [&str; 25] = [
     ".bristlecone.node.v1.Notice.kind.undelivered",
 ];
 
+/// Messages that hold secrets. `src/secret.rs` gives them a `Debug` that shows no fields.
+const SECRET: [&str; 4] = [
+    ".bristlecone.record.v1.Keyring",
+    ".bristlecone.record.v1.Authority",
+    ".bristlecone.record.v1.JoinToken",
+    ".bristlecone.admin.v1.CreateJoinTokenResponse",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     let api = env::var("DEP_BRISTLECONE_API_DESCRIPTOR_PATH")?;
@@ -61,6 +69,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.bytes(["."]).btree_map(["."]).enable_type_names().include_file("own.rs");
     config.extern_path(".temporal.api", "crate::temporal::api");
     config.extern_path(".bristlecone.raft.v1", "crate::raft");
+    config.skip_debug(SECRET);
     for path in BOXED {
         config.boxed(path);
     }

@@ -15,6 +15,7 @@ use super::settings::Settings;
 use super::{Outcome, help, logging};
 use crate::auth::BuiltinClaimMapper;
 use crate::config::{self, Problem, Setting, Severity};
+use crate::node::PeerTlsOptions;
 use crate::tls::ServerTls;
 
 const COMMAND_LINE: &str = "command line";
@@ -145,12 +146,16 @@ fn check_auth_files(settings: &Settings, report: &mut Report) {
     }
 }
 
-/// Checks the certificate, key and client CA files. Invalid settings are reported with the file that has them.
+/// Checks the certificate, key, CA and token files. Invalid settings are reported with the file that has them.
 fn check_tls_files(settings: &Settings, report: &mut Report) {
     if let Ok(Some(options)) = settings.tls_options() {
         for (path, problems) in ServerTls::check(&options) {
             report.add(path.display().to_string(), problems);
         }
+    }
+    if let Some((path, checked)) = settings.peer_tls_options().ok().flatten().as_ref().and_then(PeerTlsOptions::check) {
+        let problem = checked.err().map(|error| Problem::new(Severity::Error, None, "", format_args!("{error:#}")));
+        report.add(path.display().to_string(), problem.into_iter().collect());
     }
 }
 

@@ -55,6 +55,26 @@ Exit codes:
   2  The cluster is unhealthy (status, health), or the change is still in progress (drain, leave)
   4  The cluster has lost a quorum (status, health)";
 
+pub(super) const CLUSTER_TOKEN: &str = "\
+Examples:
+  # Create the token for a new cluster, and give it to every node
+  bristlecone cluster token generate > join-token
+  bristlecone start --data-dir n1 --bootstrap --join-token-file join-token
+
+  # Let nodes join a running cluster during the next hour
+  bristlecone cluster token create --ttl 1h";
+
+pub(super) const CLUSTER_CA: &str = "\
+Examples:
+  # Lock out a compromised node
+  bristlecone cluster remove n3 --force
+  bristlecone cluster ca rotate
+
+Exit codes:
+  0  Success
+  1  The command failed
+  2  A rotation is still in progress";
+
 pub(super) const CLUSTER_STATUS: &str = "\
 Columns:
   LEADS   Number of Raft groups that the node leads

@@ -24,6 +24,7 @@ mod help;
 mod logging;
 mod membership;
 mod output;
+mod peer_tls_flags;
 #[cfg(test)]
 mod reference;
 mod rows;

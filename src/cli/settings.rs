@@ -14,12 +14,13 @@ use serde::Deserialize;
 
 use super::logging::LogFormat;
 use super::membership::{self, RoleFlags};
+use super::peer_tls_flags::{PeerTlsFlags, Token};
 use super::tls_flags::TlsFlags;
 use crate::config;
 use crate::listen::host_of;
 use crate::memory::Plan;
 use crate::node::config::REPLACE_AFTER_DEFAULT;
-use crate::node::{NodeConfig, Role};
+use crate::node::{NodeConfig, PeerTlsOptions, Role};
 use crate::tls::{ClientAuth, TlsOptions, TlsVersion};
 
 const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
@@ -107,6 +108,32 @@ pub(super) struct Settings {
     /// finalized beyond N [default: the highest level of this version].
     #[arg(long, env = "BRISTLECONE_FEATURE_LEVEL_MAX", value_name = "N")]
     feature_level_max: Option<u32>,
+    /// Turn on TLS between nodes with the built-in CA. Give every node the same token, such as one from `cluster token
+    /// generate`. Other users can see this flag, so prefer the variable or --join-token-file [default: no node TLS].
+    #[arg(
+        long,
+        env = "BRISTLECONE_JOIN_TOKEN",
+        hide_env_values = true,
+        allow_hyphen_values = true,
+        value_name = "TOKEN"
+    )]
+    join_token: Option<Token>,
+    /// File with the join token. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_JOIN_TOKEN_FILE", value_name = "FILE")]
+    join_token_file: Option<PathBuf>,
+    /// Turn on TLS between nodes with an external certificate: a PEM file with it and any intermediate certificates.
+    /// Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_PEER_CERT", value_name = "FILE")]
+    peer_cert: Option<PathBuf>,
+    /// PEM file with the private key of --peer-cert. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_PEER_KEY", hide_env_values = true, value_name = "FILE")]
+    peer_key: Option<PathBuf>,
+    /// PEM file with the CAs of all nodes' certificates. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_PEER_CA", value_name = "FILE")]
+    peer_ca: Option<PathBuf>,
+    /// DNS name or URI that every node's external certificate must have [default: bristlecone-peer].
+    #[arg(long, env = "BRISTLECONE_PEER_NAME", value_name = "NAME")]
+    peer_name: Option<String>,
     /// Log level: trace, debug, info, warn, error, off, or a list of filter directives [default: info].
     #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
     log_level: Option<String>,
@@ -169,7 +196,14 @@ impl Settings {
     /// Reads settings from a TOML file.
     pub(super) fn from_file(path: &Path) -> anyhow::Result<Self> {
         let text = config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
-        toml::from_str(&text).with_context(|| format!("invalid configuration file {}", path.display()))
+        let parsed = toml::from_str(&text).map_err(|mut error| {
+            // The message quotes the offending line, which must not reveal a token.
+            if error.to_string().lines().any(|line| line.contains('|') && line.contains("token")) {
+                error.set_input(None);
+            }
+            error
+        });
+        parsed.with_context(|| format!("invalid configuration file {}", path.display()))
     }
 
     /// Fills in each unset setting from `other`.
@@ -194,6 +228,12 @@ impl Settings {
             memory_limit: self.memory_limit.or(other.memory_limit),
             shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
             feature_level_max: self.feature_level_max.or(other.feature_level_max),
+            join_token: self.join_token.or(other.join_token),
+            join_token_file: self.join_token_file.or(other.join_token_file),
+            peer_cert: self.peer_cert.or(other.peer_cert),
+            peer_key: self.peer_key.or(other.peer_key),
+            peer_ca: self.peer_ca.or(other.peer_ca),
+            peer_name: self.peer_name.or(other.peer_name),
             log_level: self.log_level.or(other.log_level),
             audit_log: self.audit_log.or(other.audit_log),
             log_format: self.log_format.or(other.log_format),
@@ -229,6 +269,15 @@ impl Settings {
         TlsFlags { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version }.into_options()
     }
 
+    /// Returns the settings of TLS between nodes, without reading their files.
+    ///
+    /// # Errors
+    /// The settings are incomplete or conflict.
+    pub(super) fn peer_tls_options(&self) -> anyhow::Result<Option<PeerTlsOptions>> {
+        let Self { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name, .. } = self.clone();
+        PeerTlsFlags { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name }.into_options()
+    }
+
     pub(super) fn has_data_dir(&self) -> bool {
         self.data_dir.is_some()
     }
@@ -258,6 +307,7 @@ impl Settings {
         );
         let tls = self.tls_options()?;
         let role = self.role()?;
+        let peer_tls = self.peer_tls_options()?;
         let given: Result<Vec<config::Setting>, String> =
             self.set.iter().flatten().map(|setting| setting.parse()).collect();
         let mut settings = config::Settings::default();
@@ -280,6 +330,7 @@ impl Settings {
             listen,
             internal_listen,
             tls,
+            peer_tls,
             role,
             replace_after,
             locality: membership::locality(&self.locality.unwrap_or_default())?,

@@ -59,6 +59,13 @@ admin_rpcs! {
     LeaveNode(LeaveNodeRequest) -> LeaveNodeResponse: ClusterAdmin, leave_node(request, deadline), audit [node_id];
     RemoveNode(RemoveNodeRequest) -> RemoveNodeResponse: ClusterAdmin,
         remove_node(request, deadline), audit [node_id, force, accept_data_loss];
+    CreateJoinToken(CreateJoinTokenRequest) -> CreateJoinTokenResponse: ClusterAdmin,
+        create_join_token(request, deadline), audit [ttl_seconds];
+    ListJoinTokens(ListJoinTokensRequest) -> ListJoinTokensResponse: ClusterAdmin, list_join_tokens();
+    RevokeJoinToken(RevokeJoinTokenRequest) -> RevokeJoinTokenResponse: ClusterAdmin,
+        revoke_join_token(request, deadline), audit [id];
+    DescribeCa(DescribeCaRequest) -> DescribeCaResponse: ClusterAdmin, describe_ca();
+    RotateCa(RotateCaRequest) -> RotateCaResponse: ClusterAdmin, rotate_ca(request, deadline), audit [keep_tokens];
     TransferLeader(TransferLeaderRequest) -> TransferLeaderResponse: ClusterAdmin,
         transfer_leader(request, deadline), audit [group_id, node_id];
     JoinNode(JoinNodeRequest) -> JoinNodeResponse: ClusterAdmin, join_node(), audit [seed];

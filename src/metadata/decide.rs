@@ -15,7 +15,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
-use super::{api_keys, endpoints, feature_level, rules, size};
+use super::{api_keys, endpoints, feature_level, peer_credentials, rules, size};
 
 /// Maximum number of members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;
@@ -48,6 +48,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::UpdateQueueConfig(update) => {
             reply.queue_config = Some(update_queue_config(view, &mut rows, update, now)?);
         }
+        meta_call::Kind::PeerCredentials(change) => peer_credentials::change(view, &mut rows, change, now)?,
         meta_call::Kind::CreateRule(create) => {
             reply.namespace = Some(rules::create(view, &mut rows, create, now)?);
         }
@@ -274,6 +275,7 @@ fn allocate_node(
     let mut member = request.member.ok_or_else(|| reply::invalid_argument("the join request has no member record"))?;
     // Check a retry too, because it may come from another binary.
     feature_level::check_join(view, &member)?;
+    peer_credentials::check_join(view, &request.token_id, now)?;
     if let Some(member) = view.node_for_request(&request.request_key).and_then(|node| view.member(node)) {
         return Ok((**member).clone());
     }
@@ -367,6 +369,10 @@ fn update_member(
     member.version = report.version;
     (member.feature_level_min, member.feature_level_max) = (report.feature_level_min, report.feature_level_max);
     member.locality = report.locality;
+    // During a rotation, the registered keys decide who receives the new CA.
+    if peer_credentials::active_rotation(view).is_none() {
+        member.peer_key = report.peer_key;
+    }
     if !report.name.is_empty() {
         member.name = report.name;
     }

@@ -73,7 +73,14 @@ mod tests {
             feature_level_max,
             ..Default::default()
         };
-        apply(view, meta_call::Kind::AllocateNode(AllocateNode { member: Some(member), request_key: name.into() }))
+        apply(
+            view,
+            meta_call::Kind::AllocateNode(AllocateNode {
+                member: Some(member),
+                request_key: name.into(),
+                ..AllocateNode::default()
+            }),
+        )
     }
 
     fn raise_to(view: &MetaView, feature_level: u32, locked_nodes: &[u64]) -> Result<MetaView, Rejection> {

@@ -10,6 +10,7 @@ pub mod decide;
 mod deletions;
 pub mod endpoints;
 pub mod feature_level;
+pub mod peer_credentials;
 pub mod placement;
 pub mod rules;
 mod service;

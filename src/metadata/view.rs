@@ -29,6 +29,8 @@ pub struct MetaView {
     pub index: u64,
     /// The cluster-wide record.
     pub cluster: record::Cluster,
+    /// Join tokens and the progress of a CA rotation.
+    pub peer_credentials: Arc<record::PeerCredentials>,
     members: BTreeMap<u64, Arc<record::Member>>,
     shards: BTreeMap<u64, Arc<record::Shard>>,
     namespaces: BTreeMap<String, Arc<NamespaceEntry>>,
@@ -181,6 +183,7 @@ impl MetaView {
         let (_, parsed) = Key::parse(key).context("metadata row")?;
         match parsed {
             Key::Cluster => self.cluster = record::Cluster::decode(value)?,
+            Key::PeerCredentials => self.peer_credentials = Arc::new(record::PeerCredentials::decode(value)?),
             Key::Member { node } => {
                 let member = record::Member::decode(value)?;
                 record::member::State::try_from(member.state).with_context(|| format!("state of node {node}"))?;

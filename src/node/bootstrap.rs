@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bristlecone_proto::node::{BootstrapSettings, JoinReply, meta_call};
-use bristlecone_proto::record::{Candidate, Cluster, Founding, Member, NodeIdentity};
+use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity};
 use bristlecone_raft::Groups;
 use bristlecone_storage::log::Log;
 use tokio::time::{Instant, sleep, timeout};
@@ -50,6 +50,8 @@ pub(super) struct Startup {
     pub is_new: bool,
     /// The members, if this node's own metadata cannot be expected to list them yet.
     pub members: Vec<Member>,
+    /// The built-in CA, if the node has just received it by joining.
+    pub authority: Option<Authority>,
 }
 
 impl Startup {
@@ -85,7 +87,7 @@ pub(super) async fn identify(node: Newcomer<'_>, joins: &JoinHandler) -> anyhow:
             );
         }
         let members = unfinished_founding(&identity).map(|founding| founding.members.clone()).unwrap_or_default();
-        return Ok(Startup { identity, is_new: false, members });
+        return Ok(Startup { identity, is_new: false, members, authority: None });
     }
     match node.config.role {
         Role::Restart => bail!("the data directory has no identity"),
@@ -108,7 +110,7 @@ fn bootstrap(node: Newcomer<'_>, settings: BootstrapSettings, candidates: Vec<Ca
     let members = founding.members.clone();
     let me = members.iter().find(|member| member.node_id == FIRST_NODE_ID).context("the cluster has no members")?;
     tracing::info!(cluster_id = cluster.cluster_id, members = members.len(), "creating a cluster");
-    Ok(Startup { identity: new_identity(cluster, me, Some(founding)), is_new: true, members })
+    Ok(Startup { identity: new_identity(cluster, me, Some(founding)), is_new: true, members, authority: None })
 }
 
 /// Takes the identity that a member has granted.
@@ -116,7 +118,8 @@ fn join(reply: JoinReply) -> anyhow::Result<Startup> {
     let cluster = reply.cluster.context("the join response has no cluster record")?;
     let me = reply.member.context("the join response has no member record")?;
     tracing::info!(cluster_id = cluster.cluster_id, node = me.node_id, "joining a cluster");
-    Ok(Startup { identity: new_identity(cluster, &me, reply.founding), is_new: true, members: reply.members })
+    let identity = new_identity(cluster, &me, reply.founding);
+    Ok(Startup { identity, is_new: true, members: reply.members, authority: reply.authority })
 }
 
 fn new_identity(cluster: Cluster, me: &Member, founding: Option<Founding>) -> NodeIdentity {

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bristlecone_proto::{FEATURE_LEVEL_MAX, FeatureLevels};
 
+use super::identity::KEYRING_FILE;
+use super::peer_tls::PeerTlsOptions;
 use crate::auth::AuthOptions;
 use crate::config::Settings;
 use crate::memory::Plan;
@@ -30,6 +32,8 @@ pub struct NodeConfig {
     pub internal_listen: SocketAddr,
     /// TLS for the API and metrics ports; `None` serves them in plaintext.
     pub tls: Option<TlsOptions>,
+    /// TLS between nodes. With `None`, a node that has used the built-in CA keeps using it, and others use plaintext.
+    pub peer_tls: Option<PeerTlsOptions>,
     /// Authentication and authorization of clients.
     pub auth: AuthOptions,
     /// The API address (`host:port`) to advertise. If empty, the listen address is used.
@@ -110,6 +114,11 @@ impl Role {
 }
 
 impl NodeConfig {
+    /// Returns whether the node will never use plaintext between nodes: it is configured for TLS, or has used it before.
+    pub fn has_peer_tls(&self) -> bool {
+        self.peer_tls.is_some() || self.data_dir.as_ref().is_some_and(|dir| dir.join(KEYRING_FILE).exists())
+    }
+
     /// Returns the feature levels that the node supports.
     pub fn feature_levels(&self) -> FeatureLevels {
         FeatureLevels { max: self.feature_level_max.min(FEATURE_LEVEL_MAX), ..FeatureLevels::SUPPORTED }
@@ -123,6 +132,7 @@ impl NodeConfig {
             listen,
             internal_listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             tls: None,
+            peer_tls: None,
             auth: AuthOptions::default(),
             advertise: String::new(),
             internal_advertise: String::new(),

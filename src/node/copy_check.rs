@@ -264,6 +264,7 @@ fn evidence(survey: &Survey, local_state: &LocalState) -> Option<String> {
                         | Refusal::Unspecified
                         | Refusal::AnotherCluster
                         | Refusal::Removed
+                        | Refusal::TlsRequired
                         | Refusal::NotYet,
                         _,
                     ) => {}

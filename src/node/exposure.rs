@@ -37,7 +37,10 @@ impl NodeConfig {
         if !self.auth.is_enabled() {
             for_clients.push("authorization (--auth-config or --admin-key-file)");
         }
-        let for_nodes = vec!["node TLS (--join-token-file, or --peer-cert, --peer-key and --peer-ca)"];
+        let mut for_nodes = Vec::new();
+        if !self.has_peer_tls() {
+            for_nodes.push("node TLS (--join-token-file, or --peer-cert, --peer-key and --peer-ca)");
+        }
         // On the API's host, the metrics port would only repeat the API's problem.
         let metrics = self.metrics_listen.filter(|_| !self.metrics_insecure && !is_exposed(self.listen));
         let ports = [

@@ -6,6 +6,7 @@
 //! founding    present during bootstrap; means that the log and the store can be discarded
 //! join        the random idempotency key of this directory's join request
 //! promised    like `identity`, with a record.Promise; present while a node creates a cluster with others
+//! peer-keys   like `identity`, with a record.Keyring; present if the node uses TLS between nodes
 //! LOCK        held while a process uses the directory
 //! log.mark    how far `log/` is synced (`storage::log`)
 //! ```
@@ -26,7 +27,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_proto::FeatureLevels;
-use bristlecone_proto::record::{NodeIdentity, Promise};
+use bristlecone_proto::record::{Keyring, NodeIdentity, Promise};
 use bristlecone_storage::log::{Log, is_log_file, mark_path};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::is_store_file;
@@ -47,6 +48,8 @@ const START_RECORD: u64 = 0;
 /// Read limit for the identity and marker files. The identity of a first member holds the initial metadata.
 const FILE_BYTES_MAX: usize = 1 << 20;
 const PROMISE_FILE: &str = "promised";
+/// The file with the node's secrets for TLS between nodes.
+pub const KEYRING_FILE: &str = "peer-keys";
 /// The files that mark a first start as in progress.
 const MARKERS: [&str; 2] = ["founding", "join"];
 
@@ -242,6 +245,27 @@ impl DataDir {
     /// An I/O error.
     pub fn write_promise(&self, promise: &Promise) -> anyhow::Result<()> {
         self.write_record(PROMISE_FILE, promise)
+    }
+
+    /// Returns the path of the keyring.
+    pub fn keyring_path(&self) -> PathBuf {
+        self.dir.join(KEYRING_FILE)
+    }
+
+    /// Reads the keyring. Returns `None` if the node has never used TLS between nodes.
+    ///
+    /// # Errors
+    /// The file is unreadable or corrupt.
+    pub fn keyring(&self) -> anyhow::Result<Option<Keyring>> {
+        self.read_record(KEYRING_FILE)
+    }
+
+    /// Replaces the keyring atomically.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn write_keyring(&self, keyring: &Keyring) -> anyhow::Result<()> {
+        self.write_record(KEYRING_FILE, keyring)
     }
 
     fn read_record<M: Message + Default>(&self, name: &str) -> anyhow::Result<Option<M>> {

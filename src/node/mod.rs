@@ -23,6 +23,7 @@ mod identity;
 mod joins;
 mod metrics;
 mod namespaces;
+mod peer_tls;
 mod ports;
 mod quorum;
 mod readiness;
@@ -45,6 +46,7 @@ use tonic::service::Routes;
 
 pub use config::{NodeConfig, Role};
 pub use env::{Env, SystemEntropy, Tuning};
+pub use peer_tls::{PeerCertificates, PeerTlsOptions};
 
 use self::joins::{Gatekeeper, JoinHandler};
 use self::ports::Ports;
@@ -204,8 +206,9 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
     });
     let server = PeerHandler::default();
     let joins = JoinHandler::new(server.clone());
+    let node_tls = peer_tls::NodeTls::open(&config, &env, &peers).await?;
     peers.hold();
-    peers.serve(internal, Arc::new(joins.clone()));
+    peers.serve(internal, node_tls.handler(Arc::new(joins.clone())));
 
     let me = record::Member {
         name: config.node_name.clone(),
@@ -215,6 +218,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
         feature_level_min: supported.min,
         feature_level_max: supported.max,
         locality: config.locality.clone(),
+        peer_key: node_tls.peer_key(),
         ..record::Member::default()
     };
     let newcomer = bootstrap::Newcomer {
@@ -228,6 +232,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
     let mut startup = bootstrap::identify(newcomer, &joins).await?;
     let levels = Arc::new(feature_level::NodeLevels::open(&config, &env, &startup.identity)?);
     drop(policy.levels.set(Arc::clone(&levels) as Arc<dyn LocalLevels>));
+    node_tls.adopt(&startup).await?;
     if !startup.is_new {
         // Set the identity before opening the log, which can be slow. If a copy of this node probes this address in the
         // meantime, it must find that the node is running.
@@ -320,6 +325,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
         mapper.attach(meta.clone());
     }
     env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
+    node_tls.follow(meta, &seeds);
     joins.set_gatekeeper(Gatekeeper::new(&identity, meta.clone(), reconciler.peers.clone(), admin.clone()));
     server.set_service(peer_service);
     env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));

@@ -250,6 +250,10 @@ impl PeerService {
                 self.control.retire_local(StopPhase::Drained).await;
                 response::Kind::Done(Done {})
             }
+            // A node with TLS serves this request before it gets here (`node/peer_tls`).
+            request::Kind::FetchAuthority(_) => {
+                response::Kind::Failed(reply::failed_precondition("this node does not use the built-in CA"))
+            }
             request::Kind::ReadSnapshot(_) => {
                 response::Kind::Failed(reply::plain(reply::code::UNIMPLEMENTED, "snapshots are sent through Raft"))
             }
@@ -257,7 +261,8 @@ impl PeerService {
     }
 
     async fn serve_join(&self, from: &PeerIdentity, join: JoinRequest, deadline: Instant) -> response::Kind {
-        let allocate = AllocateNode { member: join.member, request_key: join.request_key };
+        let token_id = from.credential.token_id.clone();
+        let allocate = AllocateNode { member: join.member, request_key: join.request_key, token_id };
         tracing::info!(address = %from.address, "received a join request");
         match self.router.metadata().call(meta_call::Kind::AllocateNode(allocate), deadline).await {
             Ok(reply) => response::Kind::Join(JoinReply {

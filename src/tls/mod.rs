@@ -73,6 +73,6 @@ pub struct ClientCertificate {
 }
 
 /// Returns the TLS error behind a failed read, write or handshake, unless the socket itself failed.
-fn rustls_error(error: &io::Error) -> Option<&rustls::Error> {
+pub(crate) fn rustls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }

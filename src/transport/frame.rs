@@ -30,7 +30,7 @@ pub const HEADER_BYTES: usize = 24;
 /// Upper bound on the payload size of every kind of frame.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 20;
 
-const MAGIC: [u8; 2] = *b"Bc";
+pub(super) const MAGIC: [u8; 2] = *b"Bc";
 const FORMAT: u8 = 1;
 /// Buffer space reserved for a read when the size of the next frame is unknown.
 const READ_BYTES: usize = 32 << 10;

@@ -6,6 +6,9 @@
 //!
 //! If either side has not joined a cluster, the connection is *restricted* to join, promise and status requests. Between
 //! members, `history.rs` checks that the process really is the node it claims to be, before any other frame is sent.
+//!
+//! With TLS, both sides are authenticated before the first Hello, and a Hello must match its sender's certificate. A
+//! connection that was authenticated by a join token is always restricted, whatever the Hellos claim.
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -23,7 +26,7 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::error::PeerError;
-use super::frame::Kind;
+use super::frame::{FrameError, Kind};
 use super::history::{OWN_RUNS_MAX, PEER_RUNS_MAX, PEERS_REPORTED_MAX};
 use super::lane::Lane;
 use super::link::Context;
@@ -33,6 +36,7 @@ use super::peer_log::Cause;
 use super::peer_state::{Attachment, PeerState, Process};
 use super::peers::Peers;
 use super::stream::{ConnectionError, FrameReader, FrameWriter, split_stream};
+use super::tls::{self, PeerCredential, Proof, Side, TlsError};
 
 /// The newest and oldest protocol versions that this node supports. Two nodes use the lower of their newest versions.
 const PROTOCOL: u32 = 1;
@@ -93,6 +97,8 @@ pub struct PeerIdentity {
     pub version: Arc<str>,
     /// The remote address of the connection, for display.
     pub address: Arc<str>,
+    /// What the peer authenticated with. Its fields are empty on a plaintext connection.
+    pub credential: Arc<PeerCredential>,
 }
 
 /// A connection after the handshake.
@@ -108,6 +114,7 @@ pub(super) struct Connection {
     pub(super) is_persistent: bool,
     /// `None` on a restricted connection.
     pub(super) peer_state: Option<Arc<PeerState>>,
+    pub(super) proof: Proof,
 }
 
 /// The node that a dialler expects at an address.
@@ -217,6 +224,10 @@ async fn initiate(
     wanted: Expected<'_>,
     lane: Lane,
 ) -> Result<Connection, DialError> {
+    let (stream, proof) = tls::connect(context, stream, address).await.map_err(|error| match error {
+        TlsError::Rejected(rejection) => Refused::other(rejection.to_string()).into(),
+        TlsError::TimedOut | TlsError::Io(_) => unreachable(address, format!("{error}{}", wanted.port_hint())),
+    })?;
     let (mut reader, mut writer) = split_stream(stream);
     let me = context.policy.identity();
     let expected_node_id = match wanted {
@@ -232,6 +243,11 @@ async fn initiate(
     })
     .await
     .map_err(|error| unreachable(address, format!("handshake failed: {error}{}", wanted.port_hint())))?;
+    proof.check(&hello, Side::Acceptor).map_err(Refused::other)?;
+    if hello.refusal() == Refusal::TlsRequired {
+        context.rejections.log(address, Refusal::TlsRequired, &hello.refused);
+        return Err(Refused::new(Refusal::TlsRequired, hello.refused).into());
+    }
     if !hello.refused.is_empty() {
         // A node has no id until it has read its data directory or finished joining.
         let code = if hello.node_id == 0 { Refusal::NotYet } else { hello.refusal() };
@@ -243,9 +259,12 @@ async fn initiate(
         (Ok(_), Expected::Node(peer_state)) if peer_state.node_id != hello.node_id => {
             Err(Refused::other(format!("{address} is {}, not node {}", describe(&hello), peer_state.node_id)))
         }
+        (Ok(_), Expected::Node(_)) if proof.is_token() => {
+            Err(Refused::new(Refusal::NotYet, "the two nodes do not have certificates from the same CA yet".into()))
+        }
         (Ok(_), Expected::Node(peer_state)) => context.history.admit(&me, &hello, peer_state).map(Some),
     }?;
-    Ok(connection(reader, writer, &hello, lane, Arc::clone(address), attachment))
+    Ok(connection(reader, writer, &hello, lane, Arc::clone(address), attachment, proof))
 }
 
 /// Why an inbound connection is not served.
@@ -280,15 +299,32 @@ pub(super) async fn accept(
     address: Arc<str>,
 ) -> Result<Connection, NotServed> {
     let context = &*peers.context;
+    let (stream, proof) = tls::accept(context, stream).await.map_err(|error| match error {
+        TlsError::Rejected(rejection) => NotServed::Rejected(Refusal::Unspecified, rejection.to_string()),
+        TlsError::TimedOut | TlsError::Io(_) => NotServed::Ignored,
+    })?;
     let (mut reader, mut writer) = split_stream(stream);
-    let hello = with_timeout(HELLO_TIME_MAX, receive(&mut reader)).await?;
+    let hello = match with_timeout(HELLO_TIME_MAX, receive(&mut reader)).await {
+        Err(ConnectionError::Frame(FrameError::Magic(tls::HANDSHAKE_RECORD))) => {
+            // The dialler cannot read the reply, but can tell from it that this node does not use TLS.
+            let message = "the peer requires node TLS, but this node does not use it; start all nodes with --join-token, \
+                           or all with --peer-cert";
+            refuse_anonymously(&mut writer, Refusal::Unspecified, message).await;
+            return Err(NotServed::Rejected(Refusal::Unspecified, message.into()));
+        }
+        received => received?,
+    };
+    if let Err(message) = proof.check(&hello, Side::Dialler) {
+        refuse_anonymously(&mut writer, Refusal::Unspecified, &message).await;
+        return Err(NotServed::Rejected(Refusal::Unspecified, message));
+    }
     let me = context.policy.identity();
     let is_same_node = (&hello.cluster_id, hello.node_id) == (&me.cluster_id, me.node_id);
-    let is_own_copy = is_same_node && me.node_id != 0 && hello.boot != me.boot;
+    let is_own_copy = is_same_node && me.node_id != 0 && hello.boot != me.boot && !proof.is_token();
     if is_own_copy {
         context.history.saw_own_copy();
     }
-    let verdict = admit_dialler(peers, &me, &hello).await;
+    let verdict = admit_dialler(peers, &me, &hello, &proof).await;
     let mut answer = Hello { expected_node_id: hello.node_id, probe: hello.probe, ..own_hello(context, &me) };
     if let Err(refused) = &verdict {
         answer.refused = refused.message.split_at(refused.message.floor_char_boundary(STRING_BYTES_MAX)).0.to_string();
@@ -303,7 +339,7 @@ pub(super) async fn accept(
         Ok(_) if hello.probe => return Err(NotServed::Ignored),
         Ok(Admitted { lane, attachment, .. }) => {
             sent?;
-            return Ok(connection(reader, writer, &hello, lane, address, attachment));
+            return Ok(connection(reader, writer, &hello, lane, address, attachment, proof));
         }
         Err(refused) => refused,
     };
@@ -322,6 +358,13 @@ pub(super) async fn accept(
     metrics::counter!("peer_handshakes_refused", "reason" => reason).increment(1);
     let at = if hello.address.is_empty() { String::new() } else { format!(" at {}", hello.address) };
     Err(NotServed::Rejected(refused.code, format!("rejected {}{at}: {refused}", describe(&hello))))
+}
+
+/// Tells a dialler why it is refused, without revealing anything about this node, and closes the connection.
+pub(super) async fn refuse_anonymously(writer: &mut FrameWriter, code: Refusal, message: &str) {
+    let answer = Hello { protocol: PROTOCOL, refused: message.into(), refusal: code.into(), ..Hello::default() };
+    drop(with_timeout(HELLO_TIME_MAX, send(writer, &answer)).await);
+    writer.close().await;
 }
 
 /// What a connection may be used for.
@@ -343,7 +386,7 @@ struct Admitted {
 }
 
 /// Runs all of the acceptor's checks.
-async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello) -> Result<Admitted, Refused> {
+async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello, proof: &Proof) -> Result<Admitted, Refused> {
     let Context { policy, history, .. } = &*peers.context;
     if hello.expected_node_id != 0 && !hello.cluster_id.is_empty() && hello.cluster_id != me.cluster_id {
         policy.expected_here(hello.expected_node_id, &hello.cluster_id);
@@ -356,7 +399,7 @@ async fn admit_dialler(peers: &Peers, me: &Identity, hello: &Hello) -> Result<Ad
     }
     let lane = if hello.probe { Some(Lane::Calls) } else { Lane::from_number(hello.lane) };
     let lane = lane.ok_or_else(|| Refused::other(format!("unknown lane {}", hello.lane)))?;
-    if access == Access::Restricted {
+    if access == Access::Restricted || proof.is_token() {
         return Ok(Admitted { lane, attachment: None, saw_exit: false });
     }
     let peer_state = peers.peer_state(hello.node_id).map_err(|error| Refused::other(error.to_string()))?;
@@ -469,17 +512,19 @@ fn connection(
     lane: Lane,
     address: Arc<str>,
     attachment: Option<Attachment>,
+    proof: Proof,
 ) -> Connection {
     let peer = PeerIdentity {
         node_id: hello.node_id,
         incarnation: hello.incarnation,
         version: hello.version.as_str().into(),
         address,
+        credential: proof.credential(),
     };
     let peer_state = attachment.as_ref().map(|attachment| Arc::clone(&attachment.peer_state));
     reader.peer = attachment;
     let is_persistent = hello.expected_node_id != 0;
-    Connection { reader, writer, peer, process: Process::of(hello), lane, is_persistent, peer_state }
+    Connection { reader, writer, peer, process: Process::of(hello), lane, is_persistent, peer_state, proof }
 }
 
 fn describe(hello: &Hello) -> String {

@@ -37,6 +37,7 @@ use super::peer_log::RejectionLog;
 use super::peer_state::PeerState;
 use super::peers::Change;
 use super::stream::{ConnectionError, FrameReader};
+use super::tls::PeerTls;
 use crate::memory::Budget;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -52,6 +53,8 @@ pub(super) struct Context {
     pub(super) history: History,
     pub(super) tasks: Tasks,
     pub(super) rejections: RejectionLog,
+    /// Unset if connections are in plaintext.
+    pub(super) tls: OnceLock<Arc<PeerTls>>,
     /// The budget for requests from other nodes, and for responses and tasks that are queued for writing.
     pub(super) memory: OnceLock<Arc<Budget>>,
     /// The subscriber to connection events of [`Lane::Calls`].
@@ -243,12 +246,13 @@ impl Link {
 
     /// Writes and reads until the connection breaks.
     async fn exchange(&self, connection: Connection) -> ConnectionError {
-        let Connection { mut reader, mut writer, peer, process, .. } = connection;
+        let Connection { mut reader, mut writer, peer, process, proof, .. } = connection;
         let error = tokio::select! {
             biased;
             error = self.read_responses(&mut reader) => error,
             error = writer.drain(&self.outbox) => error,
             why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
+            error = proof.withdrawn() => error,
         };
         match &error {
             ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {

@@ -14,7 +14,7 @@
 //! - Raft heartbeats must not queue behind snapshots or large appends. Lanes isolate them, with explicit queue limits.
 //! - The same code runs over the deterministic simulated network, and the frame decoder is small enough to fuzz.
 //!
-//! Connections are not encrypted yet. TLS can be added by wrapping a [`ByteStream`], for example with rustls.
+//! With [`Peers::set_tls`], every connection is encrypted and authenticated before its first frame; see [`tls`].
 
 mod error;
 pub mod frame;
@@ -36,6 +36,7 @@ mod resolve;
 mod runs;
 mod serve;
 mod stream;
+pub mod tls;
 
 pub use error::PeerError;
 pub use handshake::{Identity, PeerIdentity, Policy};

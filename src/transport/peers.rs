@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_proto::admin::ConnectionFailure;
-use bristlecone_proto::node::{Notice, Request, Response, StopPhase, request, response};
+use bristlecone_proto::node::{Notice, PeerTlsStatus, Request, Response, StopPhase, request, response};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -30,6 +30,7 @@ use super::outbox::{Item, Outbox, Payload};
 use super::peer_log::RejectionLog;
 use super::peer_state::PeerState;
 use super::stream::ConnectionError;
+use super::tls::PeerTls;
 use crate::memory::Budget;
 
 /// Limit on the number of known peers.
@@ -85,6 +86,7 @@ impl Peers {
             history: History::new(),
             tasks,
             rejections: RejectionLog::default(),
+            tls: OnceLock::new(),
             memory: OnceLock::new(),
             changes: OnceLock::new(),
         };
@@ -94,6 +96,16 @@ impl Peers {
     /// Charges calls and tasks to this budget from now on. Only the first call has an effect.
     pub fn set_memory(&self, memory: Arc<Budget>) {
         drop(self.context.memory.set(memory));
+    }
+
+    /// Requires TLS on all connections. Call this before serving or dialling. Only the first call has an effect.
+    pub fn set_tls(&self, tls: Arc<PeerTls>) {
+        drop(self.context.tls.set(tls));
+    }
+
+    /// Describes this node's certificate and CAs, or returns `None` if it does not use TLS.
+    pub fn tls_status(&self) -> Option<PeerTlsStatus> {
+        self.context.tls.get().map(|tls| tls.status())
     }
 
     /// Subscribes to connection events. Only the first call has an effect. Events are dropped if the channel is full.

@@ -18,6 +18,7 @@ use super::history::{Addresses, Phase};
 use super::network::ByteStream;
 use super::peers::Peers;
 use super::stream::{ConnectionError, split_stream};
+use super::tls::{self, Side, TlsError};
 
 /// Interval between ticks. A copy is recognized as older once the original has ticked again.
 const TICK: Duration = Duration::from_secs(1);
@@ -114,7 +115,7 @@ impl Peers {
         let (deadline, mut found) = (Instant::now() + time, ProbeResult::Nothing);
         while let Ok(Some(stream)) = timeout_at(deadline, streams.next()).await {
             let Ok(stream) = stream else { continue };
-            match self.request_verdict(stream, time).await {
+            match self.request_verdict(stream, address, time).await {
                 ProbeResult::Nothing => {}
                 other @ (ProbeResult::Duplicate { .. } | ProbeResult::Accepted { .. }) => return other,
                 other @ (ProbeResult::Resolving | ProbeResult::Hung | ProbeResult::Refused { .. }) => found = other,
@@ -123,7 +124,12 @@ impl Peers {
         found
     }
 
-    async fn request_verdict(&self, stream: Box<dyn ByteStream>, time: Duration) -> ProbeResult {
+    async fn request_verdict(&self, stream: Box<dyn ByteStream>, address: &str, time: Duration) -> ProbeResult {
+        let (stream, proof) = match tls::connect(&self.context, stream, address).await {
+            Ok(secured) => secured,
+            Err(TlsError::TimedOut) if self.is_hung(address, time).await => return ProbeResult::Hung,
+            Err(_) => return ProbeResult::Nothing,
+        };
         let (history, me) = (&self.context.history, self.context.policy.identity());
         let (mut reader, mut writer) = split_stream(stream);
         let mut question = handshake::own_hello(&self.context, &me);
@@ -144,6 +150,11 @@ impl Peers {
             Err(ConnectionError::Silent) => return ProbeResult::Hung,
             Err(_) => return ProbeResult::Nothing,
         };
+        // A join token does not prove that its holder is a member, so its holder's verdict on this node does not count.
+        let is_credible = !proof.is_token() || answer.refusal() == Refusal::AnotherCluster;
+        if !is_credible || proof.check(&answer, Side::Acceptor).is_err() {
+            return ProbeResult::Nothing;
+        }
         let node_id = answer.node_id;
         let is_same_node = node_id == me.node_id && answer.cluster_id == me.cluster_id;
         if node_id == 0 || (is_same_node && answer.boot == me.boot) {
@@ -166,6 +177,19 @@ impl Peers {
             }
             Some(_) | None => ProbeResult::Nothing,
         }
+    }
+
+    /// Returns whether the listener at `address` accepts a connection, but does not react to its end.
+    async fn is_hung(&self, address: &str, time: Duration) -> bool {
+        let Ok(mut streams) = handshake::connect(&*self.context.network, address, time).await else { return false };
+        while let Some(stream) = streams.next().await {
+            let Ok((mut reader, mut writer)) = stream.map(split_stream) else { continue };
+            writer.close().await;
+            if reader.next().await == Err(ConnectionError::Silent) {
+                return true;
+            }
+        }
+        false
     }
 
     async fn tick(self) {

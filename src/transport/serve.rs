@@ -97,7 +97,7 @@ async fn serve_connection(
         Err(NotServed::Rejected(code, why)) => return context.rejections.log(&address, code, &why),
         Err(NotServed::Ignored) => return,
     };
-    let Connection { mut reader, mut writer, peer, process, lane, is_persistent, peer_state } = connection;
+    let Connection { mut reader, mut writer, peer, process, lane, is_persistent, peer_state, proof } = connection;
     usage.set(if peer_state.is_some() && is_persistent { State::Busy } else { State::IdleSince(Instant::now()) });
     if peer_state.is_some() {
         peers.mark_reachable(peer.node_id);
@@ -124,6 +124,7 @@ async fn serve_connection(
         error = session.read(&mut reader) => error,
         error = writer.drain(&session.outbox) => error,
         error = superseded => error,
+        error = proof.withdrawn() => error,
     };
     match &error {
         ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {
@@ -290,7 +291,15 @@ async fn run_request(
         Err(error) => return Some(Err(format!("cannot decode the request: {error}"))),
     };
     if restricted
-        && !matches!(&request.kind, Some(request::Kind::Join(_) | request::Kind::Promise(_) | request::Kind::Status(_)))
+        && !matches!(
+            &request.kind,
+            Some(
+                request::Kind::Join(_)
+                    | request::Kind::FetchAuthority(_)
+                    | request::Kind::Promise(_)
+                    | request::Kind::Status(_)
+            )
+        )
     {
         return Some(Err("this request is allowed only between members of the same cluster".into()));
     }

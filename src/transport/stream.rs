@@ -112,7 +112,11 @@ impl FrameReader {
                     if let (Ok(0) | Err(_), Some(peer)) = (&read, &self.peer) {
                         peer.peer_state.record_closed();
                     }
-                    let read = read?;
+                    let read = match read {
+                        // TLS reports a peer that exited as an error. A truncated frame is detected without that.
+                        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
+                        read => read?,
+                    };
                     self.read_since_yield += read;
                     if read == 0 {
                         let whole = self.decoder.is_between_frames();
@@ -208,7 +212,8 @@ impl FrameWriter {
                 written => advance(&mut self.chunks, written),
             }
         }
-        self.half.flush().await?;
+        // TLS buffers up to 64 KiB, so a peer that stops reading can block the flush instead of a write.
+        timeout(STALL_MAX, self.half.flush()).await.map_err(|_| ConnectionError::Stalled)??;
         self.written = Instant::now();
         if bytes > BUFFER_BYTES_MAX {
             self.buffer = BytesMut::new();

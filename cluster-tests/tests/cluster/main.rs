@@ -19,6 +19,7 @@ mod environment;
 mod isolation;
 mod listeners;
 mod memory;
+mod node_tls;
 mod operations;
 mod quarantine;
 mod redundancy;

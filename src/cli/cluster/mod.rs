@@ -1,5 +1,6 @@
 //! `bristlecone cluster`: inspects and changes a cluster through the admin service of any of its nodes.
 
+mod ca;
 pub(super) mod client;
 mod drain;
 mod health;
@@ -10,6 +11,7 @@ mod quarantined;
 mod release;
 mod remove;
 mod status;
+mod token;
 mod transfer_leader;
 mod undelete;
 mod upgrade;
@@ -61,6 +63,12 @@ pub(super) enum Command {
     /// Show or finalize a rolling upgrade.
     #[command(subcommand)]
     Upgrade(upgrade::Command),
+    /// Manage the tokens with which nodes join a cluster that uses node TLS.
+    #[command(subcommand, after_help = help::CLUSTER_TOKEN)]
+    Token(token::Command),
+    /// Show or replace the CA for TLS between nodes.
+    #[command(subcommand, after_help = help::CLUSTER_CA)]
+    Ca(ca::Command),
     /// Transfer the leadership of a Raft group to another replica.
     TransferLeader(transfer_leader::Args),
     /// List quarantined workflows, schedules and standalone activities, with the reason for each.
@@ -83,6 +91,8 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Leave(args) => leave::run(args).await,
             Command::Remove(args) => remove::run(args).await,
             Command::Upgrade(command) => upgrade::run(command).await,
+            Command::Token(command) => token::run(command).await,
+            Command::Ca(command) => ca::run(command).await,
             Command::TransferLeader(args) => transfer_leader::run(args).await,
             Command::Quarantined(args) => quarantined::run(args).await,
             Command::Release(args) => release::run(args).await,

@@ -8,15 +8,20 @@
 mod check_visibility;
 mod cluster_status;
 mod create_api_key;
+mod create_join_token;
+mod describe_ca;
 mod drain_node;
 mod finalize_upgrade;
 mod join_node;
 mod leave_node;
 mod list_api_keys;
+mod list_join_tokens;
 mod quorum;
 mod release_workflow;
 mod remove_node;
 mod revoke_api_key;
+mod revoke_join_token;
+mod rotate_ca;
 mod transfer_leader;
 mod undelete_namespace;
 mod undrain_node;
@@ -27,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::node::{SetMemberState, StopPhase, meta_call};
+use bristlecone_proto::node::{PeerCredentialsChange, SetMemberState, StopPhase, meta_call, peer_credentials_change};
 use bristlecone_proto::record::member::State;
 use bristlecone_storage::runtime::Clock;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -39,14 +44,19 @@ use crate::routing::{ClusterControl, Router, VisibilityClient};
 pub(crate) use check_visibility::check_visibility;
 pub(crate) use cluster_status::cluster_status;
 pub(crate) use create_api_key::create_api_key;
+pub(crate) use create_join_token::create_join_token;
+pub(crate) use describe_ca::describe_ca;
 pub(crate) use drain_node::drain_node;
 pub(crate) use finalize_upgrade::finalize_upgrade;
 pub(crate) use join_node::join_node;
 pub(crate) use leave_node::leave_node;
 pub(crate) use list_api_keys::list_api_keys;
+pub(crate) use list_join_tokens::list_join_tokens;
 pub(crate) use release_workflow::release_workflow;
 pub(crate) use remove_node::remove_node;
 pub(crate) use revoke_api_key::revoke_api_key;
+pub(crate) use revoke_join_token::revoke_join_token;
+pub(crate) use rotate_ca::rotate_ca;
 pub(crate) use transfer_leader::transfer_leader;
 pub(crate) use undelete_namespace::undelete_namespace;
 pub(crate) use undrain_node::undrain_node;
@@ -87,6 +97,21 @@ impl Admin {
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {
         let change = SetMemberState { node_id, state: state.into(), relies_on: Vec::new() };
         self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
+    }
+
+    /// Commits a change to the join tokens or the built-in CA, unless the cluster uses neither.
+    async fn change_peer_credentials(&self, kind: peer_credentials_change::Kind, deadline: Instant) -> Result<()> {
+        let problem = match self.control.local_status().peer_tls {
+            None => "does not use node TLS; see docs/node-tls.md for how to turn it on",
+            Some(tls) if tls.is_external => {
+                "uses external certificates (--peer-cert), so it has no tokens or CA to manage"
+            }
+            Some(_) => {
+                let change = meta_call::Kind::PeerCredentials(PeerCredentialsChange { kind: Some(kind) });
+                return self.meta.call(change, deadline).await.map(drop);
+            }
+        };
+        Err(reply::failed_precondition(format!("this cluster {problem}")))
     }
 
     /// Permanently removes a member, unless a concurrent removal has made the survey stale. A running node is shut down

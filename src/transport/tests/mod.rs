@@ -9,6 +9,7 @@ mod lifecycle;
 mod limits;
 mod malformed;
 mod model;
+mod secured;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -96,6 +96,8 @@ tagged! {
         0x66 => NexusEndpoint { endpoint: Id<'a> },
         /// An API key (`ApiKey`), by key id.
         0x67 => ApiKey { id: Text<'a> },
+        /// Join tokens and the progress of a CA rotation (`PeerCredentials`).
+        0x68 => PeerCredentials,
 
         /// Operator settings for a task queue (`temporal.api.taskqueue.v1.TaskQueueConfig`). `kind` is a
         /// `node.TaskKind`. The tag is taken from the end of the meta group's range, 0x60 to 0x6F.

@@ -185,6 +185,8 @@ pub enum Open {
     Create,
     /// The file is created and must not already exist.
     CreateNew,
+    /// Like `CreateNew`, but only the owner may access the file (mode 0600).
+    CreatePrivate,
 }
 
 /// The type of a directory entry.
@@ -207,7 +209,7 @@ pub struct Space {
     pub total: u64,
 }
 
-/// Creates an empty temporary file that the caller will rename to `target`.
+/// Creates an empty temporary file that the caller will rename to `target`. Only its owner may access it.
 ///
 /// The file is named `<target>.new`. If an unrelated file has that name, it is named `<target>.new1`, and so on. A file
 /// left over from an interrupted attempt is replaced. A file counts as a leftover if its first sector is blank or
@@ -235,7 +237,7 @@ pub fn create_temporary(
         }
         path = target.with_added_extension(format!("new{attempt}"));
     }
-    let file = vfs.open(&path, Open::CreateNew)?;
+    let file = vfs.open(&path, Open::CreatePrivate)?;
     Ok((path, file))
 }
 

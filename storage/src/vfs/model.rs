@@ -282,10 +282,12 @@ impl Vfs for ModelVfs {
         disk.powered()?;
         disk.parent_exists(path)?;
         let file = match (disk.names.get(path), how) {
-            (Some(_), Open::CreateNew) => return Err(Error::new(ErrorKind::AlreadyExists, path.display().to_string())),
+            (Some(_), Open::CreateNew | Open::CreatePrivate) => {
+                return Err(Error::new(ErrorKind::AlreadyExists, path.display().to_string()));
+            }
             (Some(file), Open::Existing | Open::Create) => file,
             (None, Open::Existing) => return Err(not_found(path)),
-            (None, Open::Create | Open::CreateNew) => {
+            (None, Open::Create | Open::CreateNew | Open::CreatePrivate) => {
                 disk.change("create", path)?;
                 let file = disk.next_file;
                 disk.next_file += 1;

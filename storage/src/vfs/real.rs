@@ -3,7 +3,7 @@
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -30,6 +30,9 @@ impl Vfs for RealVfs {
             }
             Open::CreateNew => {
                 options.create_new(true);
+            }
+            Open::CreatePrivate => {
+                options.create_new(true).mode(0o600);
             }
         }
         Ok(Arc::new(RealFile(open_regular(&options, path).map_err(failed("open", path))?)))

@@ -52,6 +52,7 @@ fn corpus() -> Vec<(Slot, Key<'static>)> {
     let mut all: Vec<_> = of_workflows.into_iter().map(|key| (3, key)).collect();
     all.extend([
         (META_SLOT, Key::Cluster),
+        (META_SLOT, Key::PeerCredentials),
         (META_SLOT, Key::Member { node: 1 }),
         (META_SLOT, Key::NamespaceName { name: "default".into() }),
         (META_SLOT, Key::NexusEndpoint { endpoint: run() }),

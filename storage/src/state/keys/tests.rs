@@ -330,6 +330,7 @@ fn key_layouts_are_stable() {
             "000331 026e00 f04100 03bff0000000000000 0000000000000000 7ffffffffffffffe 027200",
         ),
         (META_SLOT, Key::Cluster, "fffd60"),
+        (META_SLOT, Key::PeerCredentials, "fffd68"),
         (META_SLOT, Key::NexusEndpoint { endpoint: Id::new(run) }, "fffd66 01000102030405060708090a0b0c0d0e0f"),
         (GROUP_SLOT, Key::Group { group: 258, row: GroupRow::Extent }, "fffe70 0000000000000102 02"),
     ];

@@ -1,0 +1,107 @@
+//! `bristlecone cluster token`: generates, creates, lists and revokes join tokens.
+
+use anyhow::{Context, ensure};
+use bristlecone_proto::admin::{CreateJoinTokenRequest, JoinTokenInfo, ListJoinTokensRequest, RevokeJoinTokenRequest};
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::super::Outcome;
+use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use super::view::list;
+use super::{Output, table};
+use crate::cli::output::print_line;
+use crate::tls::format_time;
+use crate::transport::tls::token;
+
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum Command {
+    /// Print a random initial token, without contacting a cluster.
+    ///
+    /// Nodes that are started with it accept it until it is revoked.
+    Generate,
+    /// Create a token that a running cluster accepts until it expires.
+    Create {
+        /// How long the token is valid, such as 30m or 24h.
+        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = ttl_seconds)]
+        ttl: u64,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// List the valid tokens, without their secrets.
+    List(Target),
+    /// Invalidate a token permanently. Nodes that have joined with it are not affected.
+    Revoke {
+        /// The token's id, as `list` shows it.
+        #[arg(value_name = "ID")]
+        id: String,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+pub(super) async fn run(command: Command) -> anyhow::Result<Outcome> {
+    match command {
+        Command::Generate => print_line(token::generate_initial()),
+        Command::Create { ttl, target } => create(ttl, &target).await?,
+        Command::List(target) => print_list(&target).await?,
+        Command::Revoke { id, target } => revoke(id, &target).await?,
+    }
+    Ok(Outcome::Done)
+}
+
+async fn create(ttl_seconds: u64, target: &Target) -> anyhow::Result<()> {
+    let mut admin = target.connect(REQUEST_TIMEOUT).await?;
+    let response = admin.create_join_token(CreateJoinTokenRequest { ttl_seconds }).await.map_err(rpc_error)?;
+    let response = response.into_inner();
+    let info = response.info.unwrap_or_default();
+    match target.output {
+        Output::Json => {
+            print_line(format_args!(
+                "{:#}",
+                json!({ "token": response.token, "id": info.id, "expires": expiry(&info) })
+            ));
+        }
+        // Print only the token, so that the output can be redirected to a file.
+        Output::Table => print_line(response.token),
+    }
+    Ok(())
+}
+
+async fn print_list(target: &Target) -> anyhow::Result<()> {
+    let mut admin = target.connect(REQUEST_TIMEOUT).await?;
+    let tokens = admin.list_join_tokens(ListJoinTokensRequest {}).await.map_err(rpc_error)?.into_inner().tokens;
+    if target.output == Output::Json {
+        let row = |info: &JoinTokenInfo| json!({ "id": info.id, "expires": expiry(info), "nodes": info.node_ids });
+        print_line(format_args!("{:#}", tokens.iter().map(row).collect::<Value>()));
+        return Ok(());
+    }
+    let mut rows = table(&["ID", "EXPIRES", "ACCEPTED BY"]);
+    for info in &tokens {
+        let nodes = if info.node_ids.is_empty() { "all nodes".into() } else { list(&info.node_ids) };
+        rows.add_row([info.id.clone(), expiry(info).unwrap_or_else(|| "never".into()), nodes]);
+    }
+    print_line(&rows);
+    Ok(())
+}
+
+async fn revoke(id: String, target: &Target) -> anyhow::Result<()> {
+    // The server would write the argument to its audit log.
+    ensure!(token::parse(&id).is_err(), "this is a token, not its id; see `bristlecone cluster token list`");
+    let mut admin = target.connect(REQUEST_TIMEOUT).await?;
+    admin.revoke_join_token(RevokeJoinTokenRequest { id: id.clone() }).await.map_err(rpc_error)?;
+    match target.output {
+        Output::Json => print_line(format_args!("{:#}", json!({ "id": id, "revoked": true }))),
+        Output::Table => print_line(format_args!("token {id} was revoked")),
+    }
+    Ok(())
+}
+
+fn expiry(info: &JoinTokenInfo) -> Option<String> {
+    (info.expires != 0).then(|| format_time(info.expires))
+}
+
+fn ttl_seconds(text: &str) -> anyhow::Result<u64> {
+    // A bare number would be read as nanoseconds.
+    let nanos = crate::query::parse_duration(text).filter(|_| text.ends_with(char::is_alphabetic));
+    nanos.and_then(|nanos| u64::try_from(nanos / 1_000_000_000).ok()).context("not a duration such as 30m or 24h")
+}

@@ -1,0 +1,15 @@
+//! `RotateCa` starts to replace the built-in CA. The members do the rest, and `DescribeCa` shows their progress.
+
+use bristlecone_proto::admin::{RotateCaRequest, RotateCaResponse};
+use bristlecone_proto::node::peer_credentials_change;
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::Admin;
+
+pub(crate) async fn rotate_ca(admin: &Admin, request: RotateCaRequest, deadline: Instant) -> Result<RotateCaResponse> {
+    admin.change_peer_credentials(peer_credentials_change::Kind::StartRotation(request.keep_tokens), deadline).await?;
+    // The caller goes on to watch this node's view, which must not show the previous rotation as the latest.
+    admin.meta.catch_up().await?;
+    Ok(RotateCaResponse {})
+}

@@ -1,0 +1,190 @@
+//! What a node presents to its peers, and the rules by which it accepts their certificates.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use bristlecone_proto::node::PeerTlsStatus;
+use bristlecone_proto::record::JoinToken;
+use bytes::Bytes;
+use prost_types::Timestamp;
+use rustls::RootCertStore;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use sha2::{Digest, Sha256};
+
+use super::authority::{self, CLUSTER_URI, NODE_URI};
+use super::failure::Failure;
+use super::{Side, token};
+use crate::tls::{CertificateInfo, provider};
+
+/// A node's certificate, and whom it accepts.
+#[derive(Debug, Clone)]
+pub struct Credentials {
+    /// The node's certificate chain and key. Anonymous until the node has a CA.
+    pub certificate: Arc<CertifiedKey>,
+    /// The trusted CAs. With the built-in CA, the first one has issued `certificate`.
+    pub trusted: Vec<Trust>,
+    /// For external certificates: the DNS name or URI that every peer's certificate must have.
+    pub required_name: Option<String>,
+    /// The digest of each member's key, by node id. It is empty for a member that has not registered one.
+    pub member_keys: BTreeMap<u64, Bytes>,
+    /// The join tokens that the node accepts and offers.
+    pub tokens: Vec<JoinToken>,
+}
+
+/// A trusted CA.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Trust {
+    /// The CA's certificate.
+    pub certificate: CertificateDer<'static>,
+    /// Whether its certificates are accepted only for the nodes in [`Credentials::member_keys`].
+    pub is_limited_to_members: bool,
+}
+
+/// What a verified certificate says about its holder.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Names {
+    pub(super) node_id: Option<u64>,
+    /// Set only by the built-in CA.
+    pub(super) cluster_digest: Option<String>,
+}
+
+impl Credentials {
+    /// Checks that a peer with the same CAs and required name would accept this node's external certificate, on both
+    /// sides of a connection. `now` is in seconds since the Unix epoch.
+    ///
+    /// # Errors
+    /// It would not. The message completes a sentence about the certificate.
+    pub fn check_own_certificate(&self, now: i64) -> anyhow::Result<()> {
+        let name = self.required_name.as_deref().unwrap_or_default();
+        for side in [Side::Dialler, Side::Acceptor] {
+            let failure = self.verify(&self.certificate.cert, side, now).err();
+            ensure!(
+                failure != Some(Failure::WrongName),
+                "lacks the subject alternative name {name}; add it, or set --peer-name to a name that all nodes have"
+            );
+            ensure!(
+                failure != Some(Failure::UnknownCa),
+                "is not from a CA in --peer-ca; add its CA there, or append the intermediate certificates to it"
+            );
+            ensure!(
+                failure.is_none(),
+                "is not usable between nodes; it and its intermediates must be current and allow both serverAuth and \
+                 clientAuth, and any {NODE_URI} name must end in a node id"
+            );
+        }
+        Ok(())
+    }
+
+    /// Verifies the chain that `side` of a connection presented, as of `now`.
+    pub(super) fn verify(&self, chain: &[CertificateDer<'_>], side: Side, now: i64) -> Result<Names, Failure> {
+        let (leaf, intermediates) = chain.split_first().ok_or(Failure::NoCredentials)?;
+        let issuer = self.find_issuer(leaf, intermediates, side, now)?;
+        let info = CertificateInfo::parse(leaf).map_err(|_| Failure::InvalidCertificate)?;
+        let node_id = named_node(&info).map_err(|_| Failure::InvalidCertificate)?;
+        if let Some(name) = &self.required_name {
+            // Compare literally. Matching wildcards would let in a company's `*.example.com` certificate.
+            let has_name = info.dns_names.iter().any(|dns| dns.eq_ignore_ascii_case(name)) || info.uris.contains(name);
+            return if has_name { Ok(Names { node_id, cluster_digest: None }) } else { Err(Failure::WrongName) };
+        }
+        let cluster_digest = info.uris.iter().find_map(|uri| uri.strip_prefix(CLUSTER_URI)).map(str::to_string);
+        let member = node_id.filter(|_| cluster_digest.is_some()).ok_or(Failure::InvalidCertificate)?;
+        let has_registered_key = match self.member_keys.get(&member) {
+            Some(key) => key.is_empty() || *key == key_digest(leaf),
+            None => !issuer.is_limited_to_members,
+        };
+        if has_registered_key { Ok(Names { node_id, cluster_digest }) } else { Err(Failure::WrongKey) }
+    }
+
+    /// Returns the tokens that have not expired at `now`.
+    pub(super) fn valid_tokens(&self, now: i64) -> impl Iterator<Item = &JoinToken> {
+        self.tokens.iter().filter(move |token| !token::has_expired(token, now)).take(token::TOKENS_MAX)
+    }
+
+    /// Returns the TLS server name for each trusted CA. A dialler sends the first, to show that it knows that CA.
+    pub(super) fn server_names(&self) -> impl Iterator<Item = String> {
+        self.trusted.iter().map(|trust| format!("ca-{}.invalid", authority::id(&trust.certificate)))
+    }
+
+    pub(super) fn same_as(&self, other: &Self) -> bool {
+        (&self.certificate.cert, &self.trusted, &self.required_name, &self.member_keys, &self.tokens)
+            == (&other.certificate.cert, &other.trusted, &other.required_name, &other.member_keys, &other.tokens)
+    }
+
+    pub(super) fn status(&self) -> PeerTlsStatus {
+        let issued = self.certificate.cert.first().filter(|_| !self.trusted.is_empty());
+        let info = issued.and_then(|leaf| CertificateInfo::parse(leaf).ok());
+        let initial_token = self.tokens.iter().find(|token| !token::is_expiring(&token.id));
+        PeerTlsStatus {
+            is_external: self.required_name.is_some(),
+            authority_ids: self.trusted.iter().map(|trust| authority::id(&trust.certificate)).collect(),
+            certificate_expires: info.map(|info| Timestamp { seconds: info.not_after, nanos: 0 }),
+            token_id: initial_token.map(|token| token.id.clone()).unwrap_or_default(),
+        }
+    }
+
+    fn find_issuer(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        side: Side,
+        now: i64,
+    ) -> Result<&Trust, Failure> {
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(now).unwrap_or_default()));
+        let mut failure = Failure::UnknownCa;
+        for trust in &self.trusted {
+            match trust.verify_chain(leaf, intermediates, side, now).map_err(|error| Failure::of_chain(&error)) {
+                Ok(()) => return Ok(trust),
+                Err(Failure::UnknownCa) => {}
+                Err(specific) => failure = specific,
+            }
+        }
+        Err(failure)
+    }
+}
+
+impl Trust {
+    fn verify_chain(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        side: Side,
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let mut roots = RootCertStore::empty();
+        roots.add(self.certificate.clone())?;
+        match side {
+            Side::Acceptor => {
+                let (leaf, algorithms) =
+                    (ParsedCertificate::try_from(leaf)?, provider().signature_verification_algorithms);
+                verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, now, algorithms.all)
+            }
+            Side::Dialler => {
+                let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider()).build();
+                let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
+                verifier.verify_client_cert(leaf, intermediates, now).map(drop)
+            }
+        }
+    }
+}
+
+/// Returns the node that a certificate names, if it names one.
+///
+/// # Errors
+/// It names several, or the id is not a number.
+pub fn named_node(certificate: &CertificateInfo) -> anyhow::Result<Option<u64>> {
+    let mut ids = certificate.uris.iter().filter_map(|uri| uri.strip_prefix(NODE_URI));
+    let node_id = ids.next().map(str::parse).transpose()?;
+    ensure!(ids.next().is_none(), "the certificate names several nodes");
+    Ok(node_id)
+}
+
+/// Returns the digest of a certificate's public key, or nothing if the certificate is malformed.
+pub(super) fn key_digest(certificate: &CertificateDer<'_>) -> Bytes {
+    let key = ParsedCertificate::try_from(certificate).map(|parsed| parsed.subject_public_key_info());
+    key.map(|key| Sha256::digest(key.as_ref()).to_vec().into()).unwrap_or_default()
+}

@@ -1,0 +1,110 @@
+//! How the peer of a connection was authenticated, and what follows from that for the rest of the connection's life.
+
+use std::sync::Arc;
+
+use bristlecone_proto::node::Hello;
+use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+
+use super::authority::cluster_digest;
+use super::credentials::{Names, key_digest};
+use super::{Credentials, PeerTls, Side, count_failure};
+use crate::transport::stream::ConnectionError;
+
+/// What a peer authenticated with. It holds no secrets.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PeerCredential {
+    /// The digest of the public key whose private key the peer holds. Empty if it presented no certificate.
+    pub key: Bytes,
+    /// The join token that the peer proved. Empty if its certificate was accepted instead.
+    pub token_id: String,
+}
+
+/// The evidence on which a peer was accepted.
+#[derive(Debug)]
+pub(in crate::transport) enum Proof {
+    /// This node does not use TLS.
+    Plaintext,
+    Tls(Box<Evidence>),
+}
+
+/// What the peer presented in a TLS handshake.
+#[derive(Debug)]
+pub(in crate::transport) struct Evidence {
+    pub(super) tls: Arc<PeerTls>,
+    /// The peer's side of the connection.
+    pub(super) side: Side,
+    pub(super) chain: Vec<CertificateDer<'static>>,
+    /// When the peer was accepted, in seconds since the Unix epoch.
+    pub(super) accepted_at: i64,
+    pub(super) basis: Basis,
+}
+
+#[derive(Debug)]
+pub(super) enum Basis {
+    Certificate(Names),
+    /// The token's id.
+    Token(String),
+}
+
+impl Proof {
+    /// Returns whether the peer proved only a join token, so that its claim to be a member cannot be believed.
+    pub(in crate::transport) fn is_token(&self) -> bool {
+        matches!(self.basis(), Some(Basis::Token(_)))
+    }
+
+    /// Checks that the Hello of the peer, which is the connection's `side`, claims only what its certificate says.
+    pub(in crate::transport) fn check(&self, hello: &Hello, side: Side) -> Result<(), String> {
+        let Some(Basis::Certificate(Names { node_id: Some(node_id), cluster_digest: cluster })) = self.basis() else {
+            return Ok(());
+        };
+        // An acceptor claims no id while it starts, and a node with an external certificate has none before it joins.
+        // A dialler with a built-in certificate must claim its id, or a removed node could join again without a token.
+        if hello.node_id == 0 && (side == Side::Acceptor || cluster.is_none()) {
+            return Ok(());
+        }
+        let problem = if hello.node_id != *node_id {
+            format!("a certificate for node {node_id} was used by node {}; each node needs its own", hello.node_id)
+        } else if cluster.as_ref().is_some_and(|digest| *digest != cluster_digest(&hello.cluster_id)) {
+            format!("the certificate of node {node_id} is for another cluster than the one that it claims")
+        } else {
+            return Ok(());
+        };
+        count_failure("wrong_node");
+        Err(problem)
+    }
+
+    pub(in crate::transport) fn credential(&self) -> Arc<PeerCredential> {
+        let Self::Tls(evidence) = self else { return Arc::default() };
+        let token_id = match &evidence.basis {
+            Basis::Certificate(_) => String::new(),
+            Basis::Token(id) => id.clone(),
+        };
+        Arc::new(PeerCredential { key: evidence.chain.first().map(key_digest).unwrap_or_default(), token_id })
+    }
+
+    /// Waits until this node's credentials no longer accept the peer.
+    pub(in crate::transport) async fn withdrawn(&self) -> ConnectionError {
+        let Self::Tls(evidence) = self else { return std::future::pending().await };
+        // Cannot fail: the sender lives in `evidence`.
+        drop(evidence.tls.credentials.subscribe().wait_for(|credentials| !evidence.satisfies(credentials)).await);
+        ConnectionError::Superseded("the peer's CA, key or join token is no longer accepted")
+    }
+
+    fn basis(&self) -> Option<&Basis> {
+        match self {
+            Self::Plaintext => None,
+            Self::Tls(evidence) => Some(&evidence.basis),
+        }
+    }
+}
+
+impl Evidence {
+    /// Judges the peer as of the time of the handshake, so that a connection outlives the renewal of a certificate.
+    fn satisfies(&self, credentials: &Credentials) -> bool {
+        match &self.basis {
+            Basis::Certificate(_) => credentials.verify(&self.chain, self.side, self.accepted_at).is_ok(),
+            Basis::Token(id) => credentials.tokens.iter().any(|token| token.id == *id),
+        }
+    }
+}
