@@ -376,7 +376,9 @@ wait_healthy() {
 healthy() { "$bristlecone" cluster health --allow-too-few-nodes --address "$(addresses)" >/dev/null 2>&1; }
 
 # Succeeds if the API port of node N accepts connections. The node may not be ready yet.
-is_listening() { (exec 3<>"/dev/tcp/$(api_address "$1" | tr : /)") 2>/dev/null; }
+is_listening() { accepts_connections "$(api_port "$1")"; }
+
+accepts_connections() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
 # wait_until N COMMAND…: retries COMMAND until it succeeds. Exits if node N dies or about a minute passes.
 wait_until() {

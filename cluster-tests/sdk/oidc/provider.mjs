@@ -9,7 +9,7 @@ import Provider from 'oidc-provider';
 const [port, cert, key] = process.argv.slice(2);
 const { privateKey } = generateKeyPairSync('rsa', { modulusLength: 2048 });
 
-const provider = new Provider(`https://localhost:${port}`, {
+const provider = new Provider(`https://127.0.0.1:${port}`, {
   jwks: { keys: [privateKey.export({ format: 'jwk' })] },
   clients: [
     {

@@ -90,7 +90,7 @@ async fn start() -> (Cluster, String) {
     }
     cluster.start_all();
     until("three voters in every group", WAIT, || async {
-        let output = cluster.cli(1, &["status", "--api-key", &key, "-o", "json"]);
+        let output = cluster.cli(1, &["status", "--tls=false", "--api-key", &key, "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let has_voters = |group: &Value| group["voters"].as_array().is_some_and(|voters| voters.len() == 3);
         let is_formed = status["groups"].as_array().is_some_and(|groups| groups.iter().all(has_voters));
@@ -109,7 +109,7 @@ struct Operator<'a> {
 impl Operator<'_> {
     /// Runs `bristlecone auth` with these arguments.
     fn run(&self, arguments: &str) -> Output {
-        let arguments: Vec<&str> = arguments.split(' ').chain(["--api-key", self.key]).collect();
+        let arguments: Vec<&str> = arguments.split(' ').chain(["--tls=false", "--api-key", self.key]).collect();
         self.cluster.command(1, "auth", &arguments)
     }
 

@@ -63,7 +63,7 @@ async fn invalid_files_are_reported_and_valid_ones_apply_before_the_node_joins()
     let client = server.start(&["--admin-key-file", &keys]);
     let api_key = format!("bck_{}_{}", "0".repeat(16), "0".repeat(64));
     client.until_rejected(&key, Code::Unavailable, "belongs to no cluster").await;
-    let join = |key: &str| server.cluster.cli(1, &["join", "not-an-address", "--api-key", key]);
+    let join = |key: &str| server.cluster.cli(1, &["join", "not-an-address", "--tls=false", "--api-key", key]);
     assert_error(&join(&random_key()), "admin keys");
     assert_error(&join(&api_key), "until it has joined");
     assert_error(&join(&key), "is not HOST:PORT");
