@@ -4,6 +4,7 @@
 
 mod admission;
 mod authentication;
+mod authorization;
 mod batch;
 mod bench;
 mod bootstrap;

@@ -1,0 +1,167 @@
+//! What the audit log records, what it never contains, and how it handles rotation and floods.
+
+use std::path::{Path, PathBuf};
+
+use bristlecone_cluster_tests::api::payloads;
+use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::scrape;
+use bristlecone_proto::admin::DrainNodeRequest;
+use bristlecone_proto::temporal::api::common::v1::Memo;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    GetSystemInfoRequest, PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, RespondWorkflowTaskFailedRequest,
+};
+use futures::{StreamExt, stream};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::*;
+
+const CANARY: &str = "canary-8f3a1c";
+
+/// Starts one node with an audit log and a metrics port that needs no credentials.
+async fn start_audited(name: &str, flags: &[&str]) -> (Secured, PathBuf, u16) {
+    let port = free_port();
+    let mut secured = Secured::unstarted(name, 1, flags);
+    let node = secured.cluster.node(1);
+    let path = node.dir.join("audit.log");
+    let more = ["--audit-log", &path.display().to_string(), "--metrics-port", &port.to_string(), "--metrics-insecure"];
+    node.flags.extend(more.map(str::to_owned));
+    secured.start().await;
+    (secured, path, port)
+}
+
+/// Returns the complete lines of an audit log.
+fn records(path: &Path) -> Vec<Value> {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+    lines.map(|line| serde_json::from_str(line).expect("each line is JSON")).collect()
+}
+
+/// Waits for a record that has all the fields of `expected`, and returns it.
+async fn recorded(path: &Path, expected: Value) -> Value {
+    let fields = expected.as_object().expect("an object");
+    until(&expected.to_string(), WAIT, || async {
+        let records = records(path);
+        let found = records.iter().find(|record| fields.iter().all(|(name, value)| record[name] == *value));
+        found.cloned().ok_or_else(|| records.last().cloned())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn administrative_and_denied_calls_are_recorded_without_secrets() {
+    let (mut secured, path, port) = start_audited("audit", &["--log-level", "trace"]).await;
+    let (root, writer) = (secured.root(), secured.client(1, "line\nbreak", &["shop:write"]));
+    let impostor = Client { token: Some(format!("{CANARY}.{CANARY}.{CANARY}")), ..secured.anonymous(1) };
+    let memo = Memo { fields: [("note".to_owned(), payloads(&CANARY).payloads.remove(0))].into() };
+    let secret = |namespace| StartWorkflowExecutionRequest {
+        input: Some(payloads(&CANARY)),
+        memo: Some(memo.clone()),
+        ..start(namespace, "secret")
+    };
+    writer.send(&secret(SHOP)).await.expect("allowed");
+    let poll = message!(PollWorkflowTaskQueueRequest { namespace: SHOP, task_queue: queue("secret") });
+    let task: PollWorkflowTaskQueueResponse = writer.call(&poll).await.expect("allowed");
+    let fail = |token: Bytes| message!(RespondWorkflowTaskFailedRequest { namespace: SHOP, task_token: token });
+    assert_eq!(writer.code(&fail(CANARY.into())).await, Code::InvalidArgument);
+    secured.client(1, "thief", &["bank:admin"]).denied(&fail(task.task_token.clone())).await;
+    let reason = writer.denied(&secret(BANK)).await;
+    impostor.denied(&secret(SHOP)).await;
+    writer.denied(&describe(&"n".repeat(100_000))).await;
+    let data = [("key".to_owned(), CANARY.to_owned())].into();
+    drop(root.send(&RegisterNamespaceRequest { description: CANARY.into(), data, ..register("new") }).await);
+    assert_eq!(root.code(&DrainNodeRequest { node_id: 77 }).await, Code::NotFound);
+
+    let name = secured.cluster.node(1).name.clone();
+    let expected = json!({"outcome": "ok", "method": "RegisterNamespace", "caller": "root", "auth": "jwt", "node": name});
+    let record = recorded(&path, expected).await;
+    assert!(record["time"].as_str().is_some_and(|time| time.starts_with("20") && time.ends_with('Z')), "{record}");
+    assert!(record["remote"].as_str().is_some_and(|remote| remote.starts_with("127.0.0.1:")), "{record}");
+    for expected in [
+        json!({"outcome": "denied", "namespace": BANK, "caller": "line\nbreak", "reason": reason}),
+        json!({"outcome": "denied", "method": "StartWorkflowExecution", "caller": "", "auth": "none"}),
+        json!({"outcome": "failed", "method": "DrainNode", "ids": {"node_id": "77"}, "reason": "NotFound"}),
+    ] {
+        recorded(&path, expected).await;
+    }
+    for record in records(&path) {
+        assert!(record.to_string().len() < 2_000, "{record}");
+        assert!(record["outcome"] == "denied" || record["caller"] == "root", "an ordinary call is recorded: {record}");
+    }
+
+    let metrics = scrape::get(port, "/metrics").await.expect("served");
+    for cause in ["forbidden", "invalid_credentials"] {
+        let series = format!("service_errors_unauthorized{{operation=\"StartWorkflowExecution\",cause=\"{cause}\"}}");
+        assert!(metrics.contains(&series), "{metrics}");
+    }
+    let signatures = [&root, &writer].map(|client| client.token.iter().flat_map(|token| token.rsplit('.')).take(1).collect());
+    let as_numbers = |bytes: &[u8]| format!("{bytes:?}").trim_matches(['[', ']']).to_owned();
+    let task_token = [format!("{:?}", task.task_token), as_numbers(&task.task_token)];
+    let secrets: [String; 2] = [CANARY.to_owned(), as_numbers(CANARY.as_bytes())];
+    let (audit, log) = (std::fs::read_to_string(&path).expect("readable"), secured.cluster.node(1).log());
+    for secret in [secrets, signatures, task_token].concat().into_iter().filter(|secret| secret.len() > 8) {
+        for (place, text) in [("audit log", &audit), ("log", &log), ("metrics", &metrics)] {
+            assert_eq!(text.lines().find(|line| line.contains(&secret)), None, "the {place} has a secret");
+        }
+    }
+    rotation(&mut secured, &path).await;
+}
+
+async fn rotation(secured: &mut Secured, path: &Path) {
+    let (root, rotated) = (secured.root(), path.with_extension("1"));
+    let node = secured.cluster.node(1);
+    std::fs::rename(path, &rotated).expect("renamed");
+    // If the file cannot be reopened, the old one stays in use.
+    std::fs::create_dir(path).expect("created");
+    node.signal(Signal::HUP);
+    until("the error", WAIT, || async { node.log().find("cannot reopen the audit log").ok_or("not logged") }).await;
+    root.code(&DrainNodeRequest { node_id: 78 }).await;
+    recorded(&rotated, json!({"ids": {"node_id": "78"}})).await;
+
+    std::fs::remove_dir(path).expect("removed");
+    node.signal(Signal::HUP);
+    until("a new file", WAIT, || async { std::fs::metadata(path) }).await;
+    root.code(&DrainNodeRequest { node_id: 79 }).await;
+    recorded(path, json!({"ids": {"node_id": "79"}})).await;
+}
+
+#[tokio::test]
+async fn a_flood_of_anonymous_calls_uses_no_rate_limit_and_displaces_no_record() {
+    const FLOOD: usize = 1_500;
+    let (secured, path, port) = start_audited("audit-flood", &["--set", "frontend.rps=5"]).await;
+    let anonymous = &secured.anonymous(1);
+    let flood = stream::iter(0..FLOOD).for_each_concurrent(16, |number| async move {
+        anonymous.denied(&describe(&format!("label-{number}"))).await;
+        if number % 10 == 0 {
+            let outcome = anonymous.send_once(&super::path::<GetSystemInfoRequest>(), Bytes::new()).await;
+            assert!(!outcome.is_err_and(|status| status.message().contains("rate limit")));
+        }
+    });
+    flood.await;
+    secured.client(1, "mallory", &["bank:admin"]).denied(&describe(SHOP)).await;
+    secured.root().code(&DrainNodeRequest { node_id: 77 }).await;
+    recorded(&path, json!({"caller": "mallory"})).await;
+    recorded(&path, json!({"method": "DrainNode"})).await;
+
+    let records = records(&path);
+    let written = records.iter().filter(|record| record["auth"] == "none").count() as u64;
+    let dropped: u64 = records.iter().filter_map(|record| record["dropped_before"].as_u64()).sum();
+    assert!(dropped > 0 && written + dropped >= FLOOD as u64, "{written} written, {dropped} dropped");
+    let series = "audit_records_dropped{kind=\"denied\",reason=\"rate_limited\"}";
+    assert_eq!(scrape::metric(port, series).await, Some(dropped as f64));
+    assert!(!scrape::get(port, "/metrics").await.expect("served").contains("label-"));
+}
+
+#[tokio::test]
+async fn the_audit_log_also_works_without_authorization() {
+    let mut cluster = Cluster::unstarted("audit-only", 1);
+    let node = cluster.node(1);
+    let path = node.dir.join("logs/audit.log");
+    node.flags = vec!["--audit-log".to_owned(), path.display().to_string()];
+    crate::assert_error(&node.command().output().expect("it runs"), "cannot open the audit log");
+
+    std::fs::create_dir_all(node.dir.join("logs")).expect("created");
+    cluster.start_all();
+    Client::new(&cluster.address(1)).code(&register(SHOP)).await;
+    recorded(&path, json!({"outcome": "ok", "method": "RegisterNamespace", "namespace": SHOP, "auth": "none"})).await;
+}
