@@ -40,7 +40,7 @@ macro_rules! admin_rpcs {
         #[tonic::async_trait]
         impl AdminService for Admin {$(
             async fn $handler(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let ids = vec![$($((stringify!($audited), request.get_ref().$audited.to_string())),*)?];
+                let ids = vec![$($((stringify!($audited), audit_text(&request.get_ref().$audited))),*)?];
                 let _arguments = begin(request, ids);
                 let outcome = admin_service::$handler(self, $(_arguments.$argument),*).await;
                 outcome.map(Response::new).map_err(status::of)
@@ -70,7 +70,7 @@ admin_rpcs! {
         transfer_leader(request, deadline), audit [group_id, node_id];
     JoinNode(JoinNodeRequest) -> JoinNodeResponse: ClusterAdmin, join_node(), audit [seed];
     CreateApiKey(CreateApiKeyRequest) -> CreateApiKeyResponse: ClusterAdmin,
-        create_api_key(request, claims, deadline), audit [id, name, role, cluster_wide];
+        create_api_key(request, claims, deadline), audit [id, name, role, cluster_wide, namespaces];
     ListApiKeys(ListApiKeysRequest) -> ListApiKeysResponse: ClusterAdmin, list_api_keys();
     RevokeApiKey(RevokeApiKeyRequest) -> RevokeApiKeyResponse: ClusterAdmin,
         revoke_api_key(request, deadline), audit [id];
@@ -101,6 +101,14 @@ pub(super) fn begin<Q>(request: Request<Q>, mut ids: TargetIds) -> Arguments<Q> 
     }
     let claims = caller.and_then(|caller| caller.claims().cloned());
     Arguments { deadline: work_deadline(&request), claims, request: request.into_inner() }
+}
+
+/// Formats a request field for the audit log. Anything but a string is formatted as JSON.
+fn audit_text(field: &impl serde::Serialize) -> String {
+    match serde_json::to_value(field).unwrap_or_default() {
+        serde_json::Value::String(text) => text,
+        other => other.to_string(),
+    }
 }
 
 /// Returns when the handler must stop waiting, shortly before the caller's deadline.

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::codec::REQUEST_BYTES_MAX;
 use super::status;
 use crate::memory::{Account, Charge, Exhausted, LARGE_BYTES, Priority, Tenant};
 
@@ -61,12 +62,12 @@ impl Uploads {
         Self { account, table: Mutex::default() }
     }
 
-    /// Reads a body that holds one gRPC message. A message that is truncated or longer than `bytes_max` is returned as
-    /// far as it was read, and the decoder rejects it.
+    /// Reads a body that holds one gRPC message. A truncated or oversized message is returned as far as it was read,
+    /// and the decoder rejects it. `bytes_max` sets a lower limit than the decoder's.
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if memory is short or the upload was evicted, `INVALID_ARGUMENT` if the body holds more
-    /// than one message, or the stream's own error.
+    /// than one message or exceeds that lower limit, or the stream's own error.
     pub async fn receive(&self, connection: Tenant, mut body: Body, bytes_max: usize) -> Result<Bytes, Status> {
         let mut upload = self.begin(connection);
         upload.reserve(STREAM_BYTES).map_err(rejected)?;
@@ -78,8 +79,11 @@ impl Uploads {
                 && let Some([_, length @ ..]) = buffer.first_chunk::<PREFIX_BYTES>()
             {
                 let length = u32::from_be_bytes(*length) as usize;
-                if length > bytes_max {
+                if length > REQUEST_BYTES_MAX {
                     break;
+                }
+                if length > bytes_max {
+                    return Err(Status::invalid_argument(format!("this request may have at most {bytes_max} bytes")));
                 }
                 let whole = *declared.insert(PREFIX_BYTES + length);
                 if let Err(exhausted) = upload.reserve(STREAM_BYTES + whole) {
@@ -176,7 +180,6 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::grpc::codec::REQUEST_BYTES_MAX;
     use crate::memory::{Budget, Plan};
 
     fn message(declared: usize, sent: usize) -> Full<Bytes> {

@@ -4,6 +4,7 @@ use bristlecone_storage::runtime::SystemClock;
 use serde_json::Value;
 
 use super::*;
+use crate::auth::{Guard, Origin};
 
 const METHOD: Method = Method { service: "Admin", name: "DrainNode", requirement: Requirement::ClusterAdmin };
 
@@ -55,6 +56,17 @@ async fn a_large_file_takes_only_administrative_records() {
     flush_until(&log, || log.dropped.0.load(Ordering::Relaxed) == 1).await;
     log.record(&event(Outcome::Ok, None, ""));
     flush_until(&log, || file.as_file().metadata().expect("it exists").len() > file::DENIALS_FILE_BYTES_MAX).await;
+}
+
+#[tokio::test]
+async fn a_call_that_is_dropped_is_recorded_as_interrupted() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let guard = Arc::new(Guard { audit: Some(open(file.path())), ..Guard::default() });
+    let caller = guard.admit(METHOD, Origin::default()).await.expect("allowed").expect("the call is audited");
+    caller.begin("", Vec::new());
+    drop(caller);
+    let is_recorded = || std::fs::read_to_string(file.path()).expect("readable").contains("\"interrupted\"");
+    flush_until(guard.audit.as_ref().expect("it was set"), is_recorded).await;
 }
 
 #[cfg(target_os = "linux")]
