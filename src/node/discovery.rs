@@ -203,7 +203,7 @@ impl Discovery<'_> {
         match self.logged.replace(Instant::now()) {
             None => tracing::info!(reason, "waiting for a cluster"),
             Some(_) => {
-                tracing::warn!(reason, waited_s = self.started.elapsed().as_secs(), "still waiting for a cluster")
+                tracing::warn!(reason, waited_s = self.started.elapsed().as_secs(), "still waiting for a cluster");
             }
         }
         for (seed, answer) in seeds {

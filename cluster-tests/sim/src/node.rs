@@ -57,6 +57,8 @@ pub struct SimNode {
     pub installed_level: AtomicU32,
     /// Inspects the machine's network traffic. Set only if its disk is a copy of another machine's.
     wiretap: Option<Wiretap>,
+    /// Replaces the usual role, in which machine 1 bootstraps and the others join.
+    pub role: Mutex<Option<Role>>,
     store: Mutex<Arc<ModelStore>>,
     state: Mutex<State>,
 }
@@ -102,7 +104,18 @@ impl SimNode {
         let host = host(number);
         let (corrupted, state) = (AtomicBool::new(false), Mutex::default());
         let installed_level = AtomicU32::new(FEATURE_LEVEL_MAX);
-        Self { number, host, disk, clock: Arc::new(clock), corrupted, installed_level, wiretap: None, store, state }
+        Self {
+            number,
+            host,
+            disk,
+            clock: Arc::new(clock),
+            corrupted,
+            installed_level,
+            wiretap: None,
+            role: Mutex::default(),
+            store,
+            state,
+        }
     }
 
     /// Creates a machine with a snapshot of this one's disk and none of its faults.
@@ -363,7 +376,8 @@ impl SimNode {
             data_dir: Some(PathBuf::from(DATA)),
             node_name: format!("n{}", self.number),
             internal_listen: address(7234),
-            role,
+            role: self.role.lock().clone().unwrap_or(role),
+            replace_after: Some(Duration::from_secs(3)),
             settings: Settings { core: limits, ..usual.settings.clone() },
             shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),
             feature_level_max: self.installed_level.load(Ordering::Relaxed),

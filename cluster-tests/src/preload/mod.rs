@@ -81,7 +81,7 @@ impl FakeDns {
         Self(preload(node, include_str!("names.c"), "NAMES_FILE"))
     }
 
-    /// Sets the latency and result of the lookup of each name. An address of `None` makes the lookup fail.
+    /// Sets the latency and result of the lookup of each name: comma-separated addresses, or `None` to fail.
     pub fn set(&self, names: &[(&str, Duration, Option<&str>)]) {
         let lines = names.iter().map(|(name, time, ip)| format!("{name} {} {}\n", time.as_millis(), ip.unwrap_or("-")));
         let new = self.0.with_extension("new");

@@ -14,6 +14,7 @@ mod connections;
 mod copies;
 mod corruption;
 mod data_directory;
+mod discovery;
 mod dns;
 mod durability;
 mod environment;

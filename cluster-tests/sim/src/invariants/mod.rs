@@ -7,6 +7,7 @@ pub(crate) mod b10_limits;
 pub(crate) mod b11_copies;
 pub(crate) mod b12_shutdown;
 pub(crate) mod b13_levels;
+pub(crate) mod b14_bootstrap;
 pub(crate) mod b1_durable;
 pub(crate) mod b2_histories;
 pub(crate) mod b2_replicas;

@@ -1,11 +1,12 @@
-//! Scripted three-node runs, for situations that random faults rarely reach or that the invariants cannot check.
+//! Scripted runs, for situations that random faults rarely reach or that the invariants cannot check.
 //!
 //! # Contract
-//! Except for `upgrade-under-faults`, a scenario has no random faults and no background workload. Like a seeded run, it
-//! is deterministic for a given build. Run one with `sim scenario --name NAME`.
+//! Except for `upgrade-under-faults` and `bootstrap`, a scenario has no random faults and no background workload. Like
+//! a seeded run, it is deterministic for a given build. Run one with `sim scenario --name NAME`.
 
 mod api_keys;
 mod batch;
+mod bootstrap;
 mod metadata;
 mod upgrade;
 
@@ -32,7 +33,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 11] = [
+pub const ALL: [(&str, Option<Bug>); 12] = [
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
     ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
@@ -44,6 +45,7 @@ pub const ALL: [(&str, Option<Bug>); 11] = [
     ("upgrade-with-absent-member", Some(Bug::AbsentMemberTrusted)),
     ("batch-runner-killed", None),
     ("task-dies", None),
+    ("bootstrap", Some(Bug::SilenceMeansEmpty)),
 ];
 
 /// How long to wait for a condition, in simulated time.
@@ -81,6 +83,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
+            "bootstrap" => bootstrap::run(seed).await,
             _ => bail!("unknown scenario {name}"),
         }
     })
