@@ -23,6 +23,9 @@ Examples:
   # Add a second node on the same machine
   bristlecone start --data-dir n2 --listen 127.0.0.1:7333 --join 127.0.0.1:7234
 
+  # Or run the same command on three machines, which then create one cluster
+  bristlecone start --config node.toml --bootstrap-expect 3 --join a:7234,b:7234,c:7234
+
   # Read the settings from a file
   bristlecone start --config node.toml
 
