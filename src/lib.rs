@@ -3,6 +3,8 @@
 //! This crate is the server. It builds on `bristlecone-machine` (the pure state machine), `bristlecone-raft`
 //! (replication), `bristlecone-storage` (the log and the state store) and `bristlecone-proto` (messages and records).
 //!
+//! To run a server inside your own application, see [`server`].
+//!
 //! # Layers
 //! Each module may import only from the modules listed before it. `cluster-tests/tests/tidy.rs` enforces the order.
 //!
@@ -25,6 +27,7 @@
 //! | [`grpc`] | The gRPC server |
 //! | [`jobs`] | Batch operations and namespace deletion |
 //! | [`node`] | Startup, reconciliation, metrics and shutdown |
+//! | [`server`] | The settings and the life cycle of a node, for the CLI and for applications that embed one |
 //! | [`mod@bench`] | The load generator |
 //! | [`cli`] | The command line |
 //!
@@ -52,6 +55,7 @@ pub mod process;
 pub mod query;
 pub mod rate_limit;
 pub mod routing;
+pub mod server;
 pub mod shard;
 pub mod stdio;
 pub mod tls;

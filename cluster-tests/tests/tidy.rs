@@ -70,6 +70,7 @@ const LAYERS: &[&str] = &[
     "grpc",
     "jobs",
     "node",
+    "server",
     "bench",
     "cli",
 ];

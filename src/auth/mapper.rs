@@ -36,3 +36,14 @@ pub trait ClaimMapper: Debug + Send + Sync + 'static {
     /// is read, so it should cache any expensive work.
     fn claims<'a>(&'a self, credentials: Credentials<'a>) -> BoxFuture<'a, Result<Option<Arc<Claims>>, AuthError>>;
 }
+
+/// Extends a claim mapper instead of replacing it. The mapper is lent for each call, because the built-in one belongs
+/// to a running node and must not outlive it.
+pub trait ClaimMapperWrapper: Debug + Send + Sync + 'static {
+    /// Like [`ClaimMapper::claims`]. It may handle the credentials itself, or call `inner` and change the result.
+    fn claims<'a>(
+        &'a self,
+        credentials: Credentials<'a>,
+        inner: &'a dyn ClaimMapper,
+    ) -> BoxFuture<'a, Result<Option<Arc<Claims>>, AuthError>>;
+}

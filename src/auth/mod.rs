@@ -20,6 +20,6 @@ pub use authorizer::{Access, Authorizer, CallTarget, Decision, Permission, Scope
 pub use claims::{Claims, Roles};
 pub use default_authorizer::DefaultAuthorizer;
 pub use guard::{Caller, Guard, Origin, Refusal, RemoteAddress, TargetIds};
-pub use mapper::{AuthError, ClaimMapper, Credentials};
+pub use mapper::{AuthError, ClaimMapper, ClaimMapperWrapper, Credentials};
 pub use method::{Method, Requirement};
 pub use options::AuthOptions;

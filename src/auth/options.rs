@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::{Authorizer, ClaimMapper};
+use super::{Authorizer, ClaimMapper, ClaimMapperWrapper};
 
 /// How a node authenticates and authorizes its clients. By default, every call is allowed.
 #[derive(Debug, Clone, Default)]
@@ -16,6 +16,8 @@ pub struct AuthOptions {
     pub audit_log: Option<PathBuf>,
     /// Replaces the built-in claim mapper.
     pub claim_mapper: Option<Arc<dyn ClaimMapper>>,
+    /// Runs in front of the claim mapper.
+    pub claim_mapper_wrapper: Option<Arc<dyn ClaimMapperWrapper>>,
     /// Replaces the built-in authorizer.
     pub authorizer: Option<Arc<dyn Authorizer>>,
 }
@@ -26,6 +28,7 @@ impl AuthOptions {
         self.config.is_some()
             || self.admin_key_file.is_some()
             || self.claim_mapper.is_some()
+            || self.claim_mapper_wrapper.is_some()
             || self.authorizer.is_some()
     }
 }

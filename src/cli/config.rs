@@ -11,11 +11,11 @@ use toml::{Spanned, Table, Value};
 
 use super::cluster::Output;
 use super::output::print_line;
-use super::settings::Settings;
 use super::{Outcome, help, logging};
 use crate::auth::BuiltinClaimMapper;
 use crate::config::{self, Problem, Setting, Severity};
 use crate::node::PeerTlsOptions;
+use crate::server::settings::Settings;
 use crate::tls::ServerTls;
 
 const COMMAND_LINE: &str = "command line";

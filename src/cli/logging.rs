@@ -6,23 +6,12 @@ use std::io::IsTerminal;
 use std::panic;
 use std::time::{Duration, Instant};
 
-use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
 
 use self::writer::Lines;
 use crate::auth::AUDIT_TARGET;
+use crate::server::settings::LogFormat;
 use crate::stdio;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum LogFormat {
-    /// Human-readable text.
-    #[default]
-    #[value(alias = "text")]
-    Pretty,
-    /// One JSON object per line.
-    Json,
-}
 
 /// Filter directives for noisy libraries. openraft warns about every message to an unreachable node, which is thousands
 /// per second under load; the transport logs each outage once instead.

@@ -22,18 +22,14 @@ mod debug;
 mod environment;
 mod help;
 mod logging;
-mod membership;
 mod output;
-mod peer_tls_flags;
 #[cfg(test)]
 mod reference;
 mod rows;
 mod serve;
-mod settings;
 mod signals;
 mod start;
 mod start_dev;
-mod tls_flags;
 mod version;
 mod visibility;
 

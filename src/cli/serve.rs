@@ -2,21 +2,14 @@
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Context;
 use tokio::runtime::Runtime;
 
 use super::Outcome;
 use super::signals::Signals;
-use crate::auth::Guard;
-use crate::config::DynamicConfig;
-use crate::node::{self, Ending, Node, NodeConfig};
-
-/// How long startup may continue after a stop signal. A node that has almost started already has roles in the cluster,
-/// and can only give them up gracefully once startup completes.
-const START_GRACE: Duration = Duration::from_secs(1);
+use crate::node::NodeConfig;
+use crate::server::{Error, Server, ServerInfo};
 
 /// Creates a runtime with one worker thread per core, unless `TOKIO_WORKER_THREADS` overrides that.
 pub(super) fn runtime() -> anyhow::Result<Runtime> {
@@ -38,66 +31,55 @@ pub(super) fn finish<T>(runtime: Runtime, command: impl Future<Output = T>) -> T
     outcome
 }
 
-/// Starts the node, calls `announce` once it is serving, and returns after it has stopped.
+/// Starts the node, calls `announce` once it is serving, and returns after it has stopped. The node may not have
+/// released its resources by then, so the process must end with [`crate::stdio::exit`].
 pub(super) async fn node(
     config: NodeConfig,
     signals: &Signals,
-    announce: impl FnOnce(&Node),
+    announce: impl FnOnce(&ServerInfo),
 ) -> anyhow::Result<Outcome> {
-    let mut starting = Box::pin(node::launch(config));
-    let mut node = tokio::select! {
-        biased;
-        signal = signals.stop_requested() => {
-            tracing::info!(signal, "stop requested while starting");
-            return match tokio::time::timeout(START_GRACE, starting).await {
-                // Skip the shutdown delay: the node was never ready, so no load balancer routes to it.
-                Ok(started) => Ok(outcome(started?.stop(Duration::ZERO).await)),
-                Err(_) => Ok(Outcome::Done),
-            };
+    let (server, supervisor) = Server::new(config);
+    let ended = async {
+        if let Some(info) = server.info().await {
+            announce(&info);
         }
-        started = &mut starting => started?,
+        server.ended().await
     };
-    announce(&node);
-    let dynamic = Arc::clone(node.dynamic());
-    let guard = Arc::clone(node.guard());
-    let run = async {
-        let cause = tokio::select! {
-            ending = node.ending() => match ending {
-                Ending::Failed(reason) => return Err(reason),
-                Ending::Retired => "removal from the cluster",
-            },
-            signal = signals.stop_requested() => signal,
-        };
-        let delay = node.shutdown_delay();
-        tracing::info!(cause, ?delay, "stop requested");
-        node.stop(delay).await
+    // Run the supervisor on the main thread, so that a slow disk during startup blocks no worker, and thus no probe.
+    let supervisor = async {
+        supervisor.await;
+        std::future::pending().await
     };
     tokio::select! {
-        ended = run => Ok(outcome(ended)),
-        never = reload_on_request(signals, &dynamic, &guard) => match never {},
+        biased;
+        never = forward_signals(signals, &server) => match never {},
+        ended = ended => outcome(ended),
+        never = supervisor => never,
     }
 }
 
-async fn reload_on_request(signals: &Signals, dynamic: &DynamicConfig, guard: &Guard) -> Infallible {
-    loop {
-        signals.reload_requested().await;
-        tracing::info!("SIGHUP: reloading configuration files and certificates");
-        dynamic.request_reload();
-        if let Some(audit) = &guard.audit {
-            audit.reopen();
+async fn forward_signals(signals: &Signals, server: &Server) -> Infallible {
+    let stop = async { server.request_stop(signals.stop_requested().await) };
+    let reload = async {
+        loop {
+            signals.reload_requested().await;
+            tracing::info!("SIGHUP: reloading configuration files and certificates");
+            server.reload();
         }
-    }
+    };
+    futures::future::join(stop, reload).await.1
 }
 
-fn outcome(ended: Result<(), String>) -> Outcome {
+fn outcome(ended: Result<(), Error>) -> anyhow::Result<Outcome> {
     match ended {
-        Ok(()) => {
+        Ok(()) | Err(Error::Removed) => {
             tracing::info!("stopped");
-            Outcome::Done
+            Ok(Outcome::Done)
         }
-        Err(reason) => {
+        Err(Error::Failed(reason)) => {
             tracing::error!(reason, "node stopped because of a fatal error");
-            Outcome::NodeFailed
+            Ok(Outcome::NodeFailed)
         }
+        Err(not_started) => Err(not_started.into()),
     }
 }

@@ -64,10 +64,7 @@ impl Signals {
             })?;
         }
         let reload = Arc::clone(&signals.reload);
-        on(Signal::HUP, move || {
-            reload.notify_one();
-            crate::tls::reload::request_all();
-        })?;
+        on(Signal::HUP, move || reload.notify_one())?;
         for (signal, name) in IGNORED {
             ignore(*signal, name)?;
         }

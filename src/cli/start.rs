@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
-use super::settings::Settings;
 use super::signals::Signals;
 use super::{Outcome, environment, logging, serve};
+use crate::server::ServerInfo;
+use crate::server::settings::Settings;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -24,19 +25,17 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     logging::init(settings.log_level(), settings.log_format())?;
     environment::log_service_links::<Args>();
     let config = settings.into_config()?;
-    serve::finish(runtime, async move {
-        serve::node(config, &signals, |node| {
-            let info = node.info();
-            tracing::info!(
-                node = info.node_id,
-                name = info.name,
-                api = node.api_address(),
-                internal = node.internal_address(),
-                version = crate::node::VERSION,
-                cluster_id = node.cluster_id(),
-                "node started"
-            );
-        })
-        .await
-    })
+    serve::finish(runtime, serve::node(config, &signals, announce))
+}
+
+fn announce(info: &ServerInfo) {
+    tracing::info!(
+        node = info.node_id,
+        name = info.node_name,
+        api = info.api_address,
+        internal = info.internal_address,
+        version = crate::node::VERSION,
+        cluster_id = info.cluster_id,
+        "node started"
+    );
 }

@@ -9,12 +9,14 @@ use anyhow::{bail, ensure};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
 use clap::CommandFactory;
 
-use super::logging::{self, LogFormat};
+use super::logging;
 use super::signals::Signals;
-use super::tls_flags::TlsFlags;
 use super::{Cli, Outcome, serve};
 use crate::config::{self, Setting};
-use crate::node::{Node, NodeConfig, Role};
+use crate::node::{NodeConfig, Role};
+use crate::server::ServerInfo;
+use crate::server::settings::LogFormat;
+use crate::server::tls_flags::TlsFlags;
 use crate::stdio::{self, Urgency};
 
 #[derive(Debug, clap::Args)]
@@ -102,7 +104,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let scheme = if config.tls.is_some() && !config.metrics_insecure { "https" } else { "http" };
     let metrics = config.metrics_listen.map(|address| format!("{scheme}://{address}"));
     let data_dir = config.data_dir.clone();
-    let greet = move |node: &Node| print(&banner(node, metrics, data_dir.as_deref()));
+    let greet = move |info: &ServerInfo| print(&banner(info, metrics, data_dir.as_deref()));
     serve::finish(runtime, serve::node(config, &signals, greet))
 }
 
@@ -146,10 +148,10 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     Ok(config)
 }
 
-fn banner(node: &Node, metrics: Option<String>, data_dir: Option<&Path>) -> String {
+fn banner(info: &ServerInfo, metrics: Option<String>, data_dir: Option<&Path>) -> String {
     let data = data_dir.map_or("in memory (use -f DIR to persist it)".to_string(), |dir| dir.display().to_string());
     let metrics = metrics.map_or(String::new(), |url| format!("Metrics:  {url}/metrics\n"));
-    format!("Bristlecone {}\n\nServer:   {}\n{metrics}Data:     {data}\n", crate::node::VERSION, node.api_address())
+    format!("Bristlecone {}\n\nServer:   {}\n{metrics}Data:     {data}\n", crate::node::VERSION, info.api_address)
 }
 
 fn host(text: &str) -> Result<IpAddr, String> {

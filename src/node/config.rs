@@ -70,6 +70,8 @@ pub struct NodeConfig {
     pub shutdown_delay: Option<Duration>,
     /// Whether this is a development server, which is not reported as under-replicated while it is the only member.
     pub is_development: bool,
+    /// Whether the node shares its process with an application.
+    pub is_embedded: bool,
 }
 
 /// How a node with an empty data directory becomes a member. A node with existing data always restarts from it.
@@ -150,6 +152,7 @@ impl NodeConfig {
             memory: Plan::development(),
             shutdown_delay: None,
             is_development: true,
+            is_embedded: false,
         }
     }
 }

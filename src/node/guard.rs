@@ -4,9 +4,13 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use bristlecone_storage::runtime::{Clock, Tasks};
+use futures::future::BoxFuture;
 
 use super::NodeConfig;
-use crate::auth::{AuditLog, AuthOptions, BuiltinClaimMapper, ClaimMapper, DefaultAuthorizer, Guard};
+use crate::auth::{
+    AuditLog, AuthError, AuthOptions, BuiltinClaimMapper, ClaimMapper, ClaimMapperWrapper, Claims, Credentials,
+    DefaultAuthorizer, Guard,
+};
 
 /// Starts the built-in claim mapper, unless authorization is off or the application supplies its own mapper.
 ///
@@ -44,5 +48,22 @@ pub(super) fn new_guard(
     if let Some(audit) = &audit {
         audit.set_node(&config.node_name);
     }
+    let mapper = mapper.map(|inner| match options.claim_mapper_wrapper.clone() {
+        Some(wrapper) => Arc::new(Wrapped { wrapper, inner }),
+        None => inner,
+    });
     Ok(Arc::new(Guard { mapper, authorizer, audit }))
+}
+
+/// A claim mapper behind the application's wrapper.
+#[derive(Debug)]
+struct Wrapped {
+    wrapper: Arc<dyn ClaimMapperWrapper>,
+    inner: Arc<dyn ClaimMapper>,
+}
+
+impl ClaimMapper for Wrapped {
+    fn claims<'a>(&'a self, credentials: Credentials<'a>) -> BoxFuture<'a, Result<Option<Arc<Claims>>, AuthError>> {
+        self.wrapper.claims(credentials, &*self.inner)
+    }
 }

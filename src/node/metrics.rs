@@ -3,10 +3,10 @@
 mod access;
 mod server;
 
-use std::sync::{Arc, OnceLock};
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use anyhow::Context;
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -26,8 +26,9 @@ use crate::tls::Listener;
 /// Interval between samples of the polled gauges. Histogram upkeep runs at the same interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The process-wide recorder. Nodes that run in the same test process share it.
-static RECORDER: OnceLock<PrometheusHandle> = OnceLock::new();
+/// The process-wide recorder, which all nodes in the process share. `None` if an application installed its own first.
+static RECORDER: LazyLock<Option<PrometheusHandle>> =
+    LazyLock::new(|| PrometheusBuilder::new().install_recorder().ok());
 
 /// The components whose state is sampled into gauges.
 #[derive(Debug)]
@@ -39,36 +40,38 @@ pub struct GaugeSources {
 }
 
 /// Samples the gauges, once the components that they describe exist.
-#[derive(Debug)]
-pub struct Collector(PrometheusHandle);
+#[derive(Debug, Default)]
+pub struct Collector {
+    /// The address of the metrics port, if there is one.
+    pub address: Option<SocketAddr>,
+    /// `None` if the recorder is not ours.
+    handle: Option<PrometheusHandle>,
+}
 
 impl Collector {
     /// Samples `sources` until the node stops.
     pub fn spawn(self, sources: GaugeSources, tasks: &Tasks) {
-        tasks.spawn_service("metrics collector", read_gauges(self.0, sources, tasks.clone()));
+        tasks.spawn_service("metrics collector", read_gauges(self.handle, sources, tasks.clone()));
     }
 }
 
-/// Installs the metrics recorder, and serves metrics and probes on `listener` until the node stops.
+/// Installs the metrics recorder if there is none, and serves metrics and probes on `listener` until the node stops.
 ///
 /// # Errors
-/// Fails if a different metrics recorder is already installed.
+/// The listener's address cannot be read.
 pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: &Tasks) -> anyhow::Result<Collector> {
-    let handle = match RECORDER.get() {
-        Some(handle) => handle.clone(),
-        None => {
-            let handle = PrometheusBuilder::new().install_recorder().context("metrics")?;
-            RECORDER.get_or_init(|| handle).clone()
-        }
+    let (address, handle) = (Some(listener.socket.local_addr()?), RECORDER.clone());
+    let metrics = match handle.clone().map(|handle| Renderer::new(handle, tasks.clone())) {
+        Some(renderer) => get(move || renderer.clone().render()),
+        None => get(|| async { (StatusCode::NOT_FOUND, "the application has its own metrics recorder") }),
     };
-    let renderer = Renderer::new(handle.clone(), tasks.clone());
     let routes = Router::new()
-        .route("/metrics", access::guarded(get(move || renderer.clone().render()), guard))
+        .route("/metrics", access::guarded(metrics, guard))
         .route("/healthz", get(|| async { "ok" }))
         .route("/readyz", get(|State(health): State<Arc<Health>>| async move { ready(&health) }))
         .with_state(health);
     tasks.spawn_service("metrics server", server::accept_all(listener, routes, tasks.clone()));
-    Ok(Collector(handle))
+    Ok(Collector { address, handle })
 }
 
 fn ready(health: &Health) -> (StatusCode, String) {
@@ -78,7 +81,7 @@ fn ready(health: &Health) -> (StatusCode, String) {
     }
 }
 
-async fn read_gauges(handle: PrometheusHandle, sources: GaugeSources, tasks: Tasks) {
+async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, tasks: Tasks) {
     let mut every = tokio::time::interval(SAMPLE_INTERVAL);
     loop {
         every.tick().await;
@@ -114,7 +117,7 @@ async fn read_gauges(handle: PrometheusHandle, sources: GaugeSources, tasks: Tas
         let upkeep = move || {
             FileBudget::current().publish();
             // This call blocks while a scrape is being rendered.
-            handle.run_upkeep();
+            handle.iter().for_each(PrometheusHandle::run_upkeep);
         };
         tasks.blocking(upkeep).await;
     }

@@ -3,7 +3,7 @@
 //! # Contract
 //! [`launch`] and [`start`] return once the API accepts requests. A new node waits for its cluster without a time
 //! limit, but a member starts even without a quorum. Until then, the node's ports say what it is waiting for.
-//! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`] the process must exit: storage or a background task
+//! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`] its tasks must be stopped: storage or a background task
 //! has failed, and continuing could violate the node's guarantees.
 
 #[cfg(test)]
@@ -28,17 +28,18 @@ mod ports;
 mod quorum;
 mod readiness;
 mod reconciler;
+mod resources;
 mod second_cluster;
 mod stop;
 mod wiring;
 
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use bristlecone_proto::{FeatureLevels, record};
 use bristlecone_raft::{Env as RaftEnv, Groups, RaftConfig};
 use bristlecone_storage::log::{Expect, Log, LogError, LogOptions};
-use bristlecone_storage::runtime::Tasks;
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -47,6 +48,7 @@ use tonic::service::Routes;
 pub use config::{NodeConfig, Role};
 pub use env::{Env, SystemEntropy, Tuning};
 pub use peer_tls::{PeerCertificates, PeerTlsOptions};
+pub use resources::Resources;
 
 use self::joins::{Gatekeeper, JoinHandler};
 use self::ports::Ports;
@@ -75,6 +77,7 @@ pub struct Node {
     cluster_id: String,
     fatal: mpsc::UnboundedReceiver<String>,
     api_address: String,
+    metrics_address: Option<SocketAddr>,
     service: ApiService,
     running: stop::Running,
 }
@@ -84,7 +87,7 @@ pub struct Node {
 pub enum Ending {
     /// It is being removed from the cluster. The caller should run [`Node::stop`].
     Retired,
-    /// It failed for the given reason, and the process must exit.
+    /// It failed for the given reason, and its tasks must be stopped at once.
     Failed(String),
 }
 
@@ -140,37 +143,22 @@ impl HandshakePolicy {
 
 /// Starts a node on the operating system's network and disk. Unlike [`Env::system`] followed by [`start`], this
 /// responds to probes while the state store opens, and waits for `cluster join` if the data directory is empty and the
-/// role is [`Role::Restart`]. Dropping the future abandons the start and closes the ports.
+/// role is [`Role::Restart`]. Dropping the future abandons the start. Whatever the outcome, the node's tasks run until
+/// the caller releases `resources`.
 ///
 /// # Errors
 /// As for [`Env::system`] and [`start`].
-pub async fn launch(mut config: NodeConfig) -> anyhow::Result<Node> {
-    let tasks = Tasks::threaded();
-    let mut unfinished = StopOnDrop(Some(tasks.clone()));
+pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Result<Node> {
     let lock = Env::lock(&config)?;
     // If the check fails, opening the directory reports the error.
     let is_empty = config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join("identity").try_exists(), Ok(false)));
-    let ports = Ports::open(&config, true, &tasks).await?;
+    let ports = Ports::open(&config, true, resources.tasks()).await?;
     if is_empty && config.role == Role::Restart {
         config.role = Role::Join { seeds: vec![ports.wait_for_seed().await?] };
     }
     ports.report("opening the state store");
-    let (owned_config, owned_tasks) = (config.clone(), tasks.clone());
-    let env = tasks.blocking(move || Env::open(&owned_config, lock, owned_tasks)).await?;
-    let node = start_on(ports, config, env).await?;
-    unfinished.0 = None;
-    Ok(node)
-}
-
-/// Stops the tasks of a start that failed or was abandoned.
-struct StopOnDrop(Option<Tasks>);
-
-impl Drop for StopOnDrop {
-    fn drop(&mut self) {
-        if let Some(tasks) = &self.0 {
-            tasks.stop();
-        }
-    }
+    let env = resources.open(&config, lock).await?;
+    start_on(ports, config, env).await
 }
 
 /// Starts a node in the given environment.
@@ -190,9 +178,9 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
     let peers = Peers::new(Arc::clone(&env.network), Arc::clone(&policy) as Arc<dyn Policy>, env.tasks.clone());
     let memory = Budget::new(config.memory);
     peers.set_memory(Arc::clone(&memory));
-    // Watch the process's resident memory only on a real node with a data directory. A simulated node shares its
-    // process with other nodes, and an in-memory node's stored data would be counted as memory in use.
-    if env.tasks.has_threads() && config.data_dir.is_some() {
+    // Watch the process's resident memory only if it is all the node's own. A simulated or embedded node shares its
+    // process, and an in-memory node's stored data would be counted as memory in use.
+    if env.tasks.has_threads() && !config.is_embedded && config.data_dir.is_some() {
         tracing::info!(limit_bytes = config.memory.limit, "memory budget");
         env.tasks.spawn(Arc::clone(&memory).watch_resident_size());
     }
@@ -336,7 +324,9 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
         founded = bootstrap::finish_founding(&ports, meta, &levels, &identity) => founded?,
     }
     let (api, collector) = ports.finish_startup();
-    if let Some(collector) = collector {
+    let metrics_address = collector.as_ref().and_then(|collector| collector.address);
+    // An application may record the metrics itself, without a metrics port.
+    if let Some(collector) = collector.or_else(|| config.is_embedded.then(metrics::Collector::default)) {
         collector.spawn(metrics::GaugeSources { node: Arc::clone(&reconciler), memory }, &env.tasks);
     }
     if matches!(config.role, Role::Bootstrap { .. }) && config.data_dir.is_some() {
@@ -376,6 +366,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
         cluster_id: identity.cluster_id,
         fatal,
         api_address,
+        metrics_address,
         service,
         running: stop::Running { listener, batch_workers },
     })
@@ -471,6 +462,11 @@ impl Node {
     /// Returns the advertised address (`host:port`) of the gRPC API.
     pub fn api_address(&self) -> &str {
         &self.api_address
+    }
+
+    /// Returns the address of the metrics port, if the node has one.
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
+        self.metrics_address
     }
 
     /// Returns the gRPC API as a service that can be called in-process.

@@ -50,8 +50,7 @@ impl Ports {
     /// Binds and serves the metrics port if one is configured, and the API port if `has_api_port` is set.
     ///
     /// # Errors
-    /// A port is in use, a TLS or authentication file is invalid, the audit log cannot be opened, or a different
-    /// metrics recorder is already installed.
+    /// A port is in use, a TLS or authentication file is invalid, or the audit log cannot be opened.
     pub async fn open(config: &NodeConfig, has_api_port: bool, tasks: &Tasks) -> anyhow::Result<Self> {
         config.log_exposure();
         let tls = ServerTls::load(config.tls.as_ref(), tasks).await?;

@@ -61,7 +61,7 @@ impl Node {
     /// polls, sends GOAWAY, finishes calls and task deliveries, and flushes storage.
     ///
     /// # Errors
-    /// Storage or a background task failed during the shutdown. The process must exit immediately.
+    /// Storage or a background task failed during the shutdown. The remaining tasks must be stopped at once.
     pub async fn stop(self, delay: Duration) -> Result<(), String> {
         let Self { env, reconciler: ctx, mut fatal, service, running, .. } = self;
         let flushed_by = tokio::select! {

@@ -204,13 +204,12 @@ impl Tasks {
         let mut running = self.inner.running.lock();
         if self.inner.stopped.load(Ordering::Acquire) {
             handle.abort();
-        } else {
-            if running.tasks.len() >= running.prune_at {
-                running.tasks.retain(|task| !task.is_finished());
-                running.prune_at = PRUNE_MIN.max(running.tasks.len() * 2);
-            }
-            running.tasks.push(handle.abort_handle());
         }
+        if running.tasks.len() >= running.prune_at {
+            running.tasks.retain(|task| !task.is_finished());
+            running.prune_at = PRUNE_MIN.max(running.tasks.len() * 2);
+        }
+        running.tasks.push(handle.abort_handle());
         handle
     }
 
@@ -250,11 +249,17 @@ impl Tasks {
 
     /// Aborts all tasks. Tasks spawned afterwards are aborted immediately.
     pub fn stop(&self) {
-        let mut running = self.inner.running.lock();
+        let running = self.inner.running.lock();
         self.inner.stopped.store(true, Ordering::Release);
-        for task in running.tasks.drain(..) {
+        for task in &running.tasks {
             task.abort();
         }
+    }
+
+    /// Returns whether every task has ended and dropped what it owned. An aborted task does that only when the runtime
+    /// next schedules it. Blocking work is not included.
+    pub fn are_finished(&self) -> bool {
+        self.inner.running.lock().tasks.iter().all(AbortHandle::is_finished)
     }
 }
 

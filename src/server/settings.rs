@@ -1,4 +1,5 @@
-//! Builds a `NodeConfig` from the flags, environment variables and configuration file of `bristlecone start`.
+//! Builds a `NodeConfig` from the flags, environment variables and configuration file of `bristlecone start`, or from
+//! the same settings given to a `ServerBuilder`.
 //!
 //! # Contract
 //! Flags override `BRISTLECONE_*` variables, which override the file. Conflicting settings are rejected with a message
@@ -12,7 +13,6 @@ use anyhow::{Context, ensure};
 use bristlecone_proto::FeatureLevels;
 use serde::Deserialize;
 
-use super::logging::LogFormat;
 use super::membership::{self, RoleFlags};
 use super::peer_tls_flags::{PeerTlsFlags, Token};
 use super::tls_flags::TlsFlags;
@@ -31,26 +31,26 @@ const STORE_BYTES_UNLIMITED: usize = 256 << 20;
 /// Node settings. Each flag has a TOML key of the same name and an environment variable prefixed with `BRISTLECONE_`.
 #[derive(Debug, Default, Clone, clap::Args, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
-pub(super) struct Settings {
+pub(crate) struct Settings {
     /// Directory for the node's data. Required.
     #[arg(long, env = "BRISTLECONE_DATA_DIR", value_name = "DIR")]
-    data_dir: Option<PathBuf>,
+    pub(super) data_dir: Option<PathBuf>,
     /// Name of the node, which must be unique in the cluster [default: "n" followed by the node id].
     #[arg(long, env = "BRISTLECONE_NODE_NAME", value_name = "NAME")]
-    node_name: Option<String>,
+    pub(super) node_name: Option<String>,
     /// Listen address for the gRPC API [default: 127.0.0.1:7233].
     #[arg(long, env = "BRISTLECONE_LISTEN", value_name = "HOST:PORT")]
-    listen: Option<String>,
+    pub(super) listen: Option<String>,
     /// Listen address for traffic between nodes [default: the --listen address with the next port].
     #[arg(long, env = "BRISTLECONE_INTERNAL_LISTEN", value_name = "HOST:PORT")]
-    internal_listen: Option<String>,
+    pub(super) internal_listen: Option<String>,
     /// API address to advertise to clients and other nodes [default: the --listen address].
     #[arg(long, env = "BRISTLECONE_ADVERTISE", value_name = "HOST:PORT")]
-    advertise: Option<String>,
+    pub(super) advertise: Option<String>,
     /// Internal address to advertise to other nodes [default: the --internal-listen address or, if that is a wildcard,
     /// its port on the --advertise host].
     #[arg(long, env = "BRISTLECONE_INTERNAL_ADVERTISE", value_name = "HOST:PORT")]
-    internal_advertise: Option<String>,
+    pub(super) internal_advertise: Option<String>,
     /// Create a new cluster on this node. With --join, do so only if every seed responds that it has none. Ignored if
     /// the data directory is already initialized [default: false].
     #[arg(
@@ -61,21 +61,21 @@ pub(super) struct Settings {
         value_name = "BOOL",
         require_equals = true
     )]
-    bootstrap: Option<bool>,
+    pub(super) bootstrap: Option<bool>,
     /// Create a new cluster together with the nodes in --join, once there are at least N and all of them respond that
     /// they have none. If one has a cluster, join it. Use the same value on every node.
     #[arg(long, env = "BRISTLECONE_BOOTSTRAP_EXPECT", value_name = "N")]
-    bootstrap_expect: Option<u32>,
+    pub(super) bootstrap_expect: Option<u32>,
     /// Number of shards in a new cluster, from 1 to 1024 [default: 3, or --bootstrap-expect if that is more].
     #[arg(long, env = "BRISTLECONE_SHARDS", value_name = "N")]
-    shards: Option<u32>,
+    pub(super) shards: Option<u32>,
     /// Number of replicas per shard in a new cluster, from 1 to 7 [default: 3].
     #[arg(long, env = "BRISTLECONE_REPLICATION_FACTOR", value_name = "N")]
-    replication_factor: Option<u32>,
+    pub(super) replication_factor: Option<u32>,
     /// Internal addresses at which to look for the cluster: to join it, or to find members that have moved. The list
     /// may include this node, and a name may have several addresses.
     #[arg(long, env = "BRISTLECONE_JOIN", value_delimiter = ',', value_name = "HOST:PORT,...")]
-    join: Option<Vec<String>>,
+    pub(super) join: Option<Vec<String>>,
     /// How long a node with an empty data directory waits before it replaces a silent member that has its name, such
     /// as 5m, or "never" [default: 30s].
     #[arg(long, env = "BRISTLECONE_REPLACE_AFTER", value_name = "DURATION")]
@@ -87,23 +87,23 @@ pub(super) struct Settings {
     /// HTTP port on the --listen host for Prometheus metrics (/metrics) and the liveness and readiness probes
     /// (/healthz, /readyz) [default: disabled].
     #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
-    metrics_port: Option<u16>,
+    pub(super) metrics_port: Option<u16>,
     /// TOML file with the JWT issuers to trust and the roles of client certificates. Turns authorization on, and is
     /// reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_AUTH_CONFIG", value_name = "FILE")]
-    auth_config: Option<PathBuf>,
+    pub(super) auth_config: Option<PathBuf>,
     /// File with keys that have the cluster's admin role, one per line and at least 32 characters long. Turns
     /// authorization on, and is reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_ADMIN_KEY_FILE", value_name = "FILE")]
-    admin_key_file: Option<PathBuf>,
+    pub(super) admin_key_file: Option<PathBuf>,
     /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least
     /// 256MiB [default: the cgroup limit, or half of the machine's memory].
     #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
-    memory_limit: Option<String>,
+    pub(super) memory_limit: Option<String>,
     /// How long a stopping node keeps serving while it fails readiness checks, such as 5s [default:
     /// frontend.shutdownFailHealthCheckDuration, or 0].
     #[arg(long, env = "BRISTLECONE_SHUTDOWN_DELAY", value_name = "DURATION")]
-    shutdown_delay: Option<String>,
+    pub(super) shutdown_delay: Option<String>,
     /// Behave like a version whose highest feature level is N: a new cluster starts at N, and an upgrade cannot be
     /// finalized beyond N [default: the highest level of this version].
     #[arg(long, env = "BRISTLECONE_FEATURE_LEVEL_MAX", value_name = "N")]
@@ -117,58 +117,58 @@ pub(super) struct Settings {
         allow_hyphen_values = true,
         value_name = "TOKEN"
     )]
-    join_token: Option<Token>,
+    pub(super) join_token: Option<Token>,
     /// File with the join token. Reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_JOIN_TOKEN_FILE", value_name = "FILE")]
-    join_token_file: Option<PathBuf>,
+    pub(super) join_token_file: Option<PathBuf>,
     /// Turn on TLS between nodes with an external certificate: a PEM file with it and any intermediate certificates.
     /// Reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_PEER_CERT", value_name = "FILE")]
-    peer_cert: Option<PathBuf>,
+    pub(super) peer_cert: Option<PathBuf>,
     /// PEM file with the private key of --peer-cert. Reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_PEER_KEY", hide_env_values = true, value_name = "FILE")]
-    peer_key: Option<PathBuf>,
+    pub(super) peer_key: Option<PathBuf>,
     /// PEM file with the CAs of all nodes' certificates. Reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_PEER_CA", value_name = "FILE")]
-    peer_ca: Option<PathBuf>,
+    pub(super) peer_ca: Option<PathBuf>,
     /// DNS name or URI that every node's external certificate must have [default: bristlecone-peer].
     #[arg(long, env = "BRISTLECONE_PEER_NAME", value_name = "NAME")]
-    peer_name: Option<String>,
+    pub(super) peer_name: Option<String>,
     /// Log level: trace, debug, info, warn, error, off, or a list of filter directives [default: info].
     #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
-    log_level: Option<String>,
+    pub(super) log_level: Option<String>,
     /// File to append audit records to, as JSON lines. It is reopened on SIGHUP [default: the node's log, if
     /// authorization is on].
     #[arg(long, env = "BRISTLECONE_AUDIT_LOG", value_name = "FILE")]
-    audit_log: Option<PathBuf>,
+    pub(super) audit_log: Option<PathBuf>,
     /// Log format [default: pretty].
     #[arg(long, env = "BRISTLECONE_LOG_FORMAT", value_enum, value_name = "FORMAT")]
-    log_format: Option<LogFormat>,
+    pub(super) log_format: Option<LogFormat>,
     /// Set a dynamic configuration key, such as limit.blobSize.error=2097152. May be repeated.
     #[arg(long, env = "BRISTLECONE_SET", value_delimiter = ',', value_name = "KEY=VALUE")]
-    set: Option<Vec<String>>,
+    pub(super) set: Option<Vec<String>>,
     /// Dynamic configuration file in Temporal's YAML format. It overrides --set and is reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_DYNAMIC_CONFIG", value_name = "FILE")]
-    dynamic_config: Option<PathBuf>,
+    pub(super) dynamic_config: Option<PathBuf>,
     /// Directory with server.crt, server.key and optionally client-ca.crt. It replaces the flags for those files.
     #[arg(long, env = "BRISTLECONE_TLS_DIR", value_name = "DIR")]
-    tls_dir: Option<PathBuf>,
+    pub(super) tls_dir: Option<PathBuf>,
     /// PEM file with the certificate for the API and metrics ports, followed by any intermediate certificates.
     /// Reloaded when it changes [default: no TLS].
     #[arg(long, env = "BRISTLECONE_TLS_CERT", value_name = "FILE")]
-    tls_cert: Option<PathBuf>,
+    pub(super) tls_cert: Option<PathBuf>,
     /// PEM file with the certificate's private key. Reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_TLS_KEY", hide_env_values = true, value_name = "FILE")]
-    tls_key: Option<PathBuf>,
+    pub(super) tls_key: Option<PathBuf>,
     /// PEM file with the CAs that client certificates must chain to. Reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_TLS_CLIENT_CA", value_name = "FILE")]
-    tls_client_ca: Option<PathBuf>,
+    pub(super) tls_client_ca: Option<PathBuf>,
     /// Whether clients of the API port must present a certificate [default: optional].
     #[arg(long, env = "BRISTLECONE_TLS_CLIENT_AUTH", value_enum, value_name = "MODE")]
-    tls_client_auth: Option<ClientAuth>,
+    pub(super) tls_client_auth: Option<ClientAuth>,
     /// Oldest TLS version that clients may use [default: 1.3].
     #[arg(long, env = "BRISTLECONE_TLS_MIN_VERSION", value_enum, value_name = "VERSION")]
-    tls_min_version: Option<TlsVersion>,
+    pub(super) tls_min_version: Option<TlsVersion>,
     /// Serve the metrics port without TLS or authorization [default: false].
     #[arg(
         long,
@@ -189,12 +189,23 @@ pub(super) struct Settings {
         value_name = "BOOL",
         require_equals = true
     )]
-    insecure: Option<bool>,
+    pub(super) insecure: Option<bool>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum LogFormat {
+    /// Human-readable text.
+    #[default]
+    #[value(alias = "text")]
+    Pretty,
+    /// One JSON object per line.
+    Json,
 }
 
 impl Settings {
     /// Reads settings from a TOML file.
-    pub(super) fn from_file(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn from_file(path: &Path) -> anyhow::Result<Self> {
         let text = config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
         let parsed = toml::from_str(&text).map_err(|mut error| {
             // The message quotes the offending line, which must not reveal a token.
@@ -207,7 +218,7 @@ impl Settings {
     }
 
     /// Fills in each unset setting from `other`.
-    pub(super) fn or(self, other: Self) -> Self {
+    pub(crate) fn or(self, other: Self) -> Self {
         Self {
             data_dir: self.data_dir.or(other.data_dir),
             node_name: self.node_name.or(other.node_name),
@@ -251,12 +262,12 @@ impl Settings {
     }
 
     /// Removes and returns the values of `--set` and `--dynamic-config`.
-    pub(super) fn take_dynamic(&mut self) -> (Option<Vec<String>>, Option<PathBuf>) {
+    pub(crate) fn take_dynamic(&mut self) -> (Option<Vec<String>>, Option<PathBuf>) {
         (self.set.take(), self.dynamic_config.take())
     }
 
     /// Returns the values of `--auth-config` and `--admin-key-file`.
-    pub(super) fn auth_files(&self) -> (Option<&Path>, Option<&Path>) {
+    pub(crate) fn auth_files(&self) -> (Option<&Path>, Option<&Path>) {
         (self.auth_config.as_deref(), self.admin_key_file.as_deref())
     }
 
@@ -264,7 +275,7 @@ impl Settings {
     ///
     /// # Errors
     /// The settings are incomplete or conflict.
-    pub(super) fn tls_options(&self) -> anyhow::Result<Option<TlsOptions>> {
+    pub(crate) fn tls_options(&self) -> anyhow::Result<Option<TlsOptions>> {
         let Self { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version, .. } = self.clone();
         TlsFlags { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version }.into_options()
     }
@@ -273,20 +284,20 @@ impl Settings {
     ///
     /// # Errors
     /// The settings are incomplete or conflict.
-    pub(super) fn peer_tls_options(&self) -> anyhow::Result<Option<PeerTlsOptions>> {
+    pub(crate) fn peer_tls_options(&self) -> anyhow::Result<Option<PeerTlsOptions>> {
         let Self { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name, .. } = self.clone();
         PeerTlsFlags { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name }.into_options()
     }
 
-    pub(super) fn has_data_dir(&self) -> bool {
+    pub(crate) fn has_data_dir(&self) -> bool {
         self.data_dir.is_some()
     }
 
-    pub(super) fn log_level(&self) -> &str {
+    pub(crate) fn log_level(&self) -> &str {
         self.log_level.as_deref().unwrap_or(LOG_LEVEL_DEFAULT)
     }
 
-    pub(super) fn log_format(&self) -> LogFormat {
+    pub(crate) fn log_format(&self) -> LogFormat {
         self.log_format.unwrap_or_default()
     }
 
@@ -294,8 +305,16 @@ impl Settings {
     ///
     /// # Errors
     /// A setting is missing or invalid, or conflicts with another one.
-    pub(super) fn into_config(self) -> anyhow::Result<NodeConfig> {
-        let data_dir = self.data_dir.clone().context("--data-dir is required")?;
+    pub(crate) fn into_config(self) -> anyhow::Result<NodeConfig> {
+        ensure!(self.has_data_dir(), "--data-dir is required");
+        let config = self.resolve()?;
+        config.check_exposure()?;
+        Ok(config)
+    }
+
+    /// Does the work of [`Settings::into_config`], but allows an in-memory node, and leaves the check for unprotected
+    /// ports to a caller that may still add authorization.
+    pub(super) fn resolve(self) -> anyhow::Result<NodeConfig> {
         let listen = address("--listen", self.listen.as_deref().unwrap_or(LISTEN_DEFAULT))?;
         let internal_listen = match &self.internal_listen {
             Some(text) => address("--internal-listen", text)?,
@@ -322,8 +341,8 @@ impl Settings {
             Some("never") => None,
             Some(text) => Some(duration("--replace-after", text)?),
         };
-        let config = NodeConfig {
-            data_dir: Some(data_dir),
+        Ok(NodeConfig {
+            data_dir: self.data_dir,
             node_name: self.node_name.unwrap_or_default(),
             advertise: advertised_address("--advertise", self.advertise, listen)?,
             internal_advertise: advertised_address("--internal-advertise", internal_advertise, internal_listen)?,
@@ -355,9 +374,8 @@ impl Settings {
                 .map(|text| duration("--shutdown-delay", text))
                 .transpose()?,
             is_development: false,
-        };
-        config.check_exposure()?;
-        Ok(config)
+            is_embedded: false,
+        })
     }
 
     fn role(&self) -> anyhow::Result<Role> {
@@ -372,7 +390,7 @@ impl Settings {
 }
 
 /// Resolves HOST:PORT to the address to listen on.
-pub(super) fn address(flag: &str, text: &str) -> anyhow::Result<SocketAddr> {
+fn address(flag: &str, text: &str) -> anyhow::Result<SocketAddr> {
     let resolved = text.to_socket_addrs().map_err(|error| match error.kind() {
         std::io::ErrorKind::InvalidInput => anyhow::anyhow!("{flag} {text:?} is not HOST:PORT: {error}"),
         _ => anyhow::anyhow!("{flag} {text:?}: the name lookup failed: {error}"),

@@ -8,7 +8,7 @@ use crate::tls::{ClientAuth, TlsOptions, TlsVersion};
 
 /// The flags as `start-dev` has them. Those of `start` also come from variables and a file; see `settings.rs`.
 #[derive(Debug, clap::Args)]
-pub(super) struct TlsFlags {
+pub(crate) struct TlsFlags {
     /// Serve TLS with server.crt, server.key and, if it exists, client-ca.crt from this directory.
     #[arg(long, value_name = "DIR")]
     pub tls_dir: Option<PathBuf>,
@@ -34,7 +34,7 @@ impl TlsFlags {
     ///
     /// # Errors
     /// The flags conflict, or one of them would have no effect.
-    pub(super) fn into_options(self) -> anyhow::Result<Option<TlsOptions>> {
+    pub(crate) fn into_options(self) -> anyhow::Result<Option<TlsOptions>> {
         let Self { tls_dir, tls_cert, tls_key, mut tls_client_ca, tls_client_auth, tls_min_version } = self;
         let (cert, key) = match (tls_dir, tls_cert, tls_key) {
             (Some(dir), None, None) => {

@@ -12,7 +12,7 @@ use crate::transport::tls::token;
 /// The value of `--join-token`, which `Debug` hides.
 #[derive(Clone, Deserialize)]
 #[serde(transparent)]
-pub(super) struct Token(String);
+pub(crate) struct Token(String);
 
 /// The values of the flags with these names.
 #[derive(Debug)]
