@@ -68,7 +68,7 @@ pub(super) fn change(
         peer_credentials_change::Kind::CreateToken(token) => create_token(view, &mut credentials, token, now)?,
         peer_credentials_change::Kind::RevokeToken(id) => revoke_token(&mut credentials, id),
         peer_credentials_change::Kind::StartRotation(keep_tokens) => {
-            start_rotation(view, &mut credentials, keep_tokens)?
+            start_rotation(view, &mut credentials, keep_tokens)?;
         }
         peer_credentials_change::Kind::Report(report) => record_report(view, &mut credentials, report),
     }

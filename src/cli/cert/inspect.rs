@@ -32,7 +32,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     match args.output {
         Output::Table => print_line(all.map(|(path, info)| text(path, info, now)).collect::<Vec<_>>().join("\n\n")),
         Output::Json => {
-            print_line(format_args!("{:#}", all.map(|(path, info)| json(path, info, now)).collect::<Value>()))
+            print_line(format_args!("{:#}", all.map(|(path, info)| json(path, info, now)).collect::<Value>()));
         }
     }
     Ok(if found.iter().all(|(_, info)| status(info, now) == VALID) { Outcome::Done } else { Outcome::Unhealthy })

@@ -187,7 +187,7 @@ pub(super) mod tests {
         let reply = |node_id| StatusReply {
             node: Some(NodeStatus { node_id, ready: true, uptime, ..NodeStatus::default() }),
             groups: vec![group(META_GROUP, 2, node_id), group(META_GROUP + 1, 1, node_id)],
-            shards: Vec::new(),
+            ..StatusReply::default()
         };
         ClusterStatusResponse {
             cluster: Some(Cluster { replication_factor: 3, ..Cluster::default() }),
