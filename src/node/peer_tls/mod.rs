@@ -123,7 +123,7 @@ impl NodeTls {
     pub(super) async fn adopt(&self, startup: &Startup) -> anyhow::Result<()> {
         let Some(shared) = &self.0 else { return Ok(()) };
         let (cluster_id, node_id) = (startup.identity.cluster_id.clone(), startup.identity.node_id);
-        let mut keyring = Keyring { cluster_id, node_id, ..(*shared.keyring()).clone() };
+        let mut keyring = Keyring { cluster_id, node_id, ..shared.source.with_token(&shared.keyring()) };
         if let Some(certificate) = shared.external_certificate() {
             let named = named_node(&certificate)?.unwrap_or(node_id);
             ensure!(named == node_id, "the certificate in --peer-cert names node {named}, but this is node {node_id}");
@@ -202,7 +202,9 @@ impl Shared {
 impl State {
     fn credentials(&self, source: &Source, view: &MetaView, is_view_current: bool) -> Credentials {
         match source {
-            Source::BuiltIn(_) => builtin::credentials(&self.keyring, &self.issued, view, is_view_current),
+            Source::BuiltIn(_) => {
+                builtin::credentials(&source.with_token(&self.keyring), &self.issued, view, is_view_current)
+            }
             Source::External(credentials) => (*credentials.current()).clone(),
         }
     }
@@ -249,8 +251,7 @@ fn starting_keyring(dir: &DataDir, stored: Option<Keyring>, source: &Source) -> 
     // A node that leaves external certificates is in the same position as one that leaves plaintext.
     keyring.is_converted |= keyring.is_external && keyring.authority.is_none();
     keyring.is_external = source.is_external();
-    keyring.token = source.token().or(keyring.token);
-    Ok(keyring)
+    Ok(source.with_token(&keyring))
 }
 
 /// Returns the time in seconds since the Unix epoch.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow};
-use bristlecone_proto::record::JoinToken;
+use bristlecone_proto::record::{JoinToken, Keyring};
 use bristlecone_storage::runtime::Tasks;
 
 use crate::tls::reload::{Files, Reloadable};
@@ -108,11 +108,11 @@ impl Source {
         })
     }
 
-    /// Returns the configured join token.
-    pub(super) fn token(&self) -> Option<JoinToken> {
+    /// Returns `keyring` with the currently configured join token. Without one, the stored token stays in use.
+    pub(super) fn with_token(&self, keyring: &Keyring) -> Keyring {
         match self {
-            Self::BuiltIn(token) => token.as_ref().map(|token| (*token.current()).clone()),
-            Self::External(_) => None,
+            Self::BuiltIn(Some(token)) => Keyring { token: Some((*token.current()).clone()), ..keyring.clone() },
+            Self::BuiltIn(None) | Self::External(_) => keyring.clone(),
         }
     }
 

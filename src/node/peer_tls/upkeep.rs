@@ -99,9 +99,9 @@ pub(super) async fn maintain_keyring(shared: Arc<Shared>, meta: Meta, seeds: Vec
 
 /// Takes one step, if there is one to take. Returns whether there was.
 async fn take_step(shared: &Shared, meta: &Meta, seeds: &[String]) -> anyhow::Result<bool> {
-    let keyring = (*shared.keyring()).clone();
-    if let Some(token) = shared.source.token().filter(|token| keyring.token.as_ref() != Some(token)) {
-        shared.store(Keyring { token: Some(token), ..keyring }).await?;
+    let keyring = shared.source.with_token(&shared.keyring());
+    if keyring != *shared.keyring() {
+        shared.store(keyring).await?;
     } else if keyring.authority.is_none() {
         obtain_authority(shared, keyring, &meta.view(), seeds).await?;
     } else if rotation::next_step(&keyring, &meta.view()).is_some() {
