@@ -79,7 +79,7 @@ Created in {dir}:
 
 The server certificate is valid for {hosts} until {expiry}.
 
-Start the first node. On the others, replace --bootstrap with --join and advertise their own address:
+Start the first node. On the others, replace --bootstrap with --join FIRST_NODE:7234, and advertise their own name:
   bristlecone start --data-dir data --bootstrap --listen {listen}:7233 --advertise {address} \\
     --tls-dir {dir} --auth-config {dir}/auth.toml --admin-key-file {dir}/admin-key --join-token-file {dir}/join-token
 

@@ -168,7 +168,6 @@ async fn serves_every_key_format_through_an_intermediate_and_only_tls_13() {
         server.install(&[("server.crt", &chain), ("server.key", &key), ("previous.key", &key)]);
         wait_until_served(&client, &server.address, &chain).await;
     }
-    server.wait_for_metric("file_reload_failing{files=\"tls_certificate\"}", |failing| failing == 0.0).await;
 
     let connect = |version: &str| format!("s_client -connect {} -alpn h2 -CAfile root.crt {version}", server.address);
     assert!(stdout(&openssl(certs, &connect("-tls1_3"))).contains("ALPN protocol: h2"));

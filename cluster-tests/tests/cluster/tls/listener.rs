@@ -80,6 +80,7 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     open(&admin, address).await.expect_err("the CA was removed");
     let closures = "listener_connections_closed{port=\"api\",reason=\"client_certificate\"}";
     server.wait_for_metric(closures, |count| count >= 2.0).await;
+    server.wait_for_metric("file_reload_failing{files=\"tls_certificate\"}", |failing| failing == 1.0).await;
     open(&newcomer, address).await.expect("the other CA is still trusted");
 }
 
