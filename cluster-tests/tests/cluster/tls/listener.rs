@@ -87,8 +87,8 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     let mut server = Server::unstarted("tls-hostile");
-    // This leaves about 130 connections for the API, and 32 for the metrics.
-    server.node().open_files = Some(512);
+    // This leaves about 80 connections for the API, and 18 for the metrics.
+    server.node().open_files = Some(300);
     server.cluster.start_all();
     server.cluster.wait_healthy().await;
     let (client, address) = (server.certs.anonymous(), server.address.clone());
@@ -114,7 +114,7 @@ async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     assert!(server.node().log().matches("sent plaintext").count() < 6, "the warning is rate-limited");
 
     let mut stalled = Vec::new();
-    for bytes in [&hello[..0], &hello[..20], &hello].into_iter().cycle().take(300) {
+    for bytes in [&hello[..0], &hello[..20], &hello].into_iter().cycle().take(150) {
         stalled.push(attack(&address, bytes).await);
         stalled.push(attack(&metrics, bytes).await);
     }
