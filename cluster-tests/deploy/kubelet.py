@@ -24,11 +24,12 @@ from support import CHART, run, until
 
 UNITS = {"Mi": 1 << 20, "Gi": 1 << 30}
 # Replaces the two kubectl commands that need a kubelet's API. Instead of a forwarded port, clients use the Service.
+# `exec` retries, because a health check may run during an election.
 KUBECTL = """
 kubectl() {
   if [ "$1" = --namespace ]; then shift 2; fi
   case $1 in
-    exec) sh "$2.exec" "${@:4}" ;;
+    exec) for _ in {1..60}; do sh "$2.exec" "${@:4}" && return; sleep 0.5; done; return 1 ;;
     port-forward) ;;
     *) command kubectl --namespace "$HELM_NAMESPACE" "$@" ;;
   esac

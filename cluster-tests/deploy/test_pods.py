@@ -18,7 +18,6 @@ def procedure(heading):
 def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release, kubelet):
     notes = release.deploy({"extraArgs": ["--feature-level-max=0"]}).split("NOTES:")[1]
     release.wait_until_healthy(3)
-    kubelet.shell("\n".join(line for line in notes.splitlines() if line.startswith("  ")))
     with pytest.raises(CommandFailed, match="(?i)unauthenticated|unauthorized|credentials"):
         run(PROGRAM, "cluster", "status", "--address", release.address, f"--tls-ca-data={release.ca()}")
     cluster_id = release.cli("cluster", "status")["cluster_id"]
@@ -31,7 +30,8 @@ def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release,
         assert stopped == [("bristlecone-2", 0), ("bristlecone-1", 0), ("bristlecone-0", 0)]
         release.wait_until_healthy(3)
         assert release.cli("cluster", "upgrade", "status")["state"] == "ready"
-        kubelet.wait_until("the upgrade is finalized", lambda: kubelet.shell(finalize))
+        kubelet.shell(finalize)
+        kubelet.shell("\n".join(line for line in notes.splitlines() if line.startswith("  ")))
         load.wait_for_progress()
 
         kubelet.shell(*procedure("Replace a volume"))
