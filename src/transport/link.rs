@@ -23,7 +23,7 @@ use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::error::{Fault, PeerError};
 use super::frame::{Frame, Kind};
@@ -37,7 +37,7 @@ use super::peer_log::RejectionLog;
 use super::peer_state::PeerState;
 use super::peers::Change;
 use super::stream::{ConnectionError, FrameReader};
-use super::tls::PeerTls;
+use super::tls::{LINGER, PeerTls, WITHDRAWN};
 use crate::memory::Budget;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -254,6 +254,14 @@ impl Link {
             why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
             error = proof.withdrawn() => error,
         };
+        if error == WITHDRAWN && self.lane == Lane::Calls {
+            let finish = async {
+                writer.flush().await?;
+                writer.close().await;
+                Err::<(), _>(self.read_responses(&mut reader).await)
+            };
+            drop(timeout(LINGER, finish).await);
+        }
         match &error {
             ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {
                 self.context.rejections.log(&peer.address, Refusal::Unspecified, &error.to_string());

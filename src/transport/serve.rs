@@ -33,6 +33,7 @@ use super::outbox::{Item, Outbox, Payload};
 use super::peer_state::{LaneGuard, PeerState, Process};
 use super::peers::Peers;
 use super::stream::{ConnectionError, FrameReader};
+use super::tls::{LINGER, WITHDRAWN};
 use crate::listen::{FileBudget, Pool, State, Usage};
 use crate::memory::{self, CallMemory, LARGE_BYTES, Priority};
 
@@ -126,6 +127,10 @@ async fn serve_connection(
         error = superseded => error,
         error = proof.withdrawn() => error,
     };
+    if error == WITHDRAWN && lane == Lane::Calls && peer_state.is_some() {
+        writer.close().await;
+        drop(tokio::time::timeout(LINGER, session.read_last_notices(&mut reader)).await);
+    }
     match &error {
         ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {
             context.rejections.log(&address, Refusal::Unspecified, &error.to_string());
@@ -192,6 +197,16 @@ impl Session<'_> {
                     raft_responses.extend(self.handle_raft(call, payload));
                 }
                 _ => return ConnectionError::UnexpectedFrame(kind),
+            }
+        }
+    }
+
+    /// Dispatches notices until the peer closes the connection. It may no longer be a member, so it gets nothing else.
+    async fn read_last_notices(&self, reader: &mut FrameReader) -> Result<(), ConnectionError> {
+        loop {
+            let frame = reader.next().await?;
+            if frame.kind == Kind::Notice {
+                self.handle_notice(frame.payload)?;
             }
         }
     }

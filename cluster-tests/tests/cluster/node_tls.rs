@@ -114,17 +114,12 @@ async fn intruders_learn_nothing_and_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
-    let (mut cluster, token) = (Cluster::empty("node-tls-rotation"), generate_token());
-    let locations = [Location::local(), Location::local(), Location::local()];
-    let seeds: Vec<String> = locations.iter().map(|location| location.internal.clone()).collect();
-    for location in locations {
-        cluster.create(location, StartMode::Join { seeds: seeds.clone() });
-    }
+    let (mut cluster, token) = (three_nodes("node-tls-rotation"), generate_token());
     let token_file = cluster.node(1).dir.with_file_name("join-token");
     fs::write(&token_file, format!("{token}\n")).expect("written");
     let clocks = [1, 2, 3].map(|number| {
         let node = cluster.node(number);
-        node.flags = vec!["--bootstrap-expect=3".into(), format!("--join-token-file={}", token_file.display())];
+        node.flags.push(format!("--join-token-file={}", token_file.display()));
         ClockSkew::install(node)
     });
     cluster.start_all();
@@ -146,16 +141,16 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     // Node 3 is compromised. A rotation waits for it, and from the start accepts only the members' own keys.
     let (stolen, victim) = (Stolen::from(cluster.node(3)), cluster.id_of(2).await);
     cluster.node(3).kill();
-    let name = stolen.server_name();
+    let (address, name) = (cluster.node(1).location.internal.clone(), stolen.server_name());
     start_rotation(&cluster, &[]).await;
     let is_pinned = |node: &Value| node["name"] == "n3" || node["rotation_stage"] == "pinned";
     wait_nodes(&cluster, "pinned keys", is_pinned).await;
     for node_id in [victim, 9] {
-        assert_verdict(&seeds[0], &name, Some(&stolen.forge(node_id, |_| {})), verdict::WRONG_KEY).await;
+        assert_verdict(&address, &name, Some(&stolen.forge(node_id, |_| {})), verdict::WRONG_KEY).await;
     }
     wait_cli_success(&cluster, 1, &["remove", "n3"]).await;
     wait_rotated(&cluster, &name).await;
-    assert_verdict(&seeds[0], &name, Some(&stolen.forge(victim, |_| {})), verdict::NO_CREDENTIALS).await;
+    assert_verdict(&address, &name, Some(&stolen.forge(victim, |_| {})), verdict::NO_CREDENTIALS).await;
     cluster.node(3).wipe();
     cluster.node(3).start().expect("spawned");
     wait_log(cluster.node(3), WRONG_TOKEN).await;
@@ -178,7 +173,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_plaintext_cluster_at_level_zero_turns_tls_on_and_off() {
-    let mut cluster = Cluster::unstarted("node-tls-convert", 3);
+    let mut cluster = three_nodes("node-tls-convert");
     set_flags(&mut cluster, "--feature-level-max=0");
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -230,12 +225,34 @@ async fn a_development_directory_grows_into_a_cluster_with_tls() {
     wait_nodes(&cluster, "TLS", |node| node["tls"] == "built-in").await;
     Api::new(&[cluster.address(2)]).describe("before").await.expect("the workflow is still there");
 
+    // A copy of a data directory holds all of its keys, and is still recognized as a copy.
+    let (original, copy) = (cluster.node(2).data_dir(), cluster.node(2).dir.join("copy"));
+    cluster.node(2).kill();
+    assert!(Command::new("cp").arg("-a").args([&original, &copy]).status().expect("run cp").success());
+    cluster.node(2).start().expect("spawned");
+    wait_nodes(&cluster, "a restart", |node| node["tls"] == "built-in").await;
+    let third = cluster.create(Location::local(), StartMode::Unjoined);
+    cluster.node(third).set_data_dir(copy);
+    cluster.node(third).start().expect("spawned");
+    wait_log(cluster.node(third), "cannot run as node 2").await;
+
     // A member can tell a node with an empty disk that it is expected, which keeps it from serving a second cluster.
     let first = cluster.node(1);
     first.kill();
     first.wipe();
     first.start().expect("spawned");
     wait_log(first, "is expected at this address").await;
+}
+
+/// Creates three nodes that will form a cluster together.
+fn three_nodes(name: &str) -> Cluster {
+    let (mut cluster, locations) = (Cluster::empty(name), [(); 3].map(|()| Location::local()));
+    let seeds: Vec<String> = locations.iter().map(|location| location.internal.clone()).collect();
+    for location in locations {
+        cluster.create(location, StartMode::Join { seeds: seeds.clone() });
+    }
+    set_flags(&mut cluster, "--bootstrap-expect=3");
+    cluster
 }
 
 fn generate_token() -> String {

@@ -59,6 +59,17 @@ over_both!(members_exchange_large_messages_until_the_ca_is_dropped, async |net: 
     assert!(matches!(held.await, Err(PeerError::Lost(_))));
 });
 
+#[tokio::test(start_paused = true)]
+async fn dropping_a_ca_loses_no_notice_that_was_written() {
+    let (net, ca) = (Net::Model(Model::new(7)), authority::create().expect("a CA"));
+    let ((one, _), (two, tls)) = (start(&net, 1, member(&ca, 1, &[])).await, start(&net, 2, member(&ca, 2, &[])).await);
+    one.add_peer(&two).ask(2, "connect").await.expect("served");
+    tls.update(member(&authority::create().expect("a CA"), 2, &[]));
+    one.peers.notify(2, hint(1)).expect("queued");
+    let mut notices = two.handler.notices.subscribe();
+    timeout(TIMEOUT, notices.wait_for(|notices| *notices == [1])).await.expect("delivered").expect("the handler lives");
+}
+
 over_both!(the_certificate_must_be_for_the_node_that_was_dialled, async |net: Net| {
     let ca = authority::create().expect("a CA");
     let (one, _) = start(&net, 1, member(&ca, 1, &[])).await;

@@ -34,7 +34,7 @@ use tokio::time::{Instant, timeout};
 
 pub use credentials::{Credentials, Trust, named_node};
 pub use proof::PeerCredential;
-pub(super) use proof::Proof;
+pub(super) use proof::{LINGER, Proof, WITHDRAWN};
 
 use super::link::Context;
 use super::network::ByteStream;

@@ -1,6 +1,7 @@
 //! How the peer of a connection was authenticated, and what follows from that for the rest of the connection's life.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bristlecone_proto::node::Hello;
 use bytes::Bytes;
@@ -10,6 +11,13 @@ use super::authority::cluster_digest;
 use super::credentials::{Names, key_digest};
 use super::{Credentials, PeerTls, Side, count_failure};
 use crate::transport::stream::ConnectionError;
+
+/// Why a connection ends after a change of this node's credentials.
+pub(in crate::transport) const WITHDRAWN: ConnectionError =
+    ConnectionError::Superseded("the peer's CA, key or join token is no longer accepted");
+/// How long such a connection may take to deliver the notices that are already on their way. A CA rotation ends healthy
+/// connections, and a lost task delivery would stall its activity until it times out.
+pub(in crate::transport) const LINGER: Duration = Duration::from_millis(500);
 
 /// What a peer authenticated with. It holds no secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -83,12 +91,12 @@ impl Proof {
         Arc::new(PeerCredential { key: evidence.chain.first().map(key_digest).unwrap_or_default(), token_id })
     }
 
-    /// Waits until this node's credentials no longer accept the peer.
+    /// Waits until this node's credentials no longer accept the peer, and returns [`WITHDRAWN`].
     pub(in crate::transport) async fn withdrawn(&self) -> ConnectionError {
         let Self::Tls(evidence) = self else { return std::future::pending().await };
         // Cannot fail: the sender lives in `evidence`.
         drop(evidence.tls.credentials.subscribe().wait_for(|credentials| !evidence.satisfies(credentials)).await);
-        ConnectionError::Superseded("the peer's CA, key or join token is no longer accepted")
+        WITHDRAWN
     }
 
     fn basis(&self) -> Option<&Basis> {

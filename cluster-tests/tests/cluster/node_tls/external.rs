@@ -7,6 +7,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair,
 use rustix::process::Signal;
 
 use super::*;
+use crate::stdout;
 
 const NAME: &str = "bristlecone-peer";
 
@@ -51,18 +52,22 @@ fn naming_node(node_id: u64) -> impl FnOnce(&mut CertificateParams) {
     move |params| params.subject_alt_names.push(SanType::URI(uri))
 }
 
+fn server_only(params: &mut CertificateParams) {
+    params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+}
+
 fn expired(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2020, 1, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_and_cas_are_replaced_under_load() {
-    let mut cluster = Cluster::unstarted("node-tls-external", 3);
+    let mut cluster = three_nodes("node-tls-external");
     let (dir, old, new) = (cluster.node(1).dir.join("secret"), Ca::new(), Ca::new());
     let first = old.issue(NAME, |_| {});
     mount(&dir, &first, &[&old]);
     for number in 1..=3 {
-        cluster.node(number).flags = flags(&dir);
+        cluster.node(number).flags.extend(flags(&dir));
     }
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -99,6 +104,7 @@ async fn certificates_and_cas_are_replaced_under_load() {
     cluster.kill_all();
     for (pair, message) in [
         (new.issue("billing", |_| {}), "lacks the subject alternative name bristlecone-peer"),
+        (new.issue(NAME, server_only), "allow both serverAuth and clientAuth"),
         (new.issue(NAME, expired), "expired at 2020-01-01"),
         (new.issue(NAME, naming_node(2)), "names node 2, but this is node 1"),
         (first, "is not from a CA in --peer-ca"),
@@ -106,6 +112,8 @@ async fn certificates_and_cas_are_replaced_under_load() {
         mount(&dir, &pair, &[&new]);
         assert_start_fails(cluster.node(1), message).await;
     }
+    let validated = Command::new(server_binary()).args(["config", "validate"]).args(flags(&dir)).output();
+    assert!(stdout(&validated.expect("run the CLI")).contains("is not from a CA in --peer-ca"));
     cluster.node(1).flags.clear();
     assert_start_fails(cluster.node(1), "does not fall back to plaintext").await;
 }
