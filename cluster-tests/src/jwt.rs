@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 pub const ISSUER: &str = "https://issuer.test";
 /// The `aud` claim of all minted tokens.
 pub const AUDIENCE: &str = "bristlecone";
+/// What precedes an Ed25519 private key in version 1 of PKCS#8 (RFC 8410), which jsonwebtoken needs and rcgen lacks.
+const ED25519_PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// An issuer whose key set is a file.
 #[derive(Debug)]
@@ -60,12 +62,13 @@ pub struct SigningKey {
 }
 
 impl SigningKey {
-    /// Generates a key for ES256 or ES384. Panics for any other algorithm.
+    /// Generates a key for ES256, ES384 or EdDSA. Panics for any other algorithm.
     pub fn generate(id: &str, algorithm: Algorithm) -> Self {
         let der = |kind| rcgen::KeyPair::generate_for(kind).expect("generate a key").serialize_der();
         let key = match algorithm {
             Algorithm::ES256 => EncodingKey::from_ec_der(&der(&rcgen::PKCS_ECDSA_P256_SHA256)),
             Algorithm::ES384 => EncodingKey::from_ec_der(&der(&rcgen::PKCS_ECDSA_P384_SHA384)),
+            Algorithm::EdDSA => EncodingKey::from_ed_der(&[ED25519_PKCS8_PREFIX, &rand::random::<[u8; 32]>()].concat()),
             other => panic!("cannot generate a key for {other:?}"),
         };
         Self { id: id.to_string(), algorithm, key }

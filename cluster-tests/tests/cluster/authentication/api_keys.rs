@@ -2,12 +2,16 @@
 
 use std::process::Output;
 
+use bristlecone_cluster_tests::raw::Raw;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, RegisterNamespaceRequest};
+use bytes::Bytes;
+use prost::Message;
 use serde_json::Value;
+use tonic::client::Grpc;
 use tonic::{Code, Request, Status};
 
 use super::{Client, WAIT, random_key, write};
@@ -38,10 +42,13 @@ async fn keys_work_on_every_node_until_they_are_revoked_or_expire() {
     operator.fails("key create k --cluster --role read --ttl 0", "lifetime must be between").await;
     operator.fails("key revoke 0000000000000000", "there is no API key").await;
 
-    // The key does not follow the name to a new namespace.
+    // The key does not follow the name to a new namespace, not even in a call that was authenticated earlier.
     describe(&clients[0], "orders", &worker).await.expect("allowed");
-    operator.delete("orders").await;
-    operator.register("orders").await;
+    let replace = async {
+        operator.delete("orders").await;
+        operator.register("orders").await;
+    };
+    describe_after(&clients[0], "orders", &worker, replace).await.expect_err("it is another namespace");
     assert_eq!(describe(&clients[0], "orders", &worker).await, Err(Code::PermissionDenied));
 
     // Node 3 misses one key's revocation and another key's creation.
@@ -50,7 +57,8 @@ async fn keys_work_on_every_node_until_they_are_revoked_or_expire() {
     operator.succeeds(&format!("key revoke {worker}")).await;
     let late = operator.create("late --cluster --role admin").await;
     cluster.node(3).start().expect("started");
-    for client in clients.iter().rev() {
+    clients[2].denies(&worker, "was revoked").await;
+    for client in &clients {
         client.until_rejected(&worker, Code::PermissionDenied, "was revoked").await;
         assert_eq!(client.accepts(&late).await, ["temporal-system:admin"]);
     }
@@ -71,10 +79,11 @@ async fn keys_work_on_every_node_until_they_are_revoked_or_expire() {
 }
 
 fn check_list(keys: &Value) {
-    let field = |name: &str| keys.as_array().expect("a list").iter().map(|key| key[name].clone()).collect::<Vec<_>>();
-    assert_eq!(field("name"), ["brief", "worker", "late"]);
-    assert_eq!(field("state"), ["expired", "revoked", "active"]);
-    assert_eq!(field("created_by"), ["admin-key:line-1"; 3]);
+    for (name, state) in [("brief", "expired"), ("worker", "revoked"), ("late", "active")] {
+        // A command that timed out and was run again may have left an earlier key with the same name.
+        let key = keys.as_array().expect("a list").iter().rfind(|key| key["name"] == name).expect("listed");
+        assert!(key["state"] == state && key["created_by"] == "admin-key:line-1", "{key}");
+    }
 }
 
 /// Starts three nodes, and returns them with their admin key.
@@ -167,6 +176,26 @@ async fn describe(client: &Client, namespace: &str, key: &str) -> Result<(), Cod
         }
     })
     .await
+}
+
+/// Sends the headers of a `DescribeNamespace` call at once, and its request after `meanwhile`.
+async fn describe_after(
+    client: &Client,
+    namespace: &str,
+    key: &str,
+    meanwhile: impl Future<Output = ()>,
+) -> Result<(), Status> {
+    let (release, released) = futures::channel::mpsc::unbounded();
+    let mut grpc = Grpc::new(client.0.clone());
+    grpc.ready().await.expect("connected");
+    let path = "/temporal.api.workflowservice.v1.WorkflowService/DescribeNamespace".parse().expect("a path");
+    let send = async move {
+        meanwhile.await;
+        let message = DescribeNamespaceRequest { namespace: namespace.into(), ..Default::default() };
+        // The node may already have given up on the call.
+        drop(release.unbounded_send(Bytes::from(message.encode_to_vec())));
+    };
+    tokio::join!(grpc.client_streaming(with_key(released, key), path, Raw), send).0.map(drop)
 }
 
 /// Treats `repeated`, the code that a retry of a successful call returns, as success.

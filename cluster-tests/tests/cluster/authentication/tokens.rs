@@ -4,7 +4,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bristlecone_cluster_tests::jwt::{AUDIENCE, ISSUER, SigningKey, TokenIssuer, claims};
+use bristlecone_cluster_tests::jwt::{AUDIENCE, ISSUER, SigningKey, TokenIssuer, claims, key_set};
 use bristlecone_cluster_tests::until;
 use futures::future::join_all;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, get_current_timestamp};
@@ -24,14 +24,15 @@ async fn only_valid_tokens_are_accepted_and_each_denial_has_a_reason() {
     let other_key = SigningKey::generate("other", Algorithm::ES384);
     let unusable = SigningKey::generate("unusable", Algorithm::ES256);
     write(server.path("auth/jwks.json"), &mixed_key_set(&issuer.key, &unusable));
-    write(server.path("other.json"), &json!({ "keys": [other_key.jwk()] }).to_string());
+    let edwards = SigningKey::generate("edwards", Algorithm::EdDSA);
+    write(server.path("other.json"), &key_set(&[&other_key, &edwards]));
     let config = format!(
         "{}algorithms = ['ES256', 'RS256', 'EdDSA']
         [[jwt]]
         issuer = '{OTHER_ISSUER}'
         audience = ['unused', '{AUDIENCE}']
         jwks-uris = ['file://{}']
-        algorithms = ['ES256', 'ES384']
+        algorithms = ['ES256', 'ES384', 'EdDSA']
         clock-leeway = '0s'
         permissions-claim = '/realm/roles'
         permissions-regex = '^(?P<role>[a-z]+)@(?P<namespace>.+)$'",
@@ -42,6 +43,7 @@ async fn only_valid_tokens_are_accepted_and_each_denial_has_a_reason() {
     let client = server.start(&["--auth-config", &issuer.config_path().display().to_string()]);
 
     check_permissions(&client, &issuer, &other_key).await;
+    client.accepts(&edwards.sign(&claims(OTHER_ISSUER, "me", &[]))).await;
     let corpus =
         [malformed(&issuer.key), bad_claims(&issuer.key), bad_keys(&issuer.key, &other_key, &unusable)].concat();
     assert!(corpus.len() >= 30);
