@@ -73,7 +73,8 @@ impl Rpc {
             ("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo"),
             ("grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo"),
         ];
-        let standard = standard.map(|(service, name)| Self { service: service.into(), method: name.into(), input: None });
+        let standard =
+            standard.map(|(service, name)| Self { service: service.into(), method: name.into(), input: None });
         let mut all: Vec<_> = described.chain(standard).collect();
         // The namespace must exist for all other calls.
         all.sort_by_key(|rpc| ["DeprecateNamespace", "DeleteNamespace"].iter().position(|last| rpc.method == *last));
@@ -98,7 +99,8 @@ async fn every_rpc_admits_exactly_the_expected_roles() {
     let port = free_port();
     let mut secured = Secured::unstarted("role-matrix", 1, &["--metrics-port", &port.to_string()]);
     secured.start().await;
-    let clients = CALLERS.map(|caller| caller.map_or_else(|| secured.anonymous(1), |role| secured.client(1, role, &[role])));
+    let clients =
+        CALLERS.map(|caller| caller.map_or_else(|| secured.anonymous(1), |role| secured.client(1, role, &[role])));
     let stranger = secured.client(1, "stranger", &["bank:admin"]);
     let (rpcs, mut wrong) = (Rpc::all(), Vec::new());
     assert!(rpcs.len() > 150, "only {} RPCs were found", rpcs.len());
@@ -139,10 +141,13 @@ async fn metrics_status(port: u16, client: &Client) -> String {
 
 async fn denials_say_what_is_missing(secured: &Secured) {
     let reason = secured.client(1, "worker", &["bank:worker"]).denied(&start(BANK, "w")).await;
-    assert!(reason.contains("needs the write role in namespace \"bank\"") && reason.contains("worker role"), "{reason}");
+    assert!(
+        reason.contains("needs the write role in namespace \"bank\"") && reason.contains("worker role"),
+        "{reason}"
+    );
     assert!(secured.anonymous(1).denied(&describe(BANK)).await.contains("no credentials"));
     let token = secured.issuer.token("admin", &["bank:admin"]);
-    let status = secured.cluster.cli(1, &["status", "--api-key", &token]);
+    let status = secured.cluster.cli(1, &["status", "--tls=false", "--api-key", &token]);
     crate::assert_error(&status, "needs the read role for the whole cluster (temporal-system:read)");
 
     let impostor = Client { token: Some("invalid".into()), ..secured.anonymous(1) };
