@@ -26,7 +26,7 @@ use super::discovery::Applicant;
 use super::founding::default_name;
 use crate::frontend::admin_service::{Admin, remove_node};
 use crate::metadata::feature_level::reported_by;
-use crate::metadata::{Meta, MetaView};
+use crate::metadata::{META_GROUP, Meta, MetaView};
 use crate::routing::PeerHandler;
 use crate::transport::{Handler, Lane, PeerIdentity, Peers};
 
@@ -118,6 +118,9 @@ impl Gatekeeper {
         }
         if !view.is_initialized() {
             return Some(unavailable("it has a cluster, but not the cluster's metadata yet".to_string()));
+        }
+        if let Err(lost) = self.meta.lost_quorums().check(META_GROUP) {
+            return Some(response::Kind::Failed(lost));
         }
         let joining = join.member.as_ref()?;
         // The metadata rejects such a node, so it must not replace a member first.

@@ -475,7 +475,7 @@ async fn reconcile_placement(ctx: Arc<ReconcilerContext>) {
     let mut ticker = interval(PASS_INTERVAL);
     loop {
         ticker.tick().await;
-        if !ctx.meta.group().leadership().borrow().is_local {
+        if !ctx.meta.group().leadership().borrow().is_local || ctx.meta.lost_quorums().contains(META_GROUP) {
             continue;
         }
         let view = ctx.meta.view();

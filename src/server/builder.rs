@@ -15,7 +15,7 @@ use super::settings::Settings;
 use super::{Error, Server};
 use crate::auth::{AuthOptions, Authorizer, ClaimMapper, ClaimMapperWrapper};
 use crate::node::{NodeConfig, PeerTlsOptions, Role};
-use crate::tls::TlsOptions;
+use crate::tls::{ClientAuth, TlsOptions};
 
 /// The CLI's default is all the memory that the process may use, which would leave none for the application.
 const MEMORY_LIMIT_DEFAULT: &str = "1GiB";
@@ -132,7 +132,9 @@ impl ServerBuilder {
     pub fn tls(self, options: TlsOptions) -> Self {
         self.with(|settings| {
             (settings.tls_cert, settings.tls_key) = (Some(options.cert), Some(options.key));
-            settings.tls_client_auth = options.client_ca.is_some().then_some(options.client_auth);
+            // `Required` is passed on even without a CA, so that validation rejects it.
+            let applies = options.client_ca.is_some() || options.client_auth == ClientAuth::Required;
+            settings.tls_client_auth = applies.then_some(options.client_auth);
             settings.tls_client_ca = options.client_ca;
             settings.tls_min_version = Some(options.min_version);
         })

@@ -17,11 +17,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
-use super::{Error, Server, ServerBuilder, ServerInfo};
+use super::{Error, Server, ServerInfo};
 use crate::auth::{AuthError, ClaimMapper, ClaimMapperWrapper, Claims, Credentials, Roles};
 use crate::in_flight::wait_until;
 use crate::node::{self, NodeConfig, PeerTlsOptions, Resources};
 use crate::tls::client::{ApiKey, ClientTls, Connector, Trust};
+use crate::tls::{ClientAuth, TlsOptions, TlsVersion};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -150,7 +151,7 @@ async fn serves_tls_with_a_wrapped_claim_mapper_and_a_configuration_file() {
     }
     let builder = Server::builder().in_memory().listen("127.0.0.1:0").config_file(dir.path().join("node.toml"));
     let builder = builder.tls_dir(dir.path()).admin_key_file(dir.path().join("admin.key")).wrap_claim_mapper(Guest);
-    let server = builder.namespace("shop").start().unwrap();
+    let server = builder.namespace("shop").shutdown_delay(Duration::from_millis(1)).start().unwrap();
     let info = within(server.ready()).await.unwrap();
     assert_eq!(info.node_name, "file");
 
@@ -174,7 +175,10 @@ async fn rejects_what_the_command_line_rejects() {
     std::fs::write(&file, "log-level = 'debug'").unwrap();
     let memory = || Server::builder().in_memory();
     let exposed = || memory().listen("192.0.2.1:7233").internal_listen("127.0.0.1:0");
-    let cases: [(ServerBuilder, &str); 10] = [
+    let (cert, key, client_auth) = ("c".into(), "k".into(), ClientAuth::Required);
+    let without_ca = TlsOptions { cert, key, client_ca: None, client_auth, min_version: TlsVersion::default() };
+    let cases = [
+        (memory().tls(without_ca), "needs CAs"),
         (Server::builder(), "either a data directory or in_memory"),
         (memory().data_dir(dir.path()), "not both"),
         (memory().join(["127.0.0.1:1"]), "give it a data directory"),

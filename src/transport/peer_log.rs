@@ -96,7 +96,7 @@ impl OutageLog {
     ) {
         let milestone = {
             let mut dials = self.state.lock();
-            dials.last_error = error.to_string();
+            dials.last_error = if let PeerError::Unreachable(why) = error { why.clone() } else { error.to_string() };
             dials.record_failure(is_expected_up, started, cause)
         };
         match (milestone, cause) {

@@ -363,7 +363,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     cluster.node(2).kill();
     until("the reason for not being ready", TIMEOUT, || async {
         let answer = format!("{:?}", get(ports[2], "/readyz").await);
-        if answer.contains("not in contact with a quorum") { Ok(()) } else { Err(answer) }
+        if answer.contains("quorum lost") { Ok(()) } else { Err(answer) }
     })
     .await;
     assert!(cluster.node(3).stop().await.success());
