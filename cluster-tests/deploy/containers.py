@@ -12,6 +12,8 @@ from pathlib import Path
 from support import run, until
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+# This process's address on the bridge.
+GATEWAY = "10.77.0.1"
 
 
 class Network:
@@ -24,7 +26,7 @@ class Network:
         self.publish({})
         run("mount", "--bind", self.hosts, "/etc/hosts")
         run("ip", "link", "add", "bridge0", "address", "02:00:00:00:00:01", "type", "bridge")
-        run("ip", "address", "add", "10.77.0.1/24", "dev", "bridge0")
+        run("ip", "address", "add", f"{GATEWAY}/24", "dev", "bridge0")
         run("ip", "link", "set", "bridge0", "up")
         Path("/run/netns").mkdir(exist_ok=True)
         run("mount", "-t", "tmpfs", "tmpfs", "/run/netns")
@@ -33,24 +35,10 @@ class Network:
         """Creates a network namespace with an address that was never used before. The address is also its name."""
         number = next(self.numbers)
         address = f"10.77.0.{number}"
-        run("ip", "netns", "add", address)
-        run(
-            "ip",
-            "link",
-            "add",
-            f"veth{number}",
-            "up",
-            "master",
-            "bridge0",
-            "type",
-            "veth",
-            "peer",
-            "eth0",
-            "netns",
-            address,
-        )
+        outside = f"netns add {address}\nlink add veth{number} up master bridge0 type veth peer eth0 netns {address}\n"
         inside = f"address add {address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n"
-        run("ip", "-netns", address, "-batch", "-", input=inside)
+        run("ip", "-batch", "-", input=outside)
+        run("ip", "-netns", address, "-batch", "-", input=f"{inside}route add default via {GATEWAY}\n")
         return address
 
     def detach(self, address):

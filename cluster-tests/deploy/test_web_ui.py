@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from containers import Image
+from containers import GATEWAY, Image
 from control_plane import http_client
 from support import run
 
 pytestmark = pytest.mark.full
 
-ISSUER = "http://10.77.0.1:8000"
+ISSUER = f"http://{GATEWAY}:8000"
 SINGLE_NODE = {"replicas": 1, "bootstrap": {"expect": 1, "replicationFactor": 1}}
 
 
@@ -53,7 +53,7 @@ def issue_token(network, tmp_path):
         return f"{text}.{encode(signature)}"
 
     handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=public)
-    with http.server.ThreadingHTTPServer(("10.77.0.1", 8000), handler) as server:
+    with http.server.ThreadingHTTPServer((GATEWAY, 8000), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield issue
         server.shutdown()
