@@ -158,6 +158,10 @@ def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
     namespace.deploy("bristlecone", {"replicas": 5, **reloaded})
     assert (secrets(), template()) == (expected, first_template)
 
+    for values, message in [({"bootstrap": {"shards": 8}}, "was fixed"), ({"insecure": True}, "replicas=0")]:
+        with pytest.raises(CommandFailed, match=message):
+            namespace.deploy("bristlecone", values)
+
     # The API server rejects this if a version is part of an immutable field. The new name needs a new certificate.
     run("helm", "package", CHART, "--version=9.0.0+build", "--app-version=9.0.0", "--destination", tmp_path)
     namespace.deploy("bristlecone", {"tls": {"extraDnsNames": ["lb.test"]}}, tmp_path / "bristlecone-9.0.0+build.tgz")

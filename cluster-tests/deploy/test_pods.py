@@ -37,7 +37,7 @@ def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release,
         kubelet.shell(*procedure("Replace a volume"))
         status = release.wait_until_healthy(3)
         assert status["cluster_id"] == cluster_id
-        assert [node["state"] for node in status["nodes"] if node["name"] == "bristlecone-0"] == ["removed", "active"]
+        assert [node["name"] for node in status["nodes"] if node["state"] == "removed"] == ["bristlecone-0"]
     assert not any(pod.restarts for pod in [*kubelet.deleted, *kubelet.pods.values()])
 
 
@@ -104,6 +104,7 @@ def test_settings_and_secrets_change_without_a_restart(release, kubelet, namespa
         identity = [f"--tls-cert-path={admin}.crt", f"--tls-key-path={admin}.key"]
         assert not accepts(hosts[0], *identity)
         values["auth"] = {"certificate": [{"common-name": "admin", "permissions": ["temporal-system:admin"]}]}
+        values["auth"]["apiKeys"] = {"max-staleness": "5m"}
         values["dynamicConfig"] = {"limit.maxIDLength": [{"value": 100}]}
         release.deploy(values)
         wait_on_all_pods("the client certificate has a role", lambda host: accepts(host, *identity))
@@ -184,7 +185,7 @@ def node_certificate(directory):
 
 
 @pytest.mark.full
-def test_a_single_insecure_node_grows(release, kubelet):
+def test_a_single_insecure_node_grows_and_is_secured(release, kubelet):
     release.deploy({"insecure": True, "replicas": 1, "bootstrap": {"expect": 1}})
     kubelet.shell("kubectl rollout status statefulset/bristlecone")
     kubelet.wait_until("the node serves", lambda: run(PROGRAM, "cluster", "members", "--address", release.address))
@@ -192,3 +193,16 @@ def test_a_single_insecure_node_grows(release, kubelet):
         release.deploy({"insecure": True})
         kubelet.shell("kubectl rollout status statefulset/bristlecone")
         release.wait_until_healthy(3)
+
+    cluster_id = release.cli("cluster", "status")["cluster_id"]
+    release.deploy({"insecure": True, "replicas": 0})
+    kubelet.wait_until("all pods are gone", lambda: not kubelet.pods)
+    release.deploy({})
+    assert release.wait_until_healthy(3)["cluster_id"] == cluster_id
+
+    old_ca = release.ca()
+    kubelet.shell("kubectl delete secret bristlecone-ca")
+    release.deploy({})
+    assert release.ca() != old_ca
+    members = [PROGRAM, "cluster", "members", "--address", release.address, "--api-key", release.admin_key()]
+    kubelet.wait_until("the new CA is in use", lambda: run(*members, f"--tls-ca-data={release.ca()}"))

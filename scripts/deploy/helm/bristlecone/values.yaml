@@ -61,13 +61,15 @@ nodeTls:
 auth:
   # A Secret whose `key` has admin keys of at least 32 characters, one per line. By default, Helm generates one.
   existingAdminKeySecret: ""
-  # The [[jwt]] and [[certificate]] tables of docs/authentication.md. Changes need no restart.
+  # The [[jwt]], [[certificate]] and [api-keys] tables of docs/authentication.md. Changes need no restart.
   jwt: []
   # - issuer: https://login.example.com/realms/main
   #   audience: bristlecone
   certificate: []
   # - common-name: orders-worker
   #   permissions: ["orders:write"]
+  apiKeys: {}
+  #  max-staleness: 1m
 
 # Temporal's dynamic configuration (docs/dynamic-config.md). Changes need no restart.
 dynamicConfig: {}

@@ -7,7 +7,8 @@ data:
     {{- toYaml .Values.dynamicConfig | nindent 4 }}
   {{- if not .Values.insecure }}
   auth.toml: |
-    # Rendered from the values auth.jwt and auth.certificate.
+    # Rendered from the values under `auth`.
     {{- with .Values.auth.jwt }}{{ toToml (dict "jwt" .) | nindent 4 }}{{ end }}
     {{- with .Values.auth.certificate }}{{ toToml (dict "certificate" .) | nindent 4 }}{{ end }}
+    {{- with .Values.auth.apiKeys }}{{ toToml (dict "api-keys" .) | nindent 4 }}{{ end }}
   {{- end }}

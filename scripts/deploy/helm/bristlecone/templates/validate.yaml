@@ -24,6 +24,7 @@
   "nodeTls.existingTokenSecret" .Values.nodeTls.existingTokenSecret
   "nodeTls.existingCertificateSecret" .Values.nodeTls.existingCertificateSecret
   "auth.existingAdminKeySecret" .Values.auth.existingAdminKeySecret
+  "auth.apiKeys" .Values.auth.apiKeys
   "auth.jwt" .Values.auth.jwt
   "auth.certificate" .Values.auth.certificate -}}
 {{- range $key, $value := $ignored -}}
@@ -66,5 +67,20 @@
 {{- end -}}
 {{- if not (or .Values.insecure .Values.auth.jwt) -}}
 {{- fail "the Web UI passes on its users' tokens. Add their issuer to auth.jwt" -}}
+{{- end -}}
+{{- end -}}
+
+{{- /* Changes that an existing cluster would ignore, or would not survive. Argo CD cannot check these. */ -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "bristlecone.fullname" .) -}}
+{{- $args := (first .spec.template.spec.containers).args -}}
+{{- range $key, $flag := dict "shards" "--shards" "replicationFactor" "--replication-factor" -}}
+{{- if not (has (printf "%s=%d" $flag (int (get $.Values.bootstrap $key))) $args) -}}
+{{- fail (printf "bootstrap.%s was fixed when the cluster was created. Restore its value" $key) -}}
+{{- end -}}
+{{- end -}}
+{{- $hadCertificate := contains "--peer-cert=" (join " " $args) -}}
+{{- $hasCertificate := not (empty $.Values.nodeTls.existingCertificateSecret) -}}
+{{- if and .spec.replicas (or (ne (has "--insecure" $args) $.Values.insecure) (ne $hadCertificate $hasCertificate)) -}}
+{{- fail "nodes with different kinds of node TLS cannot talk to each other, so `insecure` and nodeTls.existingCertificateSecret cannot change in a rolling update. Set replicas=0 first, and see docs/node-tls.md" -}}
 {{- end -}}
 {{- end -}}
