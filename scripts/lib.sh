@@ -309,19 +309,13 @@ require_node() {
   [ -d "$(node_dir "$1")" ] || die "there is no node $1"
 }
 
-# Starts node N in the background. The first node bootstraps the cluster, and later nodes join it. A node that already
-# has data restarts as the same member.
+# Starts node N in the background. All nodes get the same flags: the first three create the cluster together, later
+# ones join it, and a node that already has data restarts as the same member.
 start_node() {
-  local n=$1 dir seeds='' other role secure=()
+  local n=$1 dir seeds='' other secure=()
   dir=$(node_dir "$n")
   is_running "$n" && return
-  for other in $(nodes); do
-    # A node that has just been started has a pid file, but may have no data yet.
-    if [ "$other" != "$n" ] && { [ -e "$(node_dir "$other")/pid" ] || [ -e "$(node_dir "$other")/data" ]; }; then
-      seeds=${seeds:+$seeds,}$(internal_address "$other")
-    fi
-  done
-  if [ -z "$seeds" ]; then role=(--bootstrap); else role=(--join "$seeds"); fi
+  for other in $(nodes); do seeds=${seeds:+$seeds,}$(internal_address "$other"); done
   if is_secure; then
     secure=(--tls-dir "$certs_dir" --auth-config "$certs_dir/auth.toml" --admin-key-file "$certs_dir/admin-key"
       --join-token-file "$certs_dir/join-token")
@@ -330,7 +324,7 @@ start_node() {
   # Use a separate process group, so that Ctrl-C reaches only this script, which then stops the nodes gracefully.
   set -m
   nohup "$bristlecone" start --data-dir "$dir/data" --node-name "n$n" --listen "$(api_address "$n")" \
-    --internal-listen "$(internal_address "$n")" "${role[@]}" ${secure[@]+"${secure[@]}"} \
+    --internal-listen "$(internal_address "$n")" --bootstrap-expect 3 --join "$seeds" ${secure[@]+"${secure[@]}"} \
     >>"$dir/log" 2>&1 </dev/null &
   echo $! >"$dir/pid"
   set +m

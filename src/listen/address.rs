@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-/// Returns the host of `host:port`, with its brackets if it is an IPv6 address, or `None` if `address` has another form.
+/// Returns the host of `host:port`, including the brackets of an IPv6 address, or `None` for any other form.
 pub fn host_of(address: &str) -> Option<&str> {
     let (host, port) = address.rsplit_once(':')?;
     let is_name = !host.is_empty() && host.chars().all(|c| c.is_alphanumeric() || "-._".contains(c));

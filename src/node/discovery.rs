@@ -18,7 +18,7 @@
 //! | two nodes collect promises | a node gives up its own attempt when it makes a later promise |
 //! | a node's seeds change after it promised | each of its promises must include the nodes of the one before |
 //! | the founder is wiped, and nobody has its cluster | that cluster never had a quorum; the nodes start over |
-//! | the founder is wiped, and its response is in flight | a response is ignored if a promise was made since the request |
+//! | the founder is wiped, and its response is in flight | a promise voids the responses to earlier requests |
 //! | the founder is wiped, and another node has its cluster | that node does not promise; the founder is replaced |
 
 mod applicant;

@@ -48,6 +48,10 @@ enum Seeds {
 pub(super) async fn run(seed: u64) -> anyhow::Result<()> {
     for (number, shape) in (0..TRIALS).zip(SHAPES.into_iter().cycle()) {
         let mut trial = Trial::new(Rng::of(seed, &format!("trial {number}")), shape)?;
+        // Each shape gets this opening once, because random faults rarely keep both halves intact for long enough.
+        if number < SHAPES.len() as u64 {
+            trial.start_all_in_a_partition().await;
+        }
         trial.run().await.with_context(|| format!("violated in trial {number} of seed {seed}, {shape:?}"))?;
     }
     Ok(())
@@ -77,7 +81,19 @@ impl Trial {
         Ok(Self { world, events, rng, nodes, expect, seeds, writes, attempts: 0, has_wiped: false, doomed })
     }
 
+    async fn start_all_in_a_partition(&mut self) {
+        self.partition();
+        for node in self.nodes.clone() {
+            self.start(&node);
+        }
+        sleep(Duration::from_secs(15)).await;
+        for node in self.nodes.clone() {
+            self.write(&node).await;
+        }
+    }
+
     async fn run(&mut self) -> anyhow::Result<()> {
+        self.supervise()?;
         if self.rng.per_mille(500) {
             self.partition();
         }
