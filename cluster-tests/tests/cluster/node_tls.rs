@@ -94,7 +94,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
     let created = json(&cluster.cli(1, &["token", "create", "--ttl", "1h", "-o", "json"]), 0);
     let expiring = created["token"].as_str().expect("a token");
     let second = add(&mut cluster, &address, Some(expiring));
-    cluster.wait_healthy().await;
+    wait_members(&cluster, 2, "built-in").await;
 
     // Revoked tokens are refused by every member, including the ones that were started with them.
     let listed = json(&wait_cli_success(&cluster, 1, &["token", "list", "-o", "json"]).await, 0);
@@ -123,7 +123,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
         ClockSkew::install(node)
     });
     cluster.start_all();
-    cluster.wait_healthy().await;
+    wait_members(&cluster, 3, "built-in").await;
     let (_worker, load) = start_load(&cluster).await;
 
     let nodes = wait_nodes(&cluster, "certificates", |node| node["certificate_expires"].is_string()).await;
@@ -157,7 +157,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
 
     // A new token in the file lets nodes join again, without a restart.
     fs::write(&token_file, generate_token()).expect("written");
-    cluster.wait_healthy().await;
+    wait_members(&cluster, 3, "built-in").await;
 
     // After being down for a month, the nodes start without a token. They stay on TLS.
     cluster.kill_all();
@@ -168,7 +168,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
         cluster.node(number).flags.pop();
     }
     cluster.start_all();
-    wait_nodes(&cluster, "a restart", |node| node["tls"] == "built-in").await;
+    wait_members(&cluster, 3, "built-in").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,7 +176,7 @@ async fn a_plaintext_cluster_at_level_zero_turns_tls_on_and_off() {
     let mut cluster = three_nodes("node-tls-convert");
     set_flags(&mut cluster, "--feature-level-max=0");
     cluster.start_all();
-    cluster.wait_healthy().await;
+    wait_members(&cluster, 3, "off").await;
     wait_cli_error(&cluster, 1, &["token", "create"], "does not use node TLS").await;
     let api = Api::new(&cluster.addresses());
     api.start("before", "W", QUEUE, &(), "first").await.expect("started");
@@ -184,8 +184,7 @@ async fn a_plaintext_cluster_at_level_zero_turns_tls_on_and_off() {
     cluster.kill_all();
     set_flags(&mut cluster, &token_flag(&generate_token()));
     cluster.start_all();
-    cluster.wait_healthy().await;
-    let nodes = wait_nodes(&cluster, "TLS", |node| node["tls"] == "built-in").await;
+    let nodes = wait_members(&cluster, 3, "built-in").await;
     assert!(nodes.iter().all(|node| node["cas"] == nodes[0]["cas"]));
     api.describe("before").await.expect("the workflow is still there");
     wait_cli_error(&cluster, 1, &["ca", "rotate"], "needs feature level 1").await;
@@ -212,7 +211,7 @@ async fn a_plaintext_cluster_at_level_zero_turns_tls_on_and_off() {
         cluster.node(number).flags.pop();
     }
     cluster.start_all();
-    wait_nodes(&cluster, "plaintext", |node| node["tls"] == "off").await;
+    wait_members(&cluster, 3, "off").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,15 +221,18 @@ async fn a_development_directory_grows_into_a_cluster_with_tls() {
     cluster.node(1).stop().await;
     set_flags(&mut cluster, &token_flag(&token));
     cluster.start_all();
-    wait_nodes(&cluster, "TLS", |node| node["tls"] == "built-in").await;
+    wait_members(&cluster, 2, "built-in").await;
     Api::new(&[cluster.address(2)]).describe("before").await.expect("the workflow is still there");
+    let first_ca = Stolen::from(cluster.node(1)).server_name();
+    start_rotation(&cluster, &["--keep-tokens"]).await;
+    wait_rotated(&cluster, &first_ca).await;
 
     // A copy of a data directory holds all of its keys, and is still recognized as a copy.
     let (original, copy) = (cluster.node(2).data_dir(), cluster.node(2).dir.join("copy"));
     cluster.node(2).kill();
     assert!(Command::new("cp").arg("-a").args([&original, &copy]).status().expect("run cp").success());
     cluster.node(2).start().expect("spawned");
-    wait_nodes(&cluster, "a restart", |node| node["tls"] == "built-in").await;
+    wait_members(&cluster, 2, "built-in").await;
     let third = cluster.create(Location::local(), StartMode::Unjoined);
     cluster.node(third).set_data_dir(copy);
     cluster.node(third).start().expect("spawned");
@@ -304,12 +306,21 @@ async fn wait_rotated(cluster: &Cluster, old_server_name: &str) {
     wait_nodes(cluster, "the end of the rotation", is_done).await;
 }
 
-/// Waits until `cluster ca status` lists at least two members and all satisfy `condition`, and returns them.
+/// Waits until `count` members respond to node 1, all with this kind of `tls`, and returns their status.
+async fn wait_members(cluster: &Cluster, count: usize, tls: &str) -> Vec<Value> {
+    wait_status(cluster, tls, |nodes| nodes.len() == count && nodes.iter().all(|node| node["tls"] == tls)).await
+}
+
+/// Waits until every member satisfies `condition`, and returns their status.
 async fn wait_nodes(cluster: &Cluster, what: &str, condition: impl Fn(&Value) -> bool) -> Vec<Value> {
+    wait_status(cluster, what, |nodes| nodes.iter().all(&condition)).await
+}
+
+async fn wait_status(cluster: &Cluster, what: &str, condition: impl Fn(&[Value]) -> bool) -> Vec<Value> {
     until(what, RECOVERY_TIMEOUT, || async {
         let status: Value = serde_json::from_slice(&cluster.cli(1, &["ca", "status", "-o", "json"]).stdout)?;
-        let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-        ensure!(nodes.len() >= 2 && nodes.iter().all(&condition), "{status}");
+        let nodes = status["nodes"].as_array().expect("a list").clone();
+        ensure!(condition(&nodes), "{status}");
         Ok(nodes)
     })
     .await

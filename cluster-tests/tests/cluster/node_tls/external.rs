@@ -70,7 +70,7 @@ async fn certificates_and_cas_are_replaced_under_load() {
         cluster.node(number).flags.extend(flags(&dir));
     }
     cluster.start_all();
-    cluster.wait_healthy().await;
+    wait_members(&cluster, 3, "external").await;
     let (_worker, load) = start_load(&cluster).await;
 
     let address = cluster.node(1).location.internal.clone();
