@@ -140,13 +140,13 @@ async fn the_cluster_script_runs_a_secured_cluster() {
     assert_success(&script.shell("eval \"$($0 env)\" && $1 cluster members"));
     let plain = format!("$1 cluster members --address 127.0.0.1:{}", script.first_port);
     assert_error(&script.shell(&plain), "the server requires TLS");
-    assert_success(&script.shell("$0 kill 2 && $0 start 2"));
     until("a healthy status", RECOVERY_TIMEOUT, || async {
         let output = script.shell("$0 status");
         if output.status.success() { Ok(()) } else { Err(output) }
     })
     .await;
     if mode::is_full() {
+        assert_success(&script.shell("$0 kill 2 && $0 start 2"));
         assert_success(&script.shell("$0 add && $0 down && $0 up --detach && $0 env | grep TEMPORAL_API_KEY"));
     }
     assert_success(&script.shell("for n in 1 2 3; do $0 kill $n; done; $0 clean"));
