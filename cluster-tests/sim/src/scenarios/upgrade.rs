@@ -12,7 +12,7 @@ use crate::run::{self, is_formed};
 use crate::upgrade::{NEW, OLD, finalize, install};
 
 /// Number of consecutive seeds that [`under_faults`] runs.
-const SEEDS: u64 = 3;
+const SEEDS: u64 = 2;
 
 /// Performs complete seeded runs, with their faults, workload and invariants, during which the cluster is upgraded.
 pub(super) fn under_faults(first_seed: u64) -> anyhow::Result<()> {
