@@ -4,7 +4,7 @@
 //! - A name is authorized without looking it up, so a denial does not reveal whether the namespace exists.
 //! - An id, from a task token or a request field, is authorized under the namespace's current name. The denial does not
 //!   contain that name, and is the same for an id that does not exist.
-//! - The call is then [confined](Confinement) to the authorized namespace, so that a handler cannot admit it to another.
+//! - The call is then [confined](Confinement) to the authorized namespace, so a handler cannot admit it to another.
 
 use std::collections::BTreeSet;
 

@@ -73,7 +73,8 @@ async fn administrative_and_denied_calls_are_recorded_without_secrets() {
     assert_eq!(root.code(&DrainNodeRequest { node_id: 77 }).await, Code::NotFound);
 
     let name = secured.cluster.node(1).name.clone();
-    let expected = json!({"outcome": "ok", "method": "RegisterNamespace", "caller": "root", "auth": "jwt", "node": name});
+    let expected =
+        json!({"outcome": "ok", "method": "RegisterNamespace", "caller": "root", "auth": "jwt", "node": name});
     let record = recorded(&path, expected).await;
     assert!(record["time"].as_str().is_some_and(|time| time.starts_with("20") && time.ends_with('Z')), "{record}");
     assert!(record["remote"].as_str().is_some_and(|remote| remote.starts_with("127.0.0.1:")), "{record}");
@@ -94,7 +95,8 @@ async fn administrative_and_denied_calls_are_recorded_without_secrets() {
         let series = format!("service_errors_unauthorized{{operation=\"StartWorkflowExecution\",cause=\"{cause}\"}}");
         assert!(metrics.contains(&series), "{metrics}");
     }
-    let signatures = [&root, &writer].map(|client| client.token.iter().flat_map(|token| token.rsplit('.')).take(1).collect());
+    let signature = |client: &Client| client.token.iter().flat_map(|token| token.rsplit('.')).take(1).collect();
+    let signatures = [&root, &writer].map(signature);
     let as_numbers = |bytes: &[u8]| format!("{bytes:?}").trim_matches(['[', ']']).to_owned();
     let task_token = [format!("{:?}", task.task_token), as_numbers(&task.task_token)];
     let secrets: [String; 2] = [CANARY.to_owned(), as_numbers(CANARY.as_bytes())];

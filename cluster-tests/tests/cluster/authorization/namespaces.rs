@@ -23,7 +23,8 @@ struct Tenants {
 
 #[tokio::test]
 async fn no_request_reaches_a_foreign_namespace() {
-    let mut secured = Secured::unstarted("foreign-namespace", 3, &["--set", "system.enableCrossNamespaceCommands=true"]);
+    let mut secured =
+        Secured::unstarted("foreign-namespace", 3, &["--set", "system.enableCrossNamespaceCommands=true"]);
     secured.start().await;
     let tenants =
         Tenants { shop: secured.client(2, "shop", &["shop:admin"]), bank: secured.client(3, "bank", &["bank:admin"]) };
@@ -61,7 +62,7 @@ async fn forwarded_calls(secured: &Secured) {
 /// Asserts that `shop` cannot use a token of `bank`, whatever namespace it names, nor edit the token into its own.
 macro_rules! assert_useless_to_shop {
     ($tenants:expr, $token:expr, $($request:ident),*) => {$(
-        let with = |namespace: &str, token: &Bytes| message!($request { namespace: namespace, task_token: token.clone() });
+        let with = |name: &str, token: &Bytes| message!($request { namespace: name, task_token: token.clone() });
         for namespace in ["", SHOP] {
             let reason = $tenants.shop.denied(&with(namespace, $token)).await;
             assert!(reason.contains("task token") && !reason.contains(BANK), "{reason}");
@@ -114,7 +115,8 @@ async fn task_tokens(tenants: &Tenants) {
         token = workflow_task(bank, BANK, "tokens") => token,
     };
     assert_useless_to_shop!(tenants, &token, RespondQueryTaskCompletedRequest);
-    let answer = message!(RespondQueryTaskCompletedRequest { task_token: token, completed_type: QueryResultType::Answered });
+    let answer =
+        message!(RespondQueryTaskCompletedRequest { task_token: token, completed_type: QueryResultType::Answered });
     assert_eq!(denial(&bank.send(&answer).await), None);
 }
 
@@ -132,8 +134,10 @@ fn commands_for(namespace: &str) -> [(CommandType, Attributes); 3] {
         workflow_id: "child",
         workflow_type: message!(WorkflowType { name: "W" }),
     });
-    let cancel =
-        message!(RequestCancelExternalWorkflowExecutionCommandAttributes { namespace: namespace, workflow_id: "signaled" });
+    let cancel = message!(RequestCancelExternalWorkflowExecutionCommandAttributes {
+        namespace: namespace,
+        workflow_id: "signaled"
+    });
     let signal = message!(SignalExternalWorkflowExecutionCommandAttributes {
         namespace: namespace,
         execution: execution("signaled", ""),
@@ -180,7 +184,8 @@ async fn page_tokens_and_nested_requests(Tenants { shop, bank }: &Tenants) {
     let page: GetWorkflowExecutionHistoryResponse = bank.call(&first).await.expect("allowed");
     assert!(!page.next_page_token.is_empty());
     shop.send(&start(SHOP, "signaled")).await.expect("started");
-    let next = GetWorkflowExecutionHistoryRequest { next_page_token: page.next_page_token, ..history(SHOP, "signaled") };
+    let next =
+        GetWorkflowExecutionHistoryRequest { next_page_token: page.next_page_token, ..history(SHOP, "signaled") };
     assert_eq!(shop.code(&next).await, Code::InvalidArgument);
 
     let list = |namespace: &str, token: Bytes| {
@@ -189,7 +194,8 @@ async fn page_tokens_and_nested_requests(Tenants { shop, bank }: &Tenants) {
     let page: ListWorkflowExecutionsResponse = bank.call(&list(BANK, Bytes::new())).await.expect("allowed");
     assert_eq!(shop.code(&list(SHOP, page.next_page_token)).await, Code::InvalidArgument);
 
-    let update = message!(UpdateWorkflowExecutionRequest { namespace: BANK, workflow_execution: execution("nested", "") });
+    let update =
+        message!(UpdateWorkflowExecutionRequest { namespace: BANK, workflow_execution: execution("nested", "") });
     let operations =
         [operation::Operation::StartWorkflow(start(BANK, "nested")), operation::Operation::UpdateWorkflow(update)];
     let operations = operations.map(|operation| Operation { operation: Some(operation) });
@@ -206,7 +212,8 @@ async fn batch_jobs(Tenants { shop, bank }: &Tenants) {
     let poll = message!(PollActivityTaskQueueRequest { namespace: SHOP, task_queue: internal });
     assert_eq!(shop.code(&poll).await, Code::InvalidArgument);
 
-    let terminate = start_batch_operation_request::Operation::TerminationOperation(BatchOperationTermination::default());
+    let terminate =
+        start_batch_operation_request::Operation::TerminationOperation(BatchOperationTermination::default());
     let job = message!(StartBatchOperationRequest {
         namespace: SHOP,
         job_id: "job",
@@ -246,8 +253,10 @@ async fn namespace_ids(secured: &Secured, Tenants { shop, bank }: &Tenants) {
     // Deletion renames the namespace. Roles for the old name, which anyone may get next, do not reach its data.
     let deleted: DeleteNamespaceResponse = secured.root().call(&delete("", &id)).await.expect("deleted");
     bank.denied(&describe(&deleted.deleted_namespace)).await;
-    until("the node to see the new name", WAIT, || async { denial(&bank.send(&by_id("", &id)).await).ok_or("allowed") })
-        .await;
+    until("the node to see the new name", WAIT, || async {
+        denial(&bank.send(&by_id("", &id)).await).ok_or("allowed")
+    })
+    .await;
 }
 
 async fn workflow_task(client: &Client, namespace: &str, name: &str) -> Bytes {
