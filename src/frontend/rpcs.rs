@@ -183,7 +183,9 @@ mod tests {
             let files = set.file.iter().filter(|file| rpc.service.starts_with(file.package()));
             let request =
                 files.flat_map(|file| &file.message_type).find(|message| message.name() == name).expect(&name);
-            let number = |name| request.field.iter().find(|field| field.name() == name).map(|field| field.number());
+            let number = |name| {
+                request.field.iter().find(|field| field.name() == name).map(prost_types::FieldDescriptorProto::number)
+            };
             if matches!(rpc.action, Action::Reject(_)) {
                 assert!(rpc.requirement == Requirement::ClusterAdmin || number("namespace") == Some(1), "{name}");
             } else if number("task_token").or(number("namespace_id")).is_some() {
