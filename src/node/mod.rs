@@ -280,13 +280,15 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
         startup.connect(&peers)?;
     }
 
+    // A node can be renamed, for example when a development directory becomes part of a cluster.
+    let name = if me.name.is_empty() { identity.node_name.clone() } else { me.name.clone() };
     if let Some(audit) = &ports.guard.audit {
-        audit.set_node(&identity.node_name);
+        audit.set_node(&name);
     }
     let foundation = wiring::Foundation {
         info: NodeInfo {
             node_id: identity.node_id,
-            name: identity.node_name.clone(),
+            name,
             version: VERSION.to_string(),
             levels: Arc::clone(&levels) as Arc<dyn LocalLevels>,
             api_address: api_address.clone(),

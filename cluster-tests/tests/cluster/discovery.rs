@@ -63,6 +63,21 @@ async fn wait_rejects_clients(cluster: &Cluster, number: usize, reason: &str) {
     .await;
 }
 
+/// Waits until each of three nodes is ready and votes in every group. Leaders need not be balanced yet.
+async fn wait_replicated(cluster: &Cluster) {
+    until("three voters in every group", RECOVERY_TIMEOUT, || async {
+        let status = cluster.status().await?;
+        ensure!(status.nodes.len() == 3, "{} nodes respond", status.nodes.len());
+        for (id, reply) in &status.nodes {
+            let votes = reply.groups.iter().filter(|group| group.voters.len() == 3 && group.voters.contains(id));
+            let is_ready = reply.node.as_ref().is_some_and(|node| node.ready);
+            ensure!(is_ready && votes.count() == status.shards.len() + 1, "{reply:?}");
+        }
+        Ok(())
+    })
+    .await;
+}
+
 async fn cluster_id(cluster: &Cluster, number: usize) -> String {
     let status = until("a status", RECOVERY_TIMEOUT, || cluster.status_of(number)).await;
     status.cluster.expect("the status has a cluster record").cluster_id
@@ -130,7 +145,7 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     move_to(&mut cluster, 2);
     publish(Some(2));
     cluster.start_all();
-    cluster.wait_healthy().await;
+    wait_replicated(&cluster).await;
     assert_kept(&cluster, &id).await;
     for node in cluster.running_nodes() {
         assert!(!node.log().contains("both sides are node"), "{}", node.log());
@@ -216,8 +231,7 @@ async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
         let node = cluster.node(number);
         (node.location.api, node.location.internal) = (format!("[::1]:{api}"), format!("[::1]:{internal}"));
     }
-    // This includes three voters in every shard.
-    cluster.wait_healthy().await;
+    wait_replicated(&cluster).await;
     assert_kept(&cluster, &id).await;
 
     assert_success(&cluster.cli(2, &["leave", "n1"]));
