@@ -116,7 +116,7 @@ impl Role {
 }
 
 impl NodeConfig {
-    /// Returns whether the node will never use plaintext between nodes: it is configured for TLS, or has used it before.
+    /// Returns whether the node requires TLS between nodes: it is configured for TLS, or has used it before.
     pub fn has_peer_tls(&self) -> bool {
         self.peer_tls.is_some() || self.data_dir.as_ref().is_some_and(|dir| dir.join(KEYRING_FILE).exists())
     }

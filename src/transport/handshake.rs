@@ -4,7 +4,7 @@
 //! The first frame in each direction is a `node.Hello`, and the dialler sends first. Each side validates the other's
 //! Hello. To reject a dialler, the acceptor puts the reason in its Hello and closes the connection.
 //!
-//! If either side has not joined a cluster, the connection is *restricted* to join, promise and status requests. Between
+//! If either side has not joined a cluster, the connection is *restricted* to joining and to status requests. Between
 //! members, `history.rs` checks that the process really is the node it claims to be, before any other frame is sent.
 //!
 //! With TLS, both sides are authenticated before the first Hello, and a Hello must match its sender's certificate. A
@@ -307,8 +307,8 @@ pub(super) async fn accept(
     let hello = match with_timeout(HELLO_TIME_MAX, receive(&mut reader)).await {
         Err(ConnectionError::Frame(FrameError::Magic(tls::HANDSHAKE_RECORD))) => {
             // The dialler cannot read the reply, but can tell from it that this node does not use TLS.
-            let message = "the peer requires node TLS, but this node does not use it; start all nodes with --join-token, \
-                           or all with --peer-cert";
+            let message = "the peer requires node TLS, but this node does not use it; start all nodes with \
+                           --join-token, or all with --peer-cert";
             refuse_anonymously(&mut writer, Refusal::Unspecified, message).await;
             return Err(NotServed::Rejected(Refusal::Unspecified, message.into()));
         }

@@ -244,7 +244,7 @@ impl Peers {
     /// Sends one request to whichever node listens at `address`, over a temporary connection.
     ///
     /// # Errors
-    /// As for [`Peers::call`]. If either node has not joined, only join, promise and status requests are accepted.
+    /// As for [`Peers::call`]. If either node has not joined, only requests for joining and status are accepted.
     pub fn call_address(
         &self,
         address: &str,

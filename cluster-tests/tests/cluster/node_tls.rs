@@ -148,7 +148,12 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     for node_id in [victim, 9] {
         assert_verdict(&address, &name, Some(&stolen.forge(node_id, |_| {})), verdict::WRONG_KEY).await;
     }
-    wait_cli_success(&cluster, 1, &["remove", "n3"]).await;
+    until("the removal", RECOVERY_TIMEOUT, || async {
+        let output = cluster.cli(1, &["remove", "n3"]);
+        // An attempt that failed during an election may have taken effect.
+        if output.status.success() || stderr(&output).contains("no node named n3") { Ok(()) } else { Err(output) }
+    })
+    .await;
     wait_rotated(&cluster, &name).await;
     assert_verdict(&address, &name, Some(&stolen.forge(victim, |_| {})), verdict::NO_CREDENTIALS).await;
     cluster.node(3).wipe();

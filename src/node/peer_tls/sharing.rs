@@ -90,8 +90,8 @@ pub(super) async fn fetch(
     Ok(fetched)
 }
 
-/// Returns whether this node has to create the CA of a cluster that is turning TLS on. At most one member does: ids only
-/// grow and removal is permanent, so even a stale view never hides a present member with a lower id.
+/// Returns whether this node has to create the CA of a cluster that is turning TLS on. At most one member does: ids
+/// only grow and removal is permanent, so even a stale view never hides a present member with a lower id.
 pub(super) fn must_create(keyring: &Keyring, view: &MetaView) -> bool {
     let me = keyring.node_id;
     let is_lowest = view.present_members().next().map_or(FIRST_NODE_ID, |lowest| lowest.node_id) == me;
