@@ -118,12 +118,13 @@ impl ApiService {
         request: http::Request<Body>,
         is_guest: bool,
     ) -> Result<(http::Request<Body>, Option<Running>), tonic::Status> {
-        const ENCODING: &str = "grpc-encoding";
         let mut received = http::Request::new(Body::empty());
         *received.method_mut() = request.method().clone();
         *received.uri_mut() = request.uri().clone();
-        if let Some(encoding) = request.headers().get(ENCODING) {
-            received.headers_mut().insert(ENCODING, encoding.clone());
+        for name in ["grpc-encoding", "grpc-timeout"] {
+            if let Some(value) = request.headers().get(name) {
+                received.headers_mut().insert(name, value.clone());
+            }
         }
         if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
             received.extensions_mut().insert(Arc::clone(caller));

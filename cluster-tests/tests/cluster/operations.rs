@@ -90,6 +90,14 @@ async fn leaders_are_transferred_and_drained() {
     assert_success(&cluster.cli(1, &["undrain", "n2"]));
     // This also waits until leaders are balanced again.
     cluster.wait_healthy().await;
+
+    // A node that the quorum needs cannot leave, so the command reports its progress when its timeout ends.
+    cluster.node(3).kill();
+    until("the progress of a leave", RECOVERY_TIMEOUT, || async {
+        let output = cluster.cli(1, &["leave", "n2", "--timeout", "3"]);
+        if output.status.code() == Some(2) { Ok(()) } else { Err(output) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -54,6 +54,13 @@ impl Target {
     }
 }
 
+/// Returns a request that tells the node how long it may wait before it responds with its progress.
+pub(super) fn with_deadline<T>(message: T, timeout: Duration) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(timeout);
+    request
+}
+
 /// Fetches the cluster status as the connected node sees it.
 pub(super) async fn status(admin: &mut Admin) -> anyhow::Result<ClusterStatusResponse> {
     Ok(admin.cluster_status(ClusterStatusRequest {}).await.map_err(rpc_error)?.into_inner())

@@ -5,14 +5,14 @@ use std::time::Duration;
 use bristlecone_proto::admin::{DrainNodeRequest, UndrainNodeRequest};
 
 use super::super::Outcome;
-use super::client::{REQUEST_TIMEOUT, Target, find, print_change, rpc_error, status};
+use super::client::{REQUEST_TIMEOUT, Target, find, print_change, rpc_error, status, with_deadline};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
     /// Node id or name.
     node: String,
     /// How long to wait for leadership to move.
-    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 30, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: u64,
     #[command(flatten)]
     target: Target,
@@ -27,9 +27,15 @@ pub(in crate::cli) struct UndrainArgs {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let mut admin = args.target.connect(Duration::from_secs(args.timeout)).await?;
+    let timeout = Duration::from_secs(args.timeout);
+    let mut admin = args.target.connect(timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    let left = admin.drain_node(DrainNodeRequest { node_id }).await.map_err(rpc_error)?.into_inner().leaderships_left;
+    let left = admin
+        .drain_node(with_deadline(DrainNodeRequest { node_id }, timeout))
+        .await
+        .map_err(rpc_error)?
+        .into_inner()
+        .leaderships_left;
     Ok(print_change(args.target.output, node_id, "is drained and leads no groups", left, "leaderships"))
 }
 

@@ -5,22 +5,28 @@ use std::time::Duration;
 use bristlecone_proto::admin::LeaveNodeRequest;
 
 use super::super::Outcome;
-use super::client::{Target, find, print_change, rpc_error, status};
+use super::client::{Target, find, print_change, rpc_error, status, with_deadline};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
     /// Node id or name.
     node: String,
     /// How long to wait for the replicas to move. They keep moving after a timeout; run the command again to wait.
-    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 600, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: u64,
     #[command(flatten)]
     target: Target,
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let mut admin = args.target.connect(Duration::from_secs(args.timeout)).await?;
+    let timeout = Duration::from_secs(args.timeout);
+    let mut admin = args.target.connect(timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    let left = admin.leave_node(LeaveNodeRequest { node_id }).await.map_err(rpc_error)?.into_inner().replicas_left;
+    let left = admin
+        .leave_node(with_deadline(LeaveNodeRequest { node_id }, timeout))
+        .await
+        .map_err(rpc_error)?
+        .into_inner()
+        .replicas_left;
     Ok(print_change(args.target.output, node_id, "has left the cluster", left, "replicas"))
 }
