@@ -82,7 +82,7 @@ pub struct Node {
     running: stop::Running,
 }
 
-/// Why a node stops without having received a signal.
+/// Why a node stops without having been asked to.
 #[derive(Debug)]
 pub enum Ending {
     /// It is being removed from the cluster. The caller should run [`Node::stop`].

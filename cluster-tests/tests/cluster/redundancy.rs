@@ -32,7 +32,7 @@ async fn under_replication_is_reported_until_the_factor_is_met() {
     wait_for(&cluster, &["health"], 0, |health| summary(health) == (false, false, 1)).await;
     wait_for_metrics(port, &[("cluster_failures_tolerated", 1.0), ("cluster_under_replicated_groups", 0.0)]).await;
 
-    // One failure causes elections, which must not be mistaken for a lost quorum.
+    // One failure uses up the tolerance, but the cluster keeps serving.
     cluster.node(3).kill();
     let api = Api::new(&[cluster.address(1)]);
     for id in ["a", "b", "c", "d", "e", "f"] {
