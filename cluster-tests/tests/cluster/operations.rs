@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, payloads};
-use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
 use bristlecone_cluster_tests::{Cluster, until};
 
