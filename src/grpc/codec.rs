@@ -24,29 +24,34 @@ pub(super) const REQUEST_BYTES_MAX: usize = 4 << 20;
 type Handle = Box<dyn FnOnce(Bytes) -> EncodedResponse + Send>;
 
 /// Extracts the message from a gRPC request, passes it to `handle`, and frames the result as a gRPC response.
-pub(super) fn serve(request: http::Request<Body>, handle: Handle) -> BoxFuture<'static, http::Response<Body>> {
+/// The message may have `bytes_max` bytes, both before and after decompression.
+pub(super) fn serve(
+    request: http::Request<Body>,
+    bytes_max: usize,
+    handle: Handle,
+) -> BoxFuture<'static, http::Response<Body>> {
     // Responses are not compressed: most are small, and compressing large ones costs more than it saves.
     let mut grpc = Grpc::new(Raw)
         .accept_compressed(CompressionEncoding::Gzip)
         .accept_compressed(CompressionEncoding::Zstd)
-        .max_decoding_message_size(REQUEST_BYTES_MAX)
+        .max_decoding_message_size(bytes_max)
         .max_encoding_message_size(usize::MAX);
-    Box::pin(async move { reword_size_errors(grpc.unary(Handler(Some(handle)), request).await) })
+    Box::pin(async move { reword_size_errors(grpc.unary(Handler(Some(handle)), request).await, bytes_max) })
 }
 
 /// Replaces tonic's errors for oversized requests with those of grpc-go. SDKs recognize grpc-go's errors by their code
 /// and text. Given tonic's errors, they would retry the oversized request.
-fn reword_size_errors(response: http::Response<Body>) -> http::Response<Body> {
+fn reword_size_errors(response: http::Response<Body>, bytes_max: usize) -> http::Response<Body> {
     const TOO_LARGE: &str = "Error, decoded message length too large: found ";
     const TOO_LARGE_DECOMPRESSED: &str = "Error decompressing: size limit, of ";
     let Some(status) = Status::from_header_map(response.headers()) else { return response };
     let message = match status.code() {
         Code::OutOfRange => status.message().strip_prefix(TOO_LARGE).map(|rest| {
             let bytes = rest.split(' ').next().unwrap_or_default();
-            format!("grpc: received message larger than max ({bytes} vs. {REQUEST_BYTES_MAX})")
+            format!("grpc: received message larger than max ({bytes} vs. {bytes_max})")
         }),
         Code::ResourceExhausted if status.message().starts_with(TOO_LARGE_DECOMPRESSED) => {
-            Some(format!("grpc: message after decompression larger than max {REQUEST_BYTES_MAX}"))
+            Some(format!("grpc: message after decompression larger than max {bytes_max}"))
         }
         _ => None,
     };
@@ -120,7 +125,7 @@ mod tests {
 
     #[test]
     fn other_out_of_range_errors_are_not_reworded() {
-        let response = reword_size_errors(Status::out_of_range("newer build exists").into_http());
+        let response = reword_size_errors(Status::out_of_range("newer build exists").into_http(), REQUEST_BYTES_MAX);
         let status = Status::from_header_map(response.headers()).expect("the response has a status");
         assert_eq!((status.code(), status.message()), (Code::OutOfRange, "newer build exists"));
     }

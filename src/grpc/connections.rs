@@ -2,6 +2,7 @@
 //!
 //! # Contract
 //! - A connection is busy, and cannot be evicted, from the arrival of a whole request until its response is written.
+//!   Anonymous calls of open methods do not count, so callers without credentials cannot occupy all connections.
 //! - A response stays charged until its last byte is written.
 
 use std::collections::BTreeMap;
@@ -48,6 +49,8 @@ struct Activity {
     calls: u64,
     /// Calls whose request has fully arrived, by id, with the time at which the response became ready.
     running: BTreeMap<u64, Option<Instant>>,
+    /// How many of `running` keep the connection busy.
+    busy_calls: usize,
     /// The inputs to the connection's timers. Their `unread_since` field is not updated here, but derived from
     /// `running`.
     progress: ConnectionState,
@@ -75,11 +78,15 @@ pub(super) struct Pending {
     is_admin: bool,
 }
 
-/// A guard that keeps the connection busy from the arrival of a whole request until its response is written.
+/// A guard that counts a call from the arrival of its whole request until its response is written.
 #[derive(Debug)]
 pub(super) struct Running {
     client: Client,
     call: u64,
+    /// Whether this is an anonymous call of an open method.
+    pub is_guest: bool,
+    /// Whether no other call was running on the connection when this one began.
+    pub began_alone: bool,
 }
 
 impl Client {
@@ -98,18 +105,19 @@ impl Client {
         Pending { client: self.clone(), is_admin }
     }
 
-    pub fn begin_call(self) -> Running {
-        let call = {
+    pub fn begin_call(self, is_guest: bool) -> Running {
+        let (call, began_alone) = {
             let mut activity = self.0.activity.lock();
             activity.calls += 1;
             let call = activity.calls;
-            if activity.running.is_empty() {
-                self.0.usage.set(State::Busy);
+            if activity.busy_calls == 0 {
+                self.0.usage.set(if is_guest { State::IdleSince(Instant::now()) } else { State::Busy });
             }
+            activity.busy_calls += usize::from(!is_guest);
             activity.running.insert(call, None);
-            call
+            (call, activity.running.len() == 1)
         };
-        Running { client: self, call }
+        Running { client: self, call, is_guest, began_alone }
     }
 
     pub fn progress(&self) -> ConnectionState {
@@ -142,10 +150,12 @@ impl Drop for Running {
     fn drop(&mut self) {
         let mut activity = self.client.0.activity.lock();
         activity.running.remove(&self.call);
+        activity.busy_calls -= usize::from(!self.is_guest);
         if activity.running.is_empty() {
-            let now = Instant::now();
-            activity.progress.last_call = Some(now);
-            self.client.0.usage.set(State::IdleSince(now));
+            activity.progress.last_call = Some(Instant::now());
+        }
+        if activity.busy_calls == 0 {
+            self.client.0.usage.set(State::IdleSince(Instant::now()));
         }
     }
 }
@@ -171,7 +181,7 @@ pub(super) fn until_sent(
     if response.body().is_end_stream() {
         return response;
     }
-    if let Some(Running { client, call }) = &running {
+    if let Some(Running { client, call, .. }) = &running {
         client.0.activity.lock().running.insert(*call, Some(Instant::now()));
     }
     let held = Arc::new((charge, running));
@@ -281,7 +291,7 @@ mod tests {
         let client = Client::new(slot.usage().clone());
         let account = Budget::new(Plan::development()).responses.clone();
         let response = http::Response::new(Body::new(Full::new(Bytes::from_static(b"response"))));
-        let running = client.clone().begin_call();
+        let running = client.clone().begin_call(false);
         let mut body = until_sent(response, account.charge(Tenant::NONE, 8), Some(running)).into_body();
         let queued = body.frame().await;
         drop(body);
@@ -291,6 +301,20 @@ mod tests {
         drop(queued);
         assert_eq!(account.used(), 0);
         assert!(client.progress().unread_since.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_anonymous_call_does_not_protect_its_connection_from_eviction() {
+        let pool = Pool::new("test", 1);
+        let slot = pool.admit().await.expect("empty");
+        let client = Client::new(slot.usage().clone());
+        let _guest = client.clone().begin_call(true);
+        let authenticated = client.begin_call(false);
+        assert!(pool.admit().await.is_none());
+        drop(authenticated);
+        let connection = tokio::spawn(async move { slot.run(std::future::pending::<()>()).await });
+        assert!(pool.admit().await.is_some());
+        assert_eq!(connection.await.expect("no panic"), None);
     }
 
     #[tokio::test]

@@ -55,7 +55,7 @@ pub async fn serve(listener: Listener, service: ApiService, shutdown: impl Futur
     let limit = FileBudget::current().api.min(frontend.memory().plan.connections_max(listener.tls.is_some()));
     let dynamic = Arc::clone(frontend.dynamic());
     tokio::select! {
-        () = serve_with(listener, service.clone(), limit, dynamic, frontend.tasks(), shutdown) => {}
+        () = serve_with(listener, service.clone(), limit, STREAMS_MAX, dynamic, frontend.tasks(), shutdown) => {}
         () = service.follow_readiness(frontend.health().watch_ready()) => {}
     }
 }
@@ -79,11 +79,13 @@ impl<S> GrpcService for S where
 {
 }
 
-/// Like [`serve`], for any service that is always ready, with at most `connections_max` connections.
+/// Like [`serve`], for any service that is always ready, with at most `connections_max` connections of
+/// `streams_max` concurrent calls each.
 pub(super) async fn serve_with<S: GrpcService>(
     listener: Listener,
     service: S,
     connections_max: usize,
+    streams_max: u32,
     dynamic: Arc<DynamicConfig>,
     tasks: &Tasks,
     shutdown: impl Future<Output = ()>,
@@ -104,8 +106,15 @@ pub(super) async fn serve_with<S: GrpcService>(
         if let Some(slot) = slot {
             let (service, dynamic) = (service.clone(), Arc::clone(&dynamic));
             let remote = stream.peer_addr().ok().map(RemoteAddress);
-            let connection =
-                Connection { service, dynamic, tls: tls.clone(), remote, is_reserved, stopping: stopping.subscribe() };
+            let connection = Connection {
+                service,
+                dynamic,
+                tls: tls.clone(),
+                remote,
+                is_reserved,
+                streams_max,
+                stopping: stopping.subscribe(),
+            };
             tasks.spawn_request(connection.run(stream, slot));
         }
     };
@@ -140,6 +149,7 @@ struct Connection<S> {
     tls: Option<ServerTls>,
     remote: Option<RemoteAddress>,
     is_reserved: bool,
+    streams_max: u32,
     /// When the listener stopped.
     stopping: watch::Receiver<Option<Instant>>,
 }
@@ -197,7 +207,8 @@ impl<S: GrpcService> Connection<S> {
             }
             call(service.clone(), &caller, is_reserved, request)
         });
-        let mut http = pin!(builder(&self.settings()).serve_connection(TokioIo::new(socket), service));
+        let builder = builder(&self.settings(), self.streams_max);
+        let mut http = pin!(builder.serve_connection(TokioIo::new(socket), service));
         let mut lifetime = Lifetime::new(Instant::now(), rand::random_range(0.9..=1.1));
         loop {
             let (settings, stopping) = (self.settings(), *self.stopping.borrow_and_update());
@@ -269,11 +280,11 @@ fn call<S: GrpcService>(
     }
 }
 
-fn builder(settings: &ConnectionSettings) -> http2::Builder<TokioExecutor> {
+fn builder(settings: &ConnectionSettings, streams_max: u32) -> http2::Builder<TokioExecutor> {
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(streams_max)
         // By default, the HTTP/2 library treats 20 calls that are canceled before they are read as an attack, and
         // closes the connection with all its other calls. A node that stalls briefly sees many more than that.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)

@@ -27,7 +27,7 @@ use crate::auth::{Caller, Origin};
 use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
 use crate::frontend::rpcs::{OPERATOR_SERVICE, RPCS, WORKFLOW_SERVICE};
 use crate::frontend::{Call, CallMetadata, Frontend, errors};
-use crate::memory::{Priority, Tenant};
+use crate::memory::{Account, Charge, Exhausted, Priority, Tenant};
 
 /// Service names that health checks may ask about. The empty name means the whole node.
 pub(super) const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
@@ -103,12 +103,14 @@ impl ApiService {
 
     /// Reads the request of an admitted call, passes it to the frontend, and builds the response.
     async fn exchange(&self, call: AdmittedCall, request: http::Request<Body>) -> http::Response<Body> {
-        let (request, running) = match self.receive(request, call.is_guest()).await {
+        let is_guest = call.is_guest();
+        let (request, running) = match self.receive(request, is_guest).await {
             Ok(received) => received,
             Err(status) => return status.into_http(),
         };
         let memory = call.memory();
-        let response = codec::serve(request, Box::new(|message| call.handle_encoded(message))).await;
+        let response =
+            codec::serve(request, request_bytes_max(is_guest), Box::new(|message| call.handle_encoded(message))).await;
         until_sent(response, memory.take_response(), running)
     }
 
@@ -129,12 +131,12 @@ impl ApiService {
         if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
             received.extensions_mut().insert(Arc::clone(caller));
         }
-        let bytes_max = if is_guest { GUEST_REQUEST_BYTES_MAX } else { codec::REQUEST_BYTES_MAX };
+        let bytes_max = request_bytes_max(is_guest);
         let client = request.extensions().get::<Client>().cloned();
         let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
         *received.body_mut() =
             Body::new(Full::new(self.uploads.receive(connection, request.into_body(), bytes_max).await?));
-        Ok((received, client.map(Client::begin_call)))
+        Ok((received, client.map(|client| client.begin_call(is_guest))))
     }
 
     async fn serve_other_in_time(&self, request: http::Request<Body>) -> http::Response<Body> {
@@ -156,14 +158,9 @@ impl ApiService {
             let charge = budget.requests.try_charge(tenant, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter);
             charge.map(|charge| (request, charge, None)).map_err(|exhausted| status::of(exhausted.into()))
         } else {
-            // Unread responses count against the connection's memory share, as for any other call.
-            let admit = |(request, running)| match budget.responses.try_charge(
-                connection,
-                OTHER_REQUEST_BYTES_MAX,
-                Priority::Completion,
-            ) {
-                Ok(charge) => Ok((request, charge, running)),
-                Err(exhausted) => Err(status::of(exhausted.into())),
+            let admit = |(request, running): (_, Option<Running>)| {
+                let charge = charge_response(&budget.responses, connection, running.as_ref());
+                charge.map(|charge| (request, charge, running)).map_err(|exhausted| status::of(exhausted.into()))
             };
             self.receive(request, is_guest).await.and_then(admit)
         };
@@ -214,6 +211,22 @@ impl std::fmt::Debug for ApiService {
     }
 }
 
+fn request_bytes_max(is_guest: bool) -> usize {
+    if is_guest { GUEST_REQUEST_BYTES_MAX } else { codec::REQUEST_BYTES_MAX }
+}
+
+/// Charges the response to a unary call of an auxiliary service, which its client may leave unread.
+///
+/// Anonymous callers have one share between them, so that they cannot fill the account. A connection's only call is
+/// free, so that a load balancer's health check succeeds even when that share is used up.
+fn charge_response(account: &Account, connection: Tenant, running: Option<&Running>) -> Result<Charge, Exhausted> {
+    match running.filter(|running| running.is_guest) {
+        Some(guest) if guest.began_alone => Ok(account.charge(connection, 0)),
+        Some(_) => account.try_charge(Tenant::of(GUESTS), OTHER_REQUEST_BYTES_MAX, Priority::Waiter),
+        None => account.try_charge(connection, OTHER_REQUEST_BYTES_MAX, Priority::Completion),
+    }
+}
+
 fn add_reflection(routes: Routes) -> Routes {
     let builder = || {
         Builder::configure()
@@ -227,4 +240,27 @@ fn add_reflection(routes: Routes) -> Routes {
     routes
         .add_service(v1.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
         .add_service(v1alpha.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::listen::Pool;
+    use crate::memory::{Budget, Plan};
+
+    #[tokio::test]
+    async fn unread_anonymous_responses_leave_memory_for_other_calls_and_health_checks() {
+        let account = Budget::new(Plan::development()).responses.clone();
+        let (pool, mut unread) = (Pool::new("test", 32), Vec::new());
+        for _ in 0..32 {
+            let client = Client::new(pool.admit().await.expect("not full").usage().clone());
+            let call = || {
+                let running = client.clone().begin_call(true);
+                charge_response(&account, client.tenant(), Some(&running)).ok().map(|charge| (charge, running))
+            };
+            unread.push(call().expect("a connection's only call is admitted"));
+            unread.extend(std::iter::from_fn(call));
+        }
+        account.check(Tenant::of("shop"), OTHER_REQUEST_BYTES_MAX, Priority::Start).expect("there is room");
+    }
 }

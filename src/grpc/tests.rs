@@ -33,6 +33,7 @@ use crate::frontend::{Call, Result, encoded, errors};
 #[derive(Clone)]
 struct Probe {
     meter: Arc<Meter>,
+    bytes_max: usize,
     /// Receives a message when the handler starts waiting and another when it is canceled.
     waiting: mpsc::UnboundedSender<&'static str>,
 }
@@ -47,11 +48,11 @@ impl tower::Service<http::Request<Body>> for Probe {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let Self { meter, waiting } = self.clone();
+        let Self { meter, bytes_max, waiting } = self.clone();
         async move {
             let call = Call::new(&headers::metadata(request.headers()), Instant::now());
             let handler = signal(call.clone(), waiting);
-            let work = serve(request, Box::new(|message| encoded::handle(message, handler)));
+            let work = serve(request, bytes_max, Box::new(|message| encoded::handle(message, handler)));
             Ok(meter.observe(&call, work).await)
         }
         .boxed()
@@ -99,13 +100,13 @@ impl Drop for Waiting {
 }
 
 async fn client() -> WorkflowServiceClient<Channel> {
-    client_of(mpsc::unbounded_channel().0).await
+    client_of(mpsc::unbounded_channel().0, REQUEST_BYTES_MAX).await
 }
 
-async fn client_of(waiting: mpsc::UnboundedSender<&'static str>) -> WorkflowServiceClient<Channel> {
+async fn client_of(waiting: mpsc::UnboundedSender<&'static str>, bytes_max: usize) -> WorkflowServiceClient<Channel> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("it is bound");
-    let probe = Probe { meter: Arc::new(Meter::new("Probe")), waiting };
+    let probe = Probe { meter: Arc::new(Meter::new("Probe")), bytes_max, waiting };
     tokio::spawn(Server::builder().serve_with_incoming(probe, TcpListenerStream::new(listener)));
     WorkflowServiceClient::connect(format!("http://{address}")).await.expect("it listens")
 }
@@ -156,6 +157,14 @@ async fn size_limit_applies_after_decompression() {
 }
 
 #[tokio::test]
+async fn a_lower_size_limit_also_applies_after_decompression() {
+    let mut client = client_of(mpsc::unbounded_channel().0, 1 << 10).await.send_compressed(CompressionEncoding::Zstd);
+    let (code, message) = outcome(client.signal_workflow_execution(request("accept", 1 << 20))).await;
+    assert_eq!(code, Code::ResourceExhausted, "{message}");
+    assert_eq!(message, "grpc: message after decompression larger than max 1024");
+}
+
+#[tokio::test]
 async fn rejections_arrive_with_their_details() {
     let failed = client().await.signal_workflow_execution(request("reject", 0)).await.expect_err("it is rejected");
     assert_eq!((failed.code(), failed.message()), (Code::NotFound, "Namespace shop is not found."));
@@ -178,7 +187,7 @@ async fn deadline_reaches_and_cancels_the_handler() {
 #[tokio::test]
 async fn disconnect_cancels_the_handler() {
     let (waiting, mut events) = mpsc::unbounded_channel();
-    let mut client = client_of(waiting).await;
+    let mut client = client_of(waiting, REQUEST_BYTES_MAX).await;
     let calling = tokio::spawn(async move { outcome(client.signal_workflow_execution(request("wait", 0))).await });
     assert_eq!(events.recv().await, Some("waiting"));
     calling.abort();

@@ -32,6 +32,8 @@ use crate::tls::Listener;
 
 /// Maximum concurrent connections. Idle ones are evicted to admit others.
 const CONNECTIONS_MAX: usize = 48;
+/// Maximum concurrent calls per connection. Health checks need no credentials, and no memory budget applies here.
+const STREAMS_MAX: u32 = 32;
 const JOIN_NODE_PATH: &str = "/bristlecone.admin.v1.AdminService/JoinNode";
 const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
 
@@ -74,7 +76,7 @@ pub async fn serve(listener: Listener, node: Unjoined, tasks: &Tasks, shutdown: 
         _ => ready(Ok(Status::unavailable(node.reason()).into_http())).boxed(),
     });
     let dynamic = Arc::new(DynamicConfig::fixed(Settings::default()));
-    serve_with(listener, service, CONNECTIONS_MAX, dynamic, tasks, shutdown).await;
+    serve_with(listener, service, CONNECTIONS_MAX, STREAMS_MAX, dynamic, tasks, shutdown).await;
 }
 
 impl Unjoined {
@@ -111,8 +113,24 @@ mod tests {
     use super::*;
     use bristlecone_proto::admin::ClusterStatusRequest;
     use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
-    use tokio::net::TcpListener;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
     use tonic::Code;
+
+    /// Returns `SETTINGS_MAX_CONCURRENT_STREAMS` from the server's first frame.
+    async fn announced_streams_max(address: std::net::SocketAddr) -> Option<u32> {
+        let mut socket = TcpStream::connect(address).await.expect("listening");
+        socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("written");
+        let mut header = [0; 9];
+        socket.read_exact(&mut header).await.expect("a frame");
+        for _ in 0..header[2] / 6 {
+            let (id, value) = (socket.read_u16().await.expect("an id"), socket.read_u32().await.expect("a value"));
+            if id == 3 {
+                return Some(value);
+            }
+        }
+        None
+    }
 
     #[tokio::test]
     async fn gives_the_reason_and_accepts_a_seed_only_if_one_is_wanted() {
@@ -131,6 +149,7 @@ mod tests {
             node.seed.send_replace(Seed::Wanted);
             assert_eq!(join("nowhere").await, Some(Code::InvalidArgument));
             assert_eq!((join("a:1").await, join("[::1]:2").await), (None, None));
+            assert_eq!(announced_streams_max(address).await, Some(STREAMS_MAX));
         };
         let tasks = Tasks::threaded();
         tokio::select! {

@@ -123,3 +123,23 @@ async fn a_peer_that_stops_reading_stalls_the_flush() {
     writer.put(Item::new(frame::Kind::RaftCall, Payload::Raw(vec![0; 32 << 10].into())).expect("small"));
     assert_eq!(writer.flush().await, Err(ConnectionError::Stalled));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_certificate_from_the_ca_does_not_replace_a_join_token() {
+    let (net, ca) = (Net::Model(Model::new(7)), authority::create().expect("a CA"));
+    let (one, _) = start(&net, 1, member(&ca, 1, &[])).await;
+    let (forger, forger_tls) = start(&net, 2, member(&ca, 2, &[])).await;
+    for (cluster_id, node_id, is_accepted) in [("blue", 2, true), ("", 2, false), ("blue", 0, false)] {
+        let key = authority::generate_key().expect("a key");
+        let certificate = authority::issue(&ca, cluster_id, node_id, &key, unix_now()).expect("issued");
+        forger_tls.update(Credentials { certificate, ..member(&ca, 2, &[]) });
+        let (near, far) = tokio::io::duplex(4 << 10);
+        let (_dialled, accepted) = tokio::join!(
+            tls::connect(&forger.peers.context, Box::new(near), "pipe"),
+            tls::accept(&one.peers.context, Box::new(far))
+        );
+        let hello = bristlecone_proto::node::Hello { cluster_id: cluster_id.into(), node_id, ..Default::default() };
+        let checked = accepted.expect("the certificate is from the CA").1.check(&hello, tls::Side::Dialler);
+        assert_eq!(checked.is_ok(), is_accepted, "{cluster_id:?}, node {node_id}");
+    }
+}

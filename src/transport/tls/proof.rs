@@ -67,7 +67,6 @@ impl Proof {
             return Ok(());
         };
         // An acceptor claims no id while it starts, and a node with an external certificate has none before it joins.
-        // A dialler with a built-in certificate must claim its id, or a removed node could join again without a token.
         if hello.node_id == 0 && (side == Side::Acceptor || cluster.is_none()) {
             return Ok(());
         }
@@ -75,6 +74,9 @@ impl Proof {
             format!("a certificate for node {node_id} was used by node {}; each node needs its own", hello.node_id)
         } else if cluster.as_ref().is_some_and(|digest| *digest != cluster_digest(&hello.cluster_id)) {
             format!("the certificate of node {node_id} is for another cluster than the one that it claims")
+        } else if cluster.is_some() && (hello.node_id == 0 || hello.cluster_id.is_empty()) {
+            // A removed node has the CA's key. If it could pose as unjoined, it could join again without a token.
+            "the certificate is from the built-in CA, but its holder claims to be in no cluster".to_string()
         } else {
             return Ok(());
         };
