@@ -3,8 +3,8 @@
 //! # Contract
 //! [`launch`] and [`start`] return once the API accepts requests. A new node waits for its cluster without a time
 //! limit, but a member starts even without a quorum. Until then, the node's ports say what it is waiting for.
-//! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`] its tasks must be stopped: storage or a background task
-//! has failed, and continuing could violate the node's guarantees.
+//! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`] its tasks must be stopped: storage or a background
+//! task has failed, and continuing could violate the node's guarantees.
 
 #[cfg(test)]
 mod admission_tests;

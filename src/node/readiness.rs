@@ -64,8 +64,8 @@ pub(super) async fn watch(ctx: ReadinessContext) {
             reason = lag(&ctx).await;
             caught_up = reason.is_none();
         }
-        // A follower keeps hearing from a leader that has no quorum, so the checks above can miss the loss. A lost shard
-        // alone does not make a node unready, because the other shards still serve.
+        // A follower keeps hearing from a leader that has no quorum, so the checks above can miss the loss. A lost
+        // shard alone does not make a node unready, because the other shards still serve.
         let lost = ctx.meta.lost_quorums();
         if lost.contains(META_GROUP) {
             caught_up = false;

@@ -134,8 +134,8 @@ impl ClusterControl {
         StatusReply { node: Some(node), groups, shards, peer_tls: self.router.peers().tls_status() }
     }
 
-    /// Returns a replica's status. Raft remembers the last leader until a new one is elected, which never happens without
-    /// a quorum. So a group that has lost its quorum is reported without a leader.
+    /// Returns a replica's status. Raft remembers the last leader until a new one is elected, which never happens
+    /// without a quorum. So a group that has lost its quorum is reported without a leader.
     fn group_status(&self, group: &Group) -> GroupStatus {
         let mut status = group.status();
         if self.router.metadata().lost_quorums().contains(group.id()) {
