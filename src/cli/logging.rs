@@ -17,9 +17,10 @@ use crate::stdio;
 /// per second under load; the transport logs each outage once instead.
 ///
 /// `openraft::raft` warns when a reply or an I/O completion has no receiver, which is routine when a group stops.
+/// `openraft::proposer::leader` warns about late responses, which are routine when a replica moves.
 const QUIET: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,openraft=warn,openraft::core=error,\
                      openraft::engine::handler::replication_handler=error,openraft::replication=error,\
-                     openraft::raft=error,openraft::raft::api=warn,\
+                     openraft::raft=error,openraft::raft::api=warn,openraft::proposer::leader=error,\
                      openraft::replication::snapshot_transmitter=warn";
 
 /// openraft logs an error for every call that races with the shutdown of a Raft group, which is routine when a node

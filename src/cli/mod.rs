@@ -66,8 +66,9 @@ struct Cli {
 enum Command {
     /// Run a cluster node.
     ///
-    /// On its first start, a node creates a cluster (--bootstrap) or joins one (--join). With neither flag, it waits
-    /// for `bristlecone cluster join`. Both flags are ignored once the data directory has been initialized.
+    /// On its first start, a node creates a cluster with others (--bootstrap-expect and --join) or alone (--bootstrap),
+    /// or joins one (--join). With none of these flags, it waits for `bristlecone cluster join`. Later starts use
+    /// --join only to find members that have moved.
     ///
     /// Flags override environment variables, which override the file given with --config.
     #[command(after_help = help::START)]

@@ -8,7 +8,8 @@
 //! 1. every seed has responded that it is in no cluster, because silence never means empty;
 //! 2. at least the expected number of them want to create one, with the same settings (these are the *candidates*);
 //! 3. each candidate reports that its own seeds lead to exactly these candidates (`survey.rs`);
-//! 4. the first candidate by name has made, and then collected from all others, a durable *promise* (`applicant.rs`).
+//! 4. no member of another cluster calls them (`second_cluster.rs`), as one does if all seeds have lost their disks;
+//! 5. the first candidate by name has made, and then collected from all others, a durable *promise* (`applicant.rs`).
 //!
 //! That candidate then draws up the cluster (`founding.rs`). The others learn of it by their next join request, to any
 //! node that has it. Promises close the gap between a node's response and the decision that relies on it:
@@ -38,6 +39,7 @@ pub(super) use self::applicant::Applicant;
 use self::survey::{Answer, Survey};
 use super::bootstrap::Newcomer;
 use super::joins::JoinHandler;
+use super::second_cluster::{self, LISTEN_TIME, LISTENING};
 use crate::transport::PeerError;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +67,8 @@ pub(super) async fn run(node: Newcomer<'_>, joins: &JoinHandler) -> anyhow::Resu
     let applicant = Arc::new(Applicant::new(node)?);
     joins.set_applicant(Arc::clone(&applicant));
     node.ports.report("asking the seeds for the cluster");
-    let mut discovery = Discovery { node, applicant, started: Instant::now(), logged: None, silent_since: None };
+    let mut discovery =
+        Discovery { node, applicant, started: Instant::now(), logged: None, silent_since: None, agreed_at: None };
     loop {
         if let Some(found) = discovery.round().await? {
             return Ok(found);
@@ -82,6 +85,8 @@ struct Discovery<'a> {
     logged: Option<Instant>,
     /// Since when all seeds that have an opinion say that the member with this node's name is silent.
     silent_since: Option<Instant>,
+    /// When the candidates first agreed that this node must create the cluster.
+    agreed_at: Option<Instant>,
 }
 
 impl Discovery<'_> {
@@ -157,12 +162,18 @@ impl Discovery<'_> {
     }
 
     /// Returns the first members if this node must create the cluster now, and otherwise the reason to wait.
-    async fn agree(&self, settings: BootstrapSettings, survey: &Survey) -> Result<Vec<Candidate>, String> {
+    async fn agree(&mut self, settings: BootstrapSettings, survey: &Survey) -> Result<Vec<Candidate>, String> {
         let me = &self.applicant.candidate;
         let candidates = survey.candidates(me, settings);
         self.applicant.set_reached(candidates.as_deref().unwrap_or_default()).await;
         let candidates = candidates?;
         survey.check_agreement(me, settings, &candidates)?;
+        // A node that has been called does not promise. Count from now, because names may have only begun to resolve.
+        if second_cluster::may_be_called(self.node)
+            && self.agreed_at.get_or_insert_with(Instant::now).elapsed() < LISTEN_TIME
+        {
+            return Err(LISTENING.to_string());
+        }
         let promise = Promise { candidates };
         let promises = self.applicant.promise(promise.clone()).await?;
         for other in promise.candidates.iter().filter(|other| other.key != me.key) {

@@ -19,7 +19,9 @@ use crate::health::Health;
 use crate::metadata::Meta;
 
 /// How long a bootstrapping node listens for calls.
-const LISTEN_TIME: Duration = Duration::from_secs(2);
+pub(super) const LISTEN_TIME: Duration = Duration::from_secs(2);
+/// What it reports in the meantime.
+pub(super) const LISTENING: &str = "listening for an existing cluster before creating one";
 /// How long it first waits for its advertised address to work. The limit is for a node that cannot reach itself.
 const REACHABLE_WAIT: Duration = Duration::from_secs(15);
 /// How long a call is remembered.
@@ -54,11 +56,10 @@ impl Callers {
 /// # Errors
 /// A cluster expects one of its nodes at this address. That node's disk may be unmounted or lost.
 pub(super) async fn check(node: Newcomer<'_>) -> anyhow::Result<()> {
-    // No cluster can expect a member at an ephemeral port, or in a node without a disk.
-    if !node.env.api_port || node.config.data_dir.is_none() || node.config.internal_listen.port() == 0 {
+    if !may_be_called(node) {
         return Ok(());
     }
-    node.ports.report("listening for an existing cluster before creating one");
+    node.ports.report(LISTENING);
     if !node.config.internal_advertise.is_empty() {
         wait_until_reachable(node).await;
     }
@@ -68,6 +69,11 @@ pub(super) async fn check(node: Newcomer<'_>) -> anyhow::Result<()> {
         "the data directory is empty, but {expected}: is its disk mounted? If its data is lost, start this node with \
          --join instead of --bootstrap"
     )
+}
+
+/// Returns whether a cluster can expect a member here. It cannot at an ephemeral port, or in a node without a disk.
+pub(super) fn may_be_called(node: Newcomer<'_>) -> bool {
+    node.env.api_port && node.config.data_dir.is_some() && node.config.internal_listen.port() != 0
 }
 
 /// Waits until this node's advertised address responds, because members cannot call a name that does not resolve yet.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
-use bristlecone_cluster_tests::mode::skip;
+use bristlecone_cluster_tests::mode::{is_full, skip};
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port};
 use bristlecone_cluster_tests::preload::FakeDns;
 use bristlecone_cluster_tests::scrape::{get, metric};
@@ -198,6 +198,13 @@ async fn bootstrap_flag_does_not_serve_a_second_cluster() {
     cluster.node(1).wipe();
     let port = restart(&mut cluster, 1, &asking);
     wait_unready(port, &["node 1 (n1)", "this node replaces it in"]).await;
+
+    // If no seed leads to the cluster, its calls stop the node. They have to arrive in time, which a busy machine may
+    // prevent.
+    if is_full() {
+        let port = restart(&mut cluster, 1, &format!("--bootstrap --join={a}"));
+        wait_unready(port, &["is expected at this address", "add a member of that cluster"]).await;
+    }
 
     // Without seeds, the node cannot know of a cluster that does not call it in time.
     cluster.node(2).pause();

@@ -54,7 +54,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 pub(super) fn notes(view: &ClusterView) -> Vec<String> {
     let mut notes = vec![if view.quorum_lost {
         format!(
-            "Start the nodes that are down. If they are running, {} is cut off from them: ask another node.",
+            "Start the missing nodes with their original data and addresses, or with --join if all addresses have \
+             changed. If they are running like that, {} is cut off from them: ask another node.",
             view.node_label(view.answered_by)
         )
     } else {

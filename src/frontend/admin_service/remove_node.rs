@@ -45,7 +45,8 @@ fn rejection(node_id: u64, needing: &[u64], survey: &Survey) -> String {
     } else if needing.contains(&META_GROUP) {
         "Start the nodes that are down"
     } else {
-        "Start the nodes that are down. If they are permanently lost, --accept-data-loss abandons these shards"
+        "Start the nodes that are down. If they are permanently lost, `cluster remove --accept-data-loss` abandons \
+         these shards"
     };
     format!(
         "removing node {node_id} would leave {groups} without a quorum (other nodes that respond: {others:?}). {advice}"

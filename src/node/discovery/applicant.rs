@@ -84,7 +84,10 @@ impl Applicant {
             return Err("the node is joining a cluster".to_string());
         }
         if let Some(expected) = self.callers.recent() {
-            return Err(format!("{expected}; add a member of that cluster to --join"));
+            return Err(format!(
+                "{expected} (is its disk mounted?); add a member of that cluster to --join, or stop all of its nodes \
+                 to start over"
+            ));
         }
         if promise.candidates.len() > FIRST_MEMBERS_MAX {
             return Err(format!("at most {FIRST_MEMBERS_MAX} nodes can create a cluster; start the others afterwards"));
