@@ -116,7 +116,8 @@ fn check(args: Args) -> Report {
         check_tls_files(&flags, &mut report);
         check_auth_files(&flags, &mut report);
     }
-    if set.is_some() || !flag_problems.is_empty() {
+    let has_token = matches!(flags.peer_tls_options(), Ok(Some(PeerTlsOptions::JoinToken(_))));
+    if set.is_some() || has_token || !flag_problems.is_empty() {
         report.add(COMMAND_LINE.into(), flag_problems);
     }
     for path in node_files {

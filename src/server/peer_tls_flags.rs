@@ -1,7 +1,7 @@
 //! Turns the flags for TLS between nodes into [`PeerTlsOptions`].
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
@@ -43,6 +43,8 @@ impl PeerTlsFlags {
         Ok(match (self.join_token, self.join_token_file, external) {
             (None, None, external) => external.map(PeerTlsOptions::External),
             (Some(Token(text)), None, None) => {
+                // A long path would pass as a token, which anybody could guess.
+                ensure!(!Path::new(&text).exists(), "--join-token is the path of a file; use --join-token-file");
                 token::parse(&text).context("--join-token is invalid")?;
                 Some(PeerTlsOptions::JoinToken(text))
             }

@@ -260,7 +260,10 @@ async fn initiate(
             Err(Refused::other(format!("{address} is {}, not node {}", describe(&hello), peer_state.node_id)))
         }
         (Ok(_), Expected::Node(_)) if proof.is_token() => {
-            Err(Refused::new(Refusal::NotYet, "the two nodes do not have certificates from the same CA yet".into()))
+            let reason = "the two nodes do not have certificates from the same CA yet; when node TLS is turned on, the \
+                          member with the lowest id must be up, and a node that has lost its peer-keys file must be \
+                          replaced";
+            Err(Refused::new(Refusal::NotYet, reason.into()))
         }
         (Ok(_), Expected::Node(peer_state)) => context.history.admit(&me, &hello, peer_state).map(Some),
     }?;

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use anyhow::ensure;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
@@ -40,6 +41,12 @@ pub(in crate::cli) struct Args {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     let dir = &args.dir;
+    ensure!(
+        args.force || !dir.join(SERVER_CA).with_extension("crt").exists(),
+        "{} already has a CA, so nothing was written; to renew the server certificate or change its names, use `cert \
+         server`, or pass --force to replace the CAs, admin key, join token and auth.toml, which locks out all clients",
+        dir.display()
+    );
     let (server_ca, server_ca_pair) = Authority::create("Bristlecone CA")?;
     let (client_ca, client_ca_pair) = Authority::create("Bristlecone client CA")?;
     let server = server_ca.server(&args.host, args.days)?;

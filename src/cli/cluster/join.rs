@@ -11,8 +11,11 @@ use super::super::Outcome;
 use super::Output;
 use super::client::{self, REQUEST_TIMEOUT, Target, rpc_error};
 use crate::cli::output::print_line;
+use crate::stdio;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the command says what the node is waiting for.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
@@ -30,6 +33,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let until = Instant::now() + Duration::from_secs(args.timeout);
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     admin.join_node(JoinNodeRequest { seed: args.seed.clone() }).await.map_err(rpc_error)?;
+    let mut reported = Instant::now();
     // Until the node is a member, its status is an error that says what it is waiting for.
     let node_id = loop {
         let failure = match answered_by(&args.target).await {
@@ -38,6 +42,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         };
         if Instant::now() >= until {
             bail!("timed out waiting for the node to join; it keeps trying: {failure:#}");
+        }
+        if reported.elapsed() >= REPORT_INTERVAL {
+            stdio::report(format_args!("still waiting: {failure:#}"));
+            reported = Instant::now();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };

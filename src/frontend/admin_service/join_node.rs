@@ -7,9 +7,8 @@ use super::super::Result;
 use super::Admin;
 
 pub(crate) async fn join_node(admin: &Admin) -> Result<JoinNodeResponse> {
-    let (node, view) = (admin.control.node().node_id, admin.meta.view());
-    let cluster = &view.cluster.cluster_id;
+    let node = admin.control.node().node_id;
     Err(reply::failed_precondition(format!(
-        "this is already node {node} of cluster {cluster}; only a node with an empty data directory can join"
+        "this is already node {node} of a cluster; only a node with an empty data directory can join"
     )))
 }

@@ -91,8 +91,8 @@ impl fmt::Display for Rejection {
                  was removed, or needs --join-token"
             ),
             Failure::Token => f.write_str(
-                "the two nodes share no CA, and the join token is wrong, expired or revoked; see `bristlecone cluster \
-                 token list`",
+                "the two nodes share no CA, and the join token is wrong, expired or revoked; give all nodes the same \
+                 token, or give a new node one from `bristlecone cluster token create`",
             ),
             Failure::UnknownCa => write!(
                 f,

@@ -115,7 +115,11 @@ fn cert_commands_write_private_files_that_strict_verifiers_accept() {
     let start = printed.split_once("bristlecone start ").and_then(|(_, rest)| rest.split("\n\n").next());
     assert_success(&run(certs, &format!("config validate {}", start.expect("a command line").replace('\\', ""))));
 
+    assert_success(&run(certs, &format!("config validate --join-token {}", certs.read("new/join-token").trim())));
+    assert_error(&run(certs, "start --data-dir data --join-token new/join-token"), "use --join-token-file");
+
     let before = certs.read("new/server.crt");
+    assert_error(&run(certs, "cert init --dir new"), "use `cert server`");
     for again in ["init", "server", "client admin"] {
         assert_error(&run(certs, &format!("cert {again} --dir new")), "pass --force");
     }
