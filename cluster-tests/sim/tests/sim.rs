@@ -92,7 +92,6 @@ fn known_seed(bug: Bug) -> u64 {
         Bug::StaleMetadataFinal => 12,
         Bug::ShortPages => 16,
         Bug::WallClock => 34,
-        Bug::ReadWithoutBarrier => 80,
         _ => 1,
     }
 }

@@ -139,7 +139,7 @@ async fn until_removed(node: &SimNode, tenant: &Tenant) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn register(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<Tenant> {
+pub(super) async fn register(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<Tenant> {
     let request = RegisterNamespaceRequest {
         namespace: NAMESPACE.into(),
         workflow_execution_retention_period: script::millis(DAY_MS),
@@ -166,7 +166,7 @@ fn record(node: &SimNode) -> anyhow::Result<record::Namespace> {
     Ok(internals(node)?.meta.view().namespace(NAMESPACE).context("the namespace is unknown")?.record.clone())
 }
 
-async fn exists(cluster: &TestCluster, node: &Arc<SimNode>, workflow_id: &str) -> Result<bool, Status> {
+pub(super) async fn exists(cluster: &TestCluster, node: &Arc<SimNode>, workflow_id: &str) -> Result<bool, Status> {
     let request =
         DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution(workflow_id, "") };
     match cluster.api(node).describe_workflow_execution(request).await {

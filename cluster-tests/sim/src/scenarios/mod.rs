@@ -7,6 +7,7 @@
 mod api_keys;
 mod batch;
 mod bootstrap;
+mod isolated_leader;
 mod metadata;
 mod upgrade;
 
@@ -33,7 +34,9 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 12] = [
+pub const ALL: [(&str, Option<Bug>); 14] = [
+    ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
+    ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
     ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
@@ -62,6 +65,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     runtime.block_on(async {
         match name {
+            "read-on-isolated-leader" => isolated_leader::serves_no_read(&TestCluster::new(seed, 1).await?).await,
+            "write-on-isolated-leader" => {
+                isolated_leader::acknowledges_no_write(&TestCluster::new(seed, 1).await?).await
+            }
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
             "deletion-with-stale-leader" => {
