@@ -74,13 +74,17 @@ impl LostQuorums {
     /// Checks a group before a call waits for it.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the group has lost its quorum. The message starts with `quorum lost`.
+    /// `UNAVAILABLE` if the group has lost its quorum. The message starts with `quorum lost`. It leaves the outcome
+    /// open, because an earlier attempt of the call may be in a log, and commit when the quorum returns.
     pub fn check(&self, group_id: u64) -> Result<(), Rejection> {
         match self.groups.borrow().get(&group_id) {
             None => Ok(()),
             Some(description) => Err(reply::plain(
                 reply::code::UNAVAILABLE,
-                format!("{description}; start the nodes that are down, or use another node if this one is cut off"),
+                format!(
+                    "{description}; start the nodes that are down, or use another node if this one is cut off. A \
+                     change that was in progress may still take effect"
+                ),
             )),
         }
     }
