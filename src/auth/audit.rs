@@ -117,6 +117,14 @@ impl AuditLog {
         Ok(Self { file, clock, node: RwLock::default(), rates: rates.into(), dropped })
     }
 
+    /// Checks that this process could append to the file at `path`, without creating it.
+    ///
+    /// # Errors
+    /// The file is not writable or, if there is none, its directory is missing or not writable.
+    pub fn check(path: &Path) -> anyhow::Result<()> {
+        AuditFile::check(path)
+    }
+
     /// Sets the node name in future records.
     pub fn set_node(&self, name: &str) {
         *self.node.write() = name.to_owned();

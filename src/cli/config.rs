@@ -12,7 +12,7 @@ use toml::{Spanned, Table, Value};
 use super::cluster::Output;
 use super::output::print_line;
 use super::{Outcome, help, logging};
-use crate::auth::BuiltinClaimMapper;
+use crate::auth::{AuditLog, BuiltinClaimMapper};
 use crate::config::{self, Problem, Setting, Severity};
 use crate::node::PeerTlsOptions;
 use crate::server::settings::Settings;
@@ -136,12 +136,13 @@ fn check(args: Args) -> Report {
     report
 }
 
-/// Checks the authentication files that `settings` names. Only the first error in each file is found.
+/// Checks the authentication files and the audit log that `settings` names. Only the first error in each file is found.
 fn check_auth_files(settings: &Settings, report: &mut Report) {
     let (config, admin_keys) = settings.auth_files();
     let config = config.map(|path| (path, BuiltinClaimMapper::check_config(path)));
     let admin_keys = admin_keys.map(|path| (path, BuiltinClaimMapper::check_admin_keys(path)));
-    for (path, outcome) in config.into_iter().chain(admin_keys) {
+    let audit_log = settings.audit_log_to_check().map(|path| (path, AuditLog::check(path)));
+    for (path, outcome) in config.into_iter().chain(admin_keys).chain(audit_log) {
         let problem = outcome.err().map(|error| Problem::new(Severity::Error, None, "", format_args!("{error:#}")));
         report.add(path.display().to_string(), problem.into_iter().collect());
     }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_machine::time::{Units, parse_duration};
 use bristlecone_proto::FeatureLevels;
 use serde::Deserialize;
 
@@ -271,6 +272,12 @@ impl Settings {
         (self.auth_config.as_deref(), self.admin_key_file.as_deref())
     }
 
+    /// Returns the value of `--audit-log`, unless the file is in a data directory that the node has yet to create.
+    pub(crate) fn audit_log_to_check(&self) -> Option<&Path> {
+        let is_pending = |dir: &Path| self.data_dir.as_deref() == Some(dir) && !dir.exists();
+        self.audit_log.as_deref().filter(|path| !path.parent().is_some_and(is_pending))
+    }
+
     /// Returns the TLS settings of the API and metrics ports, without reading their files.
     ///
     /// # Errors
@@ -399,9 +406,7 @@ fn address(flag: &str, text: &str) -> anyhow::Result<SocketAddr> {
 }
 
 fn duration(flag: &str, text: &str) -> anyhow::Result<Duration> {
-    // A bare number would be read as nanoseconds.
-    let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
-    let nanos = crate::query::parse_duration(text).filter(|_| has_unit).and_then(|nanos| u64::try_from(nanos).ok());
+    let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
     nanos.map(Duration::from_nanos).with_context(|| format!("{flag} {text:?} is not a duration such as 5s"))
 }
 

@@ -29,6 +29,8 @@ pub struct CertificateInfo {
     pub not_after: i64,
     /// Whether it may issue other certificates.
     pub is_ca: bool,
+    /// Whether it names itself as its issuer, as a self-signed certificate does.
+    pub is_self_issued: bool,
     /// What its extended key usage allows. Without that extension, it allows everything.
     pub purposes: Vec<Purpose>,
 }
@@ -62,6 +64,7 @@ impl CertificateInfo {
             not_before: certificate.validity().not_before.timestamp(),
             not_after: certificate.validity().not_after.timestamp(),
             is_ca: certificate.is_ca(),
+            is_self_issued: certificate.subject().as_raw() == certificate.issuer().as_raw(),
             purposes: server.then_some(Purpose::Server).into_iter().chain(client.then_some(Purpose::Client)).collect(),
             ..Self::default()
         };

@@ -142,11 +142,22 @@ impl ClientCas {
     fn new(files: &Files, path: &Path) -> anyhow::Result<Self> {
         let pem = files.pem(path);
         let roots = Arc::new(pem.authorities(unix_now())?);
+        let certificates = pem.describe()?;
+        // A self-signed client certificate is its own CA. Any other leaf would not admit its holder, but would let the
+        // holder issue certificates with any name.
+        if let Some(leaf) = certificates.iter().find(|info| !info.is_ca && !info.is_self_issued) {
+            anyhow::bail!(
+                "the certificate \"{}\" in {} is not a CA; replace it with that of its issuer, \"{}\"",
+                leaf.subject,
+                path.display(),
+                leaf.issuer
+            );
+        }
         // Given the names of the CAs, Go and Java clients silently withhold a certificate from any other CA. Without
         // them, they send it, and both sides can report what is wrong with it.
         let builder = WebPkiClientVerifier::builder_with_provider(roots, super::provider()).clear_root_hint_subjects();
         let optional = builder.clone().allow_unauthenticated().build()?;
-        Ok(Self { optional, required: builder.build()?, certificates: pem.describe()? })
+        Ok(Self { optional, required: builder.build()?, certificates })
     }
 }
 

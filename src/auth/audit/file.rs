@@ -8,6 +8,8 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::Context;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{Dropped, Lane, Record};
@@ -50,14 +52,23 @@ struct Writer {
 
 impl AuditFile {
     pub fn open(path: &Path, dropped: Arc<Dropped>) -> anyhow::Result<Self> {
-        let file = open(path).with_context(|| {
-            format!("cannot open the audit log {}; its directory must exist and be writable", path.display())
-        })?;
+        let file = open(path).with_context(|| cannot_open(path))?;
         let writer = Writer { path: path.to_owned(), file, dropped: Arc::clone(&dropped), is_failing: false };
         let (commands, received) = mpsc::channel();
         let thread = std::thread::Builder::new().name("audit".to_owned());
         thread.spawn(move || writer.run(received)).context("cannot start the audit log's thread")?;
         Ok(Self { commands, space: std::array::from_fn(|_| Arc::new(Semaphore::new(QUEUE_BYTES_MAX))), dropped })
+    }
+
+    /// Checks the permissions that opening needs, without creating the file.
+    pub fn check(path: &Path) -> anyhow::Result<()> {
+        anyhow::ensure!(!path.is_dir(), "the audit log {} is a directory; name a file", path.display());
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let allowed = match access(path, Access::WRITE_OK) {
+            Err(Errno::NOENT) => access(dir, Access::WRITE_OK),
+            other => other,
+        };
+        allowed.map_err(io::Error::from).with_context(|| cannot_open(path))
     }
 
     pub fn append(&self, lane: Lane, record: &Record<'_>) {
@@ -135,4 +146,8 @@ impl Writer {
 
 fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
+}
+
+fn cannot_open(path: &Path) -> String {
+    format!("cannot open the audit log {}; its directory must exist and be writable", path.display())
 }

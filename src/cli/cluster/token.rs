@@ -1,6 +1,7 @@
 //! `bristlecone cluster token`: generates, creates, lists and revokes join tokens.
 
 use anyhow::{Context, ensure};
+use bristlecone_machine::time::{Units, parse_duration};
 use bristlecone_proto::admin::{CreateJoinTokenRequest, JoinTokenInfo, ListJoinTokensRequest, RevokeJoinTokenRequest};
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -101,7 +102,6 @@ fn expiry(info: &JoinTokenInfo) -> Option<String> {
 }
 
 fn ttl_seconds(text: &str) -> anyhow::Result<u64> {
-    // A bare number would be read as nanoseconds.
-    let nanos = crate::query::parse_duration(text).filter(|_| text.ends_with(char::is_alphabetic));
+    let nanos = parse_duration(text, Units::GoAndDays).filter(|nanos| *nanos > 0);
     nanos.and_then(|nanos| u64::try_from(nanos / 1_000_000_000).ok()).context("not a duration such as 30m or 24h")
 }

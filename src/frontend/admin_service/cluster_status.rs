@@ -10,6 +10,10 @@ use super::super::Result;
 use super::{Admin, STATUS_TIMEOUT};
 
 pub(crate) async fn cluster_status(admin: &Admin) -> Result<ClusterStatusResponse> {
+    // A node that has just joined has no metadata yet, and would report a cluster without members.
+    if !admin.meta.view().is_initialized() {
+        admin.meta.catch_up().await?;
+    }
     let view = admin.meta.view();
     let asked = view.members().filter(|member| member.state() != State::Removed).map(|member| {
         let node = member.node_id;

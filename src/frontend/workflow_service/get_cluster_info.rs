@@ -9,6 +9,10 @@ use crate::frontend::version::{self, CLIENTS};
 use crate::frontend::{Frontend, Result, SERVER_VERSION};
 
 pub async fn handle(frontend: Frontend, _: Call, _: GetClusterInfoRequest) -> Result<GetClusterInfoResponse> {
+    // A node that has just joined has no metadata yet.
+    if !frontend.meta().is_initialized() {
+        frontend.metadata().catch_up().await?;
+    }
     let meta = frontend.meta();
     let store = format!("bristlecone {}", frontend.node().version);
     let release = ReleaseInfo { version: SERVER_VERSION.to_owned(), ..ReleaseInfo::default() };

@@ -7,7 +7,7 @@
 //! 3. Frames     Only if both do. The first frames are the Hellos, which must match the certificates.
 //! ```
 //! Judging after the TLS handshake lets both sides learn why a connection failed, and lets a node that has no CA yet
-//! use a join token. The stream leaves this module only together with a [`Proof`].
+//! use a join token. The stream leaves this module only together with a `Proof`.
 //!
 //! - With the built-in CA, the acceptor shows its certificate only to a dialler that names that CA. Any other dialler
 //!   gets an anonymous certificate, and must prove a token before the acceptor sends anything else.
