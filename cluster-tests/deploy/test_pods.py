@@ -1,5 +1,6 @@
 """Runs the chart's pods, and the commands of docs/kubernetes.md against them."""
 
+import re
 import socket
 import ssl
 import urllib.request
@@ -18,8 +19,10 @@ def procedure(heading):
 def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release, kubelet):
     notes = release.deploy({"extraArgs": ["--feature-level-max=0"]}).split("NOTES:")[1]
     release.wait_until_healthy(3)
-    with pytest.raises(CommandFailed, match="(?i)unauthenticated|unauthorized|credentials"):
-        run(PROGRAM, "cluster", "status", "--address", release.address, f"--tls-ca-data={release.ca()}")
+    # The Service gets its backends a moment after the pods become ready.
+    anonymous = [PROGRAM, "cluster", "status", "--address", release.address, f"--tls-ca-data={release.ca()}"]
+    denial = re.compile("(?i)unauthenticated|unauthorized|credentials")
+    kubelet.wait_until("an anonymous call is denied", lambda: denial.search(output_of(anonymous)))
     cluster_id = release.cli("cluster", "status")["cluster_id"]
 
     with Load(release.address, release.ca(), release.admin_key()) as load:

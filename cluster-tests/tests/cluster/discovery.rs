@@ -21,7 +21,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::data_directory::start_dev;
-use super::{assert_success, wait_cli_error};
+use super::{stdout, wait_cli_done, wait_cli_error, wait_cli_success};
 
 /// Restarts a node with these flags and a metrics port, and returns that port.
 fn restart(cluster: &mut Cluster, number: usize, flags: &str) -> u16 {
@@ -117,8 +117,11 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     wait_unready(third, &[&silent, "in no cluster either"]).await;
     wait_cli_error(&cluster, 3, &["status"], &silent).await;
     wait_rejects_clients(&cluster, 2, "belongs to no cluster yet").await;
-    let mut health = HealthClient::new(connect(&cluster.address(3)).await.expect("the port is open"));
-    let checked = health.check(HealthCheckRequest::default()).await.expect("a response").into_inner();
+    let checked = until("a health check", RECOVERY_TIMEOUT, || async {
+        let mut health = HealthClient::new(connect(&cluster.address(3)).await?);
+        anyhow::Ok(health.check(HealthCheckRequest::default()).await?.into_inner())
+    })
+    .await;
     assert_eq!(checked.status(), ServingStatus::NotServing);
     assert!(metric(third, "join_retries").await > Some(0.0));
     assert!(cluster.node(3).log().contains("cannot join through this seed"), "{}", cluster.node(3).log());
@@ -127,7 +130,8 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     Api::new(&cluster.addresses()).start("kept", "W", "q", &(), "kept").await.expect("started");
     let id = cluster_id(&cluster, 1).await;
     assert_kept(&cluster, &id).await;
-    assert!(assert_success(&cluster.cli(2, &["members"])).contains("zone=a"));
+    assert!(stdout(&wait_cli_success(&cluster, 2, &["members"]).await).contains("zone=a"));
+    wait_replicated(&cluster).await;
 
     // The node that created the cluster loses its disk while another one is down, so it has to wait for that one.
     cluster.node(2).kill();
@@ -241,7 +245,7 @@ async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     wait_replicated(&cluster).await;
     assert_kept(&cluster, &id).await;
 
-    assert_success(&cluster.cli(2, &["leave", "n1"]));
+    wait_cli_done(&cluster, 2, &["leave", "n1"], "no node named n1").await;
     assert!(cluster.node(1).wait_for_exit(RECOVERY_TIMEOUT).await.success());
     cluster.node(1).start().expect("spawn the server");
     assert!(!cluster.node(1).wait_for_exit(RECOVERY_TIMEOUT).await.success());

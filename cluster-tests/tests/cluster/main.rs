@@ -61,6 +61,16 @@ async fn wait_cli_success(cluster: &Cluster, number: usize, arguments: &[&str]) 
     .await
 }
 
+/// Retries a `bristlecone cluster` command until it has taken effect. An attempt that fails during an election may
+/// still take effect, after which the next one fails with `repeated`.
+async fn wait_cli_done(cluster: &Cluster, number: usize, arguments: &[&str], repeated: &str) {
+    until(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
+        let output = cluster.cli(number, arguments);
+        if output.status.success() || stderr(&output).contains(repeated) { Ok(()) } else { Err(output) }
+    })
+    .await;
+}
+
 /// Retries a `bristlecone cluster` command until it fails with `message`. Other errors, which an election can cause,
 /// are retried. The command must never succeed.
 async fn wait_cli_error(cluster: &Cluster, number: usize, arguments: &[&str], message: &str) {

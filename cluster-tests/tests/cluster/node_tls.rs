@@ -20,7 +20,7 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 
 use super::data_directory::start_dev;
-use super::{assert_success, json, stderr, wait_cli_error, wait_cli_success};
+use super::{assert_success, json, stderr, wait_cli_done, wait_cli_error, wait_cli_success};
 use intruder::{ANONYMOUS, Certified, Stolen, verdict};
 
 const QUEUE: &str = "node-tls";
@@ -87,7 +87,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
     for number in [plaintext, guessing, relayed, secured] {
         cluster.forget(number);
     }
-    assert_eq!(cluster.status().await.expect("a status").members.len(), 1);
+    assert_eq!(until("a status", RECOVERY_TIMEOUT, || cluster.status()).await.members.len(), 1);
 
     // The real node 2 joins with an expiring token, past connections that never speak.
     let _silent = futures::future::join_all((0..50).map(|_| TcpStream::connect(&address))).await;
@@ -102,11 +102,12 @@ async fn intruders_learn_nothing_and_change_nothing() {
     assert_eq!((ids.len(), ids[1]), (2, created["id"].as_str().expect("an id")));
     wait_cli_error(&cluster, 1, &["token", "revoke", "ini-0"], "no valid join token has this id").await;
     for id in ids {
-        wait_cli_success(&cluster, 1, &["token", "revoke", id]).await;
+        wait_cli_done(&cluster, 1, &["token", "revoke", id], "no valid join token has this id").await;
     }
     let other_address = cluster.node(second).location.internal.clone();
     for number in [add(&mut cluster, &address, Some(&token)), add(&mut cluster, &other_address, Some(expiring))] {
-        wait_log(cluster.node(number), WRONG_TOKEN).await;
+        // A member whose metadata lags accepts the handshake. The leader then refuses the join, with another message.
+        wait_log(cluster.node(number), "revoked").await;
     }
     let output = [cluster.node(1).log(), cluster.node(second).log(), listed.to_string()].concat();
     assert!(!output.contains(&token) && !output.contains(expiring));
@@ -148,12 +149,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     for node_id in [victim, 9] {
         assert_verdict(&address, &name, Some(&stolen.forge(node_id, |_| {})), verdict::WRONG_KEY).await;
     }
-    until("the removal", RECOVERY_TIMEOUT, || async {
-        let output = cluster.cli(1, &["remove", "n3"]);
-        // An attempt that failed during an election may have taken effect.
-        if output.status.success() || stderr(&output).contains("no node named n3") { Ok(()) } else { Err(output) }
-    })
-    .await;
+    wait_cli_done(&cluster, 1, &["remove", "n3"], "no node named n3").await;
     wait_rotated(&cluster, &name).await;
     assert_verdict(&address, &name, Some(&stolen.forge(victim, |_| {})), verdict::NO_CREDENTIALS).await;
     cluster.node(3).wipe();

@@ -7,12 +7,12 @@ use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
 use bristlecone_cluster_tests::node::{Location, free_port};
 use bristlecone_cluster_tests::scrape::{get, metric};
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::{Cluster, Node, until};
 use bristlecone_proto::temporal::api::workflowservice::v1::ListWorkflowExecutionsRequest;
 use serde_json::Value;
 use tonic::{Code, Status};
 
-use super::{assert_error, stdout};
+use super::{assert_error, stdout, wait_cli_done};
 
 /// A call's deadline. An error that comes back at all has not waited for it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -41,12 +41,7 @@ async fn under_replication_is_reported_until_the_factor_is_met() {
     wait_for(&cluster, &["health", "--allow-too-few-nodes"], 2, |health| summary(health) == (false, true, 0)).await;
 
     // Removing the dead node does not bring its replicas back.
-    until("the removal", RECOVERY_TIMEOUT, || async {
-        let output = cluster.cli(1, &["remove", "n3"]);
-        ensure!(output.status.success() || super::stderr(&output).contains("no node named"), "{output:?}");
-        Ok(())
-    })
-    .await;
+    wait_cli_done(&cluster, 1, &["remove", "n3"], "no node named n3").await;
     let two = ["under-replicated: the cluster has 2 of the 3 nodes that it needs; add nodes"];
     let status = wait_for(&cluster, &["status"], 2, |status| status["problems"] == Value::from(two)).await;
     assert_eq!(summary(&status), (false, true, 0));
@@ -76,7 +71,7 @@ async fn a_lost_quorum_is_reported_everywhere() {
         if response.contains("quorum lost") { Ok(()) } else { Err(response) }
     })
     .await;
-    assert!(cluster.node(1).log().contains("quorum lost"), "{}", cluster.node(1).log());
+    wait_for_logged_loss(cluster.node(1)).await;
 
     let status = wait_for(&cluster, &["status"], 4, |status| summary(status) == (true, true, 0)).await;
     assert_eq!((&status["nodes"][0]["health"], &status["nodes"][0]["leads"]), (&"no-quorum".into(), &0.into()));
@@ -99,11 +94,7 @@ async fn a_lost_quorum_is_reported_everywhere() {
     assert_quorum_lost(from_cli.await, Code::FailedPrecondition);
 
     let joiner = cluster.add_at(Location::local());
-    until("the reason in the joining node's log", RECOVERY_TIMEOUT, || {
-        let log = cluster.node(joiner).log();
-        async move { if log.contains("quorum lost") { Ok(()) } else { Err(log) } }
-    })
-    .await;
+    wait_for_logged_loss(cluster.node(joiner)).await;
     cluster.forget(joiner);
 
     cluster.node(3).resume();
@@ -152,6 +143,14 @@ async fn wait_for_metrics(port: u16, expected: &[(impl AsRef<str>, f64)]) {
         })
         .await;
     }
+}
+
+async fn wait_for_logged_loss(node: &Node) {
+    until("the lost quorum in the log", RECOVERY_TIMEOUT, || async {
+        let log = node.log();
+        if log.contains("quorum lost") { Ok(()) } else { Err(log) }
+    })
+    .await;
 }
 
 #[track_caller]

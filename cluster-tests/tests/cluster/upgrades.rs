@@ -15,7 +15,7 @@ use bristlecone_storage::state::keys::META_SLOT;
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 use serde_json::Value;
 
-use super::{assert_success, json, stdout, wait_cli_error, wait_cli_success};
+use super::{assert_success, json, stdout, wait_cli_done, wait_cli_error, wait_cli_success};
 
 const OLD: u32 = 0;
 const FINALIZE: &[&str] = &["upgrade", "finalize"];
@@ -41,8 +41,12 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     for number in [1, 3] {
         wait_cli_error(&cluster, number, FINALIZE, "(n3) supports only feature level 0").await;
     }
-    let blocked = cluster.cli(1, &["upgrade", "status"]);
-    assert!(blocked.status.code() == Some(2) && stdout(&blocked).contains("cannot be finalized yet"), "{blocked:?}");
+    until("a blocked upgrade", RECOVERY_TIMEOUT, || async {
+        let output = cluster.cli(1, &["upgrade", "status"]);
+        let is_blocked = output.status.code() == Some(2) && stdout(&output).contains("cannot be finalized yet");
+        if is_blocked { Ok(()) } else { Err(output) }
+    })
+    .await;
     restart(&mut cluster, 3, NEW).await;
     start_workflows(&cluster, "upgraded").await;
     wait_status(&cluster, "ready", OLD).await;
@@ -61,7 +65,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     wait_status(&cluster, "ready", OLD).await;
     cluster.forget(lost);
     wait_cli_error(&cluster, 1, FINALIZE, "(n4) does not respond").await;
-    wait_cli_success(&cluster, 1, &["remove", &cluster.id_of(lost).await.to_string()]).await;
+    wait_cli_done(&cluster, 1, &["remove", "n4"], "no node named n4").await;
 
     let identity = cluster.node(3).data_dir().join("identity");
     let old_identity = fs::read(&identity).expect("readable");
@@ -71,6 +75,8 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     start_workflows(&cluster, "finalized").await;
     wait_group_levels(&cluster, NEW).await;
     wait_gauges(port).await;
+    // Until the removed node has left every group, another failure could cost a quorum.
+    wait_cli_success(&cluster, 1, &["health"]).await;
 
     // Finalizing again needs only a quorum. The old version can neither return nor join.
     cluster.node(3).kill();
