@@ -132,6 +132,7 @@ fn key() -> impl Strategy<Value = Key<'static>> {
         text().prop_map(|request| Key::NodeRequest { request }),
         id().prop_map(|endpoint| Key::NexusEndpoint { endpoint }),
         text().prop_map(|id| Key::ApiKey { id }),
+        Just(Key::PeerCredentials),
         (id(), any::<u8>(), text()).prop_map(|(namespace, kind, queue)| Key::QueueConfig { namespace, kind, queue }),
         (0u64..3, any::<bool>()).prop_map(|(group, state)| Key::Group {
             group,
@@ -145,9 +146,9 @@ fn slot() -> impl Strategy<Value = Slot> {
     prop_oneof![0u16..3, Just(255), Just(256), Just(SLOTS - 1), Just(META_SLOT), Just(GROUP_SLOT), Just(NODE_SLOT)]
 }
 
-const TABLES: [u8; 22] = [
+const TABLES: [u8; 24] = [
     0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x30, 0x31, 0x32, 0x40, 0x60, 0x61, 0x62, 0x63, 0x64, 0x65, 0x66,
-    0x6F, 0x70, 0x78,
+    0x67, 0x68, 0x6F, 0x70, 0x78,
 ];
 
 proptest! {
