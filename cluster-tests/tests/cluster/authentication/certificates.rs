@@ -73,7 +73,11 @@ async fn certificates_get_the_roles_of_exact_matches_unless_there_is_a_token() {
             if output.status.success() { Ok(output) } else { Err(output) }
         });
         let identity = json(&output.await, 0);
-        assert_eq!((&identity["method"], &identity["permissions"]), (&json!("certificate"), &permissions), "{identity}");
+        assert_eq!(
+            (&identity["method"], &identity["permissions"]),
+            (&json!("certificate"), &permissions),
+            "{identity}"
+        );
     }
     assert_eq!(json(&whoami(&[]), 0)["subject"], "CN=worker, O=Example");
 
