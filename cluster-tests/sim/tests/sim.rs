@@ -82,16 +82,17 @@ fn planted_bugs_are_found() {
 /// Returns the seed that detected `bug` in the last full search.
 fn known_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::VoteNotKept | Bug::DedupOff | Bug::SyncErrorIgnored | Bug::IngestOverOld => 2,
-        Bug::CopyAdmitted | Bug::LostTailAccepted => 3,
-        Bug::RunOwnerUnchecked | Bug::StepNotMeasured | Bug::BrokerKept => 4,
-        Bug::OutboxForgotten | Bug::SnapshotCutShort | Bug::ReceiptsLost => 6,
-        Bug::RetriedAsNew => 7,
+        Bug::VoteNotKept | Bug::SyncErrorIgnored | Bug::IngestOverOld => 2,
+        Bug::CopyAdmitted | Bug::LostTailAccepted | Bug::SnapshotCutShort => 3,
+        Bug::RunOwnerUnchecked | Bug::StepNotMeasured => 4,
+        Bug::DedupOff => 5,
+        Bug::OutboxForgotten | Bug::StaleMetadataFinal | Bug::HoleApplied => 6,
+        Bug::BrokerKept => 7,
         Bug::OfferedOnce => 8,
-        Bug::HoleApplied | Bug::TermResumed => 10,
-        Bug::StaleMetadataFinal => 12,
+        Bug::TermResumed => 10,
         Bug::ShortPages => 16,
-        Bug::WallClock => 34,
+        Bug::RetriedAsNew => 21,
+        Bug::WallClock => 56,
         _ => 1,
     }
 }
