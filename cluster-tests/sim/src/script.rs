@@ -124,7 +124,11 @@ pub fn decide(workflow_id: &str, events: &[HistoryEvent]) -> Vec<Command> {
                 if names.iter().all(|name| seen.done.contains(name)) {
                     continue;
                 }
-                return names.iter().filter(|name| !seen.begun.contains(*name)).map(|name| signal(name)).collect();
+                return names
+                    .iter()
+                    .filter(|name| !seen.begun.contains(*name))
+                    .map(|name| signal(SIGNAL_RECEIVER.0, name))
+                    .collect();
             }
             "S" => {
                 signals_wanted += 1;
@@ -288,9 +292,9 @@ fn timer(id: &str, ms: u64) -> Command {
     command(CommandType::StartTimer, CommandAttributes::StartTimerCommandAttributes(attributes))
 }
 
-fn signal(name: &str) -> Command {
+pub fn signal(workflow_id: &str, name: &str) -> Command {
     let attributes = SignalExternalWorkflowExecutionCommandAttributes {
-        execution: Some(WorkflowExecution { workflow_id: SIGNAL_RECEIVER.0.to_string(), run_id: String::new() }),
+        execution: Some(WorkflowExecution { workflow_id: workflow_id.to_string(), run_id: String::new() }),
         signal_name: name.to_string(),
         ..SignalExternalWorkflowExecutionCommandAttributes::default()
     };

@@ -90,6 +90,7 @@ fn known_seed(bug: Bug) -> u64 {
         Bug::BrokerKept => 7,
         Bug::OfferedOnce => 8,
         Bug::TermResumed => 10,
+        Bug::PollsNotWithdrawn => 11,
         Bug::ShortPages => 16,
         Bug::RetriedAsNew => 21,
         Bug::WallClock => 56,

@@ -9,6 +9,7 @@ mod batch;
 mod bootstrap;
 mod isolated_leader;
 mod metadata;
+mod redelivery;
 mod upgrade;
 
 use std::sync::Arc;
@@ -34,7 +35,8 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 14] = [
+pub const ALL: [(&str, Option<Bug>); 15] = [
+    ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
     ("stale-receiver", Some(Bug::StaleShardFinal)),
@@ -65,6 +67,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
     runtime.block_on(async {
         match name {
+            "redelivery-after-new-run" => redelivery::after_new_run(&TestCluster::new(seed, 3).await?).await,
             "read-on-isolated-leader" => isolated_leader::serves_no_read(&TestCluster::new(seed, 1).await?).await,
             "write-on-isolated-leader" => {
                 isolated_leader::acknowledges_no_write(&TestCluster::new(seed, 1).await?).await
