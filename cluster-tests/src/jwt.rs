@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 pub const ISSUER: &str = "https://issuer.test";
 /// The `aud` claim of all minted tokens.
 pub const AUDIENCE: &str = "bristlecone";
-/// What precedes an Ed25519 private key in version 1 of PKCS#8 (RFC 8410), which jsonwebtoken needs and rcgen lacks.
+/// The prefix of an Ed25519 private key in version 1 of PKCS#8 (RFC 8410), which jsonwebtoken needs and rcgen lacks.
 const ED25519_PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// An issuer whose key set is a file.

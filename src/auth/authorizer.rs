@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 
 use super::Claims;
 
-/// What an RPC acts on.
+/// The scope of an RPC: one namespace or the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// One namespace.
@@ -29,7 +29,7 @@ pub enum Access {
 /// The permission that an RPC declares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Permission {
-    /// What the RPC acts on.
+    /// The scope of the RPC.
     pub scope: Scope,
     /// How much it can change.
     pub access: Access,

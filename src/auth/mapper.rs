@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use super::Claims;
 use crate::tls::ClientCertificate;
 
-/// What a caller presented. It does not implement `Debug`, so that it cannot be logged by accident.
+/// The credentials of a call. This type does not implement `Debug`, so that it cannot be logged by accident.
 #[derive(Clone, Copy, Default)]
 pub struct Credentials<'a> {
     /// The `authorization` header, such as `Bearer <token>`. `Some("")` if it is present but not valid text.

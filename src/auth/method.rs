@@ -1,10 +1,10 @@
-//! What each method of the API declares about its callers.
+//! The access requirement that each method of the API declares.
 
 use std::fmt;
 
 use super::{Access, Permission, Scope};
 
-/// What a caller needs in order to call a method.
+/// The requirement that the callers of a method must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Requirement {
     /// Nothing. Invalid credentials are ignored.
@@ -30,7 +30,7 @@ pub struct Method {
     pub service: &'static str,
     /// Name of the method, such as `StartWorkflowExecution`.
     pub name: &'static str,
-    /// What its callers need.
+    /// The requirement for its callers.
     pub requirement: Requirement,
 }
 

@@ -13,7 +13,7 @@ use bristlecone_proto::record;
 use super::{Frontend, Result, errors};
 use crate::auth::{Caller, Decision, TargetIds};
 
-/// What a request acts on. The RPC table derives it; see `rpcs/targets.rs`.
+/// The namespaces that a request acts on. The RPC table derives them; see `rpcs/targets.rs`.
 #[derive(Debug, Default)]
 pub(crate) struct Target<'a> {
     /// The request's namespace field, which may be empty. `None` if the RPC concerns the whole cluster.
@@ -22,7 +22,7 @@ pub(crate) struct Target<'a> {
     pub id: Option<String>,
     /// The namespaces that workflow commands name, each with the RPC that has the same effect as its command.
     pub commands: BTreeSet<(&'a str, &'static str)>,
-    /// What to record about an administrative call.
+    /// The ids to record for an administrative call.
     pub audit_ids: TargetIds,
 }
 

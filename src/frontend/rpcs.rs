@@ -48,7 +48,7 @@ pub(crate) struct Rpc {
     /// Name of the method, such as `StartWorkflowExecution`.
     pub name: &'static str,
     pub status: RpcStatus,
-    /// What its callers need.
+    /// The requirement for its callers.
     pub requirement: Requirement,
     pub(super) action: Action,
 }

@@ -83,7 +83,7 @@ admin_rpcs! {
         release_workflow(request, deadline), audit [namespace, workflow_id];
 }
 
-/// What a handler can take after the service itself.
+/// An argument that a handler can take after the service itself.
 pub(super) struct Arguments<Q> {
     pub request: Q,
     /// When the handler must stop waiting.

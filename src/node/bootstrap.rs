@@ -30,7 +30,7 @@ use crate::transport::Peers;
 const INITIALIZE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a node has before it knows who it is.
+/// The components of a node that has no identity yet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Newcomer<'a> {
     pub config: &'a NodeConfig,

@@ -20,7 +20,7 @@ use crate::metadata::Meta;
 
 /// How long a bootstrapping node listens for calls.
 pub(super) const LISTEN_TIME: Duration = Duration::from_secs(2);
-/// What it reports in the meantime.
+/// The status that it reports in the meantime.
 pub(super) const LISTENING: &str = "listening for an existing cluster before creating one";
 /// How long it first waits for its advertised address to work. The limit is for a node that cannot reach itself.
 const REACHABLE_WAIT: Duration = Duration::from_secs(15);

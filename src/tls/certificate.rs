@@ -31,7 +31,7 @@ pub struct CertificateInfo {
     pub is_ca: bool,
     /// Whether it names itself as its issuer, as a self-signed certificate does.
     pub is_self_issued: bool,
-    /// What its extended key usage allows. Without that extension, it allows everything.
+    /// The purposes that its extended key usage allows. Without that extension, it allows everything.
     pub purposes: Vec<Purpose>,
 }
 

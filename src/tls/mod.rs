@@ -41,7 +41,7 @@ pub struct Listener {
 /// A connection, with or without TLS.
 pub type Stream = Box<dyn Duplex>;
 
-/// What a [`Stream`] can do.
+/// The traits that a [`Stream`] implements.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}

@@ -97,7 +97,7 @@ pub struct PeerIdentity {
     pub version: Arc<str>,
     /// The remote address of the connection, for display.
     pub address: Arc<str>,
-    /// What the peer authenticated with. Its fields are empty on a plaintext connection.
+    /// The peer's proof of identity. Its fields are empty on a plaintext connection.
     pub credential: Arc<PeerCredential>,
 }
 

@@ -23,7 +23,7 @@ use crate::metadata::MetaView;
 use crate::metadata::peer_credentials::{active_rotation, common_stage, holders};
 use crate::transport::tls::{authority, token};
 
-/// What a member has to do next.
+/// A member's next step.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Step {
     /// Store this keyring.

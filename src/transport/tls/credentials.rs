@@ -1,4 +1,4 @@
-//! What a node presents to its peers, and the rules by which it accepts their certificates.
+//! A node's own credentials, and the rules by which it accepts its peers' certificates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub struct Trust {
     pub is_limited_to_members: bool,
 }
 
-/// What a verified certificate says about its holder.
+/// The identity that a verified certificate gives its holder.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Names {
     pub(super) node_id: Option<u64>,

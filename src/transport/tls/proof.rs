@@ -19,7 +19,7 @@ pub(in crate::transport) const WITHDRAWN: ConnectionError =
 /// connections, and a lost task delivery would stall its activity until it times out.
 pub(in crate::transport) const LINGER: Duration = Duration::from_millis(500);
 
-/// What a peer authenticated with. It holds no secrets.
+/// A peer's proof of identity. It holds no secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerCredential {
     /// The digest of the public key whose private key the peer holds. Empty if it presented no certificate.
@@ -36,7 +36,7 @@ pub(in crate::transport) enum Proof {
     Tls(Box<Evidence>),
 }
 
-/// What the peer presented in a TLS handshake.
+/// The credentials that the peer presented in a TLS handshake.
 #[derive(Debug)]
 pub(in crate::transport) struct Evidence {
     pub(super) tls: Arc<PeerTls>,

@@ -1,4 +1,4 @@
-//! What the audit log records, what it never contains, and how it handles rotation and floods.
+//! Tests of the audit log: its records, the absence of secrets, rotation and floods.
 
 use std::path::{Path, PathBuf};
 

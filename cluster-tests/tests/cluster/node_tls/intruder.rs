@@ -1,4 +1,4 @@
-//! What an attacker can do on the internal port: speak the protocol, forge certificates, and sit in the middle.
+//! An attacker on the internal port, which speaks the protocol, forges certificates and intercepts connections.
 
 use std::fs;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What a node needs in order to start, what it says about bad files, and the files that `bristlecone cert` writes.
+//! Tests of the startup requirements, the errors for invalid files, and the output of `bristlecone cert`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
