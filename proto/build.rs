@@ -11,8 +11,14 @@ use protox::Compiler;
 use protox::file::{ChainFileResolver, DescriptorSetFileResolver, GoogleFileResolver, IncludeFileResolver};
 use tonic_prost_build::Config;
 
-const OWN_FILES: [&str; 4] =
-    ["bristlecone/record.proto", "bristlecone/entity.proto", "bristlecone/node.proto", "bristlecone/admin.proto"];
+const OWN_FILES: [&str; 6] = [
+    "bristlecone/record.proto",
+    "bristlecone/archive.proto",
+    "bristlecone/backup.proto",
+    "bristlecone/entity.proto",
+    "bristlecone/node.proto",
+    "bristlecone/admin.proto",
+];
 
 /// Large fields of messages that are handed from task to task: as a box they are moved for next to nothing.
 const BOXED: [&str; 25] = [

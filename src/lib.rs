@@ -16,6 +16,9 @@
 //! | [`tls`] | Certificates and TLS for listeners and clients |
 //! | [`transport`] | RPC between nodes |
 //! | [`health`] | Readiness, clock skew, stalls and disk space |
+//! | [`blob`] | Object stores |
+//! | [`backup`] | The format of backups |
+//! | [`archive`] | The format of archives |
 //! | [`metadata`] | Members, namespaces and the shard map |
 //! | [`loader`] | Reads entities from the state store |
 //! | [`visibility`] | The visibility index and searches over it |
@@ -36,8 +39,11 @@
 
 #![forbid(unsafe_code)]
 
+pub mod archive;
 pub mod auth;
+pub mod backup;
 pub mod bench;
+pub mod blob;
 pub mod cli;
 pub mod config;
 pub mod frontend;
