@@ -83,6 +83,10 @@ pub enum Bug {
     CopyAdmitted,
     /// A stopping node ends its polls without withdrawing them from the brokers or waiting for in-flight claims.
     PollsNotWithdrawn,
+    /// Recovery from surviving disks drops the log entries that are not known to be committed.
+    UncommittedTailDropped,
+    /// Recovery from surviving disks lets an entity reuse the sequence numbers of its lost messages.
+    SendSequenceReused,
     /// A bootstrapping node takes a seed that does not respond for one that has no cluster.
     SilenceMeansEmpty,
 }
@@ -127,6 +131,8 @@ impl Bug {
         Self::LostTailAccepted,
         Self::CopyAdmitted,
         Self::PollsNotWithdrawn,
+        Self::UncommittedTailDropped,
+        Self::SendSequenceReused,
         Self::SilenceMeansEmpty,
     ];
 

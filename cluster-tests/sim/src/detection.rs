@@ -25,6 +25,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         | Bug::StaleRetention
         | Bug::NameFreedEarly
         | Bug::FenceForgotten => &["B-9"],
+        Bug::UncommittedTailDropped | Bug::SendSequenceReused => &["B-18"],
         Bug::StepNotMeasured => &["B-10"],
         Bug::CopyAdmitted => &["B-11"],
         Bug::StaleKeyAccepted | Bug::StaleKeyDenied | Bug::RevokedKeyRecreated => &["B-15"],
