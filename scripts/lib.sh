@@ -300,8 +300,8 @@ node_pid() { cat "$(node_dir "$1")/pid" 2>/dev/null || echo 0; }
 is_running() {
   local pid
   pid=$(node_pid "$1")
-  # A zombie (state Z) does not count as running.
-  [ "$pid" != 0 ] && ps -o stat=,comm= -p "$pid" | grep -q '^[^Z].*bristlecone'
+  # A zombie (state Z) has exited, unless it still has other threads (flag l), which hold its ports and locks.
+  [ "$pid" != 0 ] && ps -o stat=,comm= -p "$pid" | grep -qE '^([^Z]|Z[^ ]*l).*bristlecone'
 }
 
 require_node() {
@@ -328,6 +328,11 @@ start_node() {
     >>"$dir/log" 2>&1 </dev/null &
   echo $! >"$dir/pid"
   set +m
+  # Until the child has executed the server, it has another name, and `is_running` would report that it has exited.
+  for _ in {1..600}; do
+    if is_running "$n" || ! kill -0 $! 2>/dev/null; then return 0; fi
+    sleep 0.05
+  done
 }
 
 # Sends SIGKILL to node N and waits for it to exit.

@@ -8,7 +8,7 @@ use std::process::Command;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, fetch_status};
 use bristlecone_cluster_tests::mode::skip;
-use bristlecone_cluster_tests::node::{StartMode, server_binary};
+use bristlecone_cluster_tests::node::{StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::{Cluster, Node, until};
 use tonic::Code;
 
@@ -227,8 +227,30 @@ fn cleaning_a_local_cluster_keeps_other_files() {
     let dir = cluster.node(1).dir.clone();
     let foreign = plant(&dir, &["todo.txt", "notes/data/a", "n2/heap.prof"]);
     plant(&dir, &["n1/log", "n1/data/identity", "n2/log", "n2/data/identity"]);
-    let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/cluster"));
-    assert_success(&script.arg("clean").env("BRISTLECONE_CLUSTER_DIR", &dir).output().expect("the script runs"));
+    assert_success(&cluster_script(&dir).arg("clean").output().expect("the script runs"));
     assert_intact(&foreign);
     assert!(!dir.join("n1").exists() && !dir.join("n2/data").exists());
+}
+
+/// On a busy machine, the script can look at its child before that has executed the server.
+#[test]
+fn a_local_node_that_is_slow_to_launch_is_not_reported_as_exited() {
+    let mut cluster = Cluster::unstarted("slow-launch", 1);
+    let dir = cluster.node(1).dir.clone();
+    fs::create_dir_all(dir.join("n1")).expect("create the node's directory");
+    let launcher = dir.join("launcher");
+    fs::write(&launcher, format!("#!/bin/sh\nsleep 1\nexec '{}' \"$@\"\n", server_binary().display()))
+        .expect("write the launcher");
+    fs::set_permissions(&launcher, Permissions::from_mode(0o755)).expect("make the launcher executable");
+    let mut start = cluster_script(&dir);
+    start.args(["start", "1"]).env("BRISTLECONE_BIN", &launcher).env("BRISTLECONE_FIRST_PORT", free_port().to_string());
+    let started = start.output().expect("the script runs");
+    assert_success(&cluster_script(&dir).args(["kill", "1"]).output().expect("the script runs"));
+    assert_success(&started);
+}
+
+fn cluster_script(dir: &Path) -> Command {
+    let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/cluster"));
+    script.env("BRISTLECONE_CLUSTER_DIR", dir);
+    script
 }
