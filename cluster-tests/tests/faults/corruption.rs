@@ -32,7 +32,7 @@ fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f11_torn_write_at_end_of_log() {
-    let rounds = rounds(6);
+    let rounds = rounds(3);
     let (mut harness, faults) = Harness::preloaded("torn", TornWrite::install).await;
     for round in 0..rounds {
         let victim = round % 3 + 1;

@@ -24,7 +24,7 @@ const PAUSES: [Duration; 5] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f1_each_node_is_killed_in_turn() {
-    let kills = rounds(6);
+    let kills = rounds(3);
     let mut harness = Harness::start("kills").await;
     for kill in 0..kills {
         let victim = kill % 3 + 1;

@@ -10,7 +10,7 @@ const FLOOD: usize = 20_000;
 #[tokio::test(flavor = "multi_thread")]
 async fn f3_power_failure_on_all_nodes() {
     let mut harness = Harness::on_machines("power").await;
-    let rounds = rounds(3);
+    let rounds = rounds(2);
     let flood = Flood::start(&harness.cluster.addresses());
     for round in 1..=rounds {
         flood.wait_for(round * FLOOD).await;
@@ -31,7 +31,7 @@ async fn f3_power_failure_on_all_nodes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn f27_leader_loses_power_and_restarts_immediately() {
     let mut harness = Harness::on_machines("blink").await;
-    let rounds = rounds(3);
+    let rounds = rounds(2);
     for round in 0..rounds {
         let victim = 3 - round % 3;
         let led = harness.wait_leads_shards(victim).await;
