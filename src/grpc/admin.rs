@@ -53,6 +53,7 @@ admin_rpcs! {
     ClusterStatus(ClusterStatusRequest) -> ClusterStatusResponse: ClusterRead, cluster_status();
     UpgradeStatus(UpgradeStatusRequest) -> UpgradeStatusResponse: ClusterRead, upgrade_status();
     FinalizeUpgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse: ClusterAdmin, finalize_upgrade(deadline);
+    ResumeCluster(ResumeClusterRequest) -> ResumeClusterResponse: ClusterAdmin, resume_cluster(deadline);
     DrainNode(DrainNodeRequest) -> DrainNodeResponse: ClusterAdmin, drain_node(request, deadline), audit [node_id];
     UndrainNode(UndrainNodeRequest) -> UndrainNodeResponse: ClusterAdmin,
         undrain_node(request, deadline), audit [node_id];

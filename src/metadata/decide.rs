@@ -40,6 +40,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::RaiseFeatureLevel(raise) => {
             reply.cluster = Some(feature_level::raise(view, &mut rows, &raise)?);
         }
+        meta_call::Kind::Resume(_) => reply.cluster = Some(resume(view, &mut rows, now)),
         meta_call::Kind::Initialize(_) if view.is_initialized() => {}
         meta_call::Kind::Initialize(founding) => reply.cluster = Some(initialize(&mut rows, founding)),
         meta_call::Kind::AllocateNode(request) => reply.member = Some(allocate_node(view, &mut rows, request, now)?),
@@ -140,6 +141,16 @@ fn initialize(rows: &mut BatchBuilder, founding: record::Founding) -> record::Cl
     }
     for namespace in founding.namespaces {
         create_namespace(rows, namespace);
+    }
+    cluster
+}
+
+/// Ends the hold of a restored cluster, and returns the cluster record. Idempotent.
+fn resume(view: &MetaView, rows: &mut BatchBuilder, now: UnixNanos) -> record::Cluster {
+    let mut cluster = view.cluster.clone();
+    if let Some(restore) = cluster.restore.as_mut().filter(|_| view.is_held()) {
+        restore.resumed = Some(timestamp(now));
+        rows.put_row(META_SLOT, &Key::Cluster, &cluster);
     }
     cluster
 }

@@ -101,6 +101,17 @@ impl MetaView {
         !self.cluster.cluster_id.is_empty()
     }
 
+    /// Returns whether the cluster was restored from a backup and has not been resumed. A held cluster does nothing on
+    /// its own initiative. The hold never returns once it has ended, so a stale view errs on the safe side.
+    pub fn is_held(&self) -> bool {
+        self.cluster.restore.as_ref().is_some_and(|restore| restore.resumed.is_none())
+    }
+
+    /// Returns whether the cluster was restored as a copy for testing, which must not use any archive.
+    pub fn is_clone(&self) -> bool {
+        self.cluster.restore.as_ref().is_some_and(|restore| restore.is_clone)
+    }
+
     /// Returns a member by node id, even if it was removed.
     pub fn member(&self, node_id: u64) -> Option<&Arc<record::Member>> {
         self.members.get(&node_id)

@@ -93,7 +93,7 @@ pub(super) async fn identify(node: Newcomer<'_>, joins: &JoinHandler) -> anyhow:
         Role::Restart => bail!("the data directory has no identity"),
         Role::Bootstrap { shards, replication_factor } => {
             second_cluster::check(node).await?;
-            let alone = vec![Candidate { key: String::new(), member: Some(node.me.clone()) }];
+            let alone = vec![Candidate { member: Some(node.me.clone()), ..Candidate::default() }];
             bootstrap(node, BootstrapSettings { expect: 1, shards, replication_factor }, alone)
         }
         Role::Join { .. } | Role::JoinOrBootstrap { .. } => match discovery::run(node, joins).await? {

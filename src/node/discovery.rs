@@ -122,11 +122,11 @@ impl Discovery<'_> {
 
     /// Sends a join request. The inner result is the admission, or else what the node at `address` said.
     async fn join(&mut self, address: &str) -> anyhow::Result<Result<JoinReply, Answer>> {
-        let Candidate { key, member } = self.applicant.candidate.clone();
+        let Candidate { key, member, restore, .. } = self.applicant.candidate.clone();
         let has_waited = |delay: &Duration| self.silent_since.is_some_and(|since| since.elapsed() >= *delay);
         let replace_after = self.node.config.replace_after.filter(has_waited);
         let replace_after_ms = replace_after.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
-        let request = request::Kind::Join(JoinRequest { member, request_key: key, replace_after_ms });
+        let request = request::Kind::Join(JoinRequest { member, request_key: key, replace_after_ms, restore });
         let promises = self.applicant.promises().await;
         let reply = match self.call(address, request).await {
             Ok(response::Kind::Join(reply)) => reply,

@@ -27,7 +27,7 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
         [env.entropy.next(), env.entropy.next()].iter().flat_map(|bits| bits.to_be_bytes()).collect();
     let (cluster_id, now) = (new_id(&*env.entropy), env.clock.wall());
     let mut founding = Founding::default();
-    for (node_id, Candidate { key, member }) in (FIRST_NODE_ID..).zip(candidates) {
+    for (node_id, Candidate { key, member, .. }) in (FIRST_NODE_ID..).zip(candidates) {
         let member = member.unwrap_or_default();
         let name = if member.name.is_empty() { default_name(node_id) } else { member.name.clone() };
         let state = member::State::Active.into();
@@ -48,6 +48,7 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
         replication_factor: settings.replication_factor,
         token_key: token_key.into(),
         feature_level: founding.members.iter().map(|member| member.feature_level_max).min().unwrap_or_default(),
+        restore: None,
     });
     founding
 }

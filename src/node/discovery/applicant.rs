@@ -55,7 +55,7 @@ impl Applicant {
             }
             Role::Restart | Role::Bootstrap { .. } | Role::Join { .. } => None,
         };
-        let candidate = Candidate { key: dir.join_key()?, member: Some(node.me.clone()) };
+        let candidate = Candidate { key: dir.join_key()?, member: Some(node.me.clone()), ..Candidate::default() };
         let state = State { promise: dir.promise()?, dir, promises: 0, reached: Vec::new(), is_committed: false };
         let (callers, tasks) = (node.callers.clone(), node.env.tasks.clone());
         Ok(Self { candidate, settings, callers, tasks, state: Arc::new(Mutex::new(state)) })

@@ -183,7 +183,7 @@ mod tests {
 
     fn node(name: char) -> Candidate {
         let member = Member { name: name.into(), internal_address: format!("{name}:1"), ..Member::default() };
-        Candidate { key: name.into(), member: Some(member) }
+        Candidate { key: name.into(), member: Some(member), ..Candidate::default() }
     }
 
     fn empty(name: char, reached: &str) -> Unjoined {
