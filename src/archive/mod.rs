@@ -1,1 +1,75 @@
-//! The format of archives.
+//! Writes, reads and searches the archived runs of a namespace. `docs/archive-format.md` specifies the format.
+//!
+//! # Contract
+//! Every write is idempotent, and nothing is ever deleted. To archive runs:
+//! 1. Call [`Archive::write_namespace`] for each URI, at least once for each version of the namespace.
+//! 2. Call [`Archive::write_history`] for each run.
+//! 3. Call [`Archive::write_records`] for many runs at once, after their histories are written.
+//!
+//! Readers check each object against its checksums and against the name under which they found it. Compression and
+//! decoding run off the runtime's threads. Readers charge their buffers to the current call, if there is one; writers
+//! leave that to the caller.
+
+mod names;
+mod object;
+mod write;
+
+pub use bristlecone_proto::archive::{HistoryLocation, Record, Run};
+use bristlecone_storage::runtime::Tasks;
+
+use crate::blob::{self, Store};
+use crate::memory::Exhausted;
+
+/// The part of an object store that holds one namespace's archive. Cheap to create and to clone.
+#[derive(Debug, Clone)]
+pub struct Archive {
+    store: Store,
+    tasks: Tasks,
+    namespace_id: String,
+}
+
+/// Why an archive could not be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The object store failed.
+    #[error(transparent)]
+    Store(#[from] blob::Error),
+    /// An object is damaged, or is not what its name says.
+    #[error("archived object {key} is corrupt: {reason}")]
+    Corrupt {
+        /// The object's key, relative to the archive's URI.
+        key: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// An intact object has a format that this version does not know.
+    #[error("archived object {key} has format version {version}; read it with a newer version of Bristlecone")]
+    NewerFormat {
+        /// The object's key, relative to the archive's URI.
+        key: String,
+        /// The object's format version.
+        version: u32,
+    },
+    /// The request cannot succeed, however often it is retried. For example, a history to be written has a gap.
+    #[error("{0}")]
+    Invalid(String),
+    /// The current call has no memory for a buffer.
+    #[error(transparent)]
+    Exhausted(#[from] Exhausted),
+}
+
+/// The result of an operation on an archive.
+pub type Result<T> = std::result::Result<T, Error>;
+
+impl Archive {
+    /// Opens the archive of a namespace. `store` is the store at the namespace's archival URI.
+    pub fn new(store: Store, tasks: Tasks, namespace_id: &str) -> Self {
+        Self { store, tasks, namespace_id: namespace_id.to_owned() }
+    }
+}
+
+impl Error {
+    fn corrupt(key: &str, reason: impl Into<String>) -> Self {
+        Self::Corrupt { key: key.to_owned(), reason: reason.into() }
+    }
+}

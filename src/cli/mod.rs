@@ -11,6 +11,7 @@
 //! | 3 | A running node stopped because of a fatal error |
 //! | 4 | The cluster has lost a quorum |
 
+mod archive;
 mod auth;
 mod bench;
 mod cert;
@@ -90,6 +91,9 @@ enum Command {
     /// Verify or rebuild the visibility index.
     #[command(subcommand, after_help = help::VISIBILITY)]
     Visibility(visibility::Command),
+    /// Inspect, verify and export archived workflows.
+    #[command(subcommand)]
+    Archive(archive::Command),
     /// Create, renew and inspect TLS certificates.
     #[command(subcommand, after_help = help::CERT)]
     Cert(cert::Command),
@@ -172,6 +176,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Cluster(command) => cluster::run(command),
         Command::Auth(command) => auth::run(command),
         Command::Visibility(command) => visibility::run(command),
+        Command::Archive(command) => archive::run(command),
         Command::Cert(command) => cert::run(command),
         Command::Config(command) => config::run(command),
         Command::Bench(args) => bench::run(args),

@@ -381,6 +381,7 @@ impl TaskDispatcher {
             namespace_id: entity.namespace_id.clone(),
             workflow_id: entity.encoded_id.clone(),
             virtual_events,
+            archived_close_time: None,
         };
         Ok((History { events }, self.tokens.seal(&token)))
     }

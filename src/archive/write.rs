@@ -1,0 +1,156 @@
+//! Writes histories, visibility records and the description of their namespace.
+
+use std::collections::BTreeMap;
+
+use bristlecone_machine::time::{self, UnixNanos};
+use bristlecone_proto::archive::header::Kind;
+use bristlecone_proto::archive::{Batches, HistoryHeader, NamespaceHeader, Records, RecordsHeader};
+use bristlecone_proto::record::Namespace;
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+
+use super::object::{Builder, end_of_batch};
+use super::{Archive, Error, HistoryLocation, Record, Result, Run, names};
+
+/// A history's block ends at the first batch that takes it to this size. Reading a page fetches whole blocks.
+const HISTORY_BLOCK_BYTES: usize = 256 << 10;
+/// A records object ends at the first record that takes it to this size.
+const RECORDS_BYTES: usize = 1 << 20;
+/// Maximum concurrent uploads of one call.
+const PUTS_MAX: usize = 16;
+
+impl Archive {
+    /// Writes the namespace's name and search attributes, which readers need when there is no cluster.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub async fn write_namespace(&self, namespace: &Namespace) -> Result<()> {
+        let header = NamespaceHeader {
+            name: namespace.former.as_ref().map_or(&namespace.name, |former| &former.name).clone(),
+            version: namespace.version,
+            search_attributes: namespace.search_attributes.clone(),
+        };
+        let object = Builder::default().finish(&self.namespace_id, Kind::Namespace(header));
+        self.store.put(&names::namespace_key(&self.namespace_id, namespace.version), object).await?;
+        Ok(())
+    }
+
+    /// Writes a closed run's history as one object, and returns its size in bytes.
+    ///
+    /// `batches` are all of the run's stored batches in order, each an encoded `History`. `run.close_time` must be the
+    /// close time in the run's visibility record. At its peak, the call holds twice the size of the batches.
+    ///
+    /// # Errors
+    /// The store failed, or [`Error::Invalid`] if the event ids do not count up from 1.
+    pub async fn write_history(&self, run: Run, batches: Vec<Bytes>) -> Result<u64> {
+        let key = names::run_key(&self.namespace_id, &run, names::HISTORY)?;
+        let namespace_id = self.namespace_id.clone();
+        let object = self.tasks.blocking(move || encode_history(&namespace_id, run, batches)).await?;
+        let bytes = object.len() as u64;
+        self.store.put(&key, object).await?;
+        Ok(bytes)
+    }
+
+    /// Writes the visibility records of closed runs, in any order, and returns the bytes written. `search_attributes`
+    /// has the types of the namespace's custom attributes.
+    ///
+    /// This writes one object for each minute in which runs closed, so large calls make searches cheaper. A run whose
+    /// history is not in this archive costs one more small object, by which searches find it from its workflow id.
+    ///
+    /// # Errors
+    /// The store failed, or [`Error::Invalid`] if a record has no close time. Some records may have been written.
+    pub async fn write_records(&self, search_attributes: &BTreeMap<String, i32>, records: Vec<Record>) -> Result<u64> {
+        let (namespace_id, types) = (self.namespace_id.clone(), search_attributes.clone());
+        let encode = move || {
+            Ok::<_, Error>((encode_listed(&namespace_id, &records)?, encode_records(&namespace_id, &types, records)?))
+        };
+        let (listed, records) = self.tasks.blocking(encode).await?;
+        // In this order, every record that exists can be found by its workflow id.
+        Ok(self.put_all(listed).await? + self.put_all(records).await?)
+    }
+
+    async fn put_all(&self, objects: Vec<(String, Bytes)>) -> Result<u64> {
+        let bytes = objects.iter().map(|(_, object)| object.len() as u64).sum();
+        let put = |(key, object): (String, Bytes)| {
+            let store = self.store.clone();
+            async move { store.put(&key, object).await }
+        };
+        stream::iter(objects).map(put).buffer_unordered(PUTS_MAX).try_collect::<()>().await?;
+        Ok(bytes)
+    }
+}
+
+/// Returns the run that a record describes, or `None` if the run is not closed.
+pub(super) fn run_of(record: &Record) -> Option<Run> {
+    let visibility = record.visibility.as_ref()?;
+    let close_time = time::nanos(visibility.close_time.as_ref()?);
+    Some(Run { workflow_id: visibility.workflow_id.clone(), run_id: visibility.run_id.clone(), close_time })
+}
+
+fn encode_history(namespace_id: &str, run: Run, batches: Vec<Bytes>) -> Result<Bytes> {
+    let gap = |id| Error::Invalid(format!("the history of run {} cannot be read at event {id}", run.run_id));
+    let mut builder = Builder::default();
+    let (mut block, mut block_bytes, mut block_id) = (Batches::default(), 0, 1);
+    let (mut last_batch_id, mut next_event_id) = (0, 1);
+    let mut batches = batches.into_iter().peekable();
+    while let Some(batch) = batches.next() {
+        last_batch_id = next_event_id;
+        next_event_id = end_of_batch(&batch, last_batch_id).ok_or_else(|| gap(last_batch_id))?;
+        block_bytes += batch.len();
+        block.batches.push(batch);
+        if block_bytes >= HISTORY_BLOCK_BYTES || batches.peek().is_none() {
+            builder.push(&std::mem::take(&mut block), block_id)?;
+            (block_bytes, block_id) = (0, next_event_id);
+        }
+    }
+    if last_batch_id == 0 {
+        return Err(gap(1));
+    }
+    Ok(builder.finish(namespace_id, Kind::History(HistoryHeader { run: Some(run), next_event_id, last_batch_id })))
+}
+
+fn encode_listed(namespace_id: &str, records: &[Record]) -> Result<Vec<(String, Bytes)>> {
+    let without_history = records.iter().filter(|record| record.history() != HistoryLocation::Here);
+    let encode = |run: Run| -> Result<(String, Bytes)> {
+        let key = names::run_key(namespace_id, &run, names::LISTED)?;
+        Ok((key, Builder::default().finish(namespace_id, Kind::Listed(run))))
+    };
+    without_history.filter_map(run_of).map(encode).collect()
+}
+
+fn encode_records(
+    namespace_id: &str,
+    search_attributes: &BTreeMap<String, i32>,
+    records: Vec<Record>,
+) -> Result<Vec<(String, Bytes)>> {
+    let mut sorted: BTreeMap<(UnixNanos, String), Record> = BTreeMap::new();
+    for record in records {
+        let run = run_of(&record).filter(|run| run.close_time >= 0);
+        let run =
+            run.ok_or_else(|| Error::Invalid("the record of a run that is not closed cannot be archived".into()))?;
+        sorted.insert((run.close_time, run.run_id), record);
+    }
+    let mut objects = Vec::new();
+    let mut sorted = sorted.into_iter().peekable();
+    while let Some(((oldest, _), first)) = sorted.next() {
+        let (mut newest, mut bytes, mut records) = (oldest, first.encoded_len(), vec![first]);
+        while bytes < RECORDS_BYTES
+            && let Some(((time, _), record)) =
+                sorted.next_if(|((time, _), _)| time / names::MINUTE == oldest / names::MINUTE)
+        {
+            (newest, bytes) = (time, bytes + record.encoded_len());
+            records.push(record);
+        }
+        let mut builder = Builder::default();
+        builder.push(&Records { records }, 0)?;
+        let header = RecordsHeader {
+            oldest_close_time: oldest,
+            newest_close_time: newest,
+            search_attributes: search_attributes.clone(),
+        };
+        let object = builder.finish(namespace_id, Kind::Records(header));
+        objects.push((names::records_key(namespace_id, oldest, newest, &object), object));
+    }
+    Ok(objects)
+}
