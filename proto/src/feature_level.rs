@@ -12,6 +12,8 @@ pub const FEATURE_LEVEL_MAX: u32 = 1;
 pub enum Feature {
     /// API keys in the metadata.
     ApiKeys,
+    /// Archival settings of namespaces, and the rows that track which runs are due for archival.
+    Archival,
     /// A cluster that was restored from a backup: its hold and its timeline.
     Restore,
     /// Join tokens and certificate authorities for traffic between nodes, in the metadata.
@@ -22,7 +24,7 @@ impl Feature {
     /// Returns the feature level that introduced this feature.
     pub const fn level(self) -> u32 {
         match self {
-            Self::ApiKeys | Self::Restore | Self::PeerCredentials => 1,
+            Self::ApiKeys | Self::Archival | Self::Restore | Self::PeerCredentials => 1,
         }
     }
 }

@@ -78,6 +78,7 @@ admin_rpcs! {
     WhoAmI(WhoAmIRequest) -> WhoAmIResponse: Authenticated, who_am_i(claims);
     CheckVisibility(CheckVisibilityRequest) -> CheckVisibilityResponse: ClusterAdmin,
         check_visibility(request, deadline), audit [namespace, slot, rebuild];
+    ArchiveStatus(ArchiveStatusRequest) -> ArchiveStatusResponse: ClusterRead, archive_status(request), audit [namespace];
     UndeleteNamespace(UndeleteNamespaceRequest) -> UndeleteNamespaceResponse: ClusterAdmin,
         undelete_namespace(request, deadline), audit [namespace];
     ReleaseWorkflow(ReleaseWorkflowRequest) -> ReleaseWorkflowResponse: ClusterAdmin,

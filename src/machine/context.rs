@@ -5,6 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::Feature;
+use bristlecone_proto::record::Head;
 
 use crate::activity::rules::Rule;
 use crate::time::UnixNanos;
@@ -68,8 +69,34 @@ pub struct Namespace {
     pub search_attributes: BTreeMap<String, i32>,
     /// Retention period of closed runs in nanoseconds, or 0 if unknown.
     pub retention: i64,
+    /// The parts of closed runs that the namespace archives.
+    pub archives: ArchiveParts,
     /// Workflow rules, in evaluation order.
     pub rules: Vec<Rule>,
+}
+
+/// The parts of a closed run that are archived separately.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ArchiveParts {
+    /// The run's history.
+    pub history: bool,
+    /// The run's visibility record.
+    pub visibility: bool,
+}
+
+impl ArchiveParts {
+    /// Returns whether any part is included.
+    pub fn any(self) -> bool {
+        self.history || self.visibility
+    }
+
+    /// Returns those of the parts that are not yet archived for the run with this head.
+    pub fn missing_from(self, head: &Head) -> Self {
+        Self {
+            history: self.history && !head.history_archived,
+            visibility: self.visibility && !head.visibility_archived,
+        }
+    }
 }
 
 /// The number of priority levels of one task queue. 0 selects the default of 5.

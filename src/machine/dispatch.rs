@@ -14,7 +14,7 @@ use bristlecone_proto::entity::input::Kind;
 
 use crate::activity::standalone;
 use crate::entity::draft::Draft;
-use crate::entity::{delete, outbox, tasks, wake};
+use crate::entity::{archival, delete, outbox, tasks, wake};
 use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
     terminate, update, workflow_task,
@@ -92,6 +92,7 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         | Kind::HistoryHead(_)
         | Kind::Wake(_)
         | Kind::Release(_)
+        | Kind::Archived(_)
         | Kind::PurgeRun(_)
         | Kind::Delete(_)
         | Kind::PurgeEntity(_) => decide_common(draft, input),
@@ -150,6 +151,7 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::HistoryHead(input) => history_head::history_head(draft, input),
         Kind::Wake(input) => wake::wake(draft, input),
         Kind::Release(_) => release(draft),
+        Kind::Archived(input) => archival::archived(draft, input),
         Kind::PurgeRun(input) => delete::purge(draft, input),
         // Namespace deletion sends these two to entities of every kind.
         Kind::Delete(input) => delete::delete(draft, input),

@@ -3,6 +3,7 @@
 //! A standalone activity is stored as a [`Run`] with a single activity, so that it shares the retry, timeout and
 //! dispatch code with a workflow's activities. A schedule has a [`Schedule`] and no runs.
 
+pub(crate) mod archival;
 pub(crate) mod batch;
 pub(crate) mod check;
 pub(crate) mod deadline;

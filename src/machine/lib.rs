@@ -42,7 +42,7 @@ use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::record;
 
 pub use bristlecone_proto::entity::{Input, Reply};
-pub use context::{Limits, Namespace, StepContext};
+pub use context::{ArchiveParts, Limits, Namespace, StepContext};
 pub use entity::check::{Violation, check};
 pub use entity::deadline::{Deadlines, deadline};
 pub use entity::outbox::needs_redelivery;

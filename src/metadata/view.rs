@@ -13,7 +13,7 @@ use bristlecone_machine as machine;
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::node::QueueKey;
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
 use bristlecone_proto::temporal::api::nexus::v1::Endpoint;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueConfig;
 use bristlecone_storage::state::keys::{self, Key, META_SLOT, SLOTS, Slot};
@@ -282,6 +282,10 @@ impl NamespaceEntry {
             bad_binaries: record.bad_binaries.iter().map(reason_of).collect(),
             search_attributes: record.search_attributes.clone(),
             retention: duration_nanos(record.retention.as_ref()),
+            archives: machine::ArchiveParts {
+                history: record.history_archival_state() == ArchivalState::Enabled,
+                visibility: record.visibility_archival_state() == ArchivalState::Enabled,
+            },
             rules: record.workflow_rules.values().filter_map(rules::read).collect(),
         };
         Self { record, for_machine }

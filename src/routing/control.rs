@@ -127,6 +127,7 @@ impl ClusterControl {
             polls: self.queues.polls().len() as u64,
             api_address: info.api_address.clone(),
             internal_address: info.internal_address.clone(),
+            archival_problem: String::new(),
         };
         let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let view = self.router.meta();

@@ -245,6 +245,7 @@ impl PeerService {
                 self.queues.serve_flush(from.node_id, deadline).await;
                 response::Kind::Done(Done {})
             }
+            request::Kind::CheckArchive(_) => response::Kind::Failed(reply::not_understood("archive check")),
             request::Kind::Ping(_) => response::Kind::Done(Done {}),
             request::Kind::Retire(_) => {
                 self.control.retire_local(StopPhase::Drained).await;

@@ -125,6 +125,7 @@ fn is_idempotent(kind: &input::Kind) -> bool {
         | input::Kind::CancelActivity(_)
         | input::Kind::HeartbeatActivity(_)
         | input::Kind::DropReceipt(_)
+        | input::Kind::Archived(_)
         | input::Kind::PurgeRun(_)
         | input::Kind::Release(_)
         | input::Kind::Quarantine(_)

@@ -436,6 +436,7 @@ fn lane_of(body: &Body) -> Lane {
         | input::Kind::UpdateActivityOptions(_)
         | input::Kind::Update(_)
         | input::Kind::Reset(_)
+        | input::Kind::Archived(_)
         | input::Kind::PurgeRun(_)
         | input::Kind::Release(_)
         | input::Kind::Quarantine(_)

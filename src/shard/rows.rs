@@ -114,6 +114,11 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
         Row::Visibility { run_id, before, now } => {
             index::write(slot, &id.namespace_id, run_id, before.as_ref(), now.as_ref(), batch);
         }
+        Row::ArchiveDue { run_id, due, is_due } => {
+            let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
+            let key = Key::ArchiveDue { namespace, due: *due, run: Id::new(run_id), workflow };
+            put_or_delete(slot, &key, is_due.then_some(&()), batch);
+        }
         Row::DropRunCounts => batch.delete_range(&keys::run_counts(slot, &id.namespace_id)),
         Row::PurgeRun { run_id } => {
             batch.delete_range(&keys::run_rows(slot, run_id));

@@ -57,7 +57,15 @@ impl Shard {
             None => workflow,
         };
         let quarantined = first.into_iter().map(named).collect();
-        Some(ShardStatus { group_id: self.group.id(), problem, quarantined_count: count, quarantined })
+        let archive_backlogs = Vec::new();
+        Some(ShardStatus {
+            group_id: self.group.id(),
+            problem,
+            quarantined_count: count,
+            quarantined,
+            archive_backlogs,
+            archive_backlogs_complete: true,
+        })
     }
 }
 

@@ -33,6 +33,10 @@ pub enum Bug {
     RevokedKeyRecreated,
     /// A retention sweep starts without catching up with the metadata first.
     StaleRetention,
+    /// Retention purges a run that is due for archival and not yet archived.
+    PurgedBeforeArchived,
+    /// The archiver takes a failed upload for a successful one.
+    FailedUploadIgnored,
     /// The name of a deleted namespace is freed while a shard's leader may not know of the deletion.
     NameFreedEarly,
     /// A new leader processes requests although its metadata is older than the shard's last fence.
@@ -106,6 +110,8 @@ impl Bug {
         Self::StaleKeyDenied,
         Self::RevokedKeyRecreated,
         Self::StaleRetention,
+        Self::PurgedBeforeArchived,
+        Self::FailedUploadIgnored,
         Self::NameFreedEarly,
         Self::FenceForgotten,
         Self::LevelUsedEarly,

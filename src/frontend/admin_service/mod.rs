@@ -5,6 +5,7 @@
 //! and every node's reconciler acts on that state. The call then waits for the result, at most until the caller's
 //! deadline. The response reports the remaining work, and repeating the call resumes the wait.
 
+mod archive_status;
 mod check_visibility;
 mod cluster_status;
 mod create_api_key;
@@ -42,6 +43,7 @@ use super::Result;
 use crate::metadata::Meta;
 use crate::routing::{ClusterControl, Router, VisibilityClient};
 
+pub(crate) use archive_status::archive_status;
 pub(crate) use check_visibility::check_visibility;
 pub(crate) use cluster_status::cluster_status;
 pub(crate) use create_api_key::create_api_key;

@@ -6,11 +6,13 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::PurgeRun;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
 
+use crate::entity::archival;
 use crate::entity::draft::Draft;
 use crate::workflow::terminate;
 use crate::{Step, reply, schedule};
 
 /// Deletes a run and all its rows. An open run is terminated first, so that its parent and children are notified.
+/// As in Temporal, the deletion does not wait for archival.
 pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequest) -> Step {
     // A schedule's visibility record looks like a workflow's, so callers may delete it as one.
     if draft.entity().schedule.is_some() {
@@ -29,12 +31,20 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
     draft.finish(reply::done())
 }
 
-/// Removes a closed run. Does nothing if the run is open or unknown.
+/// Removes a closed run, or makes it due for archival if it must be archived first. Does nothing if the run is open or
+/// unknown.
 pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     if draft.get(&purge.run_id).is_none_or(crate::Run::is_running) {
         return draft.unchanged(reply::done());
     }
-    draft.purge(&purge.run_id);
+    if !archival::needs_archival(&draft, &purge.run_id) {
+        draft.purge(&purge.run_id);
+    } else if draft.run(&purge.run_id).head.archive_due == 0 {
+        draft.begin_quietly(&purge.run_id);
+        archival::make_due(&mut draft, &purge.run_id);
+    } else {
+        return draft.unchanged(reply::done());
+    }
     draft.finish(reply::done())
 }
 

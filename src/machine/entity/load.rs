@@ -110,6 +110,7 @@ fn target_run(kind: &Kind) -> TargetRun<'_> {
         Kind::CancelExternal(r) => TargetRun::Run(&r.run_id),
         Kind::OutboxReply(r) => TargetRun::Run(&r.run_id),
         Kind::PersistTaskStart(r) => TargetRun::Run(&r.run_id),
+        Kind::Archived(r) => TargetRun::Run(&r.run_id),
         Kind::PurgeRun(r) => TargetRun::Run(&r.run_id),
         Kind::PurgeEntity(_) => TargetRun::Run(""),
         Kind::PauseWorkflow(r) => TargetRun::Run(&r.run_id),
@@ -226,6 +227,7 @@ impl Loader {
             | Row::Task { .. }
             | Row::Deadline { .. }
             | Row::Visibility { .. }
+            | Row::ArchiveDue { .. }
             | Row::PurgeRun { .. }
             | Row::DropRunCounts => {}
         }

@@ -158,6 +158,15 @@ pub enum Row {
         /// The new value.
         now: Option<record::Visibility>,
     },
+    /// Marks a closed run as due for archival.
+    ArchiveDue {
+        /// The run to archive.
+        run_id: String,
+        /// When it became due, in Unix nanoseconds.
+        due: i64,
+        /// Whether the row is written or deleted.
+        is_due: bool,
+    },
     /// Deletes the run counters of a deleted namespace. Affects only the counters in this entity's slot.
     DropRunCounts,
     /// Deletes all of a run's rows, including its history, after retention or an explicit delete.

@@ -66,6 +66,8 @@ tagged! {
         0x23 => Outbox { namespace: Id<'a>, workflow: Text<'a>, sequence: u64 },
         /// Index of quarantined entities; the value is the reason, as text.
         0x24 => Quarantine { namespace: Id<'a>, workflow: Text<'a> },
+        /// A closed run that is due for archival, since `due` in Unix nanoseconds. The value is empty.
+        0x25 => ArchiveDue { namespace: Id<'a>, due: i64, run: Id<'a>, workflow: Text<'a> },
         /// A run's visibility record (`Visibility`).
         0x30 => Visibility { namespace: Id<'a>, run: Id<'a> },
         /// A visibility index entry. Sorted by attribute and value, then open runs before closed ones, newest first.

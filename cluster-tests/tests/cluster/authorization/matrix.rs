@@ -38,7 +38,9 @@ fn expected(service: &str, method: &str) -> &'static str {
     match (service, method) {
         ("Health", _) | (_, "GetSystemInfo") => EVERYONE,
         ("AdminService", "WhoAmI") => AUTHENTICATED,
-        ("ServerReflection", _) | ("AdminService", "ClusterStatus" | "UpgradeStatus") => CLUSTER_READERS,
+        ("ServerReflection", _) | ("AdminService", "ArchiveStatus" | "ClusterStatus" | "UpgradeStatus") => {
+            CLUSTER_READERS
+        }
         (_, "GetClusterInfo" | "GetSearchAttributes" | "ListNamespaces") => CLUSTER_READERS,
         (_, "RegisterNamespace" | "UpdateNamespace" | "DeprecateNamespace" | "DeleteNamespace") => ADMINS,
         (_, "AddSearchAttributes" | "RemoveSearchAttributes") => ADMINS,

@@ -13,7 +13,7 @@ use bristlecone_proto::record;
 use super::{Draft, PendingHistory};
 use crate::entity::row::Row;
 use crate::entity::{Due, DueKind, Run, Schedule};
-use crate::entity::{deadline, tasks, visibility};
+use crate::entity::{archival, deadline, tasks, visibility};
 use crate::time::nanos;
 use crate::{activity, schedule};
 
@@ -22,6 +22,7 @@ impl Draft<'_> {
     pub(super) fn rows(&mut self) -> Vec<Row> {
         let mut rows = Vec::with_capacity(8);
         self.align_record();
+        self.make_closed_runs_due();
         for (run_id, writing) in core::mem::take(&mut self.writing) {
             self.index_due(&run_id);
             self.run_rows(&run_id, writing, &mut rows);
@@ -58,6 +59,20 @@ impl Draft<'_> {
         record.current_start_time = Some(crate::time::timestamp(run.start_time));
         if record.request_ids != run.head.request_ids {
             record.request_ids.clone_from(&run.head.request_ids);
+        }
+    }
+
+    /// Makes the runs that this step closed due for archival, however they closed.
+    fn make_closed_runs_due(&mut self) {
+        if !self.ctx.namespace.archives.any() {
+            return;
+        }
+        let is_new = |id: &&String| self.was_running(id) && self.get(id).is_some_and(|run| !run.is_running());
+        let closed: Vec<String> = self.writing.keys().filter(is_new).cloned().collect();
+        for run_id in closed {
+            if archival::needs_archival(self, &run_id) {
+                archival::make_due(self, &run_id);
+            }
         }
     }
 
@@ -128,6 +143,7 @@ impl Draft<'_> {
         }
         self.task_rows(before, run, rows);
         self.visibility_row(before, run, rows);
+        archive_due_rows(&run.id, before.map_or(0, |run| run.head.archive_due), run.head.archive_due, rows);
     }
 
     fn task_rows(&self, before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
@@ -166,6 +182,7 @@ impl Draft<'_> {
             for (_, activity) in run.activities.iter() {
                 tasks::change(tasks::of_activity(workflow_id, run, activity), None, rows);
             }
+            archive_due_rows(&run_id, run.head.archive_due, 0, rows);
             rows.push(Row::Visibility {
                 run_id: run_id.clone(),
                 before: Some(visibility::of(&self.entity.id, run)),
@@ -243,5 +260,14 @@ impl Draft<'_> {
             rows.push(Row::Deadline { due, armed: true });
         }
         record.deadline_row = due;
+    }
+}
+
+/// Moves a run's due row from the time `before` to the time `now`. A time of 0 means that there is no row.
+fn archive_due_rows(run_id: &str, before: i64, now: i64, rows: &mut Vec<Row>) {
+    for (due, is_due) in [(before, false), (now, true)] {
+        if due != 0 && before != now {
+            rows.push(Row::ArchiveDue { run_id: run_id.to_string(), due, is_due });
+        }
     }
 }

@@ -232,6 +232,7 @@ fn row_lines(row: &Row) -> Vec<String> {
             };
             vec![format!("visibility {} → {}", status(before), status(now))]
         }
+        Row::ArchiveDue { run_id, is_due, .. } => vec![format!("{}archive {run_id}", if *is_due { '+' } else { '-' })],
         Row::DropRunCounts => vec!["-counts".to_string()],
         Row::PurgeRun { run_id } => vec![format!("purge {run_id}")],
     }

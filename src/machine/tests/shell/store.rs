@@ -61,7 +61,7 @@ impl Store {
                 };
                 assert_eq!(visibility, *before, "the previous visibility record does not match");
             }
-            Row::DropRunCounts => {}
+            Row::ArchiveDue { .. } | Row::DropRunCounts => {}
             Row::PurgeRun { run_id } => self.rows.retain(|(run, _), _| run != run_id),
             row => {
                 let (run_id, key, is_put) = locate(row);
@@ -156,6 +156,7 @@ fn locate(row: &Row) -> (String, Key, bool) {
         Row::Task { .. }
         | Row::Deadline { .. }
         | Row::Visibility { .. }
+        | Row::ArchiveDue { .. }
         | Row::PurgeRun { .. }
         | Row::DropRunCounts => {
             unreachable!("handled by apply_one")

@@ -130,6 +130,7 @@ fn cannot_be_rejected(kind: &Kind) -> bool {
             kind,
             Kind::Wake(_)
                 | Kind::PersistTaskStart(_)
+                | Kind::Archived(_)
                 | Kind::PurgeRun(_)
                 | Kind::OutboxReply(_)
                 | Kind::DropReceipt(_)

@@ -92,6 +92,17 @@ pub fn quarantined(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x24).range()
 }
 
+/// Returns the range of all runs in a slot that are due for archival.
+pub fn archive_due(slot: Slot) -> KeyRange {
+    table(slot, 0x25)
+}
+
+/// Returns the range of a namespace's runs that became due for archival at or after `due`, oldest first.
+pub fn archive_due_from(slot: Slot, namespace_id: &str, due: i64) -> KeyRange {
+    let namespace = Prefix::new(slot, 0x25).with(&Id::new(namespace_id));
+    namespace.clone().from(&namespace.with(&due))
+}
+
 /// Returns the range of the entity rows of a namespace.
 pub fn entities_of_namespace(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x01).with(&Id::new(namespace_id)).range()

@@ -110,6 +110,12 @@ fn key() -> impl Strategy<Value = Key<'static>> {
         queues.prop_map(|(namespace, kind, queue, version)| Key::TaskCount { namespace, kind, queue, version }),
         (number(), id(), text()).prop_map(|(due, namespace, workflow)| Key::Deadline { due, namespace, workflow }),
         (id(), text()).prop_map(|(namespace, workflow)| Key::Quarantine { namespace, workflow }),
+        (id(), number(), id(), text()).prop_map(|(namespace, due, run, workflow)| Key::ArchiveDue {
+            namespace,
+            due,
+            run,
+            workflow
+        }),
         (id(), text(), any::<u64>()).prop_map(|(namespace, workflow, sequence)| Key::Outbox {
             namespace,
             workflow,
@@ -146,9 +152,9 @@ fn slot() -> impl Strategy<Value = Slot> {
     prop_oneof![0u16..3, Just(255), Just(256), Just(SLOTS - 1), Just(META_SLOT), Just(GROUP_SLOT), Just(NODE_SLOT)]
 }
 
-const TABLES: [u8; 24] = [
-    0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x30, 0x31, 0x32, 0x40, 0x60, 0x61, 0x62, 0x63, 0x64, 0x65, 0x66,
-    0x67, 0x68, 0x6F, 0x70, 0x78,
+const TABLES: [u8; 25] = [
+    0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x30, 0x31, 0x32, 0x40, 0x60, 0x61, 0x62, 0x63, 0x64, 0x65,
+    0x66, 0x67, 0x68, 0x6F, 0x70, 0x78,
 ];
 
 proptest! {

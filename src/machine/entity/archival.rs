@@ -1,0 +1,48 @@
+//! Tracks which closed runs are due for archival, and which are archived.
+//!
+//! # Contract
+//! In a namespace that archives, a workflow run becomes *due* in the step that closes it. A run that closed before
+//! archival was enabled becomes due when retention tries to purge it. A due run has a [`crate::Row::ArchiveDue`] row
+//! until the archiver reports it with [`Archived`], or until it is deleted.
+//!
+//! As in Temporal, standalone activities are not archived. Schedules have no history to archive.
+
+use bristlecone_proto::entity::Archived;
+use bristlecone_proto::{EntityKind, Feature};
+
+use crate::entity::draft::Draft;
+use crate::{Run, Step, reply};
+
+/// Records an upload. Does nothing if the run is open or unknown.
+pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {
+    let run_id = &archived.run_id;
+    if draft.get(run_id).is_none_or(Run::is_running) {
+        return draft.unchanged(reply::done());
+    }
+    draft.begin_quietly(run_id);
+    let head = &mut draft.run_mut(run_id).head;
+    head.history_archived |= archived.history;
+    head.visibility_archived |= archived.visibility;
+    if needs_archival(&draft, run_id) {
+        // The namespace's settings changed during the upload.
+        make_due(&mut draft, run_id);
+    } else {
+        draft.run_mut(run_id).head.archive_due = 0;
+    }
+    draft.finish(reply::done())
+}
+
+/// Returns whether the namespace archives a part of this closed run that is not in the archive yet.
+pub(crate) fn needs_archival(draft: &Draft<'_>, run_id: &str) -> bool {
+    draft.id().kind() == EntityKind::Workflow
+        && draft.ctx().has_feature(Feature::Archival)
+        && draft.ctx().namespace.archives.missing_from(&draft.run(run_id).head).any()
+}
+
+/// Gives a closed run a new due row. Changes to the run must have begun.
+pub(crate) fn make_due(draft: &mut Draft<'_>, run_id: &str) {
+    let now = draft.now();
+    let head = &mut draft.run_mut(run_id).head;
+    // The archiver has passed the old row, so the new one needs a later key.
+    head.archive_due = now.max(head.archive_due + 1);
+}
