@@ -11,17 +11,18 @@ use protox::Compiler;
 use protox::file::{ChainFileResolver, DescriptorSetFileResolver, GoogleFileResolver, IncludeFileResolver};
 use tonic_prost_build::Config;
 
-const OWN_FILES: [&str; 6] = [
+const OWN_FILES: [&str; 7] = [
     "bristlecone/record.proto",
     "bristlecone/archive.proto",
     "bristlecone/backup.proto",
+    "bristlecone/backup_control.proto",
     "bristlecone/entity.proto",
     "bristlecone/node.proto",
     "bristlecone/admin.proto",
 ];
 
 /// Large fields of messages that are handed from task to task: as a box they are moved for next to nothing.
-const BOXED: [&str; 25] = [
+const BOXED: [&str; 28] = [
     ".bristlecone.entity.v1.Input.kind.start",
     ".bristlecone.entity.v1.Input.kind.signal_with_start",
     ".bristlecone.entity.v1.Input.kind.start_child",
@@ -42,6 +43,9 @@ const BOXED: [&str; 25] = [
     ".bristlecone.entity.v1.Reply.kind.describe_standalone",
     ".bristlecone.record.v1.Head.standalone",
     ".bristlecone.node.v1.Request.kind.entity",
+    ".bristlecone.node.v1.Request.kind.backup",
+    ".bristlecone.node.v1.Response.kind.backup",
+    ".bristlecone.node.v1.MetaCall.kind.backup",
     ".bristlecone.node.v1.Deliver.task.activity",
     ".bristlecone.node.v1.Deliver.task.workflow",
     ".bristlecone.node.v1.WorkflowDelivery.started",

@@ -18,13 +18,15 @@ pub enum Feature {
     Restore,
     /// Join tokens and certificate authorities for traffic between nodes, in the metadata.
     PeerCredentials,
+    /// Backup settings and progress in the metadata, and the calls that take backups.
+    Backups,
 }
 
 impl Feature {
     /// Returns the feature level that introduced this feature.
     pub const fn level(self) -> u32 {
         match self {
-            Self::ApiKeys | Self::Archival | Self::Restore | Self::PeerCredentials => 1,
+            Self::ApiKeys | Self::Backups | Self::Archival | Self::Restore | Self::PeerCredentials => 1,
         }
     }
 }

@@ -75,6 +75,10 @@ admin_rpcs! {
     ListApiKeys(ListApiKeysRequest) -> ListApiKeysResponse: ClusterAdmin, list_api_keys();
     RevokeApiKey(RevokeApiKeyRequest) -> RevokeApiKeyResponse: ClusterAdmin,
         revoke_api_key(request, deadline), audit [id];
+    RunBackup(RunBackupRequest) -> RunBackupResponse: ClusterAdmin, run_backup(), audit [destination, full];
+    ScheduleBackup(ScheduleBackupRequest) -> ScheduleBackupResponse: ClusterAdmin,
+        schedule_backup(), audit [destination, every_seconds, continuous, keep_seconds, off];
+    BackupStatus(BackupStatusRequest) -> BackupStatusResponse: ClusterRead, backup_status();
     WhoAmI(WhoAmIRequest) -> WhoAmIResponse: Authenticated, who_am_i(claims);
     CheckVisibility(CheckVisibilityRequest) -> CheckVisibilityResponse: ClusterAdmin,
         check_visibility(request, deadline), audit [namespace, slot, rebuild];

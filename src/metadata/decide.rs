@@ -15,7 +15,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
-use super::{api_keys, endpoints, feature_level, peer_credentials, rules, size};
+use super::{api_keys, backup, endpoints, feature_level, peer_credentials, rules, size};
 
 /// Maximum number of members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;
@@ -50,6 +50,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
             reply.queue_config = Some(update_queue_config(view, &mut rows, update, now)?);
         }
         meta_call::Kind::PeerCredentials(change) => peer_credentials::change(view, &mut rows, change, now)?,
+        meta_call::Kind::Backup(change) => reply.backup_run = backup::change(view, &mut rows, *change, now)?,
         meta_call::Kind::CreateRule(create) => {
             reply.namespace = Some(rules::create(view, &mut rows, create, now)?);
         }

@@ -6,6 +6,7 @@
 //! is acknowledged when every live member has applied it, or two seconds after it commits.
 
 pub mod api_keys;
+pub mod backup;
 pub mod decide;
 mod deletions;
 pub mod endpoints;

@@ -12,10 +12,10 @@ use anyhow::Context;
 use bristlecone_machine as machine;
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::node::QueueKey;
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
 use bristlecone_proto::temporal::api::nexus::v1::Endpoint;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueConfig;
+use bristlecone_proto::{backup, record};
 use bristlecone_storage::state::keys::{self, Key, META_SLOT, SLOTS, Slot};
 use bristlecone_storage::state::{Batch, Direction, Op, Read};
 use prost::Message;
@@ -31,6 +31,8 @@ pub struct MetaView {
     pub cluster: record::Cluster,
     /// Join tokens and the progress of a CA rotation.
     pub peer_credentials: Arc<record::PeerCredentials>,
+    /// Backup settings and progress.
+    pub backup: Arc<backup::State>,
     members: BTreeMap<u64, Arc<record::Member>>,
     shards: BTreeMap<u64, Arc<record::Shard>>,
     namespaces: BTreeMap<String, Arc<NamespaceEntry>>,
@@ -195,6 +197,9 @@ impl MetaView {
         match parsed {
             Key::Cluster => self.cluster = record::Cluster::decode(value)?,
             Key::PeerCredentials => self.peer_credentials = Arc::new(record::PeerCredentials::decode(value)?),
+            Key::Backup => self.backup = Arc::new(backup::State::decode(value)?),
+            // There can be very many, so the backup coordinator reads them from the store.
+            Key::BackupChunk { .. } => {}
             Key::Member { node } => {
                 let member = record::Member::decode(value)?;
                 record::member::State::try_from(member.state).with_context(|| format!("state of node {node}"))?;
@@ -255,6 +260,7 @@ impl MetaView {
                 let key = (namespace.to_string(), i32::from(kind), queue.into_owned());
                 Arc::make_mut(&mut self.queue_configs).remove(&key);
             }
+            Key::BackupChunk { .. } => {}
             _ => anyhow::bail!("unexpected deletion of a permanent metadata row"),
         }
         Ok(())

@@ -193,6 +193,7 @@ impl PeerService {
             request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
             request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
             request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,
+            request::Kind::Backup(_) => response::Kind::Failed(reply::not_understood("backup call")),
             request::Kind::Meta(call) => {
                 let leads = self.router.metadata().group().leadership().borrow().is_local;
                 match call.kind {

@@ -37,6 +37,7 @@ pub(crate) async fn cluster_status(admin: &Admin) -> Result<ClusterStatusRespons
         nodes,
         answered_by: admin.control.node().node_id,
         last_seen_ms,
+        backup_warnings: Vec::new(),
         connection_failures,
     })
 }

@@ -6,6 +6,7 @@
 //! deadline. The response reports the remaining work, and repeating the call resumes the wait.
 
 mod archive_status;
+mod backup_status;
 mod check_visibility;
 mod cluster_status;
 mod create_api_key;
@@ -24,6 +25,8 @@ mod resume_cluster;
 mod revoke_api_key;
 mod revoke_join_token;
 mod rotate_ca;
+mod run_backup;
+mod schedule_backup;
 mod transfer_leader;
 mod undelete_namespace;
 mod undrain_node;
@@ -44,6 +47,7 @@ use crate::metadata::Meta;
 use crate::routing::{ClusterControl, Router, VisibilityClient};
 
 pub(crate) use archive_status::archive_status;
+pub(crate) use backup_status::backup_status;
 pub(crate) use check_visibility::check_visibility;
 pub(crate) use cluster_status::cluster_status;
 pub(crate) use create_api_key::create_api_key;
@@ -61,6 +65,8 @@ pub(crate) use resume_cluster::resume_cluster;
 pub(crate) use revoke_api_key::revoke_api_key;
 pub(crate) use revoke_join_token::revoke_join_token;
 pub(crate) use rotate_ca::rotate_ca;
+pub(crate) use run_backup::run_backup;
+pub(crate) use schedule_backup::schedule_backup;
 pub(crate) use transfer_leader::transfer_leader;
 pub(crate) use undelete_namespace::undelete_namespace;
 pub(crate) use undrain_node::undrain_node;

@@ -100,6 +100,10 @@ tagged! {
         0x67 => ApiKey { id: Text<'a> },
         /// Join tokens and the progress of a CA rotation (`PeerCredentials`).
         0x68 => PeerCredentials,
+        /// Backup settings and progress (`backup.State`).
+        0x69 => Backup,
+        /// A stored chunk of the base that is being uploaded (`backup.Chunk`).
+        0x6A => BackupChunk { group: u64, number: u64 },
 
         /// Operator settings for a task queue (`temporal.api.taskqueue.v1.TaskQueueConfig`). `kind` is a
         /// `node.TaskKind`. The tag is taken from the end of the meta group's range, 0x60 to 0x6F.

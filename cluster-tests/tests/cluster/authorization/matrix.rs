@@ -38,9 +38,8 @@ fn expected(service: &str, method: &str) -> &'static str {
     match (service, method) {
         ("Health", _) | (_, "GetSystemInfo") => EVERYONE,
         ("AdminService", "WhoAmI") => AUTHENTICATED,
-        ("ServerReflection", _) | ("AdminService", "ArchiveStatus" | "ClusterStatus" | "UpgradeStatus") => {
-            CLUSTER_READERS
-        }
+        ("ServerReflection", _)
+        | ("AdminService", "ArchiveStatus" | "BackupStatus" | "ClusterStatus" | "UpgradeStatus") => CLUSTER_READERS,
         (_, "GetClusterInfo" | "GetSearchAttributes" | "ListNamespaces") => CLUSTER_READERS,
         (_, "RegisterNamespace" | "UpdateNamespace" | "DeprecateNamespace" | "DeleteNamespace") => ADMINS,
         (_, "AddSearchAttributes" | "RemoveSearchAttributes") => ADMINS,

@@ -139,6 +139,8 @@ fn key() -> impl Strategy<Value = Key<'static>> {
         id().prop_map(|endpoint| Key::NexusEndpoint { endpoint }),
         text().prop_map(|id| Key::ApiKey { id }),
         Just(Key::PeerCredentials),
+        Just(Key::Backup),
+        (0u64..3, any::<u64>()).prop_map(|(group, number)| Key::BackupChunk { group, number }),
         (id(), any::<u8>(), text()).prop_map(|(namespace, kind, queue)| Key::QueueConfig { namespace, kind, queue }),
         (0u64..3, any::<bool>()).prop_map(|(group, state)| Key::Group {
             group,
@@ -152,9 +154,9 @@ fn slot() -> impl Strategy<Value = Slot> {
     prop_oneof![0u16..3, Just(255), Just(256), Just(SLOTS - 1), Just(META_SLOT), Just(GROUP_SLOT), Just(NODE_SLOT)]
 }
 
-const TABLES: [u8; 25] = [
+const TABLES: [u8; 27] = [
     0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x30, 0x31, 0x32, 0x40, 0x60, 0x61, 0x62, 0x63, 0x64, 0x65,
-    0x66, 0x67, 0x68, 0x6F, 0x70, 0x78,
+    0x66, 0x67, 0x68, 0x69, 0x6A, 0x6F, 0x70, 0x78,
 ];
 
 proptest! {
@@ -338,6 +340,7 @@ fn key_layouts_are_stable() {
         ),
         (META_SLOT, Key::Cluster, "fffd60"),
         (META_SLOT, Key::PeerCredentials, "fffd68"),
+        (META_SLOT, Key::Backup, "fffd69"),
         (META_SLOT, Key::NexusEndpoint { endpoint: Id::new(run) }, "fffd66 01000102030405060708090a0b0c0d0e0f"),
         (GROUP_SLOT, Key::Group { group: 258, row: GroupRow::Extent }, "fffe70 0000000000000102 02"),
     ];
