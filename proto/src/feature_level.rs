@@ -20,13 +20,15 @@ pub enum Feature {
     PeerCredentials,
     /// Backup settings and progress in the metadata, and the calls that take backups.
     Backups,
+    /// Comparing the rows of replicas, and repairing a state store from other replicas.
+    SelfRepair,
 }
 
 impl Feature {
     /// Returns the feature level that introduced this feature.
     pub const fn level(self) -> u32 {
         match self {
-            Self::ApiKeys | Self::Backups | Self::Archival | Self::Restore | Self::PeerCredentials => 1,
+            Self::ApiKeys | Self::Backups | Self::Archival | Self::Restore | Self::PeerCredentials | Self::SelfRepair => 1,
         }
     }
 }

@@ -80,6 +80,8 @@ admin_rpcs! {
         schedule_backup(), audit [destination, every_seconds, continuous, keep_seconds, off];
     BackupStatus(BackupStatusRequest) -> BackupStatusResponse: ClusterRead, backup_status();
     WhoAmI(WhoAmIRequest) -> WhoAmIResponse: Authenticated, who_am_i(claims);
+    CheckReplicas(CheckReplicasRequest) -> CheckReplicasResponse: ClusterAdmin,
+        check_replicas(request, deadline), audit [group_id];
     CheckVisibility(CheckVisibilityRequest) -> CheckVisibilityResponse: ClusterAdmin,
         check_visibility(request, deadline), audit [namespace, slot, rebuild];
     ArchiveStatus(ArchiveStatusRequest) -> ArchiveStatusResponse: ClusterRead, archive_status(request), audit [namespace];

@@ -256,6 +256,9 @@ impl PeerService {
             request::Kind::FetchAuthority(_) => {
                 response::Kind::Failed(reply::failed_precondition("this node does not use the built-in CA"))
             }
+            request::Kind::HashRows(_) | request::Kind::RepairReplica(_) => {
+                response::Kind::Failed(reply::not_understood("request"))
+            }
             request::Kind::ReadSnapshot(_) => {
                 response::Kind::Failed(reply::plain(reply::code::UNIMPLEMENTED, "snapshots are sent through Raft"))
             }

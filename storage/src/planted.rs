@@ -91,6 +91,12 @@ pub enum Bug {
     UncommittedTailDropped,
     /// Recovery from surviving disks lets an entity reuse the sequence numbers of its lost messages.
     SendSequenceReused,
+    /// A repair resets a group's log to the fetched snapshot, and so drops the entries after it.
+    RepairDropsLogTail,
+    /// A repair replaces a replica's vote with that of the snapshot's source, even if that is older.
+    RepairLowersVote,
+    /// A repair copies the local rows of a diverged group, because their checksums are valid.
+    RepairKeepsDivergedRows,
     /// A bootstrapping node takes a seed that does not respond for one that has no cluster.
     SilenceMeansEmpty,
 }
@@ -139,6 +145,9 @@ impl Bug {
         Self::PollsNotWithdrawn,
         Self::UncommittedTailDropped,
         Self::SendSequenceReused,
+        Self::RepairDropsLogTail,
+        Self::RepairLowersVote,
+        Self::RepairKeepsDivergedRows,
         Self::SilenceMeansEmpty,
     ];
 

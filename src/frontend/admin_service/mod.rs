@@ -7,6 +7,7 @@
 
 mod archive_status;
 mod backup_status;
+mod check_replicas;
 mod check_visibility;
 mod cluster_status;
 mod create_api_key;
@@ -48,6 +49,7 @@ use crate::routing::{ClusterControl, Router, VisibilityClient};
 
 pub(crate) use archive_status::archive_status;
 pub(crate) use backup_status::backup_status;
+pub(crate) use check_replicas::check_replicas;
 pub(crate) use check_visibility::check_visibility;
 pub(crate) use cluster_status::cluster_status;
 pub(crate) use create_api_key::create_api_key;

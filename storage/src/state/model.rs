@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -44,6 +44,7 @@ pub struct ModelStore {
     files: Arc<dyn Vfs>,
     options: ModelOptions,
     state: RwLock<State>,
+    corruption: OnceLock<Error>,
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +82,7 @@ struct Row {
 impl ModelStore {
     /// Creates an empty store. `files` is used only for snapshots.
     pub fn new(files: Arc<dyn Vfs>, options: ModelOptions) -> Self {
-        Self { files, options, state: RwLock::default() }
+        Self { files, options, state: RwLock::default(), corruption: OnceLock::new() }
     }
 
     /// Simulates a crash: poisons this store and returns a reopened one that contains only the durable rows.
@@ -97,7 +98,7 @@ impl ModelStore {
         let state = self.state.read();
         let durable = state.durable.clone();
         let reopened = State { visible: durable.clone(), durable, full: state.full, ..State::default() };
-        Self { files: self.files.clone(), options: self.options, state: RwLock::new(reopened) }
+        Self { state: RwLock::new(reopened), ..Self::new(self.files.clone(), self.options) }
     }
 
     /// Like [`ModelStore::durable_copy`], but the copy uses the file system of another machine.
@@ -136,6 +137,12 @@ impl ModelStore {
         let mut state = self.state.write();
         let flipped = flip(state.visible.row(key), bit);
         flip(state.durable.row(key), bit) || flipped
+    }
+
+    fn read_row(&self, key: &[u8], row: &Row) -> Result<Bytes> {
+        row.read(key).inspect_err(|error| {
+            self.corruption.get_or_init(|| error.clone());
+        })
     }
 
     fn poison(&self, state: &mut State, error: Error) -> Error {
@@ -261,7 +268,7 @@ impl StateStore for ModelStore {
     fn persisted(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let state = self.state.read();
         state.check_running()?;
-        state.durable.rows.get(key).map(|row| row.read(key)).transpose()
+        state.durable.rows.get(key).map(|row| self.read_row(key, row)).transpose()
     }
 
     fn ingest(&self, files: &[SnapshotFile], extra: &Batch) -> Result<()> {
@@ -300,7 +307,11 @@ impl StateStore for ModelStore {
     fn verify(&self) -> Result<()> {
         let state = self.state.read();
         state.check_running()?;
-        state.durable.rows.iter().try_for_each(|(key, row)| row.read(key).map(drop))
+        state.durable.rows.iter().try_for_each(|(key, row)| self.read_row(key, row).map(drop))
+    }
+
+    fn corruption(&self) -> Option<&Error> {
+        self.corruption.get()
     }
 
     fn usage(&self) -> Result<Usage> {
@@ -353,7 +364,7 @@ impl ModelView<'_> {
 
 impl Read for ModelView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.rows()?.get(key).map(|row| row.read(key)).transpose()
+        self.rows()?.get(key).map(|row| self.store.read_row(key, row)).transpose()
     }
 
     fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>> {
@@ -375,7 +386,7 @@ impl Read for ModelView<'_> {
             let Some((key, row)) = next else {
                 return Ok(());
             };
-            if let ControlFlow::Break(()) = visit(key, &row.read(key)?) {
+            if let ControlFlow::Break(()) = visit(key, &self.store.read_row(key, row)?) {
                 return Ok(());
             }
         }

@@ -60,6 +60,7 @@ pub struct RocksStore {
     order: RwLock<()>,
     /// The error that stopped the store.
     poisoned: OnceLock<String>,
+    corruption: OnceLock<Error>,
     options: RocksOptions,
     /// `None` for an in-memory store.
     directory: Option<PathBuf>,
@@ -135,6 +136,7 @@ impl RocksStore {
             persisted_reads,
             order: RwLock::new(()),
             poisoned: OnceLock::new(),
+            corruption: OnceLock::new(),
             options,
             directory: (!matches!(mode, Mode::InMemory(_))).then(|| directory.to_owned()),
             manifest_mark: ManifestMark::default(),
@@ -155,11 +157,18 @@ impl RocksStore {
     }
 
     fn write_failed(&self, error: rocksdb::Error) -> Error {
-        self.poison(classify(error))
+        self.poison(self.note_corruption(classify(error)))
+    }
+
+    fn note_corruption(&self, error: Error) -> Error {
+        if matches!(error, Error::Corrupt { .. }) {
+            self.corruption.get_or_init(|| error.clone());
+        }
+        error
     }
 
     fn read_failed(&self, error: rocksdb::Error) -> Error {
-        match classify(error) {
+        match self.note_corruption(classify(error)) {
             corrupt @ Error::Corrupt { .. } => corrupt,
             other => self.poison(other),
         }
@@ -405,9 +414,13 @@ impl StateStore for RocksStore {
             self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
             let verified = verify_files(directory, &part);
             self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
-            verified.map_err(|error| integrity::attribute_error(directory, classify(error)))?;
+            verified.map_err(|error| self.note_corruption(integrity::attribute_error(directory, classify(error))))?;
         }
         Ok(())
+    }
+
+    fn corruption(&self) -> Option<&Error> {
+        self.corruption.get()
     }
 
     fn usage(&self) -> Result<Usage> {
@@ -458,19 +471,21 @@ impl Read for RocksView<'_> {
 }
 
 impl View for RocksView<'_> {
+    fn scan_uncached(&self, range: &KeyRange, visit: &mut Visitor<'_>) -> Result<()> {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(&self.snapshot);
+        options.fill_cache(false);
+        options.set_readahead_size(BULK_READ_BYTES);
+        self.store.scan_with(options, range, Direction::Forward, visit)
+    }
+
     fn export(&self, ranges: &[KeyRange], directory: &Path) -> Result<Vec<SnapshotFile>> {
         self.store.check_running()?;
         if self.store.directory.is_none() {
             return Err(Error::Unsupported("snapshots of an in-memory store"));
         }
         std::fs::create_dir_all(directory).map_err(|error| io_error(directory, &error))?;
-        let scan = |range: &KeyRange, visit: &mut Visitor<'_>| {
-            let mut options = ReadOptions::default();
-            options.set_snapshot(&self.snapshot);
-            options.fill_cache(false);
-            options.set_readahead_size(BULK_READ_BYTES);
-            self.store.scan_with(options, range, Direction::Forward, visit)
-        };
+        let scan = |range: &KeyRange, visit: &mut Visitor<'_>| self.scan_uncached(range, visit);
         snapshot::export(&scan, ranges, &mut SstSink::new(self.store, directory))
     }
 }
@@ -482,8 +497,13 @@ const BATCH_HEADER_BYTES: usize = 12;
 const BULK_READ_BYTES: usize = 1 << 20;
 
 /// Operating system errors that do not indicate corruption.
-const ACCESS_ERRORS: [&str; 4] =
-    ["Permission denied", "Operation not permitted", "Read-only file system", "Too many open files"];
+const ACCESS_ERRORS: [&str; 5] = [
+    "Input/output error",
+    "Permission denied",
+    "Operation not permitted",
+    "Read-only file system",
+    "Too many open files",
+];
 
 /// Target size of each part of a verification, unless that would need more than `PARTS_MAX` parts.
 const VERIFY_PART_BYTES: u64 = 4 << 30;

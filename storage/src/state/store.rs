@@ -116,6 +116,14 @@ pub struct Page {
 
 /// A point-in-time view of the rows. It pins old row versions, so hold it for no more than a few seconds.
 pub trait View: Read {
+    /// Like a forward [`Read::scan`], but reads ahead and does not displace other data from the cache.
+    ///
+    /// # Errors
+    /// As for [`Read::scan`].
+    fn scan_uncached(&self, range: &KeyRange, visit: &mut Visitor<'_>) -> Result<()> {
+        self.scan(range, Direction::Forward, visit)
+    }
+
     /// Writes the rows in `ranges` as snapshot files into `directory`, creating it if needed.
     ///
     /// The files' spans partition the ranges, and ingesting a file replaces everything in its span.
@@ -201,6 +209,10 @@ pub trait StateStore: Read + Sync + 'static {
     /// Fails with [`Corrupt`](super::Error::Corrupt) naming the first corrupt file, or if the store has stopped or its
     /// files cannot be read.
     fn verify(&self) -> Result<()>;
+
+    /// Returns the first [`Corrupt`](super::Error::Corrupt) error that any call has reported about the store's own
+    /// files. A write or flush reports what a compaction has found.
+    fn corruption(&self) -> Option<&super::Error>;
 
     /// Returns the current disk and memory usage.
     ///
