@@ -1,4 +1,4 @@
-//! A node's environment: network, file system, state store, clock, randomness and tasks.
+//! A node's environment: network, file system, state store, object stores, clock, randomness and tasks.
 //!
 //! The simulation supplies its own implementation of each.
 
@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use super::config::NodeConfig;
 use super::identity::DataDir;
+use crate::blob::Stores;
 use crate::health::Disk;
 use crate::listen::FileBudget;
 use crate::transport::{Network, TcpNetwork};
@@ -28,6 +29,8 @@ pub struct Env {
     pub vfs: Arc<dyn Vfs>,
     /// The state store.
     pub state: Arc<dyn StateStore>,
+    /// The object stores for archives and backups.
+    pub blobs: Stores,
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
     /// The source of random ids and keys.
@@ -113,7 +116,7 @@ impl Env {
         Ok(Self { _lock: lock, ..env })
     }
 
-    /// Creates an environment from its parts, with default tuning and the API port enabled.
+    /// Creates an environment from its parts, with default tuning, real object stores, and the API port enabled.
     pub fn new(
         network: Arc<dyn Network>,
         vfs: Arc<dyn Vfs>,
@@ -126,6 +129,7 @@ impl Env {
             network,
             vfs,
             state,
+            blobs: Stores::system(),
             clock,
             entropy,
             tasks,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use bristlecone::blob::{ModelBlobs, Stores};
 use bristlecone::config::Settings;
 use bristlecone::grpc::ApiService;
 use bristlecone::node::Internals;
@@ -200,6 +201,7 @@ impl SimNode {
         options: &Options,
         seeds: Vec<String>,
         network: &Model,
+        blobs: &ModelBlobs,
         events: mpsc::UnboundedSender<NodeEvent>,
     ) {
         let tasks = Tasks::single_threaded();
@@ -231,6 +233,7 @@ impl SimNode {
             tasks.clone(),
         );
         env.tuning = Some(tuning(options));
+        env.blobs = Stores::model(blobs.clone());
         env.api_port = false;
         let config = self.config(options, seeds);
         let this = Arc::clone(self);

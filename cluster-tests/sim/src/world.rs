@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use bristlecone::blob::ModelBlobs;
 use bristlecone::transport::Model;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use parking_lot::Mutex;
@@ -30,6 +31,8 @@ pub struct World {
     pub options: Options,
     pub started_at: Instant,
     pub network: Model,
+    /// The object stores that all nodes share.
+    pub blobs: ModelBlobs,
     pub trace: Trace,
     pub counters: Arc<Counters>,
     pub ledger: Ledger,
@@ -60,6 +63,7 @@ impl World {
         let world = Self {
             started_at,
             network: Model::new(Rng::of(options.seed, "network").next()),
+            blobs: ModelBlobs::with_clock(Arc::new(SimClock::new(started_at))),
             trace: Trace::new(started_at, trace)?,
             ledger: Ledger::default(),
             calls: Calls::default(),
@@ -110,7 +114,7 @@ impl World {
         self.trace.line(&format!("node {} starts", node.number));
         let others = self.nodes().into_iter().filter(|other| other.number != node.number);
         let seeds = others.map(|other| format!("{}:7234", other.host)).collect();
-        node.start(&self.options, seeds, &self.network, self.event_sender.clone());
+        node.start(&self.options, seeds, &self.network, &self.blobs, self.event_sender.clone());
     }
 
     pub fn crash(&self, node: &SimNode, power: bool) {

@@ -1,0 +1,348 @@
+//! Calls to one object store, with validation, limits, timeouts, retries and metrics.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_storage::runtime::UnixNanos;
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::backend::{Backend, DIRS_MAX};
+use super::{BlobUri, Error, key};
+
+/// The size of the largest object that can be written or read.
+pub const OBJECT_BYTES_MAX: u64 = 256 << 20;
+
+/// The most calls in flight to one URI and its children. Further calls wait.
+const CALLS_MAX: usize = 64;
+/// Timeout of a request without content, and of the wait for a turn.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The slowest transfer that does not time out.
+const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
+/// Timeout of a whole probe. An operator or an RPC is waiting for it.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The pauses before each retry. They bridge a dropped connection or a throttled request; outages are the caller's.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
+/// The most objects that one listing request asks for.
+const PAGE_OBJECTS_MAX: usize = 1000;
+
+/// An entry of a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Object {
+    /// The key, relative to the store that was listed. It includes the listed directory.
+    pub key: String,
+    /// The object's size.
+    pub bytes: u64,
+    /// When the object was written, by the store's clock. Some stores round it to seconds.
+    pub modified: UnixNanos,
+}
+
+/// A kind of request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    /// Writes an object.
+    Put,
+    /// Reads an object or a part of it.
+    Get,
+    /// Deletes an object.
+    Delete,
+    /// Lists objects or directories.
+    List,
+}
+
+/// The objects below one URI. Cheap to clone.
+///
+/// A key is relative to the URI. It has at most 760 bytes, in segments of 1 to 255 characters of `[A-Za-z0-9._-]` that
+/// are separated by `/`. A key must not also be the directory of another key. A `dir` argument is empty for the whole
+/// store, and may end with `/`.
+#[derive(Debug, Clone)]
+pub struct Store {
+    uri: BlobUri,
+    backend: Arc<dyn Backend>,
+    /// The backend's path of the URI that was opened. Empty, or ends with `/`.
+    root: String,
+    /// What [`Store::child`] has appended. Empty, or ends with `/`. It is validated together with each key.
+    dir: String,
+    turns: Arc<Semaphore>,
+}
+
+impl Operation {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::Delete => "delete",
+            Self::List => "list",
+        }
+    }
+
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Put => "write",
+            Self::Get => "read",
+            Self::Delete => "delete",
+            Self::List => "list",
+        }
+    }
+}
+
+impl Store {
+    /// Returns the store's location.
+    pub fn uri(&self) -> &BlobUri {
+        &self.uri
+    }
+
+    /// Returns the store of the objects in `dir`. If `dir` is not a valid key, every call to that store fails.
+    pub fn child(&self, dir: &str) -> Self {
+        let dir = key::dir_prefix(dir);
+        Self { uri: self.uri.join(&dir), dir: format!("{}{dir}", self.dir), ..self.clone() }
+    }
+
+    /// Creates or replaces an object, atomically and durably.
+    ///
+    /// # Errors
+    /// `Invalid` if `body` exceeds [`OBJECT_BYTES_MAX`]. After `Unavailable`, the object may still appear.
+    pub async fn put(&self, key: &str, body: Bytes) -> Result<(), Error> {
+        self.put_path(&self.path(key)?, body).await
+    }
+
+    /// Reads an object.
+    ///
+    /// # Errors
+    /// `NotFound` if it does not exist, and `Invalid` if it exceeds [`OBJECT_BYTES_MAX`].
+    pub async fn get(&self, key: &str) -> Result<Bytes, Error> {
+        self.get_at_most(key, OBJECT_BYTES_MAX).await
+    }
+
+    /// Reads an object of at most `bytes_max` bytes.
+    ///
+    /// # Errors
+    /// `NotFound` if it does not exist, and `Invalid` if it is larger. No memory is allocated for it then.
+    pub async fn get_at_most(&self, key: &str, bytes_max: u64) -> Result<Bytes, Error> {
+        self.get_path(&self.path(key)?, None, bytes_max.min(OBJECT_BYTES_MAX)).await
+    }
+
+    /// Reads the part of an object that is in `range`. The result is shorter, or empty, if the object ends earlier.
+    ///
+    /// # Errors
+    /// `NotFound` if the object does not exist. An empty range is not sent to the store, and always succeeds.
+    pub async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, Error> {
+        let path = self.path(key)?;
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let bytes_max = (range.end - range.start).min(OBJECT_BYTES_MAX);
+        self.get_path(&path, Some(range), bytes_max).await
+    }
+
+    /// Deletes an object. Succeeds if it does not exist.
+    ///
+    /// # Errors
+    /// After `Unavailable`, the object may still disappear.
+    pub async fn delete(&self, key: &str) -> Result<(), Error> {
+        self.delete_path(&self.path(key)?).await
+    }
+
+    /// Lists the objects in `dir` and all directories below it, sorted by the bytes of their keys. `after` is a key
+    /// like those returned, so it includes `dir`; it need not exist. Returns fewer than `limit` objects only if there
+    /// are no more. Objects whose names are not valid keys are skipped.
+    ///
+    /// # Errors
+    /// The store cannot be listed. A directory that does not exist is empty.
+    pub async fn list(&self, dir: &str, after: Option<&str>, limit: usize) -> Result<Vec<Object>, Error> {
+        let (base, prefix) = (self.base(), self.prefix(dir)?);
+        let mut after = after.map(|after| format!("{base}{after}"));
+        let mut objects = Vec::new();
+        while objects.len() < limit {
+            let wanted = (limit - objects.len()).min(PAGE_OBJECTS_MAX);
+            let page = self.list_page(&prefix, after.as_deref(), wanted).await?;
+            let is_last = page.len() < wanted;
+            after = page.last().map(|object| object.key.clone());
+            objects.extend(page.into_iter().filter_map(|object| {
+                let key = object.key.strip_prefix(&base).filter(|key| key::is_valid(key))?.to_string();
+                Some(Object { key, ..object })
+            }));
+            if is_last {
+                break;
+            }
+        }
+        objects.truncate(limit);
+        Ok(objects)
+    }
+
+    /// Returns the sorted names, without `dir` or a `/`, of the directories directly in `dir` that hold objects.
+    ///
+    /// # Errors
+    /// The store cannot be listed, or `dir` has more than 100,000 directories.
+    pub async fn list_dirs(&self, dir: &str) -> Result<Vec<String>, Error> {
+        let prefix = self.prefix(dir)?;
+        let attempt = || async {
+            let names = within(3 * REQUEST_TIMEOUT, self.backend.list_dirs(&prefix)).await?;
+            if names.len() > DIRS_MAX {
+                return Err(Error::Invalid(format!("it has more than {DIRS_MAX} directories; check the URI")));
+            }
+            Ok(names)
+        };
+        let mut names = self.call(Operation::List, &prefix, attempt).await?;
+        names.retain(|name| key::is_valid(name));
+        names.sort_unstable();
+        names.dedup();
+        Ok(names)
+    }
+
+    /// Checks the URI, the credentials and their permissions, by writing, reading, listing and deleting a small object
+    /// that [`Store::list`] does not show. Takes at most 15 s.
+    ///
+    /// # Errors
+    /// The first step that failed. Never `NotFound`.
+    pub async fn probe(&self) -> Result<(), Error> {
+        let prefix = self.prefix("")?;
+        let path = format!("{prefix}{}probe-{:016x}", key::RESERVED, self.backend.unique_number());
+        let content = Bytes::from_static(b"Written by Bristlecone to check its access. Safe to delete.\n");
+        let lost =
+            || Error::Invalid(format!("{} does not return what was written to it; check the endpoint", self.uri));
+        let read = async {
+            match self.get_path(&path, None, 1 << 10).await {
+                Ok(found) if found == content => {}
+                Ok(_) | Err(Error::NotFound(_)) => return Err(lost()),
+                Err(error) => return Err(error),
+            }
+            self.list_page(&prefix, None, 1).await.map(drop)
+        };
+        let steps = async {
+            self.put_path(&path, content.clone()).await?;
+            let read = read.await;
+            read.and(self.delete_path(&path).await)
+        };
+        let outcome = timeout(PROBE_TIMEOUT, steps).await;
+        outcome.unwrap_or_else(|_| Err(timed_out(PROBE_TIMEOUT).context(&format!("cannot reach {}", self.uri))))
+    }
+
+    /// Creates a store whose objects are below `root` in `backend`.
+    pub(super) fn new(uri: BlobUri, backend: Arc<dyn Backend>, root: String) -> Self {
+        Self { uri, backend, root, dir: String::new(), turns: Arc::new(Semaphore::new(CALLS_MAX)) }
+    }
+
+    pub(super) fn backend(&self) -> Arc<dyn Backend> {
+        Arc::clone(&self.backend)
+    }
+
+    async fn put_path(&self, path: &str, body: Bytes) -> Result<(), Error> {
+        let bytes = body.len() as u64;
+        let attempt = || async {
+            check_size(bytes, OBJECT_BYTES_MAX)?;
+            within(transfer_timeout(bytes), self.backend.put(path, body.clone())).await
+        };
+        self.call(Operation::Put, path, attempt).await?;
+        self.count_bytes(Operation::Put, bytes);
+        Ok(())
+    }
+
+    async fn get_path(&self, path: &str, range: Option<Range<u64>>, bytes_max: u64) -> Result<Bytes, Error> {
+        let attempt = || async {
+            let download = within(REQUEST_TIMEOUT, self.backend.get(path, range.clone())).await?;
+            check_size(download.bytes, bytes_max)?;
+            within(transfer_timeout(download.bytes), download.body).await
+        };
+        let body = self.call(Operation::Get, path, attempt).await?;
+        self.count_bytes(Operation::Get, body.len() as u64);
+        Ok(body)
+    }
+
+    async fn delete_path(&self, path: &str) -> Result<(), Error> {
+        match self.call(Operation::Delete, path, || within(REQUEST_TIMEOUT, self.backend.delete(path))).await {
+            Err(Error::NotFound(_)) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    async fn list_page(&self, prefix: &str, after: Option<&str>, limit: usize) -> Result<Vec<Object>, Error> {
+        self.call(Operation::List, prefix, || within(REQUEST_TIMEOUT, self.backend.list(prefix, after, limit))).await
+    }
+
+    /// Makes the attempts of one call, records its metrics, and says in its error what was tried.
+    async fn call<T, F>(&self, operation: Operation, path: &str, attempt: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let began = Instant::now();
+        let outcome = self.retry(attempt).await;
+        let (scheme, name) = (self.uri.scheme().as_str(), operation.label());
+        let result = outcome.as_ref().map_or_else(Error::label, |_| "ok");
+        metrics::counter!("object_store_requests", "scheme" => scheme, "operation" => name, "result" => result)
+            .increment(1);
+        metrics::histogram!("object_store_latency", "scheme" => scheme, "operation" => name).record(began.elapsed());
+        outcome.map_err(|error| {
+            let verb = operation.verb();
+            error.context(&match path.strip_prefix(&self.base()).unwrap_or(path) {
+                "" => format!("cannot {verb} {}", self.uri),
+                key if key.starts_with(key::RESERVED) => format!("cannot {verb} a test object in {}", self.uri),
+                key => format!("cannot {verb} {key} in {}", self.uri),
+            })
+        })
+    }
+
+    /// Waits for a turn, and retries attempts that fail quickly. One that timed out has used up the call's time.
+    async fn retry<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let Ok(Ok(_turn)) = timeout(REQUEST_TIMEOUT, self.turns.acquire()).await else {
+            return Err(Error::Unavailable(format!("the store is slow: {CALLS_MAX} earlier calls have not finished")));
+        };
+        let began = Instant::now();
+        for delay in RETRY_DELAYS {
+            match attempt().await {
+                Err(Error::Unavailable(_)) if began.elapsed() < REQUEST_TIMEOUT / 4 => {}
+                outcome => return outcome,
+            }
+            sleep(delay).await;
+        }
+        attempt().await
+    }
+
+    fn count_bytes(&self, operation: Operation, bytes: u64) {
+        let scheme = self.uri.scheme().as_str();
+        metrics::counter!("object_store_bytes", "scheme" => scheme, "operation" => operation.label()).increment(bytes);
+    }
+
+    /// Returns the backend's path of this store.
+    fn base(&self) -> String {
+        format!("{}{}", self.root, self.dir)
+    }
+
+    /// Validates `key`, and returns its path in the backend.
+    fn path(&self, key: &str) -> Result<String, Error> {
+        let key = format!("{}{key}", self.dir);
+        key::check(&key)?;
+        Ok(format!("{}{key}", self.root))
+    }
+
+    /// Validates `dir`, and returns the backend's prefix of the objects in it.
+    fn prefix(&self, dir: &str) -> Result<String, Error> {
+        let dir = format!("{}{}", self.dir, key::dir_prefix(dir));
+        dir.strip_suffix('/').map_or(Ok(()), key::check)?;
+        Ok(format!("{}{dir}", self.root))
+    }
+}
+
+async fn within<T>(limit: Duration, attempt: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    timeout(limit, attempt).await.unwrap_or_else(|_| Err(timed_out(limit)))
+}
+
+fn timed_out(limit: Duration) -> Error {
+    Error::Unavailable(format!("timed out after {} s; check the store and the network path to it", limit.as_secs()))
+}
+
+fn transfer_timeout(bytes: u64) -> Duration {
+    REQUEST_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
+}
+
+fn check_size(bytes: u64, bytes_max: u64) -> Result<(), Error> {
+    if bytes > bytes_max {
+        return Err(Error::Invalid(format!("the object has {bytes} bytes, and the limit is {bytes_max}")));
+    }
+    Ok(())
+}
