@@ -13,20 +13,17 @@
 use std::io;
 use std::sync::Arc;
 
-use bristlecone_raft_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::Tasks;
-use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Malformed, keys};
-use bytes::Bytes;
+use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, keys};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
 
 use crate::config::RaftConfig;
-use crate::cursor::{RejectReason, advance};
-use crate::entry::{Entry, EntryError, Envelope, Payload};
-use crate::error::UnsupportedLevel;
+use crate::entry::{Entry, Payload};
+use crate::replay::{Unreadable, validate};
 use crate::shared::{AppliedState, Shared};
 use crate::snapshot::{SnapshotData, Snapshots};
 use crate::types::{LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig};
@@ -63,17 +60,6 @@ struct PendingWrite {
     responders: Vec<(ApplyResponder<TypeConfig>, Outcome)>,
     /// The index and mutations of each accepted entry, for the observer.
     accepted: Vec<(u64, Batch)>,
-}
-
-/// Why a committed entry can be neither applied nor rejected.
-#[derive(Debug, thiserror::Error)]
-enum Unreadable {
-    #[error(transparent)]
-    Envelope(#[from] EntryError),
-    #[error(transparent)]
-    Level(#[from] UnsupportedLevel),
-    #[error("{0}; a newer version may have written it")]
-    Mutations(#[from] Malformed),
 }
 
 impl StateMachine {
@@ -127,7 +113,8 @@ impl StateMachine {
                 Outcome::Nothing
             }
             Payload::Normal(raw) => {
-                match self.validate(&pending.next.cursor, &raw).map_err(|e| self.unreadable(&entry.log_id, &e))? {
+                let verdict = validate(&pending.next.cursor, &raw, self.writable.as_ref(), self.feature_level_max);
+                match verdict.map_err(|error| self.unreadable(&entry.log_id, &error))? {
                     Ok((cursor, mutations)) => {
                         pending.next.cursor = cursor;
                         if !mutations.is_empty() {
@@ -144,26 +131,6 @@ impl StateMachine {
             pending.responders.push((responder, outcome));
         }
         Ok(())
-    }
-
-    /// Validates a normal entry. Returns the next cursor and the mutations, or the reason for rejecting the entry.
-    fn validate(
-        &self,
-        cursor: &record::Cursor,
-        raw: &Bytes,
-    ) -> Result<Result<(record::Cursor, Batch), RejectReason>, Unreadable> {
-        let envelope = Envelope::decode(raw)?;
-        UnsupportedLevel::check(envelope.feature_level.into(), self.feature_level_max)?;
-        let next = match advance(cursor, &envelope, raw) {
-            Ok(next) => next,
-            Err(reason) => return Ok(Err(reason)),
-        };
-        let mutations = Batch::decode(envelope.mutations)?;
-        let within = match &self.writable {
-            Some(range) => mutations.iter().all(|op| op.is_within(range)),
-            None => mutations.is_empty(),
-        };
-        Ok(if within { Ok((next, mutations)) } else { Err(RejectReason::Extent) })
     }
 
     /// Writes the pending entries, then notifies the observer and the proposers.

@@ -43,6 +43,22 @@ Examples:
   # Persist data, and create a namespace and a search attribute
   bristlecone start-dev -f dev-data -n orders --search-attribute CustomerId=Keyword";
 
+pub(super) const BACKUP: &str = "\
+Examples:
+  # Show the backups in a bucket, and the times that can be restored
+  bristlecone backup list --from s3://backups/prod
+
+  # Read and replay the newest restore point
+  bristlecone backup verify --from s3://backups/prod --key-file backup.key
+
+  # Show what keeping one week would delete
+  bristlecone backup prune --from s3://backups/prod --keep 7d --dry-run
+
+Exit codes:
+  0  Success
+  1  The command failed
+  2  A backup is corrupt or incomplete (verify), or was pruned only in part (prune)";
+
 pub(super) const CLUSTER: &str = "\
 Examples:
   # Show the status of a remote cluster

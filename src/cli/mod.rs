@@ -13,6 +13,7 @@
 
 mod archive;
 mod auth;
+mod backup;
 mod bench;
 mod cert;
 mod cluster;
@@ -94,6 +95,9 @@ enum Command {
     /// Inspect, verify and export archived workflows.
     #[command(subcommand)]
     Archive(archive::Command),
+    /// Back up a cluster, and list, verify, prune and restore backups.
+    #[command(subcommand, after_help = help::BACKUP)]
+    Backup(backup::Command),
     /// Create, renew and inspect TLS certificates.
     #[command(subcommand, after_help = help::CERT)]
     Cert(cert::Command),
@@ -177,6 +181,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Auth(command) => auth::run(command),
         Command::Visibility(command) => visibility::run(command),
         Command::Archive(command) => archive::run(command),
+        Command::Backup(command) => backup::run(command),
         Command::Cert(command) => cert::run(command),
         Command::Config(command) => config::run(command),
         Command::Bench(args) => bench::run(args),

@@ -47,6 +47,14 @@ pub enum Bug {
     AbsentMemberTrusted,
     /// Request ids are ignored, so retries are not deduplicated.
     DedupOff,
+    /// A restore point is taken while the groups keep committing.
+    PointWithoutHold,
+    /// A restore point is stored before the log entries that it needs.
+    PointBeforeLog,
+    /// A restore applies an entry to a chunk that already reflects it.
+    EntryReplayedTwice,
+    /// A restored cluster accepts a workflow task token that the original cluster issued.
+    LostTimelineAccepted,
     /// A new leader does not load pending deadlines.
     DeadlinesForgotten,
     /// A rejected activity completion is reported as successful.
@@ -123,6 +131,10 @@ impl Bug {
         Self::LevelUsedEarly,
         Self::AbsentMemberTrusted,
         Self::DedupOff,
+        Self::PointWithoutHold,
+        Self::PointBeforeLog,
+        Self::EntryReplayedTwice,
+        Self::LostTimelineAccepted,
         Self::DeadlinesForgotten,
         Self::DoubleCompletion,
         Self::SnapshotCutShort,

@@ -1,0 +1,117 @@
+//! Decides what a committed entry does. The state machine and offline replays, such as a restore, share this code.
+
+use bristlecone_raft_proto::record;
+use bristlecone_storage::state::{Batch, KeyRange, Malformed};
+use bytes::Bytes;
+
+use crate::cursor::{RejectReason, advance};
+use crate::entry::{Entry, EntryError, Envelope, Payload};
+use crate::error::UnsupportedLevel;
+use crate::shared::slots;
+
+/// Follows one group's log without running the group. It accepts and rejects the same entries as a replica.
+#[derive(Debug, Clone)]
+pub struct Replay {
+    index: u64,
+    cursor: record::Cursor,
+    writable: KeyRange,
+    feature_level_max: u32,
+}
+
+/// Why a replay cannot continue. The replay is unchanged.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReplayError {
+    /// The entry is not the next one.
+    #[error("expected entry {expected}, but found entry {found}")]
+    OutOfOrder {
+        /// The index after the last applied one.
+        expected: u64,
+        /// The entry's index.
+        found: u64,
+    },
+    /// The entry is corrupt, or was written by a newer version.
+    #[error("entry {index} is unreadable: {reason}")]
+    Unreadable {
+        /// The index after the last applied one.
+        index: u64,
+        /// What is wrong with the entry.
+        reason: String,
+    },
+}
+
+impl Replay {
+    /// Starts after entry `index`, at which the group's cursor was `cursor`.
+    pub fn new(extent: &record::Extent, index: u64, cursor: record::Cursor, feature_level_max: u32) -> Self {
+        Self { index, cursor, writable: slots(extent), feature_level_max }
+    }
+
+    /// Applies the next entry, an encoded `raft.v1.Entry`, and returns its mutations. They are empty if the entry is
+    /// blank, changes the membership, begins an epoch, or is rejected.
+    ///
+    /// # Errors
+    /// See [`ReplayError`].
+    pub fn apply(&mut self, encoded: Bytes) -> Result<Batch, ReplayError> {
+        let index = self.index.saturating_add(1);
+        let unreadable = |error: Unreadable| ReplayError::Unreadable { index, reason: error.to_string() };
+        let entry = Entry::decode(encoded).map_err(|error| unreadable(error.into()))?;
+        if entry.log_id.index != index {
+            return Err(ReplayError::OutOfOrder { expected: index, found: entry.log_id.index });
+        }
+        let accepted = match &entry.payload {
+            Payload::Blank | Payload::Membership(_) => None,
+            Payload::Normal(raw) => {
+                validate(&self.cursor, raw, Some(&self.writable), self.feature_level_max).map_err(unreadable)?.ok()
+            }
+        };
+        let (cursor, mutations) = accepted.unwrap_or_else(|| (self.cursor, Batch::default()));
+        (self.index, self.cursor) = (index, cursor);
+        Ok(mutations)
+    }
+
+    /// Returns the index of the last applied entry.
+    pub fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// Returns the cursor after the last applied entry.
+    pub fn cursor(&self) -> record::Cursor {
+        self.cursor
+    }
+}
+
+/// Returns the keys that a group with this extent owns.
+pub fn extent_keys(extent: &record::Extent) -> KeyRange {
+    slots(extent)
+}
+
+/// Why a committed entry can be neither applied nor rejected.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unreadable {
+    #[error(transparent)]
+    Envelope(#[from] EntryError),
+    #[error(transparent)]
+    Level(#[from] UnsupportedLevel),
+    #[error("{0}; a newer version may have written it")]
+    Mutations(#[from] Malformed),
+}
+
+/// Validates a normal entry. Returns the next cursor and the mutations, or the reason for rejecting the entry.
+pub(crate) fn validate(
+    cursor: &record::Cursor,
+    raw: &Bytes,
+    writable: Option<&KeyRange>,
+    feature_level_max: u32,
+) -> Result<Result<(record::Cursor, Batch), RejectReason>, Unreadable> {
+    let envelope = Envelope::decode(raw)?;
+    UnsupportedLevel::check(envelope.feature_level.into(), feature_level_max)?;
+    let next = match advance(cursor, &envelope, raw) {
+        Ok(next) => next,
+        Err(reason) => return Ok(Err(reason)),
+    };
+    let mutations = Batch::decode(envelope.mutations)?;
+    let within = match writable {
+        Some(range) => mutations.iter().all(|op| op.is_within(range)),
+        None => mutations.is_empty(),
+    };
+    Ok(if within { Ok((next, mutations)) } else { Err(RejectReason::Extent) })
+}

@@ -1,0 +1,167 @@
+//! The names of a cluster's objects, relative to its directory.
+//!
+//! # Contract
+//! ```text
+//! bases/<base id>/<group>-<random>.chunk
+//! bases/<base id>/<manifest id>.manifest
+//! bases/<base id>/log/...                             only for a point that was recovered from disks
+//! log/<group>/<last index>-<first index>-<random>.log
+//! points/<day>/<hour>/<point id>_<base id>_<kind>.point
+//! ```
+//! Ids start with a UTC time, and indexes have 20 digits, so names sort in order. A segment's name starts with its last
+//! index, so that a listing can start at the first segment that reaches past a position.
+
+use bristlecone_proto::backup::Point;
+use bristlecone_storage::runtime::UnixNanos;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::Offset;
+
+use crate::blob::Object;
+
+pub(super) const BASES: &str = "bases";
+pub(super) const LOG: &str = "log";
+pub(super) const POINTS: &str = "points";
+pub(super) const MANIFEST_SUFFIX: &str = ".manifest";
+
+const ID_TIME: &str = "%Y%m%d-%H%M%S%.3f";
+
+/// What the name of a point says about it. Listing points therefore needs no key, and reads no object.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PointRef {
+    /// Such as `20260314-092653.589-1a2b3c`: the time in UTC, and a random suffix. Ids sort by time.
+    pub id: String,
+    /// The point has every write that was acknowledged before this time.
+    pub time: UnixNanos,
+    /// The base that the point builds on.
+    pub base_id: String,
+    /// The point ends a manual or scheduled backup.
+    pub ends_run: bool,
+    /// The point was recovered from surviving disks.
+    pub is_inconsistent: bool,
+}
+
+/// A listed log segment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SegmentRef {
+    pub key: String,
+    pub first: u64,
+    pub last: u64,
+    pub bytes: u64,
+}
+
+/// Formats a time as RFC 3339 in UTC, with milliseconds.
+pub fn format_time(time: UnixNanos) -> String {
+    format!("{:.3}", timestamp(time))
+}
+
+impl PointRef {
+    pub(super) fn new(point: &Point, time: UnixNanos, random: u128) -> Self {
+        Self {
+            id: id(time, random),
+            time,
+            base_id: point.base_id.clone(),
+            ends_run: point.ends_run || point.is_inconsistent,
+            is_inconsistent: point.is_inconsistent,
+        }
+    }
+
+    /// Returns `None` if `key` is not the name of a point.
+    pub(super) fn parse(key: &str) -> Option<Self> {
+        let (id, rest) = key.rsplit('/').next()?.strip_suffix(".point")?.split_once('_')?;
+        let (base_id, kind) = rest.split_once('_')?;
+        let (ends_run, is_inconsistent) = (kind != "continuous", kind == "recovered");
+        let point = Self { id: id.into(), time: time_of(id)?, base_id: base_id.into(), ends_run, is_inconsistent };
+        (point.key() == key).then_some(point)
+    }
+
+    /// Returns `run`, `continuous` or `recovered`.
+    pub fn kind(&self) -> &'static str {
+        match (self.is_inconsistent, self.ends_run) {
+            (true, _) => "recovered",
+            (false, true) => "run",
+            (false, false) => "continuous",
+        }
+    }
+
+    pub(super) fn key(&self) -> String {
+        format!("{}/{}_{}_{}.point", hour_dir(self.time), self.id, self.base_id, self.kind())
+    }
+
+    /// Returns the directory of the log that this point replays. A recovered log may end in entries that were never
+    /// committed, so it is kept apart from the cluster's.
+    pub(super) fn log_root(&self) -> String {
+        if self.is_inconsistent { recovered_log(&self.base_id) } else { LOG.to_owned() }
+    }
+}
+
+impl SegmentRef {
+    /// Returns `None` if `object` is not a log segment.
+    pub(super) fn parse(object: &Object) -> Option<Self> {
+        let mut parts = object.key.rsplit('/').next()?.strip_suffix(".log")?.split('-');
+        let (last, first) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        (first <= last).then(|| Self { key: object.key.clone(), first, last, bytes: object.bytes })
+    }
+}
+
+/// Returns the id of a base or point.
+pub(super) fn id(time: UnixNanos, random: u128) -> String {
+    format!("{}-{:06x}", timestamp(time).strftime(ID_TIME), random & 0xFF_FFFF)
+}
+
+/// Returns the time in the id of a base or point, or `None` if `id` is not such an id.
+pub(super) fn time_of(id: &str) -> Option<UnixNanos> {
+    let (time, random) = id.rsplit_once('-')?;
+    let time = Offset::UTC.to_timestamp(DateTime::strptime(ID_TIME, time).ok()?).ok()?;
+    let time = time.as_nanosecond().try_into().ok()?;
+    (self::id(time, u128::from_str_radix(random, 16).ok()?) == id).then_some(time)
+}
+
+pub(super) fn base_dir(base_id: &str) -> String {
+    format!("{BASES}/{base_id}")
+}
+
+pub(super) fn chunk(base_id: &str, group: u64, random: u128) -> String {
+    format!("{}/{group}-{}.chunk", base_dir(base_id), suffix(random))
+}
+
+pub(super) fn manifest(base_id: &str, manifest_id: &str) -> String {
+    format!("{}/{manifest_id}{MANIFEST_SUFFIX}", base_dir(base_id))
+}
+
+/// Returns whether `key`, which is in the directory of a base, has a name that a backup writes there.
+pub(super) fn is_in_base(key: &str) -> bool {
+    [".chunk", MANIFEST_SUFFIX, ".log"].iter().any(|suffix| key.ends_with(suffix))
+}
+
+pub(super) fn recovered_log(base_id: &str) -> String {
+    format!("{}/{LOG}", base_dir(base_id))
+}
+
+pub(super) fn log_dir(root: &str, group: u64) -> String {
+    format!("{root}/{group}")
+}
+
+pub(super) fn segment(log_dir: &str, first: u64, last: u64, random: u128) -> String {
+    format!("{}-{first:020}-{}.log", segments_from(log_dir, last), suffix(random))
+}
+
+/// Returns a key that sorts directly before all segments that end at or after `index`.
+pub(super) fn segments_from(log_dir: &str, index: u64) -> String {
+    format!("{log_dir}/{index:020}")
+}
+
+/// Returns the directory of the points in the same hour as `time`.
+pub(super) fn hour_dir(time: UnixNanos) -> String {
+    format!("{POINTS}/{}", timestamp(time).strftime("%Y%m%d/%H"))
+}
+
+/// Formats 64 random bits, which make a name unique.
+pub(super) fn suffix(random: u128) -> String {
+    format!("{:016x}", random as u64)
+}
+
+fn timestamp(time: UnixNanos) -> Timestamp {
+    // Every `i64` is in range.
+    Timestamp::from_nanosecond(time.into()).unwrap_or_default()
+}

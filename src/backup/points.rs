@@ -1,0 +1,90 @@
+//! Lists and finds restore points by their names.
+
+use std::future::ready;
+
+use bristlecone_storage::runtime::UnixNanos;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+
+use super::names::{self, POINTS};
+use super::{Error, PointRef, Repository, format_time};
+
+/// Chooses a restore point.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PointSelector {
+    /// The newest point.
+    Latest,
+    /// The newest point that is not later than this time.
+    Time(UnixNanos),
+    /// The point with this id.
+    Id(String),
+}
+
+impl Repository {
+    /// Lists all points, oldest first. Continuous backup takes 17,000 a day, so avoid collecting them.
+    pub fn points(&self) -> BoxStream<'static, Result<PointRef, Error>> {
+        self.points_in(POINTS)
+    }
+
+    /// Finds a point. This lists the points of one or two hours, however many there are in all.
+    ///
+    /// # Errors
+    /// [`Error::NoMatch`] or [`Error::Store`].
+    pub async fn find_point(&self, selector: &PointSelector) -> Result<PointRef, Error> {
+        let found = match selector {
+            PointSelector::Latest => self.last_point_until(UnixNanos::MAX).await?,
+            PointSelector::Time(time) => self.last_point_until(*time).await?,
+            PointSelector::Id(id) => self.point_with_id(id).await?,
+        };
+        if let Some(point) = found {
+            return Ok(point);
+        }
+        let missing = match (selector, self.points().try_next().await?) {
+            (PointSelector::Id(id), Some(_)) => format!("with the id {id:?}; `bristlecone backup list` shows the ids"),
+            (PointSelector::Time(time), Some(oldest)) => {
+                format!("at or before {}; the oldest is from {}", format_time(*time), format_time(oldest.time))
+            }
+            (PointSelector::Latest, _) | (_, None) => "because no backup has finished".to_owned(),
+        };
+        Err(Error::NoMatch(format!("cluster {} has no restore point {missing}", self.cluster_id())))
+    }
+
+    fn points_in(&self, dir: &str) -> BoxStream<'static, Result<PointRef, Error>> {
+        self.objects(dir, None).try_filter_map(|object| ready(Ok(PointRef::parse(&object.key)))).boxed()
+    }
+
+    async fn point_with_id(&self, id: &str) -> Result<Option<PointRef>, Error> {
+        let Some(time) = names::time_of(id) else {
+            return Ok(None);
+        };
+        self.last_point_in(&names::hour_dir(time), |point| point.id == id).await
+    }
+
+    async fn last_point_until(&self, time: UnixNanos) -> Result<Option<PointRef>, Error> {
+        let last_hour = names::hour_dir(time);
+        for day in self.dirs_until(POINTS, &last_hour).await? {
+            for hour in self.dirs_until(&day, &last_hour).await? {
+                if let Some(point) = self.last_point_in(&hour, |point| point.time <= time).await? {
+                    return Ok(Some(point));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the paths of the directories in `dir` that do not sort after `last`, newest first.
+    async fn dirs_until(&self, dir: &str, last: &str) -> Result<Vec<String>, Error> {
+        let names = self.store.list_dirs(dir).await?;
+        Ok(names.iter().rev().map(|name| format!("{dir}/{name}")).filter(|path| path.as_str() <= last).collect())
+    }
+
+    async fn last_point_in(&self, dir: &str, wanted: impl Fn(&PointRef) -> bool) -> Result<Option<PointRef>, Error> {
+        let (mut points, mut last) = (self.points_in(dir), None);
+        while let Some(point) = points.try_next().await? {
+            if wanted(&point) {
+                last = Some(point);
+            }
+        }
+        Ok(last)
+    }
+}

@@ -1,0 +1,213 @@
+//! One cluster's directory in an object store: writing its objects, and the reads that the other files build on.
+
+use std::sync::Arc;
+
+use bristlecone_machine::time;
+use bristlecone_proto::backup::{Base, Chunk, LogSegment, Point};
+use bristlecone_storage::runtime::{Entropy, Tasks, UnixNanos};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+
+use super::chunk::group_of;
+use super::{Cut, Error, KeyId, Keys, PointRef, frame, names, plan};
+use crate::blob::{self, Object, Store};
+
+/// The size at which a writer should end a log segment, before compression.
+pub const SEGMENT_BYTES: usize = 8 << 20;
+/// The number of objects that one request lists.
+const PAGE_OBJECTS: usize = 1_000;
+const MILLISECOND: UnixNanos = 1_000_000;
+
+/// The backups of one cluster. Clones are cheap.
+#[derive(Debug, Clone)]
+pub struct Repository {
+    cluster_id: Arc<str>,
+    /// The cluster's directory.
+    pub(super) store: Store,
+    keys: Option<Keys>,
+    pub(super) tasks: Tasks,
+    entropy: Arc<dyn Entropy>,
+}
+
+impl Repository {
+    /// Opens the directory of `cluster_id` in `root`, without any request. With `keys`, every object that is written
+    /// is encrypted, and every object that is read must be.
+    pub fn new(root: &Store, cluster_id: &str, keys: Option<Keys>, tasks: Tasks, entropy: Arc<dyn Entropy>) -> Self {
+        Self { cluster_id: cluster_id.into(), store: root.child(cluster_id), keys, tasks, entropy }
+    }
+
+    /// Returns the ids of the clusters that have a base in `root`, sorted.
+    ///
+    /// # Errors
+    /// [`Error::Store`].
+    pub async fn clusters(root: &Store) -> Result<Vec<String>, Error> {
+        let mut clusters = Vec::new();
+        for name in root.list_dirs("").await? {
+            if root.list_dirs(&name).await?.iter().any(|dir| dir == names::BASES || dir == names::POINTS) {
+                clusters.push(name);
+            }
+        }
+        Ok(clusters)
+    }
+
+    /// Returns the id of the cluster that was backed up.
+    pub fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
+    /// Returns the id of the key that encrypts new objects.
+    pub fn key_id(&self) -> Option<KeyId> {
+        self.keys.as_ref().map(Keys::id)
+    }
+
+    /// Returns the id for a base that starts at `now`.
+    pub fn new_base_id(&self, now: UnixNanos) -> String {
+        names::id(now, self.entropy.next())
+    }
+
+    /// Stores a chunk, and returns its description for the manifest.
+    ///
+    /// # Errors
+    /// - [`Error::Store`]: the object may still appear, which is harmless. Retry.
+    /// - [`Error::Invalid`]: the argument is malformed or too large.
+    pub async fn put_chunk(&self, base_id: &str, cut: Cut) -> Result<Chunk, Error> {
+        check_base_id(base_id)?;
+        let key = names::chunk(base_id, group_of(&cut.position), self.entropy.next());
+        let Cut { position, range, rows, .. } = cut;
+        let count = rows.len() as u64;
+        let object = self.put(&key, move || rows.bytes().clone()).await?;
+        Ok(Chunk {
+            object: key,
+            start_key: range.start,
+            end_key: range.end,
+            index: position.index,
+            rows: count,
+            stored_bytes: object.len() as u64,
+            digest: Bytes::copy_from_slice(frame::stored_checksum(&object)),
+        })
+    }
+
+    /// Stores the manifest of a base whose chunks are all stored. Returns the `manifest_id` for its points.
+    ///
+    /// # Errors
+    /// As for [`Repository::put_chunk`]. A base is malformed unless its groups cover all slots, each group's chunks
+    /// partition its keys, and no chunk is older than its group's `start`.
+    pub async fn put_base(&self, base: &Base) -> Result<String, Error> {
+        check_base_id(&base.id)?;
+        plan::check_base(base).map_err(|reason| Error::Invalid(format!("base {} is invalid: {reason}", base.id)))?;
+        let manifest_id = names::suffix(self.entropy.next());
+        let content = base.encode_to_vec();
+        self.put(&names::manifest(&base.id, &manifest_id), move || content.into()).await?;
+        Ok(manifest_id)
+    }
+
+    /// Stores committed entries, at least one, and returns the size of the object. Segments may overlap.
+    ///
+    /// # Errors
+    /// As for [`Repository::put_chunk`].
+    pub async fn put_log(&self, segment: LogSegment) -> Result<u64, Error> {
+        self.put_segment(names::LOG, segment).await
+    }
+
+    /// Like [`Repository::put_log`], for a point with `is_inconsistent`. These entries need not be committed, and only
+    /// the inconsistent points of `base_id` read them.
+    ///
+    /// # Errors
+    /// As for [`Repository::put_chunk`].
+    pub async fn put_recovered_log(&self, base_id: &str, segment: LogSegment) -> Result<u64, Error> {
+        check_base_id(base_id)?;
+        self.put_segment(&names::recovered_log(base_id), segment).await
+    }
+
+    /// Stores a point. Its manifest, and every group's entries from the base's `start` to the point, must be stored
+    /// already, and no chunk may be newer than the point. The time is rounded down to milliseconds.
+    ///
+    /// # Errors
+    /// As for [`Repository::put_chunk`].
+    pub async fn put_point(&self, point: &Point) -> Result<PointRef, Error> {
+        check_base_id(&point.base_id)?;
+        let invalid = |reason: &str| Error::Invalid(format!("the restore point is invalid: {reason}"));
+        plan::check_slots(point.groups.iter()).map_err(|reason| invalid(&reason))?;
+        if point.cluster_id != *self.cluster_id || point.manifest_id.is_empty() {
+            return Err(invalid("it names another cluster, or no manifest"));
+        }
+        let nanos = time::nanos(point.time.as_ref().ok_or_else(|| invalid("it has no time"))?);
+        let nanos = nanos - nanos.rem_euclid(MILLISECOND);
+        let name = PointRef::new(point, nanos, self.entropy.next());
+        let content = Point { time: Some(time::timestamp(nanos)), ..point.clone() }.encode_to_vec();
+        self.put(&name.key(), move || content.into()).await?;
+        Ok(name)
+    }
+
+    async fn put_segment(&self, root: &str, segment: LogSegment) -> Result<u64, Error> {
+        let (first, count) = (segment.first_index, segment.entries.len() as u64);
+        let last = count.checked_sub(1).and_then(|more| first.checked_add(more));
+        let last = last.ok_or_else(|| Error::Invalid("a log segment has no entries".into()))?;
+        let key = names::segment(&names::log_dir(root, segment.group_id), first, last, self.entropy.next());
+        Ok(self.put(&key, move || segment.encode_to_vec().into()).await?.len() as u64)
+    }
+
+    /// Frames and stores the result of `content`, and returns the object.
+    async fn put(&self, key: &str, content: impl FnOnce() -> Bytes + Send + 'static) -> Result<Bytes, Error> {
+        let (name, keys, salt) = (self.name(key), self.keys.clone(), self.entropy.next());
+        let object = self.tasks.blocking(move || frame::seal(&name, &content(), keys.as_ref(), salt)).await?;
+        self.store.put(key, object.clone()).await?;
+        Ok(object)
+    }
+
+    /// Reads and verifies an object, and passes its content and checksum to `decode` on a blocking thread.
+    pub(super) async fn get<T: Send + 'static>(
+        &self,
+        key: &str,
+        decode: impl FnOnce(Bytes, &[u8]) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, Error> {
+        let object = self.get_prefix(key, frame::OBJECT_BYTES_MAX).await?;
+        let (name, keys) = (self.name(key), self.keys.clone());
+        let open = move || {
+            let content = frame::open(&name, &object, keys.as_ref())?;
+            decode(content, frame::stored_checksum(&object)).map_err(|reason| Error::corrupt(&name, reason))
+        };
+        self.tasks.blocking(open).await
+    }
+
+    pub(super) async fn get_message<M: Message + Default + 'static>(&self, key: &str) -> Result<M, Error> {
+        self.get(key, |content, _| M::decode(content).map_err(|error| error.to_string())).await
+    }
+
+    /// Reads at most the first `bytes` of an object, without verifying them.
+    pub(super) async fn get_prefix(&self, key: &str, bytes: usize) -> Result<Bytes, Error> {
+        self.store.get_range(key, 0..bytes as u64).await.map_err(|error| match error {
+            blob::Error::NotFound(_) => Error::Missing(self.name(key)),
+            other => other.into(),
+        })
+    }
+
+    /// Lists the objects below `dir` whose keys are above `after`, in order, one page at a time.
+    pub(super) fn objects(&self, dir: &str, after: Option<String>) -> BoxStream<'static, Result<Object, Error>> {
+        let first = Some((self.store.clone(), dir.to_owned(), after));
+        stream::try_unfold(first, next_page).map_ok(|page| stream::iter(page).map(Ok)).try_flatten().boxed()
+    }
+
+    /// Returns the name that an object is bound to and that errors show: its key relative to the store's URI.
+    pub(super) fn name(&self, key: &str) -> String {
+        format!("{}/{key}", self.cluster_id)
+    }
+}
+
+/// The store, the directory and the last key of a listing, or `None` after its last page.
+type Listing = Option<(Store, String, Option<String>)>;
+
+async fn next_page(listing: Listing) -> Result<Option<(Vec<Object>, Listing)>, Error> {
+    let Some((store, dir, after)) = listing else {
+        return Ok(None);
+    };
+    let page = store.list(&dir, after.as_deref(), PAGE_OBJECTS).await?;
+    let next = page.get(PAGE_OBJECTS - 1).map(|last| (store, dir, Some(last.key.clone())));
+    Ok(Some((page, next)))
+}
+
+fn check_base_id(base_id: &str) -> Result<(), Error> {
+    names::time_of(base_id).map(drop).ok_or_else(|| Error::Invalid(format!("{base_id:?} is not the id of a base")))
+}

@@ -1,0 +1,28 @@
+//! `bristlecone backup generate-key`: creates a key file.
+
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+use anyhow::Context;
+
+use crate::backup::Keys;
+use crate::cli::Outcome;
+use crate::cli::output::print_line;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    /// The file to create. An existing file is never overwritten.
+    file: PathBuf,
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
+    let (text, path) = (Keys::generate()?, args.file.display());
+    let created = File::options().write(true).create_new(true).mode(0o600).open(&args.file);
+    let mut file = created.with_context(|| format!("cannot create {path}; choose a file that does not exist"))?;
+    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(|| format!("cannot write {path}"))?;
+    print_line(format_args!("Wrote key {} to {path}.", Keys::parse(&text)?.id()));
+    print_line("Keep a copy outside the cluster: without the key, its backups cannot be restored.");
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,74 @@
+//! `bristlecone backup prune`: deletes old backups.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_storage::runtime::{Clock, SystemClock};
+use indicatif::HumanBytes;
+use serde_json::json;
+
+use super::source::{Source, byte_progress};
+use crate::backup::{PruneOptions, Pruned, format_time};
+use crate::cli::Outcome;
+use crate::cli::cluster::Output;
+use crate::cli::output::print_line;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    #[command(flatten)]
+    source: Source,
+    /// Keep the restore points of this period, such as 7d or 36h.
+    #[arg(long, value_name = "DURATION", value_parser = parse_keep)]
+    keep: Duration,
+    /// Show what would be deleted, without deleting it.
+    #[arg(long)]
+    dry_run: bool,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Output,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let repository = args.source.open().await?;
+    let (bar, progress) = byte_progress(None)?;
+    let options = PruneOptions { now: SystemClock.wall(), keep: args.keep, dry_run: args.dry_run };
+    let pruned = repository.prune(options, progress).await;
+    bar.finish_and_clear();
+    let pruned = pruned.context("pruning stopped")?;
+    match args.output {
+        Output::Json => print_json(&pruned, args.dry_run),
+        Output::Table => print_text(&pruned, args.dry_run),
+    }
+    Ok(if pruned.log_kept_because.is_some() { Outcome::Unhealthy } else { Outcome::Done })
+}
+
+fn parse_keep(text: &str) -> Result<Duration, &'static str> {
+    let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
+    nanos.map(Duration::from_nanos).ok_or("expected a duration such as 7d or 36h")
+}
+
+fn print_json(pruned: &Pruned, dry_run: bool) {
+    let shown = json!({
+        "dry_run": dry_run,
+        "points": pruned.points,
+        "bases": pruned.bases,
+        "objects": pruned.objects,
+        "bytes": pruned.bytes,
+        "oldest_kept": pruned.oldest_kept.as_ref().map(|point| &point.id),
+        "log_kept_because": pruned.log_kept_because,
+    });
+    print_line(format_args!("{shown:#}"));
+}
+
+fn print_text(pruned: &Pruned, dry_run: bool) {
+    let Pruned { points, bases, objects, bytes, .. } = pruned;
+    let (verb, size) = (if dry_run { "Would delete" } else { "Deleted" }, HumanBytes(*bytes));
+    print_line(format_args!("{verb} {points} restore points and {bases} bases: {objects} objects, {size}."));
+    if let Some(point) = &pruned.oldest_kept {
+        print_line(format_args!("The oldest remaining point is {}, from {}.", point.id, format_time(point.time)));
+    }
+    if let Some(reason) = &pruned.log_kept_because {
+        print_line(format_args!("The whole log is kept, because a remaining point is unreadable: {reason}"));
+    }
+}
