@@ -68,8 +68,9 @@ pub fn cut_chunk(view: &(impl Read + ?Sized), group: u64, from: &[u8], bytes: us
 pub fn position(view: &(impl Read + ?Sized), group: u64) -> Result<GroupPosition, Error> {
     let state = view.get(&keys::group_state(group))?.and_then(|row| GroupState::decode(row).ok());
     let extent = view.get(&keys::group_extent(group))?.and_then(|row| Extent::decode(row).ok());
-    let (state, extent) =
-        state.zip(extent).ok_or_else(|| Error::Invalid(format!("this node has no readable replica of group {group}")))?;
+    let (state, extent) = state
+        .zip(extent)
+        .ok_or_else(|| Error::Invalid(format!("this node has no readable replica of group {group}")))?;
     let index = state.applied.map_or(0, |applied| applied.index);
     Ok(GroupPosition { extent: Some(extent), index, cursor: Some(state.cursor.unwrap_or_default()) })
 }

@@ -46,7 +46,8 @@ pub(super) fn seal(name: &str, content: &[u8], keys: Option<&Keys>, salt: u128) 
     if content.len() > CONTENT_BYTES_MAX {
         return Err(failed(&format!("it has {} bytes, but the limit is {CONTENT_BYTES_MAX}", content.len())));
     }
-    let header = Header { key: keys.map(Keys::id), salt: keys.map_or(0, |_| salt), content_bytes: content.len() as u32 };
+    let header =
+        Header { key: keys.map(Keys::id), salt: keys.map_or(0, |_| salt), content_bytes: content.len() as u32 };
     let header = header.encode();
     let mut body = zstd::bulk::compress(content, ZSTD_LEVEL).map_err(|error| failed(&error.to_string()))?;
     if let Some(keys) = keys {

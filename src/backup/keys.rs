@@ -46,7 +46,8 @@ impl Keys {
     /// # Errors
     /// [`Error::Key`] if the file is unreadable or invalid.
     pub fn load(path: &Path) -> Result<Self, Error> {
-        let failed = |reason: String| Error::Key(format!("cannot use the backup key file {}: {reason}", path.display()));
+        let failed =
+            |reason: String| Error::Key(format!("cannot use the backup key file {}: {reason}", path.display()));
         let mut text = Vec::new();
         let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut text));
         if read.map_err(|error| failed(error.to_string()))? as u64 > FILE_BYTES_MAX {

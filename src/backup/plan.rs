@@ -116,7 +116,9 @@ impl Repository {
             }
             if segments.len() > SEGMENTS_MAX {
                 let dir = self.name(dir);
-                return Err(Error::Invalid(format!("the point needs over {SEGMENTS_MAX} objects in {dir}; use an earlier one")));
+                return Err(Error::Invalid(format!(
+                    "the point needs over {SEGMENTS_MAX} objects in {dir}; use an earlier one"
+                )));
             }
         }
         Ok(segments)

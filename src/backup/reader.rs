@@ -150,7 +150,12 @@ impl GroupReader {
         Ok(())
     }
 
-    async fn apply(&self, mut replay: ChunkReplay, key: &str, segment: LogSegment) -> Result<(ChunkReplay, Rows), Error> {
+    async fn apply(
+        &self,
+        mut replay: ChunkReplay,
+        key: &str,
+        segment: LogSegment,
+    ) -> Result<(ChunkReplay, Rows), Error> {
         let (name, until) = (self.repository.name(key), self.plan.target.index);
         let work = move || {
             let mut batches = Vec::new();
@@ -227,7 +232,9 @@ fn decode_chunk(chunk: &Chunk, content: Bytes, checksum: &[u8]) -> Result<Batch,
 
 fn decode_segment(name: &SegmentRef, content: Bytes) -> Result<LogSegment, String> {
     let segment = LogSegment::decode(content).map_err(|error| error.to_string())?;
-    if segment.first_index != name.first || (segment.entries.len() as u64).checked_sub(1) != Some(name.last - name.first) {
+    if segment.first_index != name.first
+        || (segment.entries.len() as u64).checked_sub(1) != Some(name.last - name.first)
+    {
         return Err("its entries are not the ones in its name".into());
     }
     Ok(segment)
