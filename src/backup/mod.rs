@@ -23,6 +23,8 @@ mod prune;
 mod reader;
 mod replay;
 mod repository;
+mod summary;
+mod verify;
 
 pub use chunk::{CHUNK_BYTES, Cut, cut_chunk, position};
 pub use error::Error;
@@ -33,3 +35,5 @@ pub use points::PointSelector;
 pub use prune::{PruneOptions, Pruned};
 pub use reader::{GroupReader, Progress, Rows};
 pub use repository::{Repository, SEGMENT_BYTES};
+pub use summary::{BaseSummary, Summary, TimeRange};
+pub use verify::Verified;

@@ -80,13 +80,16 @@ impl Repository {
         let mut groups = Vec::new();
         for target in &point.groups {
             let GroupBase { start, chunks } = (base.groups.iter())
-                .find(|group| group.start.is_some_and(|start| start.extent == target.extent))
-                .filter(|group| group.chunks.iter().all(|chunk| chunk.index <= target.index))
+                .find(|group| group.start.as_ref().map(group_of) == Some(group_of(target)))
                 .ok_or_else(|| self.base_mismatch(name, target))?
                 .clone();
             let (start, dir) = (start.unwrap_or_default(), names::log_dir(&name.log_root(), group_of(target)));
             let segments = self.segments(&dir, start.index, target.index).await?;
-            groups.push(GroupPlan { target: *target, start, chunks, segments, log_name: self.name(&dir) });
+            let group = GroupPlan { target: *target, start, chunks, segments, log_name: self.name(&dir) };
+            if !group.follows_base(target) {
+                return Err(self.base_mismatch(name, target));
+            }
+            groups.push(group);
         }
         Ok(RestorePlan { name: name.clone(), point, groups })
     }
@@ -148,6 +151,17 @@ impl GroupPlan {
     pub fn stored_bytes(&self) -> u64 {
         let log: u64 = self.route(self.start.index).0.iter().map(|segment| segment.bytes).sum();
         log + self.chunks.iter().map(|chunk| chunk.stored_bytes).sum::<u64>()
+    }
+
+    /// Returns whether replaying the log over the chunks can lead to `position`.
+    pub(super) fn follows_base(&self, position: &GroupPosition) -> bool {
+        position.extent == self.start.extent && self.chunks.iter().all(|chunk| chunk.index <= position.index)
+    }
+
+    /// Returns the error for a log that leads to another cursor than that of `position`.
+    pub(super) fn diverged(&self, position: &GroupPosition) -> Error {
+        let reason = format!("its entries up to {} are not the ones that the point was taken on", position.index);
+        Error::corrupt(&self.log_name, reason)
     }
 
     /// Chooses segments that lead from entry `after` to the target, or as far as the first gap, which is also returned.

@@ -9,6 +9,9 @@ use futures::{StreamExt, TryStreamExt};
 use super::names::{self, POINTS};
 use super::{Error, PointRef, Repository, format_time};
 
+/// Maximum number of points to hold in memory: nearly four months of continuous backup.
+const POINTS_MAX: usize = 2_000_000;
+
 /// Chooses a restore point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PointSelector {
@@ -21,9 +24,22 @@ pub enum PointSelector {
 }
 
 impl Repository {
-    /// Lists all points, oldest first. Continuous backup takes 17,000 a day, so avoid collecting them.
+    /// Lists all points, oldest first. Continuous backup takes 17,000 a day.
     pub fn points(&self) -> BoxStream<'static, Result<PointRef, Error>> {
         self.points_in(POINTS)
+    }
+
+    /// Collects [`Repository::points`].
+    ///
+    /// # Errors
+    /// [`Error::Store`], or [`Error::Invalid`] if there are more than two million.
+    pub async fn all_points(&self) -> Result<Vec<PointRef>, Error> {
+        let points: Vec<PointRef> = self.points().take(POINTS_MAX + 1).try_collect().await?;
+        if points.len() > POINTS_MAX {
+            let remedy = "delete old ones with `bristlecone backup prune`";
+            return Err(Error::Invalid(format!("there are more than {POINTS_MAX} restore points; {remedy}")));
+        }
+        Ok(points)
     }
 
     /// Finds a point. This lists the points of one or two hours, however many there are in all.

@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bristlecone_proto::backup::{Chunk, GroupPosition, LogSegment};
+use bristlecone_proto::backup::{Chunk, LogSegment};
 use bristlecone_storage::state::{Batch, KeyRange, Op};
 use bytes::Bytes;
 use prost::Message;
@@ -101,7 +101,9 @@ impl GroupReader {
         loop {
             self.read_ahead();
             let Some(mut fetch) = self.fetching.pop_front() else {
-                check_position(&replay, &self.plan, &self.plan.target)?;
+                if !replay.is_at(&self.plan.target) {
+                    return Err(self.plan.diverged(&self.plan.target));
+                }
                 self.replay = Some(replay);
                 return Ok(None);
             };
@@ -203,15 +205,6 @@ impl Drop for Fetch {
 pub(super) fn entries_between(segment: LogSegment, after: u64, until: u64) -> impl Iterator<Item = Bytes> {
     let indexed = segment.entries.into_iter().zip(segment.first_index..=u64::MAX);
     indexed.filter(move |(_, index)| after < *index && *index <= until).map(|(entry, _)| entry)
-}
-
-/// Fails unless the replay of `plan` has arrived at `position`.
-pub(super) fn check_position(replay: &ChunkReplay, plan: &GroupPlan, position: &GroupPosition) -> Result<(), Error> {
-    if replay.is_at(position) {
-        return Ok(());
-    }
-    let reason = format!("its entries up to {} are not the ones that the restore point was taken on", position.index);
-    Err(Error::corrupt(&plan.log_name, reason))
 }
 
 fn decode_chunk(chunk: &Chunk, content: Bytes, checksum: &[u8]) -> Result<Batch, String> {

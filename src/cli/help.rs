@@ -57,7 +57,7 @@ Examples:
 Exit codes:
   0  Success
   1  The command failed
-  2  A backup is corrupt or incomplete (verify), or was pruned only in part (prune)";
+  2  A backup is corrupt or incomplete (list, verify), or was pruned only in part (prune)";
 
 pub(super) const CLUSTER: &str = "\
 Examples:

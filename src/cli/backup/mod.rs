@@ -1,13 +1,21 @@
 //! `bristlecone backup`: takes, lists, verifies, prunes and restores backups.
 
 mod generate_key;
+mod list;
 mod prune;
 mod source;
+mod verify;
 
 use super::Outcome;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
+    /// List the backups in an object store, and the times that can be restored. Needs no running cluster.
+    ///
+    /// This also checks that the objects of each backup exist, unless it is encrypted and no key is given.
+    List(list::Args),
+    /// Read and replay a backup, and name each object that is corrupt or missing. Needs no running cluster.
+    Verify(verify::Args),
     /// Delete the backups that are older than a duration. Needs no running cluster.
     ///
     /// The newest restore point, and everything that a remaining point or a backup in progress needs, is kept.
@@ -19,6 +27,8 @@ pub(super) enum Command {
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
         match command {
+            Command::List(args) => list::run(args).await,
+            Command::Verify(args) => verify::run(args).await,
             Command::Prune(args) => prune::run(args).await,
             Command::GenerateKey(args) => generate_key::run(&args),
         }

@@ -1,0 +1,121 @@
+//! `bristlecone backup list`: shows the backups in an object store, and the times that can be restored.
+
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+
+use super::source::Source;
+use crate::backup::{BaseSummary, Error, PointRef, Summary, TimeRange, format_time};
+use crate::cli::Outcome;
+use crate::cli::cluster::{Output, table};
+use crate::cli::output::print_line;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    #[command(flatten)]
+    source: Source,
+    /// Also list each restore point of continuous backup.
+    #[arg(long)]
+    all: bool,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Output,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let (repositories, mut clusters, mut is_faulty) = (args.source.open_all().await?, Vec::new(), false);
+    for repository in &repositories {
+        let summary = repository.summary().await?;
+        is_faulty |= summary.bases.iter().any(|base| base.incomplete_points > 0);
+        let points: Vec<&PointRef> = summary.points.iter().filter(|point| args.all || point.ends_run).collect();
+        match args.output {
+            Output::Json => clusters.push(cluster_json(repository.cluster_id(), &summary, &points)),
+            Output::Table => print_cluster(repository.cluster_id(), &summary, &points),
+        }
+    }
+    match args.output {
+        Output::Json => print_line(format_args!("{:#}", json!({ "clusters": clusters }))),
+        Output::Table if repositories.is_empty() => print_line(format_args!("No backups in {}.", args.source.from)),
+        Output::Table => {}
+    }
+    Ok(if is_faulty { Outcome::Unhealthy } else { Outcome::Done })
+}
+
+fn cluster_json(id: &str, summary: &Summary, points: &[&PointRef]) -> Value {
+    let range =
+        |it: &TimeRange| json!({ "from": format_time(it.from), "until": format_time(it.until), "points": it.points });
+    json!({
+        "id": id,
+        "bytes": total_bytes(summary),
+        "log_bytes": summary.log_bytes,
+        "latest": summary.points.last().map(point_json),
+        "points": points.iter().copied().map(point_json).collect::<Value>(),
+        "ranges": summary.ranges().iter().map(range).collect::<Value>(),
+        "bases": summary.bases.iter().map(base_json).collect::<Value>(),
+    })
+}
+
+fn point_json(point: &PointRef) -> Value {
+    json!({ "id": point.id, "time": format_time(point.time), "kind": point.kind(), "base": point.base_id })
+}
+
+fn base_json(base: &BaseSummary) -> Value {
+    json!({
+        "id": base.id,
+        "bytes": base.bytes,
+        "key_id": base.key.map(|id| id.to_string()),
+        "points": base.points,
+        "incomplete_points": base.incomplete_points,
+        "state": state(base),
+        "problem": base.problem.as_ref().map(Error::to_string),
+    })
+}
+
+fn print_cluster(id: &str, summary: &Summary, points: &[&PointRef]) {
+    let (total, log) = (HumanBytes(total_bytes(summary)), HumanBytes(summary.log_bytes));
+    print_line(format_args!("Cluster {id}: {total}, of which the log is {log}"));
+    match summary.points.last() {
+        Some(point) => print_line(format_args!("Newest restore point: {} ({})", point.id, format_time(point.time))),
+        None => print_line("No restore point."),
+    }
+    let point = |it: &&PointRef| [it.id.clone(), format_time(it.time), it.kind().to_owned(), it.base_id.clone()];
+    print_table(["POINT", "TIME", "KIND", "BASE"], points.iter().map(point));
+    let range = |it: &TimeRange| [format_time(it.from), format_time(it.until), it.points.to_string()];
+    print_table(["CONTINUOUS FROM", "UNTIL", "POINTS"], summary.ranges().iter().map(range));
+    print_table(["BASE", "SIZE", "KEY", "POINTS", "STATE"], summary.bases.iter().map(base_row));
+    print_line("");
+    for base in &summary.bases {
+        if let Some(problem) = &base.problem {
+            print_line(format_args!("Base {}: {problem}", base.id));
+        }
+    }
+}
+
+fn base_row(base: &BaseSummary) -> [String; 5] {
+    let key = base.key.map_or_else(|| "none".to_owned(), |id| id.to_string());
+    let points = match base.incomplete_points {
+        0 => base.points.to_string(),
+        incomplete => format!("{}/{}", base.points - incomplete, base.points),
+    };
+    [base.id.clone(), HumanBytes(base.bytes).to_string(), key, points, state(base).to_owned()]
+}
+
+/// Prints a blank line and a table, unless it has no rows.
+fn print_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
+    let mut shown = table(&header);
+    if !shown.add_rows(rows).is_empty() {
+        print_line(format_args!("\n{shown}"));
+    }
+}
+
+fn state(base: &BaseSummary) -> &'static str {
+    match &base.problem {
+        None if base.points == 0 => "unfinished",
+        None => "complete",
+        Some(problem) if problem.is_fault_in_backup() => "incomplete",
+        Some(_) => "unchecked",
+    }
+}
+
+fn total_bytes(summary: &Summary) -> u64 {
+    summary.log_bytes + summary.bases.iter().map(|base| base.bytes).sum::<u64>()
+}

@@ -1,0 +1,79 @@
+//! `bristlecone backup verify`: reads and replays backups, without restoring them.
+
+use std::sync::Arc;
+
+use indicatif::{HumanBytes, HumanCount};
+use serde_json::json;
+
+use super::source::{Source, byte_progress};
+use crate::backup::{Error, PointRef, PointSelector, Verified};
+use crate::cli::Outcome;
+use crate::cli::cluster::Output;
+use crate::cli::output::print_line;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    #[command(flatten)]
+    source: Source,
+    /// Verify this restore point [default: the newest].
+    #[arg(long, value_name = "ID", conflicts_with = "all")]
+    point: Option<String>,
+    /// Verify all restore points. Each object is still read only once per base.
+    #[arg(long)]
+    all: bool,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Output,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let repository = args.source.open().await?;
+    // This also rejects `--all` if there is no point, which must not pass as a successful check.
+    let selected = repository.find_point(&args.point.map_or(PointSelector::Latest, PointSelector::Id)).await?;
+    let points = if args.all { repository.all_points().await? } else { vec![selected] };
+    let (bar, progress) = byte_progress(Some(0))?;
+    let lengthened = bar.clone();
+    let verified = repository.verify(&points, Arc::new(move |bytes| lengthened.inc_length(bytes)), progress).await;
+    bar.finish_and_clear();
+    let verified = verified?;
+    match args.output {
+        Output::Json => print_json(&points, &verified),
+        Output::Table => print_text(&points, &verified),
+    }
+    let is_intact = verified.fault_count == 0 && verified.restorable.len() == points.len();
+    Ok(if is_intact { Outcome::Done } else { Outcome::Unhealthy })
+}
+
+fn print_json(points: &[PointRef], verified: &Verified) {
+    let shown = json!({
+        "points": points.len(),
+        "restorable_points": verified.restorable.len(),
+        "newest_restorable": verified.restorable.last(),
+        "rows": verified.rows,
+        "entries": verified.entries,
+        "bytes": verified.bytes,
+        "fault_count": verified.fault_count,
+        "faults": verified.faults.iter().map(Error::to_string).collect::<Vec<_>>(),
+    });
+    print_line(format_args!("{shown:#}"));
+}
+
+fn print_text(points: &[PointRef], verified: &Verified) {
+    for fault in &verified.faults {
+        print_line(fault);
+    }
+    let unlisted = verified.fault_count - verified.faults.len() as u64;
+    if unlisted > 0 {
+        print_line(format_args!("{unlisted} more faults are not shown."));
+    }
+    let (bytes, rows, entries) = (HumanBytes(verified.bytes), HumanCount(verified.rows), HumanCount(verified.entries));
+    print_line(format_args!("Checked {bytes}: {rows} rows and {entries} log entries."));
+    print_line(match (points, verified.restorable.last()) {
+        ([point], Some(_)) => format!("Point {} can be restored.", point.id),
+        ([point], None) => format!("Point {} cannot be restored. Use --all to find one that can.", point.id),
+        (_, None) => format!("None of the {} points can be restored.", points.len()),
+        (_, Some(newest)) => {
+            format!("{} of {} points can be restored. The newest is {newest}.", verified.restorable.len(), points.len())
+        }
+    });
+}
