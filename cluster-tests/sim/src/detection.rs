@@ -30,6 +30,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::CopyAdmitted => &["B-11"],
         Bug::StaleKeyAccepted | Bug::StaleKeyDenied | Bug::RevokedKeyRecreated => &["B-15"],
         Bug::PurgedBeforeArchived | Bug::FailedUploadIgnored => &["B-16"],
+        Bug::PointWithoutHold | Bug::PointBeforeLog | Bug::EntryReplayedTwice | Bug::LostTimelineAccepted => &["B-17"],
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["B-19"],
         Bug::WallClock => &["B-6"],
         Bug::LostMemoryApplied | Bug::HoleApplied => &["B-1", "B-2", "B-3 of rows", "B-4", "B-5", "replay"],

@@ -299,7 +299,7 @@ fn slot_assignment_is_stable() {
 #[test]
 fn key_layouts_are_stable() {
     let run = "00010203-0405-0607-0809-0a0b0c0d0e0f";
-    let fixtures: [(Slot, Key<'_>, &str); 10] = [
+    let fixtures: [(Slot, Key<'_>, &str); 11] = [
         (
             0x0102,
             Key::run(run, RunRow::Activity { event: 5 }),
