@@ -2,14 +2,17 @@
 //!
 //! # Contract
 //! ```text
-//! byte 0      format, 1
+//! byte 0      format: 1, or 2 if the body starts with a timeline
 //! byte 1      kind (`Token::KIND`), so that one kind of token is never accepted as another
 //! bytes 2-17  first half of HMAC-SHA256(cluster key, format | kind | body)
-//! bytes 18..  body, an encoded message
+//! bytes 18..  body: the timeline (u64, big endian) in format 2, then an encoded message
 //! ```
 //! *Sealing* encodes and signs a token, and *opening* verifies and decodes it. Only tokens that this cluster sealed can
 //! be opened, so their contents can be trusted. The caller must still check that the token belongs to the request's
 //! namespace. Tokens are not encrypted.
+//!
+//! A restored cluster keeps the key of its source, but has a *timeline* of its own. A token that the source issued
+//! after the restore point could match a different history here, so only activity tokens are valid across timelines.
 
 use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -18,6 +21,7 @@ use prost::Message;
 use sha2::Sha256;
 
 const FORMAT: u8 = 1;
+const FORMAT_WITH_TIMELINE: u8 = 2;
 const MAC_BYTES: usize = 16;
 const HEADER_BYTES: usize = 2 + MAC_BYTES;
 
@@ -25,6 +29,8 @@ const HEADER_BYTES: usize = 2 + MAC_BYTES;
 pub trait Token: Message + Default {
     /// Identifies the message type. Values are never reused.
     const KIND: u8;
+    /// Whether the token stays valid in a cluster that is restored from a backup.
+    const SURVIVES_RESTORE: bool = false;
 }
 
 impl Token for WorkflowTaskToken {
@@ -33,6 +39,8 @@ impl Token for WorkflowTaskToken {
 
 impl Token for ActivityTaskToken {
     const KIND: u8 = 2;
+    // Applications store these for days. The start time in the token identifies the attempt on any timeline.
+    const SURVIVES_RESTORE: bool = true;
 }
 
 impl Token for QueryTaskToken {
@@ -97,7 +105,7 @@ impl Token for ActivityChangeToken {
     const KIND: u8 = 20;
 }
 
-/// The token is malformed, forged, of another kind, or from another cluster.
+/// The token is malformed, forged, of another kind, or from another cluster or timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not a token of this cluster")]
 pub struct BadToken;
@@ -106,24 +114,34 @@ pub struct BadToken;
 #[derive(Clone)]
 pub struct Tokens {
     keyed: Hmac<Sha256>,
+    timeline: u64,
 }
 
 impl Tokens {
     /// Creates a signer from the cluster's token key.
     pub fn new(key: &[u8]) -> Self {
-        Self { keyed: Hmac::new_from_slice(key).expect("HMAC accepts keys of any length") }
+        Self { keyed: Hmac::new_from_slice(key).expect("HMAC accepts keys of any length"), timeline: 0 }
+    }
+
+    /// Sets the cluster's timeline, which is 0 if it was not restored from a backup.
+    pub fn on_timeline(self, timeline: u64) -> Self {
+        Self { timeline, ..self }
     }
 
     /// Encodes and signs a token.
     pub fn seal<T: Token>(&self, token: &T) -> Bytes {
-        let body_bytes = token.encoded_len();
-        let mut sealed = BytesMut::with_capacity(HEADER_BYTES + body_bytes);
-        sealed.put_u8(FORMAT);
+        let has_timeline = self.timeline != 0 && !T::SURVIVES_RESTORE;
+        let format = if has_timeline { FORMAT_WITH_TIMELINE } else { FORMAT };
+        let mut sealed = BytesMut::with_capacity(HEADER_BYTES + size_of::<u64>() + token.encoded_len());
+        sealed.put_u8(format);
         sealed.put_u8(T::KIND);
         sealed.put_bytes(0, MAC_BYTES);
+        if has_timeline {
+            sealed.put_u64(self.timeline);
+        }
         token.encode(&mut sealed).expect("a BytesMut grows as needed");
         let (header, body) = sealed.split_at_mut(HEADER_BYTES);
-        let mac = self.mac(T::KIND, body).finalize().into_bytes();
+        let mac = self.mac(format, T::KIND, body).finalize().into_bytes();
         for (slot, byte) in header.iter_mut().skip(2).zip(mac) {
             *slot = byte;
         }
@@ -133,20 +151,36 @@ impl Tokens {
     /// Verifies and decodes a token.
     ///
     /// # Errors
-    /// [`BadToken`] unless `sealed` is a `T` that was sealed with the same key.
+    /// [`BadToken`] unless `sealed` is a `T` that was sealed with the same key and is valid on this timeline.
     pub fn open<T: Token>(&self, sealed: &[u8]) -> Result<T, BadToken> {
-        let ([FORMAT, kind, mac @ ..], body) = sealed.split_first_chunk::<HEADER_BYTES>().ok_or(BadToken)? else {
-            return Err(BadToken);
-        };
-        if *kind != T::KIND {
+        let (timeline, message) = self.verify::<T>(sealed).ok_or(BadToken)?;
+        if timeline != self.timeline && !T::SURVIVES_RESTORE {
             return Err(BadToken);
         }
-        self.mac(*kind, body).verify_truncated_left(mac).map_err(|_| BadToken)?;
-        T::decode(body).map_err(|_| BadToken)
+        T::decode(message).map_err(|_| BadToken)
     }
 
-    fn mac(&self, kind: u8, body: &[u8]) -> Hmac<Sha256> {
-        self.keyed.clone().chain_update([FORMAT, kind]).chain_update(body)
+    /// Returns whether `sealed` is a `T` that was sealed with the same key, on any timeline.
+    pub fn is_authentic<T: Token>(&self, sealed: &[u8]) -> bool {
+        self.verify::<T>(sealed).is_some()
+    }
+
+    /// Checks the kind and the signature, and returns the timeline and the encoded message.
+    fn verify<'a, T: Token>(&self, sealed: &'a [u8]) -> Option<(u64, &'a [u8])> {
+        let ([format, kind, mac @ ..], body) = sealed.split_first_chunk::<HEADER_BYTES>()?;
+        if *kind != T::KIND {
+            return None;
+        }
+        self.mac(*format, *kind, body).verify_truncated_left(mac).ok()?;
+        match *format {
+            FORMAT => Some((0, body)),
+            FORMAT_WITH_TIMELINE => body.split_first_chunk().map(|(id, message)| (u64::from_be_bytes(*id), message)),
+            _ => None,
+        }
+    }
+
+    fn mac(&self, format: u8, kind: u8, body: &[u8]) -> Hmac<Sha256> {
+        self.keyed.clone().chain_update([format, kind]).chain_update(body)
     }
 }
 
@@ -184,6 +218,17 @@ mod tests {
         let sealed = Tokens::new(b"key").seal(&token());
         assert_eq!(Tokens::new(b"other").open::<ActivityTaskToken>(&sealed), Err(BadToken));
         assert_eq!(Tokens::new(b"key").open::<WorkflowTaskToken>(&sealed), Err(BadToken));
+    }
+
+    #[test]
+    fn only_activity_tokens_are_valid_on_another_timeline() {
+        let on = |timeline| Tokens::new(b"key").on_timeline(timeline);
+        for (issued, opened) in [(0, 7), (7, 0), (7, 8), (7, 7)] {
+            assert_eq!(on(opened).open(&on(issued).seal(&token())), Ok(token()));
+            let sealed = on(issued).seal(&WorkflowTaskToken::default());
+            assert_eq!(on(opened).open::<WorkflowTaskToken>(&sealed).is_ok(), issued == opened);
+            assert!(on(opened).is_authentic::<WorkflowTaskToken>(&sealed));
+        }
     }
 
     #[test]

@@ -26,6 +26,7 @@ pub mod probe;
 pub mod raw;
 pub mod relay;
 mod replicas;
+pub mod restore;
 pub mod scrape;
 pub mod secure;
 pub mod wait;

@@ -156,6 +156,22 @@ impl Groups {
         voters: Members,
         learners: Members,
     ) -> Result<Group, Error> {
+        self.create_at(id, extent, record::Cursor::default(), voters, learners).await
+    }
+
+    /// Like [`Groups::create`], for a group whose rows are already in the store and were written up to `cursor`. Every
+    /// member must have the same rows. Replicas that are added later get them in a snapshot.
+    ///
+    /// # Errors
+    /// As for [`Groups::create`].
+    pub async fn create_at(
+        &self,
+        id: GroupId,
+        extent: record::Extent,
+        cursor: record::Cursor,
+        voters: Members,
+        learners: Members,
+    ) -> Result<Group, Error> {
         let first = LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: 1 };
         let members = voters.iter().chain(&learners);
         let members: BTreeMap<NodeId, Member> =
@@ -164,8 +180,7 @@ impl Groups {
             .map_err(|error| Error::Rejected(error.to_string()))?;
         let membership = StoredMembership::new(Some(first), membership);
         let extent = record::Extent { group_id: id, ..extent };
-        self.create_replica(id, AppliedState::new(Some(first), membership, record::Cursor::default(), Some(extent)))
-            .await
+        self.create_replica(id, AppliedState::new(Some(first), membership, cursor, Some(extent))).await
     }
 
     /// Creates an empty replica of an existing group. It is filled by a snapshot once the leader adds it as a learner.

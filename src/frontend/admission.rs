@@ -29,7 +29,7 @@ use super::freshness::Freshness;
 use super::observe::{Meter, Outcome};
 use super::rates::Quota;
 use super::rpcs::{Action, EncodedHandler, LongPoll, MetadataAccess, Policy, Rpc, RpcRequest, UnhandledRequest};
-use super::{Call, CallMetadata, Frontend, Result, errors, version};
+use super::{Call, CallMetadata, Frontend, Result, errors, hold, version};
 use crate::auth::{Caller, Origin, Requirement};
 use crate::memory::{self, CallMemory, Priority};
 
@@ -169,7 +169,7 @@ impl AdmittedCall {
     /// # Errors
     /// - `PERMISSION_DENIED`: the caller lacks a permission.
     /// - `RESOURCE_EXHAUSTED`: a rate limit or memory limit is reached.
-    /// - `UNAVAILABLE`: the node could not confirm that its metadata is current.
+    /// - `UNAVAILABLE`: the node could not confirm that its metadata is current, or the cluster is held.
     /// - Any rejection from the handler.
     pub async fn handle<Q: RpcRequest>(self, request: Q) -> Result<Q::Response> {
         let Self { rpc, caller, policy, frontend, call, .. } = self;
@@ -187,6 +187,9 @@ impl AdmittedCall {
         }
         let is_cli = call.client_name == CLI_CLIENT_NAME;
         let adapt = |rejection| if is_cli { final_if_quorum_lost(&frontend, rejection) } else { rejection };
+        if hold::applies(&frontend, rpc) {
+            Box::pin(hold::check(&frontend, rpc, &call, is_cli)).await.map_err(adapt)?;
+        }
         let freshness = Freshness::before(policy.metadata, &frontend, name).await.map_err(adapt)?;
         let waits_in = name
             .filter(|_| policy.long_poll != LongPoll::Never)

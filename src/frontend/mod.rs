@@ -22,6 +22,7 @@ pub(crate) mod errors;
 mod feature_flags;
 mod freshness;
 mod history;
+mod hold;
 mod namespaces;
 pub(crate) mod observe;
 mod operator_service;

@@ -25,12 +25,12 @@ impl Frontend {
 
     /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`,
     /// as in Temporal. This case does occur: when the replay for a query fails, the Go SDK sends the query task's token
-    /// to `RespondWorkflowTaskFailed`.
+    /// to `RespondWorkflowTaskFailed`. So does a token from before a restore.
     fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
         let tokens = self.tokens();
-        let is_task_token = tokens.open::<WorkflowTaskToken>(token).is_ok()
-            || tokens.open::<ActivityTaskToken>(token).is_ok()
-            || tokens.open::<QueryTaskToken>(token).is_ok();
+        let is_task_token = tokens.is_authentic::<WorkflowTaskToken>(token)
+            || tokens.is_authentic::<ActivityTaskToken>(token)
+            || tokens.is_authentic::<QueryTaskToken>(token);
         match T::KIND {
             _ if !is_task_token => errors::bad_task_token(),
             WorkflowTaskToken::KIND => reply::workflow_task_not_found(),

@@ -63,7 +63,8 @@ impl NamespaceDeletion {
         Self { meta, router, data, clock, clocks }
     }
 
-    /// Runs until the node stops. The job is idle unless this node leads the metadata group.
+    /// Runs until the node stops. The job is idle unless this node leads the metadata group, and while the cluster
+    /// is held.
     pub async fn run(self) {
         let mut ticker = interval(PASS_INTERVAL);
         // When each namespace, by id, was first seen without runs.
@@ -71,7 +72,7 @@ impl NamespaceDeletion {
         let mut fenced: BTreeSet<String> = BTreeSet::new();
         loop {
             ticker.tick().await;
-            if !self.meta.group().leadership().borrow().is_local {
+            if !self.meta.group().leadership().borrow().is_local || self.meta.view().is_held() {
                 without_runs.clear();
                 continue;
             }

@@ -30,6 +30,9 @@ pub struct StepContext<'a> {
     pub schedule_starts_max: usize,
     /// The shard's feature level, which never decreases. The step must not create rows or messages of a higher level.
     pub feature_level: u32,
+    /// Part of the request ids that workflows generate. It changes when a cluster is restored from shards of different
+    /// ages, because a receiver may then know an id that its sender is about to use for another request.
+    pub request_id_version: u64,
 }
 
 impl StepContext<'_> {

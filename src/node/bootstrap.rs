@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bristlecone_proto::node::{BootstrapSettings, JoinReply, meta_call};
-use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity};
+use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity, RestoredData};
 use bristlecone_raft::Groups;
 use bristlecone_storage::log::Log;
 use tokio::time::{Instant, sleep, timeout};
@@ -22,6 +22,7 @@ use super::founding::{self, FIRST_NODE_ID};
 use super::identity::format_at;
 use super::joins::JoinHandler;
 use super::ports::Ports;
+use super::restore::first_start;
 use super::second_cluster::{self, Callers};
 use crate::metadata::{META_GROUP, Meta};
 use crate::transport::Peers;
@@ -89,23 +90,33 @@ pub(super) async fn identify(node: Newcomer<'_>, joins: &JoinHandler) -> anyhow:
         let members = unfinished_founding(&identity).map(|founding| founding.members.clone()).unwrap_or_default();
         return Ok(Startup { identity, is_new: false, members, authority: None });
     }
+    let restored = first_start::begin(node.config, node.env).await?;
+    let restored = restored.as_ref();
     match node.config.role {
         Role::Restart => bail!("the data directory has no identity"),
         Role::Bootstrap { shards, replication_factor } => {
             second_cluster::check(node).await?;
-            let alone = vec![Candidate { member: Some(node.me.clone()), ..Candidate::default() }];
-            bootstrap(node, BootstrapSettings { expect: 1, shards, replication_factor }, alone)
+            let alone = vec![first_start::candidate(String::new(), node.me, restored)];
+            bootstrap(node, BootstrapSettings { expect: 1, shards, replication_factor }, alone, restored)
         }
-        Role::Join { .. } | Role::JoinOrBootstrap { .. } => match discovery::run(node, joins).await? {
-            Found::Cluster(reply) => join(*reply),
-            Found::Candidates(settings, candidates) => bootstrap(node, settings, candidates),
+        Role::Join { .. } | Role::JoinOrBootstrap { .. } => match discovery::run(node, joins, restored).await? {
+            Found::Cluster(reply) => join(*reply, restored),
+            Found::Candidates(settings, candidates) => bootstrap(node, settings, candidates, restored),
         },
     }
 }
 
 /// Creates a cluster of `candidates`, the first of which is this node.
-fn bootstrap(node: Newcomer<'_>, settings: BootstrapSettings, candidates: Vec<Candidate>) -> anyhow::Result<Startup> {
-    let founding = founding::new_cluster(node.env, settings, candidates);
+fn bootstrap(
+    node: Newcomer<'_>,
+    settings: BootstrapSettings,
+    candidates: Vec<Candidate>,
+    restored: Option<&RestoredData>,
+) -> anyhow::Result<Startup> {
+    let founding = match restored {
+        None => founding::new_cluster(node.env, settings, candidates),
+        Some(restored) => first_start::new_cluster(node.env, settings, candidates, restored)?,
+    };
     let cluster = founding.cluster.clone().unwrap_or_default();
     let members = founding.members.clone();
     let me = members.iter().find(|member| member.node_id == FIRST_NODE_ID).context("the cluster has no members")?;
@@ -114,9 +125,10 @@ fn bootstrap(node: Newcomer<'_>, settings: BootstrapSettings, candidates: Vec<Ca
 }
 
 /// Takes the identity that a member has granted.
-fn join(reply: JoinReply) -> anyhow::Result<Startup> {
+fn join(reply: JoinReply, restored: Option<&RestoredData>) -> anyhow::Result<Startup> {
     let cluster = reply.cluster.context("the join response has no cluster record")?;
     let me = reply.member.context("the join response has no member record")?;
+    first_start::check_admission(restored, &cluster, reply.founding.is_some())?;
     tracing::info!(cluster_id = cluster.cluster_id, node = me.node_id, "joining a cluster");
     let identity = new_identity(cluster, &me, reply.founding);
     Ok(Startup { identity, is_new: true, members: reply.members, authority: reply.authority })
@@ -130,6 +142,7 @@ fn new_identity(cluster: Cluster, me: &Member, founding: Option<Founding>) -> No
         node_id: me.node_id,
         node_name: me.name.clone(),
         token_key: cluster.token_key,
+        timeline: cluster.restore.map_or(0, |restore| restore.timeline),
         founding,
         ..NodeIdentity::default()
     }
@@ -148,7 +161,11 @@ pub(super) async fn persist_identity(
 ) -> anyhow::Result<()> {
     let dir = env.data_dir(config)?;
     dir.record_start(log, &mut startup.identity).await?;
-    if startup.creates_groups() { Ok(()) } else { dir.write_identity(&startup.identity) }
+    if startup.creates_groups() {
+        return Ok(());
+    }
+    dir.write_identity(&startup.identity)?;
+    first_start::finish(config, env).await
 }
 
 /// Ensures that the node has a replica of the meta group. On its first start, a first member creates all of its groups
@@ -164,8 +181,12 @@ pub(super) async fn open_groups(
 ) -> anyhow::Result<()> {
     let identity = &startup.identity;
     if let Some(founding) = identity.founding.as_ref().filter(|_| startup.is_new) {
-        founding::create_groups(groups, founding, identity.node_id).await.context("cannot bootstrap the cluster")?;
-        env.data_dir(config)?.write_identity(identity)?;
+        let dir = env.data_dir(config)?;
+        let restored = dir.restored()?.unwrap_or_default();
+        let created = founding::create_groups(groups, founding, identity.node_id, &restored).await;
+        created.context("cannot bootstrap the cluster")?;
+        dir.write_identity(identity)?;
+        first_start::finish(config, env).await?;
     }
     if groups.group(META_GROUP).is_none() {
         groups.create_empty(META_GROUP).await?;

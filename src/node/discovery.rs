@@ -6,7 +6,8 @@
 //! when:
 //!
 //! 1. every seed has responded that it is in no cluster, because silence never means empty;
-//! 2. at least the expected number of them want to create one, with the same settings (these are the *candidates*);
+//! 2. at least the expected number of them want to create one, with the same settings and, if they were
+//!    restored, from the same point (these are the *candidates*);
 //! 3. each candidate reports that its own seeds lead to exactly these candidates (`survey.rs`);
 //! 4. no member of another cluster calls them (`second_cluster.rs`), as one does if all seeds have lost their disks;
 //! 5. the first candidate by name has made, and then collected from all others, a durable *promise* (`applicant.rs`).
@@ -31,7 +32,7 @@ use std::time::Duration;
 use anyhow::bail;
 use bristlecone_proto::node::join_reply::Conflict;
 use bristlecone_proto::node::{BootstrapSettings, JoinReply, JoinRequest, Request, request, response};
-use bristlecone_proto::record::{Candidate, Promise};
+use bristlecone_proto::record::{Candidate, Promise, RestoredData};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -39,6 +40,7 @@ pub(super) use self::applicant::Applicant;
 use self::survey::{Answer, Survey};
 use super::bootstrap::Newcomer;
 use super::joins::JoinHandler;
+use super::restore::first_start;
 use super::second_cluster::{self, LISTEN_TIME, LISTENING};
 use crate::transport::PeerError;
 
@@ -63,8 +65,12 @@ pub(super) enum Found {
 ///
 /// # Errors
 /// A member rejects this node for good, or the data directory is unreadable.
-pub(super) async fn run(node: Newcomer<'_>, joins: &JoinHandler) -> anyhow::Result<Found> {
-    let applicant = Arc::new(Applicant::new(node)?);
+pub(super) async fn run(
+    node: Newcomer<'_>,
+    joins: &JoinHandler,
+    restored: Option<&RestoredData>,
+) -> anyhow::Result<Found> {
+    let applicant = Arc::new(Applicant::new(node, restored)?);
     joins.set_applicant(Arc::clone(&applicant));
     node.ports.report("asking the seeds for the cluster");
     let mut discovery =
@@ -167,6 +173,9 @@ impl Discovery<'_> {
         let candidates = survey.candidates(me, settings);
         self.applicant.set_reached(candidates.as_deref().unwrap_or_default()).await;
         let candidates = candidates?;
+        if candidates.len() >= settings.expect as usize {
+            first_start::check_replicas(&self.applicant.restored_shards, &candidates, settings)?;
+        }
         survey.check_agreement(me, settings, &candidates)?;
         // A node that has been called does not promise. Count from now, because names may have only begun to resolve.
         if second_cluster::may_be_called(self.node)

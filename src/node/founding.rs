@@ -8,12 +8,13 @@ use anyhow::Context;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::BootstrapSettings;
 use bristlecone_proto::raft::Extent;
-use bristlecone_proto::record::{Candidate, Cluster, Founding, Member, Shard, member};
+use bristlecone_proto::record::{Candidate, Cluster, Founding, Member, RestoredData, Shard, member};
 use bristlecone_raft::Groups;
 use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
 
 use super::env::Env;
 use super::namespaces;
+use super::restore::id_of;
 use crate::metadata::{META_GROUP, META_VOTERS_MAX};
 use crate::routing::new_id;
 
@@ -58,11 +59,17 @@ pub(super) fn default_name(node_id: u64) -> String {
     format!("n{node_id}")
 }
 
-/// Creates the replicas of the groups in which node `me` is one of the first voters.
+/// Creates the replicas of the groups in which node `me` is one of the first voters. Those in `restored` start with
+/// the rows that are in the store.
 ///
 /// # Errors
 /// Storage failed, or the `Founding` is invalid.
-pub(super) async fn create_groups(groups: &Groups, founding: &Founding, me: u64) -> anyhow::Result<()> {
+pub(super) async fn create_groups(
+    groups: &Groups,
+    founding: &Founding,
+    me: u64,
+    restored: &RestoredData,
+) -> anyhow::Result<()> {
     let meta_voters: Vec<u64> = founding.members.iter().map(|member| member.node_id).take(META_VOTERS_MAX).collect();
     let first_slot = u32::from(META_SLOT);
     let meta = Extent { group_id: META_GROUP, generation: 1, first_slot, end_slot: first_slot + 1 };
@@ -75,7 +82,10 @@ pub(super) async fn create_groups(groups: &Groups, founding: &Founding, me: u64)
     for (extent, voters) in own {
         let members = founding.members.iter().filter(|member| voters.contains(&member.node_id));
         let voters = members.map(|member| (member.node_id, member.internal_address.clone())).collect();
-        let created = groups.create(extent.group_id, extent, voters, Default::default()).await;
+        let cursor =
+            restored.groups.iter().find(|group| id_of(group) == extent.group_id).and_then(|group| group.cursor);
+        let created =
+            groups.create_at(extent.group_id, extent, cursor.unwrap_or_default(), voters, Default::default()).await;
         created.with_context(|| format!("cannot create group {}", extent.group_id))?;
     }
     Ok(())

@@ -7,6 +7,7 @@
 //! join        the random idempotency key of this directory's join request
 //! promised    like `identity`, with a record.Promise; present while a node creates a cluster with others
 //! peer-keys   like `identity`, with a record.Keyring; present if the node uses TLS between nodes
+//! restored    like `identity`, with a record.RestoredData; present from `backup restore` until the first start
 //! LOCK        held while a process uses the directory
 //! log.mark    how far `log/` is synced (`storage::log`)
 //! ```
@@ -27,7 +28,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_proto::FeatureLevels;
-use bristlecone_proto::record::{Keyring, NodeIdentity, Promise};
+use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, RestoredData};
 use bristlecone_storage::log::{Log, is_log_file, mark_path};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::is_store_file;
@@ -48,6 +49,7 @@ const START_RECORD: u64 = 0;
 /// Read limit for the identity and marker files. The identity of a first member holds the initial metadata.
 const FILE_BYTES_MAX: usize = 1 << 20;
 const PROMISE_FILE: &str = "promised";
+const RESTORED_FILE: &str = "restored";
 /// The file with the node's secrets for TLS between nodes.
 pub const KEYRING_FILE: &str = "peer-keys";
 /// The files that mark a first start as in progress.
@@ -198,12 +200,15 @@ impl DataDir {
     /// stored. Does nothing if the directory has an identity.
     ///
     /// # Errors
-    /// The directory has data that is not from an interrupted first start, or it is empty and the role is `Restart`.
+    /// The directory has data that is not from an interrupted first start or a complete restore, or it has no node and
+    /// the role is `Restart`.
     pub fn prepare(&self, role: &Role, fresh_key: &str) -> anyhow::Result<()> {
         if self.identity()?.is_some() {
             return Ok(());
         }
-        if self.has_marker("founding")? || self.has_marker("join")? {
+        if let Some(restored) = self.restored()? {
+            self.prepare_restored(&restored, role)?;
+        } else if self.is_in_first_start()? {
             self.discard_first_start()?;
         } else {
             self.require_empty()?;
@@ -220,6 +225,60 @@ impl DataDir {
             Role::Join { .. } | Role::JoinOrBootstrap { .. } if self.has_marker("join")? => Ok(()),
             Role::Join { .. } | Role::JoinOrBootstrap { .. } => self.replace("join", fresh_key.as_bytes()),
         }
+    }
+
+    /// Reads the description of restored rows. Returns `None` if there are none, or a node has adopted them.
+    ///
+    /// # Errors
+    /// The file is unreadable or corrupt.
+    pub fn restored(&self) -> anyhow::Result<Option<RestoredData>> {
+        // Another program's file of that name is no reason to fail.
+        let path = self.dir.join(RESTORED_FILE);
+        let is_file = matches!(self.vfs.file_type(&path)?, Some(FileType::File(_)));
+        if !is_file || read_head(&*self.vfs, &path, MAGIC.len())? != MAGIC {
+            return Ok(None);
+        }
+        self.read_record(RESTORED_FILE)
+    }
+
+    /// Marks the directory as the target of a restore, and discards what an interrupted restore or first start left.
+    /// The caller has checked that it has neither an identity nor a complete restore.
+    ///
+    /// # Errors
+    /// The directory has any other contents.
+    pub fn begin_restore(&self, restored: &RestoredData) -> anyhow::Result<()> {
+        if self.restored()?.is_none() {
+            if !self.is_in_first_start()? {
+                self.require_empty()?;
+            }
+            let is_own = |name: &str| {
+                let stem = name.split('.').next().unwrap_or_default();
+                let others =
+                    ["", "lost+found", "LOCK", "log", "state", "snapshots", "ballast", PROMISE_FILE, KEYRING_FILE];
+                others.contains(&stem) || MARKERS.contains(&stem) || name == "restored.new"
+            };
+            if let Some(name) = self.list(&self.dir)?.iter().find(|name| !is_own(name)) {
+                bail!("{} is not empty: it contains {name}. Restore into an empty directory", self.dir.display());
+            }
+        }
+        self.write_restored(restored)?;
+        self.discard_first_start()
+    }
+
+    /// Replaces the description of restored rows atomically.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn write_restored(&self, restored: &RestoredData) -> anyhow::Result<()> {
+        self.write_record(RESTORED_FILE, restored)
+    }
+
+    /// Removes the description of restored rows, once the node has adopted or deleted them.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn remove_restored(&self) -> anyhow::Result<()> {
+        self.remove(&self.dir.join(RESTORED_FILE))
     }
 
     /// Returns the idempotency key for join requests, which is the same across restarts.
@@ -286,6 +345,23 @@ impl DataDir {
         self.replace(name, &bytes)
     }
 
+    /// Checks that restored rows can be started, and discards the log of an interrupted first start. The rows stay.
+    fn prepare_restored(&self, restored: &RestoredData, role: &Role) -> anyhow::Result<()> {
+        let dir = self.dir.display();
+        ensure!(restored.is_complete, "the restore into {dir} did not finish: run `bristlecone backup restore` again");
+        ensure!(
+            *role != Role::Restart,
+            "{dir} holds a restored backup: use --bootstrap, or --bootstrap-expect with --join, to create a cluster \
+             from it"
+        );
+        self.remove_own_files(&self.log(), is_log_file)?;
+        self.remove(&mark_path(&self.log()))
+    }
+
+    fn is_in_first_start(&self) -> io::Result<bool> {
+        Ok(self.has_marker("founding")? || self.has_marker("join")?)
+    }
+
     /// Returns whether the marker file exists and a node wrote it: `founding` is empty, and `join` holds a UUID.
     fn has_marker(&self, name: &str) -> io::Result<bool> {
         let path = self.dir.join(name);
@@ -306,15 +382,17 @@ impl DataDir {
     /// Removes the files of an interrupted first start. The directories stay: they may be mount points or links.
     fn discard_first_start(&self) -> anyhow::Result<()> {
         for (dir, is_own) in self.data_dirs() {
-            let own: Vec<String> = self.list(&dir)?.into_iter().filter(|name| is_own(name)).collect();
-            for name in &own {
-                self.vfs.remove(&dir.join(name))?;
-            }
-            if !own.is_empty() {
-                self.vfs.sync_dir(&dir)?;
-            }
+            self.remove_own_files(&dir, is_own)?;
         }
         self.remove(&mark_path(&self.log()))
+    }
+
+    fn remove_own_files(&self, dir: &Path, is_own: IsOwnName) -> io::Result<()> {
+        let own: Vec<String> = self.list(dir)?.into_iter().filter(|name| is_own(name)).collect();
+        for name in &own {
+            self.vfs.remove(&dir.join(name))?;
+        }
+        if own.is_empty() { Ok(()) } else { self.vfs.sync_dir(dir) }
     }
 
     /// Rejects a directory that has data but no identity.

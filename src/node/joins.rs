@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use super::discovery::Applicant;
 use super::founding::default_name;
+use super::restore::first_start;
 use crate::frontend::admin_service::{Admin, remove_node};
 use crate::metadata::feature_level::reported_by;
 use crate::metadata::{META_GROUP, Meta, MetaView};
@@ -118,6 +119,9 @@ impl Gatekeeper {
         }
         if !view.is_initialized() {
             return Some(unavailable("it has a cluster, but not the cluster's metadata yet".to_string()));
+        }
+        if let Err(refused) = first_start::check_join(join.restore.as_ref(), &view.cluster) {
+            return Some(response::Kind::Join(JoinReply { refused, ..JoinReply::default() }));
         }
         if let Err(lost) = self.meta.lost_quorums().check(META_GROUP) {
             return Some(response::Kind::Failed(lost));

@@ -99,6 +99,7 @@ async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, ta
             gauge!("raft_feature_level", "group" => label.clone()).set(group.feature_level);
             gauge!("raft_is_leader", "group" => label).set(if group.role == "leader" { 1.0 } else { 0.0 });
         }
+        gauge!("cluster_held").set(if view.is_held() { 1.0 } else { 0.0 });
         let quarantined: u64 = status.shards.iter().map(|shard| shard.quarantined_count).sum();
         gauge!("quarantined_workflows").set(quarantined as f64);
         gauge!("shards_unable_to_commit")

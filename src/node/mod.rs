@@ -29,6 +29,7 @@ mod quorum;
 mod readiness;
 mod reconciler;
 mod resources;
+pub mod restore;
 mod second_cluster;
 mod stop;
 mod wiring;
@@ -151,7 +152,8 @@ impl HandshakePolicy {
 pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Result<Node> {
     let lock = Env::lock(&config)?;
     // If the check fails, opening the directory reports the error.
-    let is_empty = config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join("identity").try_exists(), Ok(false)));
+    let lacks = |name| config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join(name).try_exists(), Ok(false)));
+    let is_empty = lacks("identity") && lacks("restored");
     let ports = Ports::open(&config, true, resources.tasks()).await?;
     if is_empty && config.role == Role::Restart {
         config.role = Role::Join { seeds: vec![ports.wait_for_seed().await?] };
@@ -296,7 +298,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
             is_development: config.is_development,
             started: Instant::now(),
         },
-        tokens: Tokens::new(&identity.token_key),
+        tokens: Tokens::new(&identity.token_key).on_timeline(identity.timeline),
         guard: Arc::clone(&ports.guard),
         disk: Disk::new(Arc::clone(&env.vfs), config.data_dir.as_deref()),
         health: Arc::clone(&ports.health),

@@ -100,6 +100,9 @@ pub struct Actor {
     quarantine_counter: QuarantineCounter,
     size_warnings: SizeWarnings,
 
+    /// The cluster is held after a restore, so the actor only responds to callers. It fires no timers, offers no tasks,
+    /// sends no messages and purges no runs.
+    is_held: bool,
     /// When timeouts are next checked.
     expire_at: Instant,
     /// Whether the message being decided has waited for a metadata read barrier.
@@ -120,6 +123,10 @@ impl Actor {
             if *self.stop.borrow() {
                 self.persist_all_task_starts();
                 return self.commit().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
+            }
+            if self.is_held && !self.ctx.meta.borrow().is_held() {
+                self.is_held = false;
+                self.wakes.restart_grace_period();
             }
             // Check here too, because a busy shard never reaches `wait`.
             if self.reoffer.notified().now_or_never().is_some() {
@@ -217,6 +224,7 @@ impl Actor {
             }
             () = sleep_until(wake_at) => {}
             () = self.reoffer.notified() => self.offer_again(),
+            () = resumed(&self.ctx), if self.is_held => {}
             _ = self.stop.changed() => {}
             changed = leadership.changed() => {
                 if changed.is_err() || !leadership.borrow().is_local {
@@ -235,6 +243,7 @@ impl Actor {
             |due: UnixNanos| now_at + Duration::from_nanos(u64::try_from(due.saturating_sub(now)).unwrap_or(0));
         let due = self.wakes.next_due(&self.deadlines, instant);
         let due = [due, self.outbox.next_send().map(instant), self.backlog.next_reoffer()].into_iter().flatten().min();
+        let due = due.filter(|_| !self.is_held);
         // Wake up periodically regardless, to advance the deadline horizon.
         let latest = now_at + Duration::from_secs(10);
         let waits = !self.queries.is_empty() || !self.update_waits.is_empty();
@@ -372,7 +381,7 @@ impl Actor {
 
     /// Wakes the entities that are due, and loads upcoming deadlines.
     fn wake_due(&mut self) {
-        if self.wakes.is_in_grace_period() {
+        if self.is_held || self.wakes.is_in_grace_period() {
             return;
         }
         let now = self.now();
@@ -441,7 +450,7 @@ impl Actor {
             return;
         }
         self.expire_at = now + EXPIRE_INTERVAL;
-        if self.sweeper.take_due(now) {
+        if !self.is_held && self.sweeper.take_due(now) {
             // The retention may have been extended and a purge is irreversible, so refresh the metadata first.
             if planted::has(Bug::StaleRetention) {
                 self.sweep();
@@ -458,6 +467,14 @@ impl Actor {
             self.ctx.tasks.spawn(asking);
         }
         self.update_waits.expire(&mut self.entities, &mut self.pending, now);
+    }
+}
+
+/// Waits until the cluster is not held.
+async fn resumed(ctx: &ShardContext) {
+    let is_stopping = ctx.meta.clone().wait_for(|view| !view.is_held()).await.is_err();
+    if is_stopping {
+        std::future::pending::<()>().await;
     }
 }
 

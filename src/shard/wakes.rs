@@ -28,6 +28,11 @@ impl WakeThrottle {
         Self { grace_ends: Instant::now() + FAILOVER_TIMER_GRACE, in_flight: 0 }
     }
 
+    /// Starts the grace period again, when a held cluster is resumed.
+    pub fn restart_grace_period(&mut self) {
+        self.grace_ends = Instant::now() + FAILOVER_TIMER_GRACE;
+    }
+
     /// Returns whether timers are still held back.
     pub fn is_in_grace_period(&self) -> bool {
         Instant::now() < self.grace_ends

@@ -27,6 +27,7 @@ mod quarantine;
 mod redundancy;
 mod rejections;
 mod release;
+mod restore;
 mod shutdown;
 mod stalls;
 mod tls;

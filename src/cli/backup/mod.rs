@@ -3,6 +3,7 @@
 mod generate_key;
 mod list;
 mod prune;
+mod restore;
 mod source;
 mod verify;
 
@@ -16,6 +17,11 @@ pub(super) enum Command {
     List(list::Args),
     /// Read and replay a backup, and name each object that is corrupt or missing. Needs no running cluster.
     Verify(verify::Args),
+    /// Restore a backup into an empty data directory, from which a new cluster is started. Needs no running cluster.
+    ///
+    /// The new cluster can have any size. It runs no workflows until `cluster resume`.
+    #[command(after_help = restore::HELP)]
+    Restore(restore::Args),
     /// Delete the backups that are older than a duration. Needs no running cluster.
     ///
     /// The newest restore point, and everything that a remaining point or a backup in progress needs, is kept.
@@ -29,6 +35,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
         match command {
             Command::List(args) => list::run(args).await,
             Command::Verify(args) => verify::run(args).await,
+            Command::Restore(args) => restore::run(args).await,
             Command::Prune(args) => prune::run(args).await,
             Command::GenerateKey(args) => generate_key::run(&args),
         }

@@ -38,6 +38,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                 "quorum_lost": view.quorum_lost,
                 "under_replicated": view.under_replicated,
                 "failures_tolerated": view.failures_tolerated,
+                "held": view.held,
                 "quarantined_workflows": view.quarantined_workflows,
             });
             print_line(format_args!("{health:#}"));
@@ -61,6 +62,12 @@ pub(super) fn notes(view: &ClusterView) -> Vec<String> {
     } else {
         format!("further node failures tolerated: {}", view.failures_tolerated)
     }];
+    if let Some(from) = view.restored_from.as_ref().filter(|_| view.held) {
+        notes.push(format!(
+            "warning: held: the cluster was restored to {}, and runs no workflows until `bristlecone cluster resume`",
+            from.time
+        ));
+    }
     let count = view.quarantined_workflows;
     if count > 0 {
         notes.push(format!("warning: quarantined workflows: {count} (see `bristlecone cluster quarantined`)"));

@@ -10,6 +10,7 @@ mod members;
 mod quarantined;
 mod release;
 mod remove;
+mod resume;
 mod status;
 mod token;
 mod transfer_leader;
@@ -60,6 +61,10 @@ pub(super) enum Command {
     /// Its replicas are recreated on other nodes. Node ids are never reused, so a replacement joins with a new id.
     #[command(after_help = help::CLUSTER_REMOVE)]
     Remove(remove::Args),
+    /// Let a cluster that was restored from a backup run workflows. This cannot be undone.
+    ///
+    /// Stop the cluster that was backed up first. Otherwise both run the same workflows.
+    Resume(resume::Args),
     /// Show or finalize a rolling upgrade.
     #[command(subcommand)]
     Upgrade(upgrade::Command),
@@ -90,6 +95,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Undrain(args) => drain::undrain(args).await,
             Command::Leave(args) => leave::run(args).await,
             Command::Remove(args) => remove::run(args).await,
+            Command::Resume(args) => resume::run(args).await,
             Command::Upgrade(command) => upgrade::run(command).await,
             Command::Token(command) => token::run(command).await,
             Command::Ca(command) => ca::run(command).await,

@@ -39,8 +39,22 @@ pub(super) struct ClusterView {
     pub(super) failures_tolerated: usize,
     /// Workflows, schedules and standalone activities in quarantine. They do not make the cluster unhealthy.
     pub(super) quarantined_workflows: u64,
+    /// The cluster was restored and has not been resumed. That does not make it unhealthy.
+    pub(super) held: bool,
+    pub(super) restored_from: Option<RestoreView>,
     pub(super) nodes: Vec<NodeView>,
     pub(super) groups: Vec<GroupView>,
+}
+
+/// The restore point that the cluster was created from.
+#[derive(Debug, Serialize)]
+pub(super) struct RestoreView {
+    pub(super) cluster_id: String,
+    pub(super) point: String,
+    /// In RFC 3339.
+    pub(super) time: String,
+    pub(super) clone: bool,
+    pub(super) inconsistent: bool,
 }
 
 /// One member. The fields that the node reports itself are zero or empty if it is unreachable.
@@ -142,6 +156,14 @@ impl ClusterView {
             under_replicated: groups.iter().any(|group| group.under_replicated),
             failures_tolerated: groups.iter().map(|group| group.failures_tolerated).min().unwrap_or(0),
             quarantined_workflows: groups.iter().map(|group| group.quarantined_workflows).sum(),
+            held: cluster.restore.as_ref().is_some_and(|restore| restore.resumed.is_none()),
+            restored_from: cluster.restore.map(|restore| RestoreView {
+                cluster_id: restore.source_cluster_id,
+                point: restore.point_id,
+                time: restore.point_time.unwrap_or_default().to_string(),
+                clone: restore.is_clone,
+                inconsistent: restore.is_inconsistent,
+            }),
             nodes,
             groups,
         };

@@ -3,6 +3,7 @@
 use alloc::format;
 use alloc::string::String;
 
+use crate::context::StepContext;
 use crate::time::UnixNanos;
 
 /// Returns the `n`-th version 4 UUID for this seed.
@@ -50,9 +51,8 @@ fn format_uuid(high: u64, low: u64) -> String {
 }
 
 /// Returns the request id for a request that an event causes. It is deterministic, so retries are idempotent.
-pub(crate) fn derived(run_id: &str, event_id: i64) -> String {
-    const VERSION: i64 = 0;
-    format!("{run_id}:{event_id}:{VERSION}")
+pub(crate) fn derived(ctx: &StepContext<'_>, run_id: &str, event_id: i64) -> String {
+    format!("{run_id}:{event_id}:{}", ctx.request_id_version)
 }
 
 /// Returns whether the text is a UUID: 32 hexadecimal digits, either ungrouped or grouped 8-4-4-4-12.

@@ -118,6 +118,7 @@ impl Fixture {
             caller_timeout_ms: 0,
             schedule_starts_max: usize::MAX,
             feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
+            request_id_version: 0,
         };
         let (input, before) = (Input { kind: Some(kind), origin: None }, cpu_time());
         let mut step = step(&self.entity, &input, &ctx);

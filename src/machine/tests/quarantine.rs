@@ -53,6 +53,7 @@ fn step(entity: &Entity, input: &Input) -> Step {
         caller_timeout_ms: 0,
         schedule_starts_max: usize::MAX,
         feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
+        request_id_version: 0,
     };
     bristlecone_machine::step(entity, input, &ctx)
 }

@@ -259,6 +259,7 @@ mod tests {
             caller_timeout_ms: 0,
             schedule_starts_max: usize::MAX,
             feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
+            request_id_version: 0,
         };
         let indexed_fields = [(name.to_string(), json_payload(text))].into_iter().collect();
         check(Some(&SearchAttributes { indexed_fields }), &ctx)
@@ -320,6 +321,7 @@ mod tests {
             caller_timeout_ms: 0,
             schedule_starts_max: usize::MAX,
             feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
+            request_id_version: 0,
         };
         let with = |text: &str| SearchAttributes { indexed_fields: [("Whole".to_string(), json_payload(text))].into() };
         let is_kept = |now: &str, inherited: &str| {

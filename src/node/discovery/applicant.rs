@@ -9,7 +9,8 @@
 use std::sync::Arc;
 
 use bristlecone_proto::node::{BootstrapSettings, Unjoined};
-use bristlecone_proto::record::{Candidate, Promise};
+use bristlecone_proto::raft::Extent;
+use bristlecone_proto::record::{Candidate, Promise, RestoredData};
 use bristlecone_storage::runtime::Tasks;
 use tokio::sync::Mutex;
 
@@ -17,6 +18,7 @@ use super::survey::{is_same_machine, keys, name_of};
 use crate::node::bootstrap::Newcomer;
 use crate::node::config::{FIRST_MEMBERS_MAX, Role};
 use crate::node::identity::DataDir;
+use crate::node::restore::first_start;
 use crate::node::second_cluster::Callers;
 
 /// A node that is looking for a cluster.
@@ -26,6 +28,8 @@ pub(in crate::node) struct Applicant {
     pub candidate: Candidate,
     /// The cluster that this node would create; `None` if it only joins.
     pub settings: Option<BootstrapSettings>,
+    /// All shards of the point that this node was restored from. Empty if it was not restored.
+    pub restored_shards: Vec<Extent>,
     callers: Callers,
     tasks: Tasks,
     state: Arc<Mutex<State>>,
@@ -47,7 +51,7 @@ impl Applicant {
     ///
     /// # Errors
     /// One of them is unreadable.
-    pub fn new(node: Newcomer<'_>) -> anyhow::Result<Self> {
+    pub fn new(node: Newcomer<'_>, restored: Option<&RestoredData>) -> anyhow::Result<Self> {
         let dir = node.env.data_dir(node.config)?;
         let settings = match node.config.role {
             Role::JoinOrBootstrap { expect, shards, replication_factor, .. } => {
@@ -55,10 +59,11 @@ impl Applicant {
             }
             Role::Restart | Role::Bootstrap { .. } | Role::Join { .. } => None,
         };
-        let candidate = Candidate { key: dir.join_key()?, member: Some(node.me.clone()), ..Candidate::default() };
+        let candidate = first_start::candidate(dir.join_key()?, node.me, restored);
+        let restored_shards = restored.map(first_start::shards).unwrap_or_default();
         let state = State { promise: dir.promise()?, dir, promises: 0, reached: Vec::new(), is_committed: false };
         let (callers, tasks) = (node.callers.clone(), node.env.tasks.clone());
-        Ok(Self { candidate, settings, callers, tasks, state: Arc::new(Mutex::new(state)) })
+        Ok(Self { candidate, settings, restored_shards, callers, tasks, state: Arc::new(Mutex::new(state)) })
     }
 
     /// Returns the response to another node's join request, or `None` if this node has found its cluster.

@@ -6,6 +6,8 @@ use bristlecone_proto::node::{BootstrapSettings, Unjoined};
 use bristlecone_proto::record::Candidate;
 use bristlecone_storage::planted::{self, Bug};
 
+use crate::node::restore::describe_data;
+
 /// The outcome of a join request that did not admit this node.
 #[derive(Debug)]
 pub(super) enum Answer {
@@ -68,6 +70,14 @@ impl Survey {
             let Some(theirs) = unjoined.settings else { continue };
             if theirs != settings {
                 return Err(format!("{} has {}, but this node has {}", name_of(node), flags(theirs), flags(settings)));
+            }
+            if node.restore != me.restore {
+                return Err(format!(
+                    "{} has {}, but this node has {}; restore the same point on every first member",
+                    name_of(node),
+                    describe_data(node.restore.as_ref()),
+                    describe_data(me.restore.as_ref())
+                ));
             }
             match candidates.iter().find(|known| is_same_machine(known, node)) {
                 None => candidates.push(node.clone()),
@@ -211,6 +221,7 @@ mod tests {
     #[test]
     fn the_first_node_creates_the_cluster_once_all_agree() {
         let with = |third: Unjoined| survey([empty('b', "abc"), empty('a', "abc"), empty('b', "abc"), third]);
+        let restored = Candidate { restore: Some(Default::default()), ..node('c') };
         let clone = Candidate { key: "b".into(), ..node('c') };
         for (third, me, expected) in [
             (empty('c', "abc"), 'a', "create"),
@@ -221,6 +232,7 @@ mod tests {
             (empty('a', "abc"), 'a', "only 2 of 3"),
             (Unjoined { settings: None, ..empty('c', "") }, 'a', "only 2 of 3"),
             (Unjoined { settings: Some(BootstrapSettings { expect: 2, ..THREE }), ..empty('c', "") }, 'a', "expect 2"),
+            (Unjoined { candidate: Some(restored), ..empty('c', "abc") }, 'a', "this node has no restored data"),
             (Unjoined { candidate: Some(clone), ..empty('c', "abc") }, 'a', "copies of one data directory"),
         ] {
             let verdict = verdict(&with(third), me);

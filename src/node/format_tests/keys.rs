@@ -78,6 +78,7 @@ fn start(id: &EntityId) -> Step {
         caller_timeout_ms: 0,
         schedule_starts_max: 0,
         feature_level: 0,
+        request_id_version: 0,
     };
     step(&Entity::new(id.clone()), &Input { kind: Some(input::Kind::Start(request.into())), origin: None }, &ctx)
 }

@@ -84,6 +84,9 @@ impl Actor {
 
     /// Sends pending task offers and outbox messages. Call this only when the batch has no unapplied rows.
     pub(super) fn dispatch(&mut self) {
+        if self.is_held {
+            return;
+        }
         self.dispatch_backlog();
         let now = self.now();
         for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {

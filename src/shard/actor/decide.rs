@@ -241,6 +241,7 @@ impl Actor {
             caller_timeout_ms,
             schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &cached.entity, input),
             feature_level: self.proposer.raise_feature_level(meta.cluster.feature_level),
+            request_id_version: meta.cluster.restore.as_ref().map_or(0, |restore| restore.request_id_version),
         };
         // Rows store only the namespace id, and deleting a namespace changes its name.
         if cached.entity.id.namespace != namespace.record.name {

@@ -70,6 +70,7 @@ impl Actor {
             outbox.added(&sender, sequence, send);
         }
         let Channels { mailbox, reoffer, stop, monitor } = channels;
+        let is_held = ctx.meta.borrow().is_held();
         let mut actor = Self {
             mailbox,
             reoffer,
@@ -94,6 +95,7 @@ impl Actor {
             repairs: Default::default(),
             quarantine_counter: Default::default(),
             size_warnings: Default::default(),
+            is_held,
             expire_at: Instant::now(),
             passed_barrier: false,
             ctx,

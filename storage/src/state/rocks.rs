@@ -386,6 +386,19 @@ impl StateStore for RocksStore {
         self.db.ingest_external_file_opts(&how, paths).map_err(|error| self.write_failed(error))
     }
 
+    fn load(&self, batches: &[Batch], staging: &Path) -> Result<()> {
+        if self.directory.is_none() || batches.iter().all(Batch::is_empty) {
+            return self.write(batches);
+        }
+        self.check_running()?;
+        sst::write_rows(self, batches, staging)?;
+        let mut how = IngestExternalFileOptions::default();
+        how.set_move_files(true);
+        let _exclusive = self.order.write();
+        self.flush_now()?;
+        self.db.ingest_external_file_opts(&how, vec![staging]).map_err(|error| self.write_failed(error))
+    }
+
     fn reclaim(&self, range: &KeyRange) -> Result<()> {
         self.check_running()?;
         let mut tombstone = BatchBuilder::new();

@@ -194,6 +194,15 @@ pub trait StateStore: Read + Sync + 'static {
     /// - Any error of [`StateStore::write`].
     fn ingest(&self, files: &[SnapshotFile], extra: &Batch) -> Result<()>;
 
+    /// Adds many rows at once, faster than [`StateStore::write`]. The batches must hold only puts, in ascending order
+    /// of their keys. The store may create a file at `staging`, which remains only after a failure.
+    ///
+    /// # Errors
+    /// [`Invalid`](super::Error::Invalid) for any other operation, and otherwise as for [`StateStore::write`].
+    fn load(&self, batches: &[Batch], _staging: &Path) -> Result<()> {
+        self.write(batches)
+    }
+
     /// Frees the disk space of a range whose rows have all been removed by a range deletion.
     ///
     /// Also flushes all earlier writes. Existing views must not read the range afterwards.

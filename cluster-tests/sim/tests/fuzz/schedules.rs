@@ -44,6 +44,7 @@ fn apply(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Re
         caller_timeout_ms: 0,
         schedule_starts_max: usize::MAX,
         feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
+        request_id_version: 0,
     };
     let step = step(entity, &Input { kind: Some(kind), origin: None }, &at);
     match step.reply.kind.expect("every step has a reply") {

@@ -128,6 +128,7 @@ impl Shell {
             caller_timeout_ms: self.caller_timeout_ms,
             schedule_starts_max: usize::MAX,
             feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
+            request_id_version: 0,
         };
         let step = step(&slot.entity, &input, &ctx);
         let changed = step.next.is_some();

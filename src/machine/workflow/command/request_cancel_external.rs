@@ -51,7 +51,7 @@ pub(crate) fn apply(
         run_id: attributes.run_id.clone(),
         child_workflow_only: attributes.child_workflow_only,
         reason: attributes.reason.clone(),
-        request_id: ids::derived(&ctx.run_id, initiated_event_id),
+        request_id: ids::derived(draft.ctx(), &ctx.run_id, initiated_event_id),
     };
     let input = Input { kind: Some(input::Kind::CancelExternal(message)), ..Input::default() };
     draft.send(&ctx.run_id, entity, input);

@@ -61,7 +61,7 @@ pub(crate) fn apply(
         input: attributes.input.clone(),
         header: attributes.header.clone(),
         child_workflow_only: attributes.child_workflow_only,
-        request_id: ids::derived(&ctx.run_id, initiated_event_id),
+        request_id: ids::derived(draft.ctx(), &ctx.run_id, initiated_event_id),
     };
     let input = Input { kind: Some(input::Kind::SignalExternal(message)), ..Input::default() };
     draft.send(&ctx.run_id, entity, input);

@@ -70,7 +70,7 @@ pub(crate) fn send(
         initiated_event_id,
         root: Some(run.started.root_workflow_execution.clone().unwrap_or(itself)),
         user_metadata,
-        request_id: ids::derived(run_id, initiated_event_id),
+        request_id: ids::derived(draft.ctx(), run_id, initiated_event_id),
         priority: tasks::merge(run.head.priority.as_ref(), initiated.priority.as_ref()),
         attributes: Some(initiated),
     };

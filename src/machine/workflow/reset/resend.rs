@@ -35,7 +35,7 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
                     input: a.input.clone(),
                     header: a.header.clone(),
                     child_workflow_only: a.child_workflow_only,
-                    request_id: ids::derived(run_id, id),
+                    request_id: ids::derived(draft.ctx(), run_id, id),
                 };
                 let entity = entity_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
                 send(draft, run_id, entity, input::Kind::SignalExternal(message));
@@ -48,7 +48,7 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
                     run_id: target.run_id,
                     child_workflow_only: a.child_workflow_only,
                     reason: a.reason.clone(),
-                    request_id: ids::derived(run_id, id),
+                    request_id: ids::derived(draft.ctx(), run_id, id),
                 };
                 let entity = entity_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
                 send(draft, run_id, entity, input::Kind::CancelExternal(message));

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use rocksdb::SstFileWriter;
 
 use super::{BULK_READ_BYTES, RocksStore, classify, io_error};
-use crate::state::error::Result;
+use crate::state::batch::{Batch, Op};
+use crate::state::error::{Error, Result};
 use crate::state::range::KeyRange;
 use crate::state::snapshot::{Sink, corrupt_file};
 use crate::state::store::SnapshotFile;
@@ -70,6 +71,17 @@ pub(super) fn write_extra(store: &RocksStore, puts: &[(&[u8], &[u8])], directory
     };
     write().map_err(|error| store.write_failed(error))?;
     Ok(path)
+}
+
+/// Writes sorted puts to a file at `path`.
+pub(super) fn write_rows(store: &RocksStore, batches: &[Batch], path: &Path) -> Result<()> {
+    let mut file = SstFileWriter::create(&store.sst);
+    file.open(path).map_err(classify)?;
+    for op in batches.iter().flatten() {
+        let Op::Put { key, value } = op else { return Err(Error::Invalid("only puts can be loaded".into())) };
+        file.put(key, value).map_err(classify)?;
+    }
+    file.finish().map_err(classify)
 }
 
 /// Verifies the length and checksum of a snapshot file.

@@ -1,0 +1,282 @@
+//! A restored cluster does nothing by itself until it is resumed, and accepts nothing from after its point.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::scrape::{get, metric};
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
+use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowType};
+use bristlecone_proto::temporal::api::enums::v1::{CommandType, EventType, TaskQueueKind, WorkflowExecutionStatus};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::schedule::v1::{
+    Schedule, ScheduleAction, SchedulePatch, ScheduleSpec, TriggerImmediatelyRequest, schedule_action,
+};
+use bristlecone_proto::temporal::api::taskqueue::v1::{StickyExecutionAttributes, TaskQueue};
+use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
+use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bytes::Bytes;
+use tonic::{Code, Status};
+
+use super::{WORKFLOWS, back_up, backup_uri, join_restored, start_workflows};
+use crate::{assert_success, json, stdout, wait_cli_success};
+
+const HOUR: prost_types::Duration = prost_types::Duration { seconds: 3_600, nanos: 0 };
+const SCHEDULED_RUNS: &str = "WorkflowType = 'Scheduled'";
+
+/// Calls the RPC `$method` with a request of the default namespace.
+macro_rules! call {
+    ($api:expr, $method:ident, $request:ident { $($field:ident: $value:expr),* $(,)? }) => {{
+        #[allow(clippy::needless_update, reason = "some requests have no other fields")]
+        let request = $request { namespace: NAMESPACE.into(), $($field: $value,)* ..Default::default() };
+        $api.call(request, |mut client, request| async move { client.$method(request).await }).await
+    }};
+}
+
+/// Tokens that the source issued.
+struct Tokens {
+    activity_before_point: Bytes,
+    activity_after_point: Bytes,
+    workflow_task_after_point: Bytes,
+    page: Bytes,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
+    let mut source = Cluster::start("restore-source", 3).await;
+    let uri = backup_uri(&mut source);
+    let tokens = fill_and_back_up(&source, &uri).await;
+    let source_status = until("the status", RECOVERY_TIMEOUT, || source.status()).await;
+    assert!(stdout(&wait_cli_success(&source, 1, &["resume"]).await).contains("was not restored"));
+    source.kill_all();
+
+    let (mut cluster, port) = (Cluster::unstarted("restore-held", 1), free_port());
+    cluster.node(1).flags.push(format!("--metrics-port={port}"));
+    assert_success(&cluster.restore(1, &["--from", &uri]));
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    let status = json(&wait_cli_success(&cluster, 1, &["status", "-o", "json"]).await, 0);
+    let source_id = source_status.cluster.expect("a cluster").cluster_id;
+    assert!(status["held"] == true && status["restored_from"]["cluster_id"] == source_id, "{status}");
+    assert!(status["cluster_id"] != source_id && status["nodes"][1].is_null(), "{status}");
+    assert!(stdout(&wait_cli_success(&cluster, 1, &["health"]).await).contains("warning: held"));
+    until("readiness and the metric", RECOVERY_TIMEOUT, || async {
+        get(port, "/readyz").await?;
+        ensure!(metric(port, "cluster_held").await == Some(1.0));
+        Ok(())
+    })
+    .await;
+    assert_eq!(api.count("TaskQueue = 'backlog'").await.expect("counted"), WORKFLOWS);
+    assert_eq!(api.describe("lost").await.expect_err("started after the point").code(), Code::NotFound);
+
+    check_held(&cluster, &tokens).await;
+    cluster.resume().await;
+    assert!(stdout(&wait_cli_success(&cluster, 1, &["resume"]).await).contains("already been resumed"));
+    check_resumed(&api, &tokens).await;
+
+    // A node that was restored too must not bring its rows in: they lack everything since the resume.
+    let late = join_restored(&mut cluster, &uri);
+    cluster.add();
+    cluster.wait_healthy().await;
+    assert!(cluster.node(late).log().contains("discarding this node's restored rows"));
+    cluster.node(1).kill();
+    let api = Api::new(&[cluster.address(2), cluster.address(3)]);
+    assert_eq!(api.count("TaskQueue = 'backlog'").await.expect("counted"), WORKFLOWS);
+    assert_eq!(api.count(SCHEDULED_RUNS).await.expect("counted"), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clone_rejects_the_tokens_of_the_original() {
+    let mut source = Cluster::start("restore-original", 1).await;
+    let uri = backup_uri(&mut source);
+    let tokens = fill_and_back_up(&source, &uri).await;
+    let clone = Cluster::restored("restore-clone", 1, &["--from", &uri, "--clone"]).await;
+    clone.resume().await;
+    let completed = complete_activity(&Api::new(&clone.addresses()), &tokens.activity_before_point).await;
+    assert_eq!(completed.expect_err("another key").code(), Code::InvalidArgument);
+}
+
+/// Creates a backlog, a schedule, and a workflow with a sticky queue and three activities, and takes a backup.
+async fn fill_and_back_up(source: &Cluster, uri: &str) -> Tokens {
+    let api = Api::new(&source.addresses());
+    start_workflows(&api).await;
+    create_schedule(&api).await;
+    api.start("waiting", "W", "waiting", &(), "waiting").await.expect("started");
+    api.start("busy", "W", "busy", &(), "busy").await.expect("started");
+    until("three scheduled activities", RECOVERY_TIMEOUT, || async {
+        // An attempt whose response was lost may have succeeded.
+        if !has_event(&api, "busy", EventType::ActivityTaskScheduled).await {
+            let sticky = TaskQueue { kind: TaskQueueKind::Sticky.into(), ..queue("sticky") };
+            let sticky =
+                StickyExecutionAttributes { worker_task_queue: Some(sticky), schedule_to_start_timeout: Some(HOUR) };
+            let request = RespondWorkflowTaskCompletedRequest {
+                task_token: poll_workflow_task(&api, "busy").await?,
+                commands: ["before", "after", "overdue"].map(schedule_activity).into(),
+                sticky_attributes: Some(sticky),
+                ..Default::default()
+            };
+            api.call(
+                request,
+                |mut client, request| async move { client.respond_workflow_task_completed(request).await },
+            )
+            .await?;
+        }
+        anyhow::Ok(())
+    })
+    .await;
+    let activity_before_point = until("an activity", RECOVERY_TIMEOUT, || poll_activity(&api, "before")).await;
+    back_up(source, uri).await;
+
+    api.start("lost", "W", "lost", &(), "lost").await.expect("started");
+    let page = call!(api, list_workflow_executions, ListWorkflowExecutionsRequest { page_size: 1 });
+    Tokens {
+        activity_before_point,
+        activity_after_point: until("an activity", RECOVERY_TIMEOUT, || poll_activity(&api, "after")).await,
+        workflow_task_after_point: until("a task", RECOVERY_TIMEOUT, || poll_workflow_task(&api, "waiting")).await,
+        page: page.expect("listed").next_page_token,
+    }
+}
+
+/// Makes a timer and a scheduled start due with an operator's calls, and checks that nothing happens.
+async fn check_held(cluster: &Cluster, tokens: &Tokens) {
+    let api = Api::new(&cluster.addresses());
+    let instant = Some(prost_types::Duration { seconds: 0, nanos: 1_000_000 });
+    call!(
+        api,
+        update_activity_options,
+        UpdateActivityOptionsRequest {
+            execution: Some(execution("busy", "")),
+            activity: Some(update_activity_options_request::Activity::Id("overdue".into())),
+            activity_options: Some(ActivityOptions { schedule_to_start_timeout: instant, ..Default::default() }),
+            update_mask: Some(prost_types::FieldMask { paths: vec!["schedule_to_start_timeout".into()] }),
+        }
+    )
+    .expect("operators may change options");
+    let patch = SchedulePatch { trigger_immediately: Some(TriggerImmediatelyRequest::default()), ..Default::default() };
+    call!(
+        api,
+        patch_schedule,
+        PatchScheduleRequest { schedule_id: "s".into(), patch: Some(patch), request_id: "p".into() }
+    )
+    .expect("operators may patch schedules");
+    let terminate = TerminateWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        workflow_execution: Some(execution("w-0", "")),
+        ..Default::default()
+    };
+    // A retry finds the workflow closed.
+    drop(
+        api.call(terminate, |mut client, request| async move { client.terminate_workflow_execution(request).await })
+            .await,
+    );
+    assert_eq!(api.describe("w-0").await.expect("described").status(), WorkflowExecutionStatus::Terminated);
+
+    let once = Api::once(&cluster.address(1)).with_timeouts(Duration::from_secs(2), Duration::ZERO);
+    let is_held = |status: Status| {
+        let is_held = status.code() == Code::Unavailable && status.message().contains("cluster resume");
+        if is_held { Ok(()) } else { Err(status) }
+    };
+    let start = until("a rejected start", RECOVERY_TIMEOUT, || async {
+        is_held(once.start("new", "W", "q", &(), "new").await.expect_err("held"))
+    });
+    let completion = until("a rejected result", RECOVERY_TIMEOUT, || async {
+        is_held(complete_activity(&once, &tokens.activity_before_point).await.expect_err("held"))
+    });
+    let poller = once.clone().with_timeouts(Duration::from_secs(3), Duration::ZERO);
+    let ((), (), polled) = tokio::join!(start, completion, poll_workflow_task(&poller, "backlog"));
+    assert!(polled.is_err(), "a task was dispatched");
+    assert!(!has_event(&api, "busy", EventType::ActivityTaskTimedOut).await);
+    assert_eq!(api.count(SCHEDULED_RUNS).await.expect("counted"), 0);
+}
+
+async fn check_resumed(api: &Api, tokens: &Tokens) {
+    let token = tokens.workflow_task_after_point.clone();
+    let completed =
+        call!(api, respond_workflow_task_completed, RespondWorkflowTaskCompletedRequest { task_token: token });
+    assert_eq!(completed.expect_err("another timeline").code(), Code::NotFound);
+    let page =
+        call!(api, list_workflow_executions, ListWorkflowExecutionsRequest { next_page_token: tokens.page.clone() });
+    assert_eq!(page.expect_err("another timeline").code(), Code::InvalidArgument);
+    until("the activity to run again", RECOVERY_TIMEOUT, || poll_activity(api, "after")).await;
+    let completed = complete_activity(api, &tokens.activity_after_point).await;
+    assert_eq!(completed.expect_err("another attempt").code(), Code::NotFound);
+    // A retry finds the activity completed, so the history decides.
+    drop(complete_activity(api, &tokens.activity_before_point).await);
+
+    until("a task from the backlog", RECOVERY_TIMEOUT, || poll_workflow_task(api, "backlog")).await;
+    until("the result, the timeout and the scheduled start", RECOVERY_TIMEOUT, || async {
+        ensure!(has_event(api, "busy", EventType::ActivityTaskCompleted).await, "no result");
+        ensure!(has_event(api, "busy", EventType::ActivityTaskTimedOut).await, "no timeout");
+        ensure!(api.count(SCHEDULED_RUNS).await? == 1, "no scheduled start");
+        Ok(())
+    })
+    .await;
+    for event in api.history("busy", "").await.expect("a history") {
+        if let Some(Attributes::WorkflowTaskScheduledEventAttributes(scheduled)) = event.attributes {
+            assert_eq!(scheduled.task_queue.expect("a queue").name, "busy", "the sticky queue was kept");
+        }
+    }
+}
+
+async fn create_schedule(api: &Api) {
+    let start = NewWorkflowExecutionInfo {
+        workflow_id: "scheduled".into(),
+        workflow_type: Some(WorkflowType { name: "Scheduled".into() }),
+        task_queue: Some(queue("scheduled")),
+        ..Default::default()
+    };
+    let action = Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(start)) });
+    let schedule = Schedule { spec: Some(ScheduleSpec::default()), action, ..Default::default() };
+    call!(
+        api,
+        create_schedule,
+        CreateScheduleRequest { schedule_id: "s".into(), schedule: Some(schedule), request_id: "s".into() }
+    )
+    .expect("created");
+}
+
+/// Schedules an activity whose id and task queue are `name`.
+fn schedule_activity(name: &str) -> Command {
+    let attributes = ScheduleActivityTaskCommandAttributes {
+        activity_id: name.into(),
+        activity_type: Some(ActivityType { name: "A".into() }),
+        task_queue: Some(queue(name)),
+        start_to_close_timeout: Some(HOUR),
+        ..Default::default()
+    };
+    Command {
+        command_type: CommandType::ScheduleActivityTask.into(),
+        attributes: Some(command::Attributes::ScheduleActivityTaskCommandAttributes(attributes)),
+        ..Default::default()
+    }
+}
+
+async fn poll_workflow_task(api: &Api, name: &str) -> anyhow::Result<Bytes> {
+    let task = call!(api, poll_workflow_task_queue, PollWorkflowTaskQueueRequest { task_queue: Some(queue(name)) })?;
+    Some(task.task_token).filter(|token| !token.is_empty()).context("no task")
+}
+
+async fn poll_activity(api: &Api, name: &str) -> anyhow::Result<Bytes> {
+    // A client that gave up on a poll could lose a task that takes an hour to time out.
+    let api = api.clone().with_timeouts(Duration::from_secs(30), RECOVERY_TIMEOUT);
+    let task = call!(api, poll_activity_task_queue, PollActivityTaskQueueRequest { task_queue: Some(queue(name)) })?;
+    Some(task.task_token).filter(|token| !token.is_empty()).context("no task")
+}
+
+async fn complete_activity(api: &Api, token: &Bytes) -> Result<(), Status> {
+    call!(api, respond_activity_task_completed, RespondActivityTaskCompletedRequest { task_token: token.clone() })
+        .map(drop)
+}
+
+async fn has_event(api: &Api, workflow_id: &str, wanted: EventType) -> bool {
+    api.history(workflow_id, "").await.expect("a history").iter().any(|event| event.event_type() == wanted)
+}
+
+fn queue(name: &str) -> TaskQueue {
+    TaskQueue { name: name.into(), ..Default::default() }
+}

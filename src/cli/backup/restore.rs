@@ -1,0 +1,226 @@
+//! `bristlecone backup restore`: fills an empty data directory from a backup, with no cluster running.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_proto::Feature;
+use bristlecone_storage::runtime::{Tasks, UnixNanos};
+use bristlecone_storage::state::{RocksOptions, RocksStore, StateStore};
+use bristlecone_storage::vfs::{RealVfs, Vfs};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+
+use super::source::{Source, byte_progress};
+use crate::backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
+use crate::cli::Outcome;
+use crate::cli::cluster::Output;
+use crate::cli::output::print_line;
+use crate::node::restore::{self, Occupant, Options, Share, Summary, Target, describe_data};
+
+/// Continuous backup leaves at most this much time between points.
+const POINT_INTERVAL: Duration = Duration::from_secs(10);
+const REPLICATION_FACTOR_DEFAULT: u8 = 3;
+/// With the buffers of the restore itself, this stays within a node's smallest memory limit.
+const MEMTABLE_BYTES: usize = 32 << 20;
+
+pub(super) const HELP: &str = "\
+Examples:
+  # Restore the newest point, and start a cluster of one node from it
+  bristlecone backup restore --from s3://bucket/backups --data-dir n1
+  bristlecone start --data-dir n1 --bootstrap
+  bristlecone cluster resume
+
+  # Restore the second of five first members to a point in time
+  bristlecone backup restore --from s3://bucket/backups --data-dir n2 --to 2026-03-14T09:26:00Z --member 2/5";
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    #[command(flatten)]
+    source: Source,
+    /// The empty directory to restore into.
+    #[arg(long, env = "BRISTLECONE_DATA_DIR", value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Restore the newest point at or before this time, such as 2026-03-14T09:26:00Z [default: the newest point].
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    to: Option<UnixNanos>,
+    /// Restore the point with this id, from `backup list`.
+    #[arg(long, value_name = "ID", conflicts_with = "to")]
+    point: Option<String>,
+    /// Restore only the shards of the I-th of N first members, counted from 1 [default: all shards].
+    #[arg(long, value_name = "I/N", value_parser = parse_member)]
+    member: Option<(usize, usize)>,
+    /// With --member: the --replication-factor that the nodes will be started with [default: 3].
+    #[arg(long, value_name = "R", requires = "member", value_parser = clap::value_parser!(u8).range(1..))]
+    replication_factor: Option<u8>,
+    /// Make a copy for testing, which rejects the original's task tokens and never uses an archive.
+    #[arg(long)]
+    clone: bool,
+    /// Succeed without doing anything if the directory already holds a node, or this restore.
+    #[arg(long)]
+    if_empty: bool,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Output,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let (vfs, tasks): (Arc<dyn Vfs>, _) = (Arc::new(RealVfs), Tasks::threaded());
+    let target = Target { vfs: &vfs, dir: &args.data_dir, tasks: &tasks };
+    // This comes before any request, so that a node can restart while the object store is unreachable.
+    if let Some(contents) = args.already_there(target).await? {
+        match args.output {
+            Output::Json => print_line(format_args!("{:#}", json!({ "restored": false, "contents": contents }))),
+            Output::Table => print_line(format_args!("nothing to do: {} holds {contents}", args.data_dir.display())),
+        }
+        return Ok(Outcome::Done);
+    }
+    target.require_vacant()?;
+    let repository = args.source.open().await?;
+    let plan = repository.open_point(&args.find_point(&repository).await?).await?;
+
+    let _lock = vfs.lock(&args.data_dir)?;
+    let options = args.options();
+    let (bar, progress) = byte_progress(Some(options.groups(&plan).into_iter().map(GroupPlan::stored_bytes).sum()))?;
+    let outcome = restore::restore(target, open_store, &repository, &plan, options, progress).await;
+    bar.finish_and_clear();
+    let summary = outcome.with_context(|| format!("cannot restore point {}", plan.name.id))?;
+    match args.output {
+        Output::Json => print_line(format_args!("{:#}", args.to_json(&plan, summary))),
+        Output::Table => print_line(args.report(&plan, summary)),
+    }
+    Ok(Outcome::Done)
+}
+
+impl Args {
+    fn options(&self) -> Options {
+        let replication_factor = self.replication_factor.unwrap_or(REPLICATION_FACTOR_DEFAULT).into();
+        let share = self.member.map(|(member, members)| Share { member, members, replication_factor });
+        Options { share, is_clone: self.clone }
+    }
+
+    /// Describes the contents of the directory, if `--if-empty` accepts them.
+    async fn already_there(&self, target: Target<'_>) -> anyhow::Result<Option<String>> {
+        let restore = match target.occupant()?.filter(|_| self.if_empty) {
+            None => return Ok(None),
+            Some(Occupant::Node(cluster_id)) => return Ok(Some(format!("a node of cluster {cluster_id}"))),
+            Some(Occupant::Restore(restore)) => restore,
+        };
+        let is_same_point = match (&self.point, self.to) {
+            (Some(id), _) => *id == restore.point_id,
+            (None, Some(_)) => self.find_point(&self.source.open().await?).await?.id == restore.point_id,
+            // It was the newest point when it was restored.
+            (None, None) => true,
+        };
+        Ok((is_same_point && restore.is_clone == self.clone).then(|| describe_data(Some(&restore))))
+    }
+
+    async fn find_point(&self, repository: &Repository) -> anyhow::Result<PointRef> {
+        let by_time = self.to.map_or(PointSelector::Latest, PointSelector::Time);
+        let point = repository.find_point(&self.point.clone().map_or(by_time, PointSelector::Id)).await?;
+        if let Some(gap) = self.gap(&point).filter(|gap| *gap > POINT_INTERVAL) {
+            ensure!(
+                repository.find_point(&PointSelector::Latest).await? != point,
+                "the backups end at {}, which is {} before --to. To restore that point, pass --point {} instead",
+                format_time(point.time),
+                format_gap(gap),
+                point.id
+            );
+        }
+        Ok(point)
+    }
+
+    /// Returns how long before `--to` the point was taken.
+    fn gap(&self, point: &PointRef) -> Option<Duration> {
+        u64::try_from(self.to?.saturating_sub(point.time)).ok().map(Duration::from_nanos)
+    }
+
+    fn to_json(&self, plan: &RestorePlan, summary: Summary) -> serde_json::Value {
+        json!({
+            "restored": true,
+            "cluster_id": plan.point.cluster_id,
+            "point": plan.name.id,
+            "time": format_time(plan.name.time),
+            "seconds_before_requested_time": self.gap(&plan.name).map(|gap| gap.as_secs_f64()),
+            "shards": plan.groups.len() - 1,
+            "shards_restored": self.options().groups(plan).len() - 1,
+            "namespaces": summary.namespaces,
+            "warnings": self.warnings(plan, summary),
+        })
+    }
+
+    fn report(&self, plan: &RestorePlan, summary: Summary) -> String {
+        let (point, dir) = (&plan.name, self.data_dir.display());
+        let gap = self.gap(point).map(|gap| format!(" ({} before --to)", format_gap(gap))).unwrap_or_default();
+        let mut lines = vec![
+            format!("restored point {} of cluster {} into {dir}", point.id, plan.point.cluster_id),
+            format!("time: {}{gap}", format_time(point.time)),
+            format!("shards: {} of {}", self.options().groups(plan).len() - 1, plan.groups.len() - 1),
+            format!("namespaces: {}", summary.namespaces),
+        ];
+        lines.extend(self.warnings(plan, summary).into_iter().map(|warning| format!("warning: {warning}")));
+        let start = match self.options().share {
+            Some(Share { members, replication_factor, .. }) => format!(
+                "Restore the other first members with --point {}, and start each of them:\n     bristlecone start \
+                 --data-dir {dir} --bootstrap-expect {members} --replication-factor {replication_factor} --join ADDRESSES",
+                point.id
+            ),
+            None => format!(
+                "Start the node, and join others to it with empty directories:\n     bristlecone start --data-dir {dir} \
+                 --bootstrap\n     Or restore --point {} on each first member, and start them with --bootstrap-expect.",
+                point.id
+            ),
+        };
+        let fence = match self.clone {
+            true => "Make sure that the clone's workers cannot affect real systems",
+            false => "Make sure that the old cluster is stopped for good",
+        };
+        lines.push(format!("\nNext:\n  1. {start}\n  2. {fence}, and end the hold:\n     bristlecone cluster resume"));
+        lines.join("\n")
+    }
+
+    fn warnings(&self, plan: &RestorePlan, summary: Summary) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some(gap) = self.gap(&plan.name).filter(|gap| *gap > POINT_INTERVAL) {
+            warnings
+                .push(format!("there is no point in the {} before --to, so those writes are lost", format_gap(gap)));
+        }
+        if plan.point.is_inconsistent {
+            warnings.push("the point was recovered from disks, so its shards may be from different moments".into());
+        }
+        if summary.api_keys > 0 {
+            warnings.push(format!(
+                "API keys that were revoked after the point are valid again; review the {} restored keys",
+                summary.api_keys
+            ));
+        }
+        let level = Feature::Restore.level();
+        if plan.point.feature_level < level {
+            warnings.push(format!("the feature level rises to {level}, which a restored cluster needs"));
+        }
+        warnings
+    }
+}
+
+fn open_store(dir: &Path) -> anyhow::Result<Arc<dyn StateStore>> {
+    let store = RocksStore::open(dir, RocksOptions { memtable_bytes: MEMTABLE_BYTES, ..RocksOptions::small() });
+    Ok(Arc::new(store.with_context(|| format!("cannot open {}", dir.display()))?))
+}
+
+/// Formats a duration to the millisecond, such as `2h 5m 3s 20ms`.
+fn format_gap(gap: Duration) -> String {
+    format!("{:#}", SignedDuration::from_millis(i64::try_from(gap.as_millis()).unwrap_or(i64::MAX)))
+}
+
+fn parse_time(text: &str) -> Result<UnixNanos, String> {
+    let time = text.parse::<Timestamp>().ok().and_then(|time| UnixNanos::try_from(time.as_nanosecond()).ok());
+    time.ok_or_else(|| "expected a time with a zone offset, such as 2026-03-14T09:26:00Z".to_string())
+}
+
+fn parse_member(text: &str) -> Result<(usize, usize), String> {
+    let numbers =
+        text.split_once('/').and_then(|(member, members)| Some((member.parse().ok()?, members.parse().ok()?)));
+    let valid = numbers.filter(|(member, members)| (1..=*members).contains(member));
+    valid.ok_or_else(|| "expected I/N with I from 1 to N, such as 2/3".to_string())
+}

@@ -1,0 +1,209 @@
+//! Removes from restored rows what was true only of the cluster that was backed up.
+
+use std::ops::{ControlFlow, Range};
+
+use anyhow::{Context, bail, ensure};
+use bristlecone_proto::record::{ApiKey, Cluster, Head, Namespace, Restore, RestoredData, Task};
+use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, TaskQueueKind};
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_storage::state::keys::{self, Key, META_SLOT, RunRow, Slot};
+use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, StateStore};
+use bytes::Bytes;
+use prost::Message;
+
+/// The changes of a scan are written whenever they reach this size.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// What the restored metadata holds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Namespaces that are not deleted.
+    pub namespaces: usize,
+    /// API keys that had not been revoked at the point.
+    pub api_keys: usize,
+}
+
+/// Keeps what users have configured, and deletes the source's members, placement, credentials and backup settings.
+///
+/// The cluster record loses its id, which marks the metadata as not yet initialized. It is held from the start, so a
+/// node that has not applied the initial metadata yet runs no workflows either.
+///
+/// # Errors
+/// Storage failed, or a row is not valid metadata.
+pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyhow::Result<Summary> {
+    let restore = restored.restore.clone().unwrap_or_default();
+    let (mut summary, mut has_cluster) = (Summary::default(), false);
+    each_row(store, keys::one_slot(META_SLOT), |key, value, changes| {
+        let (_, row) = Key::parse(key).context("metadata row")?;
+        match &row {
+            Key::Cluster => {
+                has_cluster = true;
+                changes.put_row(
+                    META_SLOT,
+                    &row,
+                    &new_cluster(Cluster::decode(value)?, &restore, restored.feature_level),
+                );
+            }
+            Key::Namespace { .. } => {
+                let namespace = Namespace::decode(value)?;
+                summary.namespaces += usize::from(namespace.deleted.is_none());
+                if restore.is_clone {
+                    changes.put_row(META_SLOT, &row, &without_archive(namespace));
+                }
+            }
+            Key::ApiKey { .. } => summary.api_keys += usize::from(ApiKey::decode(value)?.revoked.is_none()),
+            Key::NamespaceName { .. } | Key::NexusEndpoint { .. } | Key::QueueConfig { .. } => {}
+            Key::Member { .. }
+            | Key::Shard { .. }
+            | Key::NodeRequest { .. }
+            | Key::PeerCredentials
+            | Key::Backup
+            | Key::BackupChunk { .. } => changes.delete(key),
+            _ => bail!("unexpected kind of row in the metadata"),
+        }
+        Ok(())
+    })?;
+    ensure!(has_cluster, "the metadata has no cluster record");
+    Ok(summary)
+}
+
+/// Moves all runs to their normal task queues. The worker of a sticky queue may have cached events from after the
+/// point, and would be sent only the events that it seems to lack.
+///
+/// # Errors
+/// Storage failed. A row that cannot be decoded is left as it is, for the shard to quarantine its workflow.
+pub(super) fn leave_sticky_queues(store: &dyn StateStore, slots: Range<Slot>) -> anyhow::Result<()> {
+    for slot in slots {
+        // The tasks come first, because only their heads know the name of the normal queue.
+        each_row(store, keys::tasks(slot), |key, value, changes| move_task(store, key, value, changes))?;
+        each_row(store, keys::runs(slot), |key, value, changes| {
+            if let Ok((_, row @ Key::Run { row: RunRow::Head, .. })) = Key::parse(key)
+                && let Ok(mut head) = Head::decode(value)
+                && head.sticky.take().is_some()
+            {
+                if let Some(queue) = normal_queue_of_waiting_task(&head)
+                    && let Some(task) = &mut head.workflow_task
+                {
+                    task.queue = Some(queue);
+                }
+                changes.put_row(slot, &row, &head);
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Calls `visit` with the key and value of each row in `range`, and writes the changes that it adds to the batch. It
+/// may or may not be called for rows that it has added itself.
+///
+/// # Errors
+/// Storage failed, or `visit` did.
+pub(super) fn each_row(
+    store: &dyn StateStore,
+    mut range: KeyRange,
+    mut visit: impl FnMut(&[u8], &[u8], &mut BatchBuilder) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    loop {
+        let (mut changes, mut next, mut outcome) = (BatchBuilder::new(), None, Ok(()));
+        store.scan(&range, Direction::Forward, &mut |key, value| {
+            if changes.bytes_len() >= BATCH_BYTES {
+                next = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+            outcome = visit(key, value, &mut changes);
+            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        outcome?;
+        if !changes.is_empty() {
+            store.write(&[changes.finish()?])?;
+        }
+        let Some(next) = next else { return Ok(()) };
+        range.start = next;
+    }
+}
+
+fn new_cluster(source: Cluster, restore: &Restore, feature_level: u32) -> Cluster {
+    // Workflows must not go back to request ids that an earlier restore has retired.
+    let request_id_version = source.restore.map_or(0, |earlier| earlier.request_id_version);
+    Cluster {
+        name: source.name,
+        next_group_id: source.next_group_id,
+        token_key: if restore.is_clone { Bytes::new() } else { source.token_key },
+        feature_level: feature_level.max(source.feature_level),
+        restore: Some(Restore { request_id_version, ..restore.clone() }),
+        ..Cluster::default()
+    }
+}
+
+fn without_archive(namespace: Namespace) -> Namespace {
+    Namespace {
+        history_archival_state: ArchivalState::Disabled.into(),
+        history_archival_uri: String::new(),
+        visibility_archival_state: ArchivalState::Disabled.into(),
+        visibility_archival_uri: String::new(),
+        ..namespace
+    }
+}
+
+/// Moves a backlog row to the normal queue of its run, if it is in a sticky queue.
+fn move_task(store: &dyn StateStore, key: &[u8], value: &[u8], changes: &mut BatchBuilder) -> anyhow::Result<()> {
+    let Some(task) = Task::decode(value).ok().filter(|task| task.sticky) else { return Ok(()) };
+    let Ok((slot, Key::Task { namespace, kind, version, priority, scheduled, run, event, .. })) = Key::parse(key)
+    else {
+        return Ok(());
+    };
+    let head = store.get(&Key::Run { run: run.clone(), row: RunRow::Head }.encode(slot))?;
+    let head = head.and_then(|head| Head::decode(head).ok()).filter(|head| head.sticky.is_some());
+    if let Some(normal) = head.as_ref().and_then(normal_queue_of_waiting_task) {
+        let moved = Key::Task { namespace, kind, queue: normal.name.into(), version, priority, scheduled, run, event };
+        changes.delete(key);
+        changes.put_row(slot, &moved, &Task { sticky: false, ..task });
+    }
+    Ok(())
+}
+
+/// Returns the run's normal queue if its workflow task is waiting in a sticky queue.
+fn normal_queue_of_waiting_task(head: &Head) -> Option<TaskQueue> {
+    let task = head.workflow_task.as_ref().filter(|task| task.started_event_id == 0)?;
+    let sticky = task.queue.as_ref().filter(|queue| queue.kind() == TaskQueueKind::Sticky)?;
+    Some(TaskQueue { name: sticky.normal_name.clone(), kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::record::{Sticky, WorkflowTask};
+    use bristlecone_storage::state::keys::Id;
+    use bristlecone_storage::state::{Limit, Read, RocksOptions, RocksStore};
+
+    use super::*;
+
+    /// Returns a store with one run whose workflow task waits in `queue`.
+    fn store_with(queue: TaskQueue) -> RocksStore {
+        let is_sticky = queue.kind() == TaskQueueKind::Sticky;
+        let (namespace, run, name, version) = (Id::new("n"), Id::new("r"), queue.name.clone().into(), "".into());
+        let task = Key::Task { namespace, kind: 1, queue: name, version, priority: 3, scheduled: 9, run, event: 5 };
+        let head = Head {
+            sticky: is_sticky.then(|| Sticky { queue: queue.name.clone(), ..Sticky::default() }),
+            workflow_task: Some(WorkflowTask { queue: Some(queue), ..WorkflowTask::default() }),
+            ..Head::default()
+        };
+        let mut rows = BatchBuilder::new();
+        rows.put_row(7, &Key::run("r", RunRow::Head), &head);
+        rows.put_row(7, &task, &Task { workflow_id: "w".into(), sticky: is_sticky, ..Task::default() });
+        let store = RocksStore::in_memory(RocksOptions::small()).expect("a store");
+        store.write(&[rows.finish().expect("small")]).expect("written");
+        store
+    }
+
+    #[test]
+    fn a_task_in_a_sticky_queue_moves_to_the_normal_queue() {
+        let normal = TaskQueue { name: "q".into(), kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() };
+        let sticky = TaskQueue { name: "s".into(), kind: TaskQueueKind::Sticky.into(), normal_name: "q".into() };
+        let (moved, expected) = (store_with(sticky), store_with(normal));
+        leave_sticky_queues(&moved, 7..8).expect("rewritten");
+        let all = Limit { rows: 9, bytes: usize::MAX };
+        let rows = |store: &RocksStore| store.page(&KeyRange::all(), Direction::Forward, all).expect("readable");
+        assert_eq!(rows(&moved), rows(&expected));
+    }
+}
