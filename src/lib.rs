@@ -30,6 +30,7 @@
 //! | [`grpc`] | The gRPC server |
 //! | [`jobs`] | Batch operations and namespace deletion |
 //! | [`node`] | Startup, reconciliation, metrics and shutdown |
+//! | [`recovery`] | Turns the disks that survive a lost quorum into a backup |
 //! | [`server`] | The settings and the life cycle of a node, for the CLI and for applications that embed one |
 //! | [`mod@bench`] | The load generator |
 //! | [`cli`] | The command line |
@@ -60,6 +61,7 @@ pub mod node;
 pub mod process;
 pub mod query;
 pub mod rate_limit;
+pub mod recovery;
 pub mod routing;
 pub mod server;
 pub mod shard;

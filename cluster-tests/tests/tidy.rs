@@ -73,6 +73,7 @@ const LAYERS: &[&str] = &[
     "grpc",
     "jobs",
     "node",
+    "recovery",
     "server",
     "bench",
     "cli",

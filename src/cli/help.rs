@@ -154,6 +154,17 @@ Examples:
   bristlecone cluster remove n3
   bristlecone start --data-dir n3-new --listen 127.0.0.1:7433 --join 127.0.0.1:7234";
 
+pub(super) const CLUSTER_RECOVER: &str = "\
+Examples:
+  # See what one surviving disk of three holds
+  bristlecone cluster recover --data-dir n1
+
+  # Start a new cluster from it
+  bristlecone cluster recover --data-dir n1 --to recovered --confirm
+  bristlecone backup restore --from file://$PWD/recovered --data-dir n1-new
+  bristlecone start --data-dir n1-new --bootstrap
+  bristlecone cluster resume";
+
 pub(super) const CLUSTER_UPGRADE_STATUS: &str = "\
 Columns:
   MIN, MAX  The feature levels that the node supports, or last reported if it does not respond

@@ -92,6 +92,11 @@ impl DataDir {
         Ok(Self { vfs, dir: dir.to_path_buf() })
     }
 
+    /// Refers to a directory without creating or syncing it.
+    pub fn existing(vfs: Arc<dyn Vfs>, dir: &Path) -> Self {
+        Self { vfs, dir: dir.to_path_buf() }
+    }
+
     /// Returns the directory of the Raft log.
     pub fn log(&self) -> PathBuf {
         self.dir.join("log")

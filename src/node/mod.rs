@@ -48,6 +48,7 @@ use tonic::service::Routes;
 
 pub use config::{NodeConfig, Role};
 pub use env::{Env, SystemEntropy, Tuning};
+pub(crate) use identity::DataDir;
 pub use peer_tls::{PeerCertificates, PeerTlsOptions};
 pub use resources::Resources;
 

@@ -14,6 +14,7 @@ mod connections;
 mod copies;
 mod corruption;
 mod data_directory;
+mod disasters;
 mod discovery;
 mod dns;
 mod durability;

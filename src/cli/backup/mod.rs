@@ -7,6 +7,7 @@ mod restore;
 mod source;
 mod verify;
 
+pub(super) use self::source::byte_progress;
 use super::Outcome;
 
 #[derive(Debug, clap::Subcommand)]

@@ -56,7 +56,8 @@ pub(super) fn notes(view: &ClusterView) -> Vec<String> {
     let mut notes = vec![if view.quorum_lost {
         format!(
             "Start the missing nodes with their original data and addresses, or with --join if all addresses have \
-             changed. If they are running like that, {} is cut off from them: ask another node.",
+             changed. If they are running like that, {} is cut off from them: ask another node. If their disks are \
+             lost, see docs/disaster-recovery.md.",
             view.node_label(view.answered_by)
         )
     } else {

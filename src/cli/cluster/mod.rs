@@ -8,6 +8,7 @@ mod join;
 mod leave;
 mod members;
 mod quarantined;
+mod recover;
 mod release;
 mod remove;
 mod resume;
@@ -65,6 +66,12 @@ pub(super) enum Command {
     ///
     /// Stop the cluster that was backed up first. Otherwise both run the same workflows.
     Resume(resume::Args),
+    /// Rebuild a cluster that has lost its quorum for good, from the disks that survive. Needs no running cluster.
+    ///
+    /// Reads the data directories of stopped nodes without changing them, and reports what may be lost. With --confirm,
+    /// it writes a backup, from which `backup restore` makes a new cluster. See docs/disaster-recovery.md.
+    #[command(after_help = help::CLUSTER_RECOVER)]
+    Recover(recover::Args),
     /// Show or finalize a rolling upgrade.
     #[command(subcommand)]
     Upgrade(upgrade::Command),
@@ -96,6 +103,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Leave(args) => leave::run(args).await,
             Command::Remove(args) => remove::run(args).await,
             Command::Resume(args) => resume::run(args).await,
+            Command::Recover(args) => recover::run(args).await,
             Command::Upgrade(command) => upgrade::run(command).await,
             Command::Token(command) => token::run(command).await,
             Command::Ca(command) => ca::run(command).await,

@@ -43,10 +43,10 @@ fn rejection(node_id: u64, needing: &[u64], survey: &Survey) -> String {
     let advice = if survey.responds(node_id) {
         "Start the nodes that are down, or use `cluster leave`, which moves the replicas first"
     } else if needing.contains(&META_GROUP) {
-        "Start the nodes that are down"
+        "Start the nodes that are down. If they are permanently lost, see docs/disaster-recovery.md"
     } else {
         "Start the nodes that are down. If they are permanently lost, `cluster remove --accept-data-loss` abandons \
-         these shards"
+         these shards, and `cluster recover` saves what the other nodes have of them (see docs/disaster-recovery.md)"
     };
     format!(
         "removing node {node_id} would leave {groups} without a quorum (other nodes that respond: {others:?}). {advice}"

@@ -14,7 +14,6 @@
 //! | `identity` is written | rows that the node may not need | any start deletes those, and then `restored` |
 
 pub(super) mod first_start;
-mod inconsistent;
 mod rewrite;
 
 use std::ops::Range;
@@ -110,7 +109,7 @@ pub async fn restore(
     }
 
     let loader = Loader { repository, store: &store, tasks: target.tasks, staging: &staging, progress };
-    let loads: Vec<_> = options.groups(plan).into_iter().map(|group| loader.restore_group(plan, group)).collect();
+    let loads: Vec<_> = options.groups(plan).into_iter().map(|group| loader.restore_group(group)).collect();
     stream::iter(loads).buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await?;
     let description = restored.clone();
     let summary = loader.write(move |store| {
@@ -224,18 +223,13 @@ struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    async fn restore_group(&self, plan: &RestorePlan, group: &GroupPlan) -> anyhow::Result<()> {
+    async fn restore_group(&self, group: &GroupPlan) -> anyhow::Result<()> {
         self.copy_rows(group).await?;
         if group.group_id() == META_GROUP {
             return Ok(());
         }
         let slots = slots_of(&group.target.extent.unwrap_or_default())?;
-        let (is_inconsistent, time) = (plan.point.is_inconsistent, plan.name.time);
-        self.write(move |store| {
-            rewrite::leave_sticky_queues(store, slots.clone())?;
-            if is_inconsistent { inconsistent::reconcile(store, slots, time) } else { Ok(()) }
-        })
-        .await
+        self.write(move |store| rewrite::leave_sticky_queues(store, slots)).await
     }
 
     async fn copy_rows(&self, group: &GroupPlan) -> anyhow::Result<()> {

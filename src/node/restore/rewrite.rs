@@ -99,7 +99,7 @@ pub(super) fn leave_sticky_queues(store: &dyn StateStore, slots: Range<Slot>) ->
 ///
 /// # Errors
 /// Storage failed, or `visit` did.
-pub(super) fn each_row(
+fn each_row(
     store: &dyn StateStore,
     mut range: KeyRange,
     mut visit: impl FnMut(&[u8], &[u8], &mut BatchBuilder) -> anyhow::Result<()>,

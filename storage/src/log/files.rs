@@ -82,23 +82,28 @@ impl Files {
     /// foreign ones. Syncs the directory, because a previous process may have crashed before doing so.
     pub(super) fn open(vfs: Arc<dyn Vfs>, dir: PathBuf) -> io::Result<(Self, Vec<Arc<SegmentFile>>)> {
         vfs.create_dir_all(&dir)?;
-        let mut found = Vec::new();
-        let (mut next_name, mut bytes) = (1, 0);
         for name in vfs.list(&dir)? {
-            let path = dir.join(&name);
-            match parse_name(&name) {
-                Some((number, SEGMENT_EXTENSION)) => {
-                    next_name = next_name.max(number.saturating_add(1));
-                    let file = vfs.open(&path, Open::Existing)?;
-                    let whole = file.len()? / SECTOR as u64 * SECTOR as u64;
-                    bytes += whole;
-                    found.push(Arc::new(SegmentFile { path, file, bytes: whole }));
-                }
-                Some((_, TEMP_EXTENSION)) => vfs.remove(&path)?,
-                _ => {}
+            if matches!(parse_name(&name), Some((_, TEMP_EXTENSION))) {
+                vfs.remove(&dir.join(name))?;
             }
         }
         vfs.sync_dir(&dir)?;
+        Self::find(vfs, dir, Open::Existing)
+    }
+
+    /// Opens all segment files in `dir` as `how` says, and changes nothing.
+    pub(super) fn find(vfs: Arc<dyn Vfs>, dir: PathBuf, how: Open) -> io::Result<(Self, Vec<Arc<SegmentFile>>)> {
+        let mut found = Vec::new();
+        let (mut next_name, mut bytes) = (1, 0);
+        for name in vfs.list(&dir)? {
+            let Some((number, SEGMENT_EXTENSION)) = parse_name(&name) else { continue };
+            next_name = next_name.max(number.saturating_add(1));
+            let path = dir.join(&name);
+            let file = vfs.open(&path, how)?;
+            let whole = file.len()? / SECTOR as u64 * SECTOR as u64;
+            bytes += whole;
+            found.push(Arc::new(SegmentFile { path, file, bytes: whole }));
+        }
         let spares = Mutex::new(Spares { files: Vec::new(), next_name });
         Ok((Self { vfs, dir, spares, bytes: AtomicU64::new(bytes) }, found))
     }

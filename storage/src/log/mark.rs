@@ -113,10 +113,10 @@ impl Position {
 }
 
 /// Reads the mark. Returns `None` if the file is missing and not `required`, or if the operator requested a rebuild.
-pub(super) fn read(vfs: &dyn Vfs, path: &Path, required: bool) -> Result<Option<Position>, LogError> {
+pub(super) fn read(vfs: &dyn Vfs, path: &Path, how: Open, required: bool) -> Result<Option<Position>, LogError> {
     let corrupt = |what: String| LogError::from(Corruption { file: path.to_owned(), offset: 0, what });
     let unreadable = |error: io::Error| corrupt(format!("the high-water mark cannot be read: {error}"));
-    let file = match vfs.open(path, Open::Existing) {
+    let file = match vfs.open(path, how) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound && !required => return Ok(None),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(unreadable(error)),

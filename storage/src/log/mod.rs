@@ -50,6 +50,7 @@ mod index;
 mod mark;
 mod options;
 mod read;
+mod reader;
 mod record;
 mod recover;
 mod replay;
@@ -76,6 +77,7 @@ pub use error::{Corruption, LogError};
 pub use files::is_log_file;
 pub use mark::mark_path;
 pub use options::LogOptions;
+pub use reader::LogReader;
 
 use self::files::Files;
 use self::mark::Mark;
@@ -83,7 +85,7 @@ use self::recover::Recovered;
 use self::shared::Shared;
 use self::state::{Phase, State};
 use crate::runtime::{Entropy, Tasks};
-use crate::vfs::Vfs;
+use crate::vfs::{Open, Vfs};
 
 /// A callback that is called once, when its operation is durable or has failed.
 pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
@@ -207,7 +209,7 @@ impl Log {
                 let open_error = |error: std::io::Error| failed(&dir, error);
                 let (files, found) = Files::open(Arc::clone(&vfs), dir.clone()).map_err(open_error)?;
                 let path = mark_path(&dir);
-                let marked = mark::read(&*vfs, &path, expect == Expect::LogAndMark)?;
+                let marked = mark::read(&*vfs, &path, Open::Existing, expect == Expect::LogAndMark)?;
                 let Recovered { state, position } =
                     recover::recover(&files, found, marked.as_ref(), expect, options.bounded())?;
                 let mark = Mark::store(&*vfs, path.clone(), &position, marked.is_some());

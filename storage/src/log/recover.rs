@@ -93,13 +93,10 @@ pub(super) fn recover(
         rewrite_last_batch(last).map_err(|error| open_error(&last.scan.file, &error))?;
         (position.batch, position.hash_chain) = (state.synced, last.scan.hash_chain().unwrap_or(0));
         let live = claims.split_off(&last.first_live);
-        for (number, claim) in live {
-            position.enter(number, &claim.file);
-            state.segments.insert(number, claim.file.bytes, Some(claim.file));
+        for (number, claim) in &live {
+            position.enter(*number, &claim.file);
         }
-        for group in state.groups.values() {
-            group.index.iter().for_each(|(_, location)| state.segments.add(location));
-        }
+        attach(&mut state, live);
     }
     if let Some(torn) = torn {
         wipe(&torn.file).map_err(|error| open_error(&torn.file, &error))?;
@@ -110,6 +107,34 @@ pub(super) fn recover(
         files.add_spare(spare);
     }
     Ok(Recovered { state, position })
+}
+
+/// Reads the log from `found` without writing. Also returns why the log may have lost its tail, if `mark` or a spare
+/// file shows that.
+pub(super) fn inspect(
+    files: &Files,
+    found: Vec<Arc<SegmentFile>>,
+    mark: Option<&Position>,
+) -> Result<(State, Option<Corruption>), Corruption> {
+    let (mut claims, spares) = classify_files(found)?;
+    let (last, _) = last_segment(&mut claims)?;
+    let last = last.ok_or_else(|| corruption_in(files, None, 0, "all segments are missing".to_owned()))?;
+    let lost_tail = mark
+        .map_or(Ok(()), |mark| check_mark(mark, Some(&last), &claims, files))
+        .and_then(|()| spares.iter().try_for_each(|spare| check_spare(spare, last.scan.next_number())));
+    let mut state = read(&claims, &last, LogOptions::default(), files, mark)?;
+    attach(&mut state, claims.split_off(&last.first_live));
+    Ok((state, lost_tail.err()))
+}
+
+/// Gives a replayed state the files of its live segments.
+fn attach(state: &mut State, live: Claims) {
+    for (number, claim) in live {
+        state.segments.insert(number, claim.file.bytes, Some(claim.file));
+    }
+    for group in state.groups.values() {
+        group.index.iter().for_each(|(_, location)| state.segments.add(location));
+    }
 }
 
 /// Checks that the log contains every batch that the high-water mark records as synced.

@@ -40,7 +40,7 @@ pub const SECTOR: usize = 512;
 /// Paths refer to files unless a method says otherwise. Errors use the same kinds as `std::fs`, such as `NotFound`,
 /// `AlreadyExists` and `StorageFull`, and any method may fail with an I/O error. Errors from [`RealVfs`] name the path.
 pub trait Vfs: Debug + Send + Sync + 'static {
-    /// Opens a file for reading and writing.
+    /// Opens a file for reading and, except with [`Open::ReadOnly`], for writing.
     ///
     /// # Errors
     /// `NotFound` or `AlreadyExists` if the file does not meet the requirement of `how`, or `StorageFull`.
@@ -105,6 +105,15 @@ pub trait Vfs: Debug + Send + Sync + 'static {
     /// # Errors
     /// `WouldBlock` if this or another process already holds the lock.
     fn lock(&self, dir: &Path) -> io::Result<Box<dyn DirLock>>;
+
+    /// Like [`Vfs::lock`], but changes nothing, so it works on a read-only file system. Returns `None` if the directory
+    /// has no lock file, in which case no process uses it.
+    ///
+    /// # Errors
+    /// As for [`Vfs::lock`].
+    fn lock_read_only(&self, dir: &Path) -> io::Result<Option<Box<dyn DirLock>>> {
+        self.lock(dir).map(Some)
+    }
 }
 
 /// An open file. All offsets and lengths are in bytes.
@@ -181,6 +190,8 @@ pub trait DirLock: Debug + Send + Sync {}
 pub enum Open {
     /// The file must exist.
     Existing,
+    /// The file must exist, and will not be written. This works on a read-only file system.
+    ReadOnly,
     /// The file is created if it does not exist.
     Create,
     /// The file is created and must not already exist.
@@ -247,7 +258,7 @@ pub fn create_temporary(
 /// Fails if the file cannot be opened or read. The error names the file.
 pub fn read_head(vfs: &dyn Vfs, path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; bytes_max];
-    let read = vfs.open(path, Open::Existing)?.read_at(&mut bytes, 0).map_err(failed("read", path))?;
+    let read = vfs.open(path, Open::ReadOnly)?.read_at(&mut bytes, 0).map_err(failed("read", path))?;
     bytes.truncate(read);
     Ok(bytes)
 }

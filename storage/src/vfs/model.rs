@@ -285,8 +285,8 @@ impl Vfs for ModelVfs {
             (Some(_), Open::CreateNew | Open::CreatePrivate) => {
                 return Err(Error::new(ErrorKind::AlreadyExists, path.display().to_string()));
             }
-            (Some(file), Open::Existing | Open::Create) => file,
-            (None, Open::Existing) => return Err(not_found(path)),
+            (Some(file), Open::Existing | Open::ReadOnly | Open::Create) => file,
+            (None, Open::Existing | Open::ReadOnly) => return Err(not_found(path)),
             (None, Open::Create | Open::CreateNew | Open::CreatePrivate) => {
                 disk.change("create", path)?;
                 let file = disk.next_file;

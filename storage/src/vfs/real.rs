@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 
 use super::{DirLock, FileType, Open, Space, Vfs, VfsFile, failed};
@@ -25,6 +25,7 @@ impl Vfs for RealVfs {
         options.read(true).write(true);
         match how {
             Open::Existing => {}
+            Open::ReadOnly => options = read_only(),
             Open::Create => {
                 options.create(true).truncate(false);
             }
@@ -122,18 +123,39 @@ impl Vfs for RealVfs {
         let is_new = self.file_type(&path)?.is_none();
         let file = open_regular(OpenOptions::new().read(true).write(true).create(is_new).truncate(false), &path);
         let file = file.map_err(failed("open", &path))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Box::new(RealLock { _file: file })),
-            Err(TryLockError::WouldBlock) => {
-                Err(io::Error::new(io::ErrorKind::WouldBlock, format!("another process uses {}", dir.display())))
-            }
-            Err(TryLockError::Error(error)) => Err(failed("lock", &path)(error)),
+        locked(file.try_lock(), file, dir)
+    }
+
+    fn lock_read_only(&self, dir: &Path) -> io::Result<Option<Box<dyn DirLock>>> {
+        let path = dir.join(LOCK_FILE);
+        match open_regular(&read_only(), &path) {
+            // NFS grants an exclusive lock only to a writer. A shared lock also excludes a node.
+            Ok(file) => locked(file.try_lock_shared(), file, dir).map(Some),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed("open", &path)(error)),
         }
     }
 }
 
-/// Opens a file and fails unless it is a regular file. `options` must request both read and write access, so that
-/// opening a named pipe does not block.
+/// Turns the outcome of locking `file`, the lock file of `dir`, into a guard.
+fn locked(outcome: Result<(), TryLockError>, file: File, dir: &Path) -> io::Result<Box<dyn DirLock>> {
+    match outcome {
+        Ok(()) => Ok(Box::new(RealLock { _file: file })),
+        Err(TryLockError::WouldBlock) => {
+            Err(io::Error::new(io::ErrorKind::WouldBlock, format!("another process uses {}", dir.display())))
+        }
+        Err(TryLockError::Error(error)) => Err(failed("lock", &dir.join(LOCK_FILE))(error)),
+    }
+}
+
+fn read_only() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed());
+    options
+}
+
+/// Opens a file and fails unless it is a regular file. `options` must request both read and write access, or be
+/// non-blocking, so that opening a named pipe does not block.
 fn open_regular(options: &OpenOptions, path: &Path) -> io::Result<File> {
     let file = options.open(path)?;
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }

@@ -153,7 +153,7 @@ fn mark_is_synced_in_the_background() {
         let after_power_cut = |seed| -> Position {
             let cut = vfs.fork(seed);
             cut.crash();
-            mark::read(&cut, &mark_path(&dir()), true).unwrap().unwrap()
+            mark::read(&cut, &mark_path(&dir()), Open::Existing, true).unwrap().unwrap()
         };
         // The first round may be covered by the sync that a new segment causes.
         for round in 1..=2 {
@@ -196,6 +196,6 @@ fn operator_can_rebuild_a_lost_mark() {
         assert!(recovers_or_fails(&vfs, Expect::LogAndMark, &path, &contents, "removed").await);
         vfs.open(&path, Open::CreateNew).unwrap().write_at(b"rebuild\n", 0).unwrap();
         assert!(!recovers_or_fails(&vfs, Expect::LogAndMark, &path, &contents, "rebuilt").await);
-        assert!(mark::read(&vfs, &path, true).unwrap().is_some());
+        assert!(mark::read(&vfs, &path, Open::Existing, true).unwrap().is_some());
     });
 }

@@ -1,0 +1,142 @@
+//! Disaster recovery, by running the commands in docs/disaster-recovery.md.
+
+mod drill;
+mod lost_quorum;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::{Command, Output};
+
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::node::server_binary;
+use bristlecone_cluster_tests::{Cluster, Node, until};
+
+use crate::{assert_success, stdout};
+
+const PAGE: &str = include_str!("../../../docs/disaster-recovery.md");
+/// The sections that have commands. A test runs all commands of each.
+const SECTIONS: [&str; 6] =
+    ["One disk is lost", "The quorum is lost", "Restore a backup", "Check the result", "Resume", "Rehearse"];
+
+/// A shell block of the runbook.
+#[derive(Debug, Default)]
+struct Step {
+    script: String,
+    /// The output that the runbook shows for it.
+    shown: Vec<&'static str>,
+}
+
+/// The shell of an operator who follows the runbook.
+struct Operator {
+    variables: BTreeMap<String, OsString>,
+}
+
+#[test]
+fn every_section_with_commands_is_tested() {
+    let titles = PAGE.lines().filter_map(|line| line.strip_prefix("## "));
+    assert_eq!(titles.filter(|title| !steps(title).is_empty()).collect::<Vec<_>>(), SECTIONS);
+}
+
+/// Returns the steps of a section. Fails unless the caller expects all of them.
+fn section<const N: usize>(title: &str) -> [Step; N] {
+    assert!(SECTIONS.contains(&title));
+    steps(title).try_into().unwrap_or_else(|steps| panic!("the test does not run all of {steps:#?}"))
+}
+
+fn steps(title: &str) -> Vec<Step> {
+    let text = PAGE.split("\n## ").find(|text| text.lines().next() == Some(title)).expect("the section exists");
+    let mut steps: Vec<Step> = Vec::new();
+    for block in text.split("```").skip(1).step_by(2) {
+        let mut lines: VecDeque<&str> = block.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+        match lines.pop_front() {
+            Some("sh") => steps.push(Step { script: Vec::from(lines).join("\n"), ..Step::default() }),
+            _ => steps.last_mut().expect("output follows a command").shown = lines.into(),
+        }
+    }
+    steps
+}
+
+impl Operator {
+    /// Sets the variables that follow from the cluster's addresses. `bristlecone` is the binary under test.
+    fn new(cluster: &mut Cluster) -> Self {
+        let programs = scratch(cluster, "bin");
+        std::fs::create_dir_all(&programs).expect("writable");
+        let binary = server_binary().canonicalize().expect("the binary exists");
+        std::os::unix::fs::symlink(binary, programs.join("bristlecone")).expect("writable");
+        let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
+        let seeds: Vec<String> = (1..=3).map(|number| cluster.node(number).location.internal.clone()).collect();
+        let mut operator = Self { variables: BTreeMap::new() };
+        operator.set("PATH", path).set("SEEDS", seeds.join(",")).set("TEMPORAL_ADDRESS", cluster.address(1));
+        operator
+    }
+
+    fn set(&mut self, name: &str, value: impl Into<OsString>) -> &mut Self {
+        self.variables.insert(name.into(), value.into());
+        self
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let mut command = Command::new("bash");
+        command.args(["-euc", script]).env_clear().envs(&self.variables);
+        command
+    }
+
+    fn output(&self, script: &str) -> Output {
+        self.shell(script).output().expect("bash runs")
+    }
+
+    /// Runs a step that needs no cluster, and returns its output.
+    #[track_caller]
+    fn run(&self, step: &Step) -> String {
+        let output = assert_success(&self.output(&step.script));
+        step.assert_shown(&output);
+        output
+    }
+
+    /// Repeats a step that calls the cluster until it succeeds.
+    async fn repeat(&self, step: &Step) {
+        let output = until(&step.script, RECOVERY_TIMEOUT, || async {
+            let output = self.output(&step.script);
+            if output.status.success() { Ok(stdout(&output)) } else { Err(output) }
+        });
+        step.assert_shown(&output.await);
+    }
+
+    /// Runs a step that starts a node. The node's usual flags come from the environment.
+    fn start(&self, step: &Step, node: &mut Node) {
+        let mut command = self.shell(&format!("exec {}", step.script));
+        command.env("BRISTLECONE_NODE_NAME", &node.name).env("BRISTLECONE_LISTEN", &node.location.api);
+        command.env("BRISTLECONE_INTERNAL_LISTEN", &node.location.internal);
+        node.set_data_dir(self.variables["NEW"].clone().into());
+        node.start_command(command, |_| {}).expect("bash runs");
+    }
+
+    async fn check_the_result(&self) {
+        for step in section::<2>("Check the result") {
+            self.repeat(&step).await;
+        }
+    }
+
+    async fn resume(&self) {
+        for step in section::<2>("Resume") {
+            self.repeat(&step).await;
+        }
+    }
+}
+
+impl Step {
+    /// Asserts that `output` has the lines that the runbook shows, apart from spacing and from lines with times.
+    #[track_caller]
+    fn assert_shown(&self, output: &str) {
+        let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        for line in self.shown.iter().filter(|line| !line.contains("2026-")) {
+            assert!(words(output).contains(&words(line)), "`{}` does not print {line:?}:\n{output}", self.script);
+        }
+    }
+}
+
+/// Returns a path that is removed with the cluster.
+fn scratch(cluster: &mut Cluster, name: &str) -> PathBuf {
+    cluster.node(1).dir.with_file_name(name)
+}
