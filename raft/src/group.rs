@@ -1,6 +1,6 @@
 //! This node's replica of one Raft group: epochs, proposals, read barriers and status.
 //!
-//! Membership changes and leadership transfers are in `membership.rs`.
+//! Membership changes and leadership transfers are in `membership.rs`. Backups use `hold.rs` and `shipping.rs`.
 //!
 //! # Contract
 //! - [`Group::begin`] opens an epoch. When it returns, every entry that was ever acknowledged is applied on this node.
@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
@@ -31,6 +31,7 @@ use crate::cursor::EpochId;
 use crate::entry::{ENTRY_OVERHEAD, Envelope, Kind, Proposal};
 use crate::error::{Error, ProposeError, ReadError};
 use crate::heartbeat::LeaderContact;
+use crate::hold::Gate;
 use crate::network::Link;
 use crate::shared::Shared;
 use crate::state_machine::StateMachine;
@@ -59,6 +60,9 @@ pub(crate) struct Inner {
     /// The highest epoch that this node has tried to open.
     pub last_attempted_epoch: Mutex<EpochId>,
     pub leader_contact: LeaderContact,
+    pub gate: Gate,
+    /// The highest index that backups allow to be purged.
+    pub kept_for_backup: AtomicU64,
     /// Set when a leader reports that this replica lost acknowledged entries. The replica must then not vote.
     pub quarantined: AtomicBool,
     /// Closed once the state machine has stopped writing rows.
@@ -184,7 +188,7 @@ impl Group {
     }
 
     /// Replicates `decision` and waits until a quorum has synced it and this node has applied it, for at most twice the
-    /// leader lease.
+    /// leader lease. A [hold](Group::hold) can delay the start.
     ///
     /// # Errors
     /// - [`ProposeError::NotLeader`]: not appended. The epoch has ended; retry on the leader.
@@ -201,7 +205,10 @@ impl Group {
             meta_index: decision.meta_index,
             mutations: decision.mutations.bytes().clone(),
         };
-        match self.write(&envelope, epoch.leader).await? {
+        let pass = self.inner.gate.enter(&self.inner.shared, epoch.id).await;
+        let written = self.write(&envelope, epoch.leader).await;
+        pass.finish(&written);
+        match written? {
             (Outcome::Applied, index) => Ok(Applied { index }),
             (Outcome::Nothing | Outcome::Rejected(_), _) => Err(ProposeError::Rejected),
         }
@@ -318,7 +325,7 @@ impl Group {
 
     /// Returns the leader id (term and node id) under which this node leads. A proposal is appended only while that id
     /// is still current.
-    fn local_leader_id(&self) -> Result<CommittedLeaderId, ProposeError> {
+    pub(crate) fn local_leader_id(&self) -> Result<CommittedLeaderId, ProposeError> {
         let metrics = self.inner.core.server_metrics();
         let metrics = metrics.borrow_watched();
         let vote = metrics.vote;

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Log, LogError};
@@ -37,6 +37,7 @@ use crate::cursor::EpochId;
 use crate::error::{Error, UnsupportedLevel};
 use crate::group::{Core, Group, Inner, Leadership, fatal_reason};
 use crate::heartbeat::{LeaderContact, run_ticker};
+use crate::hold::Gate;
 use crate::log_store::{LogStore, decode_vote};
 use crate::network::{Factory, Link};
 use crate::observer::Observer;
@@ -342,6 +343,8 @@ impl Node {
             leadership,
             last_attempted_epoch: Mutex::new(EpochId { term: 0, restart: 0 }),
             leader_contact: LeaderContact::new(),
+            gate: Gate::default(),
+            kept_for_backup: AtomicU64::new(u64::MAX),
             quarantined: AtomicBool::new(false),
             machine_ended,
         };

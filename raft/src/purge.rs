@@ -4,6 +4,7 @@
 //! A group's log is purged up to the lowest of these indexes:
 //! - The durable applied index. It is read back from the store, not assumed.
 //! - The last index of any snapshot that is being sent.
+//! - The index up to which a backup has stored the log (`shipping.rs`).
 //! - On the leader, the index of the slowest live replica, unless that replica is too many bytes behind.
 //! - An index that keeps the most recent entries, so that a replica can catch up after a short outage. This margin is
 //!   limited by size and by age.
@@ -129,7 +130,7 @@ fn target(group: &Group, marks: &VecDeque<Mark>, now: Mark, config: &RaftConfig)
     if let Some(index) = slowest_live_replica(group, marks, now, config) {
         upto = upto.min(index);
     }
-    Some(upto)
+    Some(upto.min(group.inner.kept_for_backup.load(Ordering::Relaxed)))
 }
 
 /// Returns the matched index of the slowest live replica that is not too far behind. Returns `None` on a follower.

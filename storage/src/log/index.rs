@@ -19,11 +19,29 @@ struct Run {
     first: u64,
     segment: u64,
     spans: VecDeque<Span>,
+    /// The total length of `spans`.
+    bytes: u64,
 }
 
 impl Run {
     fn end(&self) -> u64 {
         self.first + self.spans.len() as u64
+    }
+
+    fn push_back(&mut self, span: Span) {
+        self.spans.push_back(span);
+        self.bytes += u64::from(span.len);
+    }
+
+    fn pop_back(&mut self) -> Option<Span> {
+        self.spans.pop_back().inspect(|span| self.bytes -= u64::from(span.len))
+    }
+
+    fn pop_front(&mut self) -> Option<Span> {
+        let span = self.spans.pop_front()?;
+        self.first += 1;
+        self.bytes -= u64::from(span.len);
+        Some(span)
     }
 
     fn get(&self, index: u64) -> Option<Location> {
@@ -48,10 +66,19 @@ impl Index {
         self.runs.get(self.at_or_before(index)?)?.get(index)
     }
 
+    /// Returns the total length of the entries after `index`. It visits the entries of at most one run.
+    pub(super) fn bytes_after(&self, index: u64) -> u64 {
+        let of_run = |run: &Run| match index.checked_sub(run.first).and_then(|last| usize::try_from(last).ok()) {
+            Some(last) => total_len(run.spans.range(last + 1..)),
+            None => run.bytes,
+        };
+        self.runs.iter().rev().take_while(|run| run.end() > index).map(of_run).sum()
+    }
+
     /// Appends an entry after all others.
     pub(super) fn push(&mut self, index: u64, location: Location) {
         match self.runs.back_mut() {
-            Some(run) if run.segment == location.segment && run.end() == index => run.spans.push_back(location.span),
+            Some(run) if run.segment == location.segment && run.end() == index => run.push_back(location.span),
             _ => self.runs.push_back(Run::one(index, location)),
         }
     }
@@ -69,22 +96,23 @@ impl Index {
             let inside = usize::try_from(index - run.first).expect("the offset is less than the run's length");
             if inside == 0 {
                 // Segment GC relocates entries in order, so this case is common and avoids copying the run.
-                run.spans.pop_front();
-                run.first += 1;
+                run.pop_front();
                 if run.spans.is_empty() {
                     self.runs.remove(at);
                 }
                 next = at;
             } else {
                 let (segment, later) = (run.segment, run.spans.split_off(inside + 1));
-                run.spans.pop_back();
+                let bytes = total_len(later.iter());
+                run.bytes -= bytes;
+                run.pop_back();
                 if !later.is_empty() {
-                    self.runs.insert(next, Run { first: index + 1, segment, spans: later });
+                    self.runs.insert(next, Run { first: index + 1, segment, spans: later, bytes });
                 }
             }
         }
         match next.checked_sub(1).and_then(|before| self.runs.get_mut(before)) {
-            Some(run) if run.segment == location.segment && run.end() == index => run.spans.push_back(location.span),
+            Some(run) if run.segment == location.segment && run.end() == index => run.push_back(location.span),
             _ => self.runs.insert(next, Run::one(index, location)),
         }
         old
@@ -95,8 +123,7 @@ impl Index {
         while let Some(run) = self.runs.front_mut().filter(|run| run.first <= up_to) {
             let segment = run.segment;
             while run.first <= up_to {
-                let Some(span) = run.spans.pop_front() else { break };
-                run.first += 1;
+                let Some(span) = run.pop_front() else { break };
                 on_removed(Location { segment, span });
             }
             if !run.spans.is_empty() {
@@ -112,7 +139,7 @@ impl Index {
         while let Some(run) = self.runs.back_mut().filter(|run| run.end() > from) {
             let segment = run.segment;
             while run.end() > from {
-                let Some(span) = run.spans.pop_back() else { break };
+                let Some(span) = run.pop_back() else { break };
                 on_removed(Location { segment, span });
             }
             if !run.spans.is_empty() {
@@ -145,8 +172,12 @@ impl Index {
 
 impl Run {
     fn one(index: u64, location: Location) -> Self {
-        Self { first: index, segment: location.segment, spans: VecDeque::from([location.span]) }
+        Self { first: index, segment: location.segment, spans: VecDeque::from([location.span]), bytes: location.span.len.into() }
     }
+}
+
+fn total_len<'a>(spans: impl Iterator<Item = &'a Span>) -> u64 {
+    spans.map(|span| u64::from(span.len)).sum()
 }
 
 #[cfg(test)]

@@ -343,6 +343,11 @@ impl Log {
         self.owner.shared.state.lock().groups.get(&group).map(|group| group.log.clone()).unwrap_or_default()
     }
 
+    /// Returns the size on disk of a group's entries after `index`. Never reads the disk.
+    pub fn bytes_after(&self, group: u64, index: u64) -> u64 {
+        self.owner.shared.state.lock().groups.get(&group).map_or(0, |group| group.index.bytes_after(index))
+    }
+
     /// Returns the ids of all groups in the log, sorted.
     pub fn groups(&self) -> Vec<u64> {
         self.owner.shared.state.lock().groups.keys().copied().collect()

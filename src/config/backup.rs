@@ -1,0 +1,45 @@
+//! Settings for online backups.
+
+use std::time::Duration;
+
+/// The shortest interval between restore points, which limits how often shards pause.
+const POINT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The range of the hold timeout. A longer hold could make clients time out.
+const HOLD_TIMEOUT_MIN: Duration = Duration::from_millis(10);
+const HOLD_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+
+/// The pace of backups, and what they may cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackupSettings {
+    /// Milliseconds between the restore points of continuous backup (`backup.pointInterval`).
+    pub point_interval_ms: i64,
+    /// The most milliseconds for which a restore point may delay writes (`backup.holdTimeout`).
+    pub hold_timeout_ms: i64,
+    /// The most log that a node keeps because it is not stored yet (`backup.maxUnshippedBytes`).
+    pub unshipped_bytes_max: u64,
+    /// The rate at which a node reads rows for a base, or 0 for no limit (`backup.baseBytesPerSecond`).
+    pub base_bytes_per_second: u64,
+}
+
+impl BackupSettings {
+    /// Returns the interval between restore points.
+    pub fn point_interval(&self) -> Duration {
+        Duration::from_millis(self.point_interval_ms.unsigned_abs()).max(POINT_INTERVAL_MIN)
+    }
+
+    /// Returns how long a hold may last.
+    pub fn hold_timeout(&self) -> Duration {
+        Duration::from_millis(self.hold_timeout_ms.unsigned_abs()).clamp(HOLD_TIMEOUT_MIN, HOLD_TIMEOUT_MAX)
+    }
+}
+
+impl Default for BackupSettings {
+    fn default() -> Self {
+        Self {
+            point_interval_ms: 5_000,
+            hold_timeout_ms: 100,
+            unshipped_bytes_max: 2 << 30,
+            base_bytes_per_second: 64 << 20,
+        }
+    }
+}

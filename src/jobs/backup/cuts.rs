@@ -1,0 +1,160 @@
+//! Decides what the backup needs next, and takes consistent cuts by holding all groups at once.
+//!
+//! # Contract
+//! A hold lasts for one round trip to the slowest leader (`bristlecone_raft`, `hold.rs`). None is attempted unless a
+//! survey has just found a leader for every group, quickly enough. After a hold fails, the next one waits twice as long.
+//! An idle cluster is never held.
+
+use std::time::Duration;
+
+use bristlecone_machine::time::duration;
+use bristlecone_proto::backup::{Hold, Release, State, call};
+use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::runtime::UnixNanos;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::ledger::{Cut, Ledger};
+use super::survey::{self, Positions, Survey};
+use super::{Attempt, Session, Step};
+use crate::metadata::META_GROUP;
+use crate::metadata::backup::is_continuous;
+
+/// The pause after a round that failed without holding anything, and after the first failed hold.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+/// The longest pause after a failed hold.
+const PAUSE_MAX: Duration = Duration::from_secs(16);
+/// Timeout for a release, which includes the proposal in flight and a read barrier.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Session<'_> {
+    pub(super) async fn take_cuts(&self) {
+        let mut failed_holds = 0;
+        loop {
+            let (began, state, failed_before) = (Instant::now(), self.state(), failed_holds);
+            let outcome = self.round(&state, &mut failed_holds).await;
+            // Between runs, the survey only decides whether the log is still worth keeping.
+            let is_needed = self.read(|ledger| ledger.is_active(&state, self.now()));
+            if !self.note(Step::Cut, if is_needed { outcome } else { Ok(()) }) {
+                let doublings = if failed_holds > failed_before { failed_before.min(16) } else { 0 };
+                sleep(PAUSE_MAX.min(PAUSE_MIN * (1 << doublings))).await;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                () = sleep_until(began + self.agent.settings().point_interval()) => {}
+                () = self.until_state(|now| (now.requested_run, now.schedule) != (state.requested_run, state.schedule)) => {}
+                () = self.until(|ledger| ledger.needs_round(&state, self.now())) => sleep_until(began + PAUSE_MIN).await,
+            }
+        }
+    }
+
+    async fn round(&self, state: &State, failed_holds: &mut u32) -> Attempt {
+        if !self.read(|ledger| ledger.has_chain() || ledger.is_active(state, self.now())) {
+            return Ok(());
+        }
+        if !self.clocks.is_trusted() {
+            return Err("the clock of the coordinating node differs from the other members' clocks".to_string());
+        }
+        let survey = self.survey(false).await?;
+        self.plan(state, &survey)?;
+        let (run, must_cut, has_base) = self.read(|ledger| {
+            (ledger.run_to_end(state, self.now()), ledger.must_cut(state, self.now()), ledger.newest_base().is_some())
+        });
+        let wants_cut = must_cut || (is_continuous(state) && has_base && !self.confirm_idle(&survey).await?);
+        if !wants_cut {
+            return Ok(());
+        }
+        let (limit, (node, took)) = (self.agent.settings().hold_timeout(), survey.slowest);
+        if took > limit / 2 {
+            return Err(format!(
+                "node {node} took {} ms to respond, which is too slow for a pause of at most {} ms; if that is normal, \
+                 raise backup.holdTimeout",
+                took.as_millis(),
+                limit.as_millis()
+            ));
+        }
+        let meta_changes = self.meta_changes();
+        let held = self.hold_all(&survey, limit).await;
+        *failed_holds = if held.is_ok() { 0 } else { failed_holds.saturating_add(1) };
+        let (time, groups) = held?;
+        self.update(|ledger| ledger.add_cut(Cut { time, groups, run, is_repeat: false }, meta_changes));
+        Ok(())
+    }
+
+    /// Gives up a log that costs too much, and starts a new base if one is needed.
+    fn plan(&self, state: &State, survey: &Survey) -> Attempt {
+        let (now, positions) = (self.now(), survey.positions());
+        let (view, bytes_max) = (self.agent.context().meta.view(), self.agent.settings().unshipped_bytes_max);
+        self.update(|ledger| {
+            if !ledger.has_chain() {
+                return;
+            }
+            if survey.unshipped_bytes_per_node(&view) > bytes_max {
+                ledger.break_chain(state, &format!("the unstored log exceeded backup.maxUnshippedBytes ({bytes_max})"));
+            } else if !ledger.progress().shipped.keys().eq(positions.keys()) {
+                ledger.break_chain(state, "the shards have changed");
+            } else if !is_continuous(state) && ledger.is_log_useless(state, survey.unshipped_bytes(), now) {
+                ledger.break_chain(state, "the next backup will store a new base");
+            }
+        });
+        if self.read(|ledger| ledger.needs_base(state, now)) {
+            let id = self.repository()?.new_base_id(now);
+            self.update(|ledger| ledger.start_upload(id, &positions, now));
+        }
+        // Store the log during a long upload too, so that the replicas need not keep it.
+        if self.read(Ledger::is_uploading) {
+            self.update(|ledger| ledger.ship_up_to(&positions));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the newest cut still has every acknowledged write, and records that if so.
+    async fn confirm_idle(&self, survey: &Survey) -> Attempt<bool> {
+        let is_unchanged = |survey: &Survey| {
+            // The view is only known to be current if this node has passed the meta group's barrier itself.
+            survey.leader(META_GROUP) == Some(self.agent.context().me)
+                && self.read(|ledger| ledger.is_unchanged(&survey.positions(), self.meta_changes()))
+        };
+        if !is_unchanged(survey) {
+            return Ok(false);
+        }
+        let time = self.now();
+        let is_idle = is_unchanged(&self.survey(true).await?);
+        if is_idle {
+            self.update(|ledger| ledger.note_idle(time));
+        }
+        Ok(is_idle)
+    }
+
+    /// Returns a number that changes with every entry of the meta group, except those that only save the progress.
+    /// Otherwise each restore point would make the next one necessary.
+    fn meta_changes(&self) -> u64 {
+        let view = self.agent.context().meta.view();
+        view.index.wrapping_sub(view.backup.revision)
+    }
+
+    /// Returns a time at which all groups were held, and their positions at that time.
+    async fn hold_all(&self, survey: &Survey, limit: Duration) -> Attempt<(UnixNanos, Positions)> {
+        if planted::has(Bug::PointWithoutHold) {
+            return Ok((self.now(), survey.positions()));
+        }
+        let (id, leaders) = (self.agent.context().entropy.next() as u64, survey.by_leader());
+        let wire_limit = i64::try_from(limit.as_nanos()).ok().map(duration);
+        let holds = leaders.clone().into_iter().map(|(node, group_ids)| {
+            self.ask(node, call::Kind::Hold(Hold { id, group_ids, limit: wire_limit }), limit)
+        });
+        let held = join_all(holds).await;
+        let time = self.now();
+        // Release every group, even if another could not be held.
+        let releases = (leaders.into_iter())
+            .map(|(node, group_ids)| self.ask(node, call::Kind::Release(Release { id, group_ids }), RELEASE_TIMEOUT));
+        let released = join_all(releases).await;
+        let replies = held.into_iter().chain(released).collect::<Attempt<Vec<_>>>()?;
+        let positions = survey::positions(replies.iter().flat_map(|reply| &reply.groups));
+        if !positions.keys().eq(survey.positions().keys()) {
+            return Err("a replica was removed during the hold".to_string());
+        }
+        Ok((time, positions))
+    }
+}

@@ -1,0 +1,63 @@
+//! Reports the positions of the groups that this node leads, and holds them for a restore point.
+
+use std::time::Duration;
+
+use bristlecone_proto::backup::{GroupPosition, Hold, LedGroup, Release};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_raft::{Error, Group, Position};
+use futures::future::{join_all, try_join_all};
+
+use super::BackupAgent;
+use crate::metadata::group_name;
+use crate::routing::Result;
+use crate::routing::errors::unavailable;
+
+/// The longest hold that this node accepts, whatever the coordinator asks for.
+const HOLD_MAX: Duration = Duration::from_secs(1);
+
+impl BackupAgent {
+    /// Returns the groups that could be held now. With `confirm`, each position includes every write that was
+    /// acknowledged before the call.
+    pub(super) async fn survey(&self, confirm: bool) -> Vec<LedGroup> {
+        let led = self.ctx.groups.list().into_iter().filter(|group| group.leadership().borrow().is_local);
+        let surveyed = led.map(|group| async move {
+            if confirm {
+                group.read_barrier().await.ok()?;
+            }
+            Some(self.describe_group(&group, group.holdable_position()?))
+        });
+        join_all(surveyed).await.into_iter().flatten().collect()
+    }
+
+    pub(super) fn hold(&self, hold: &Hold) -> Result<()> {
+        let limit = hold.limit.and_then(|limit| Duration::try_from(limit).ok()).unwrap_or_default().min(HOLD_MAX);
+        for id in &hold.group_ids {
+            self.replica(*id)?.hold(hold.id, limit).map_err(|error| hold_failure(*id, &error))?;
+        }
+        Ok(())
+    }
+
+    /// Releases all groups before it waits for anything.
+    pub(super) async fn release(&self, release: &Release) -> Result<Vec<LedGroup>> {
+        let groups: Vec<Group> = release.group_ids.iter().filter_map(|id| self.ctx.groups.group(*id)).collect();
+        if let Some(pause) = groups.iter().filter_map(|group| group.release(release.id)).max() {
+            metrics::histogram!("backup_pause_seconds").record(pause);
+        }
+        let hold = release.id;
+        let confirmed = groups.into_iter().map(|group| async move {
+            let position = group.held_position(hold).await;
+            position.map(|position| self.describe_group(&group, position)).map_err(|e| hold_failure(group.id(), &e))
+        });
+        try_join_all(confirmed).await
+    }
+
+    fn describe_group(&self, group: &Group, position: Position) -> LedGroup {
+        let Position { term, index, cursor, extent } = position;
+        let position = Some(GroupPosition { extent: Some(extent), index, cursor: Some(cursor) });
+        LedGroup { position, term, unshipped_bytes: self.unshipped_bytes(group) }
+    }
+}
+
+fn hold_failure(group_id: u64, error: &Error) -> Rejection {
+    unavailable(&format!("{}: {error}", group_name(group_id)))
+}
