@@ -340,7 +340,7 @@ impl Cluster {
         self.command_line(number, "cluster", arguments).stdout(Stdio::null()).spawn().expect("run the CLI")
     }
 
-    fn command_line(&self, number: usize, name: &str, arguments: &[&str]) -> Command {
+    pub(crate) fn command_line(&self, number: usize, name: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(server_binary());
         command.arg(name).args(arguments).args(["--address", &self.address(number)]);
         if let Some(client) = TlsClient::of(&self.address(number)) {

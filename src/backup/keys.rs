@@ -35,6 +35,7 @@ pub struct Keys {
 pub struct KeyId(pub(super) [u8; 8]);
 
 /// One key, from which each object's own key is derived.
+#[derive(Clone)]
 pub(super) struct Key {
     id: KeyId,
     secret: Prk,
@@ -89,6 +90,13 @@ impl Keys {
     /// Returns the ids of all keys, starting with the one that encrypts.
     pub fn ids(&self) -> impl Iterator<Item = KeyId> {
         self.all().map(|key| key.id)
+    }
+
+    /// Returns the same keys, but encrypting with the one that has this id. Returns `None` if there is no such key.
+    pub fn encrypting_with(&self, id: &str) -> Option<Self> {
+        let current = self.all().find(|key| key.id.to_string() == id)?;
+        let older = self.all().filter(|key| key.id != current.id).cloned().collect();
+        Some(Self { current: Arc::new(current.clone()), older })
     }
 
     pub(super) fn current(&self) -> &Key {

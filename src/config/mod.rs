@@ -6,6 +6,7 @@
 //! Every file that Temporal's server accepts is accepted, and each part that has no effect is logged. A file that
 //! Temporal rejects makes startup fail. On a reload it is logged, and the previous settings stay in effect.
 
+mod backup;
 mod connections;
 mod display;
 mod file;
@@ -27,6 +28,7 @@ use bristlecone_machine::context::QueueLevels;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
+pub use self::backup::BackupSettings;
 pub use self::connections::ConnectionSettings;
 pub use self::file::TaskType;
 use self::file::{Entry, File};
@@ -45,6 +47,8 @@ pub struct Settings {
     pub frontend: FrontendSettings,
     /// Sizes above which a warning is logged.
     pub warn: WarnThresholds,
+    /// Settings for online backups.
+    pub backup: BackupSettings,
 }
 
 /// Sizes above which a warning is logged for a workflow, well before it reaches the corresponding hard limit.

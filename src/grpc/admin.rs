@@ -75,9 +75,10 @@ admin_rpcs! {
     ListApiKeys(ListApiKeysRequest) -> ListApiKeysResponse: ClusterAdmin, list_api_keys();
     RevokeApiKey(RevokeApiKeyRequest) -> RevokeApiKeyResponse: ClusterAdmin,
         revoke_api_key(request, deadline), audit [id];
-    RunBackup(RunBackupRequest) -> RunBackupResponse: ClusterAdmin, run_backup(), audit [destination, full];
+    RunBackup(RunBackupRequest) -> RunBackupResponse: ClusterAdmin,
+        run_backup(request, deadline), audit [destination, full];
     ScheduleBackup(ScheduleBackupRequest) -> ScheduleBackupResponse: ClusterAdmin,
-        schedule_backup(), audit [destination, every_seconds, continuous, keep_seconds, off];
+        schedule_backup(request, deadline), audit [destination, every_seconds, continuous, keep_seconds, off];
     BackupStatus(BackupStatusRequest) -> BackupStatusResponse: ClusterRead, backup_status();
     WhoAmI(WhoAmIRequest) -> WhoAmIResponse: Authenticated, who_am_i(claims);
     CheckReplicas(CheckReplicasRequest) -> CheckReplicasResponse: ClusterAdmin,

@@ -1,4 +1,5 @@
 //! Background jobs that run on top of the frontend and the router.
 
+pub mod backup;
 pub mod batch;
 pub mod namespace_deletion;

@@ -10,6 +10,7 @@ use bristlecone_proto::{FEATURE_LEVEL_MAX, FeatureLevels};
 use super::identity::KEYRING_FILE;
 use super::peer_tls::PeerTlsOptions;
 use crate::auth::AuthOptions;
+use crate::backup::Keys;
 use crate::config::Settings;
 use crate::memory::Plan;
 use crate::tls::TlsOptions;
@@ -36,6 +37,8 @@ pub struct NodeConfig {
     pub peer_tls: Option<PeerTlsOptions>,
     /// Authentication and authorization of clients.
     pub auth: AuthOptions,
+    /// The keys that encrypt backups; `None` leaves them unencrypted.
+    pub backup_keys: Option<Keys>,
     /// The API address (`host:port`) to advertise. If empty, the listen address is used.
     pub advertise: String,
     /// The internal address (`host:port`) to advertise. If empty, the listen address is used.
@@ -136,6 +139,7 @@ impl NodeConfig {
             tls: None,
             peer_tls: None,
             auth: AuthOptions::default(),
+            backup_keys: None,
             advertise: String::new(),
             internal_advertise: String::new(),
             role: Role::Bootstrap { shards: 1, replication_factor: 1 },

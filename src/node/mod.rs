@@ -305,12 +305,13 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
         health: Arc::clone(&ports.health),
         memory: Arc::clone(&memory),
         dynamic: Arc::clone(&dynamic),
+        backup_keys: config.backup_keys.clone(),
         groups,
         peers,
         view,
         fatal: fatal_sender.clone(),
     };
-    let wiring::Components { meta_actor, peer_service, frontend, admin, namespace_deletion, readiness, reconciler } =
+    let wiring::Components { meta_actor, peer_service, frontend, admin, namespace_deletion, backup_job, readiness, reconciler } =
         wiring::assemble(&env, foundation);
     let reconciler::ReconcilerContext { meta, queues, health, .. } = &*reconciler;
     env.tasks.spawn(meta_actor.run());
@@ -340,6 +341,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
     env.tasks.spawn(feature_level::reconcile(Arc::clone(&reconciler), me.clone()));
     reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
+    env.tasks.spawn_service("backup", backup_job.run());
     env.tasks.spawn(dynamic.watch(env.tasks.clone()));
     // Create the namespaces before serving the API, so that the first client finds them.
     namespaces::ensure(&config, &env, meta.clone()).await;

@@ -9,15 +9,18 @@ use super::Env;
 use super::readiness::ReadinessContext;
 use super::reconciler::ReconcilerContext;
 use crate::auth::Guard;
+use crate::backup::Keys;
 use crate::config::DynamicConfig;
 use crate::frontend::admin_service::Admin;
 use crate::frontend::{Backends, Frontend};
 use crate::health::{Clocks, Disk, Health, ReadFailures};
+use crate::jobs::backup::BackupJob;
 use crate::jobs::namespace_deletion::NamespaceDeletion;
 use crate::matching::Queues;
 use crate::memory::{Budget, CacheShare};
 use crate::metadata::{META_GROUP, Meta, MetaActor, MetaView};
 use crate::routing::{
+    BackupAgent, BackupContext,
     ClusterControl, HistoryClient, LocalStore, NamespaceData, NodeInfo, PeerService, Router, ShardSender,
     TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
 };
@@ -37,6 +40,7 @@ pub(super) struct Foundation {
     pub health: Arc<Health>,
     pub memory: Arc<Budget>,
     pub dynamic: Arc<DynamicConfig>,
+    pub backup_keys: Option<Keys>,
     pub groups: Groups,
     pub peers: Peers,
     pub view: watch::Receiver<Arc<MetaView>>,
@@ -51,13 +55,14 @@ pub(super) struct Components {
     pub frontend: Frontend,
     pub admin: Admin,
     pub namespace_deletion: NamespaceDeletion,
+    pub backup_job: BackupJob,
     pub readiness: ReadinessContext,
     pub reconciler: Arc<ReconcilerContext>,
 }
 
 /// Constructs the components of a node. Starts no tasks.
 pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
-    let Foundation { info, tokens, guard, disk, health, memory, dynamic, groups, peers, view, fatal } = foundation;
+    let Foundation { info, tokens, guard, disk, health, memory, dynamic, backup_keys, groups, peers, view, fatal } = foundation;
     let (me, tokens, disk) = (info.node_id, Arc::new(tokens), Arc::new(disk));
     let clocks = Arc::new(Clocks::new(env.clock.clone()));
     let read_failures = ReadFailures::new(fatal);
@@ -82,11 +87,27 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
         env.tasks.clone(),
     );
     let visibility = Arc::new(VisibilityClient::new(router.clone(), store.clone(), memory.clone()));
-    let namespace_data = Arc::new(NamespaceData::new(router.clone(), store));
+    let namespace_data = Arc::new(NamespaceData::new(router.clone(), store.clone()));
     let workers = Arc::new(WorkerRegistry::new(router.clone(), queues.clone(), memory.workers.clone()));
     let control =
         ClusterControl::new(info.clone(), router.clone(), groups.clone(), queues.clone(), health.clone(), disk.clone());
     let control = Arc::new(control);
+    let backup = Arc::new(BackupAgent::new(BackupContext {
+        me,
+        meta: meta.clone(),
+        groups: groups.clone(),
+        peers: peers.clone(),
+        store,
+        blobs: env.blobs.clone(),
+        keys: backup_keys,
+        memory: memory.clone(),
+        disk: disk.clone(),
+        dynamic: dynamic.clone(),
+        clock: env.clock.clone(),
+        entropy: env.entropy.clone(),
+        tasks: env.tasks.clone(),
+    }));
+    let backup_job = BackupJob::new(backup.clone(), clocks.clone());
 
     let shard_context = Arc::new(ShardContext {
         me,
@@ -111,10 +132,11 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
         namespace_data.clone(),
         workers.clone(),
         control.clone(),
+        backup.clone(),
         queues.clone(),
         clocks.clone(),
     );
-    let admin = Admin::new(meta.clone(), router.clone(), visibility.clone(), control.clone(), env.clock.clone());
+    let admin = Admin::new(meta.clone(), router.clone(), visibility.clone(), control.clone(), backup, env.clock.clone());
     let namespace_deletion =
         NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
     let frontend = Frontend::new(Backends {
@@ -152,6 +174,7 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
         frontend,
         admin,
         namespace_deletion,
+        backup_job,
         readiness,
         reconciler: Arc::new(reconciler),
     }

@@ -11,6 +11,7 @@
 //! | [`NamespaceData`] | Fences and scans for namespace deletion |
 //! | [`WorkerRegistry`] | Worker heartbeats and shutdowns |
 //! | [`ClusterControl`] | Node status, leadership transfer and retirement |
+//! | [`BackupAgent`] | Holds and uploads for the backup coordinator |
 //! | [`ShardSender`] | Outbox deliveries on behalf of shards |
 //! | [`PeerService`] | The receiving side of all of these |
 //!
@@ -18,6 +19,7 @@
 //! Any node can serve any call. A call is retried within the caller's deadline when that is safe, and an entity's reply
 //! is returned only when it is durable and linearizable. Errors are [`Rejection`]s: gRPC statuses with typed details.
 
+mod backup;
 mod control;
 mod dispatcher;
 mod errors;
@@ -35,6 +37,7 @@ mod workflows;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::runtime::Entropy;
 
+pub use backup::{BackupAgent, BackupContext, overdue};
 pub use control::{ClusterControl, LocalLevels, NodeInfo};
 pub use dispatcher::TaskDispatcher;
 pub(crate) use errors::{deadline_exceeded, overloaded};

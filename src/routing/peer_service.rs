@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::errors::unavailable;
 use super::router::Ask;
-use super::{ClusterControl, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry};
+use super::{BackupAgent, ClusterControl, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry};
 use crate::health::Clocks;
 use crate::matching::Queues;
 use crate::memory::{self, Priority};
@@ -140,6 +140,7 @@ pub struct PeerService {
     namespace_data: Arc<NamespaceData>,
     workers: Arc<WorkerRegistry>,
     control: Arc<ClusterControl>,
+    backup: Arc<BackupAgent>,
     queues: Queues,
     clocks: Arc<Clocks>,
 }
@@ -155,10 +156,11 @@ impl PeerService {
         namespace_data: Arc<NamespaceData>,
         workers: Arc<WorkerRegistry>,
         control: Arc<ClusterControl>,
+        backup: Arc<BackupAgent>,
         queues: Queues,
         clocks: Arc<Clocks>,
     ) -> Self {
-        Self { router, history, dispatcher, visibility, namespace_data, workers, control, queues, clocks }
+        Self { router, history, dispatcher, visibility, namespace_data, workers, control, backup, queues, clocks }
     }
 
     fn handle_notice(&self, from: u64, kind: notice::Kind) {
@@ -193,7 +195,7 @@ impl PeerService {
             request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
             request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
             request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,
-            request::Kind::Backup(_) => response::Kind::Failed(reply::not_understood("backup call")),
+            request::Kind::Backup(call) => self.backup.serve(*call).await,
             request::Kind::Meta(call) => {
                 let leads = self.router.metadata().group().leadership().borrow().is_local;
                 match call.kind {

@@ -25,7 +25,7 @@ impl LocalStore {
     }
 
     /// Runs `read` on a blocking thread.
-    pub(super) async fn read<T: Send + 'static>(&self, read: impl FnOnce(&dyn StateStore) -> T + Send + 'static) -> T {
+    pub async fn read<T: Send + 'static>(&self, read: impl FnOnce(&dyn StateStore) -> T + Send + 'static) -> T {
         let store = Arc::clone(&self.store);
         self.tasks.blocking(move || read(&*store)).await
     }

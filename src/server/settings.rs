@@ -17,6 +17,7 @@ use serde::Deserialize;
 use super::membership::{self, RoleFlags};
 use super::peer_tls_flags::{PeerTlsFlags, Token};
 use super::tls_flags::TlsFlags;
+use crate::backup::Keys;
 use crate::config;
 use crate::listen::host_of;
 use crate::memory::Plan;
@@ -97,6 +98,10 @@ pub(crate) struct Settings {
     /// authorization on, and is reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_ADMIN_KEY_FILE", value_name = "FILE")]
     pub(super) admin_key_file: Option<PathBuf>,
+    /// File with the keys that encrypt backups, from `backup generate-key`. Give every node the same file, and keep a
+    /// copy elsewhere. It is read at startup [default: backups are not encrypted].
+    #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
+    pub(super) backup_key_file: Option<PathBuf>,
     /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least
     /// 256MiB [default: the cgroup limit, or half of the machine's memory].
     #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
@@ -237,6 +242,7 @@ impl Settings {
             metrics_port: self.metrics_port.or(other.metrics_port),
             auth_config: self.auth_config.or(other.auth_config),
             admin_key_file: self.admin_key_file.or(other.admin_key_file),
+            backup_key_file: self.backup_key_file.or(other.backup_key_file),
             memory_limit: self.memory_limit.or(other.memory_limit),
             shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
             feature_level_max: self.feature_level_max.or(other.feature_level_max),
@@ -366,6 +372,7 @@ impl Settings {
                 audit_log: self.audit_log,
                 ..Default::default()
             },
+            backup_keys: self.backup_key_file.as_deref().map(Keys::load).transpose().context("--backup-key-file")?,
             namespaces: Vec::new(),
             search_attributes: Vec::new(),
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),

@@ -4,14 +4,27 @@ mod generate_key;
 mod list;
 mod prune;
 mod restore;
+mod run;
+mod schedule;
 mod source;
+mod status;
 mod verify;
 
 pub(super) use self::source::byte_progress;
 use super::Outcome;
+use super::cluster::client::Target;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
+    /// Back up a running cluster, and wait until the backup is stored.
+    ///
+    /// After the first backup to a destination, only the changes are stored. The cluster does the work, so it continues
+    /// if this command is interrupted.
+    Run(run::Args),
+    /// Show the backup schedule, or replace it with the given flags.
+    Schedule(schedule::Args),
+    /// Show what can be restored, the progress of a running backup, and any problems.
+    Status(Target),
     /// List the backups in an object store, and the times that can be restored. Needs no running cluster.
     ///
     /// This also checks that the objects of each backup exist, unless it is encrypted and no key is given.
@@ -34,6 +47,9 @@ pub(super) enum Command {
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
         match command {
+            Command::Run(args) => run::run(args).await,
+            Command::Schedule(args) => schedule::run(args).await,
+            Command::Status(target) => status::run(&target).await,
             Command::List(args) => list::run(args).await,
             Command::Verify(args) => verify::run(args).await,
             Command::Restore(args) => restore::run(args).await,

@@ -55,7 +55,7 @@ impl Target {
 }
 
 /// Returns a request that tells the node how long it may wait before it responds with its progress.
-pub(super) fn with_deadline<T>(message: T, timeout: Duration) -> tonic::Request<T> {
+pub(in crate::cli) fn with_deadline<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(timeout);
     request

@@ -40,6 +40,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                 "failures_tolerated": view.failures_tolerated,
                 "held": view.held,
                 "quarantined_workflows": view.quarantined_workflows,
+                "backup_warnings": view.backup_warnings,
             });
             print_line(format_args!("{health:#}"));
         }
@@ -73,6 +74,7 @@ pub(super) fn notes(view: &ClusterView) -> Vec<String> {
     if count > 0 {
         notes.push(format!("warning: quarantined workflows: {count} (see `bristlecone cluster quarantined`)"));
     }
+    notes.extend(view.backup_warnings.iter().map(|warning| format!("warning: {warning}")));
     notes
 }
 

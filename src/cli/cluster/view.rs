@@ -42,6 +42,8 @@ pub(super) struct ClusterView {
     /// The cluster was restored and has not been resumed. That does not make it unhealthy.
     pub(super) held: bool,
     pub(super) restored_from: Option<RestoreView>,
+    /// Problems with backups. They do not make the cluster unhealthy.
+    pub(super) backup_warnings: Vec<String>,
     pub(super) nodes: Vec<NodeView>,
     pub(super) groups: Vec<GroupView>,
 }
@@ -164,6 +166,7 @@ impl ClusterView {
                 clone: restore.is_clone,
                 inconsistent: restore.is_inconsistent,
             }),
+            backup_warnings: status.backup_warnings.clone(),
             nodes,
             groups,
         };

@@ -4,7 +4,7 @@ use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::record;
 use bristlecone_proto::record::member::State;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 
 use super::super::Result;
 use super::{Admin, STATUS_TIMEOUT};
@@ -19,7 +19,8 @@ pub(crate) async fn cluster_status(admin: &Admin) -> Result<ClusterStatusRespons
         let node = member.node_id;
         async move { admin.control.status_of(node, STATUS_TIMEOUT).await.map(|status| (node, status)) }
     });
-    let nodes = join_all(asked).await.into_iter().flatten().collect();
+    let (statuses, backup) = join(join_all(asked), admin.backup.status()).await;
+    let nodes = statuses.into_iter().flatten().collect();
     let last_seen = view.members().filter_map(|member| {
         let elapsed = admin.control.last_seen(member.node_id)?;
         Some((member.node_id, u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)))
@@ -37,7 +38,7 @@ pub(crate) async fn cluster_status(admin: &Admin) -> Result<ClusterStatusRespons
         nodes,
         answered_by: admin.control.node().node_id,
         last_seen_ms,
-        backup_warnings: Vec::new(),
+        backup_warnings: backup.warnings,
         connection_failures,
     })
 }

@@ -45,7 +45,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Result;
 use crate::metadata::Meta;
-use crate::routing::{ClusterControl, Router, VisibilityClient};
+use crate::routing::{BackupAgent, ClusterControl, Router, VisibilityClient};
 
 pub(crate) use archive_status::archive_status;
 pub(crate) use backup_status::backup_status;
@@ -91,6 +91,7 @@ pub struct Admin {
     router: Router,
     visibility: Arc<VisibilityClient>,
     control: Arc<ClusterControl>,
+    backup: Arc<BackupAgent>,
     clock: Arc<dyn Clock>,
 }
 
@@ -101,9 +102,10 @@ impl Admin {
         router: Router,
         visibility: Arc<VisibilityClient>,
         control: Arc<ClusterControl>,
+        backup: Arc<BackupAgent>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { meta, router, visibility, control, clock }
+        Self { meta, router, visibility, control, backup, clock }
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {

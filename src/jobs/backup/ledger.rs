@@ -196,8 +196,8 @@ impl Ledger {
         } else {
             tracing::info!(reason, "no longer keeping the log for an incremental backup");
         }
-        let current_as_of = self.current_as_of.map(timestamp);
-        end_chain(self.edit(), current_as_of.filter(|_| is_continuous(state)), reason);
+        let gap_from = self.current_as_of.filter(|_| is_continuous(state));
+        end_chain(self.edit(), gap_from, reason);
         self.unsaved_chunks.clear();
         self.ship_to.clear();
         self.cuts.clear();

@@ -237,6 +237,8 @@ mod tests {
             let known = model.keys().nth(usize::try_from(random(8)).unwrap());
             assert_eq!(known.and_then(|at| index.get(*at)), known.and_then(|at| model.get(at)).copied());
             assert_eq!(index.get(end + 9), None);
+            let after = end.saturating_sub(random(12));
+            assert_eq!(index.bytes_after(after), model.range(after + 1..).count() as u64);
         }
     }
 

@@ -1,0 +1,65 @@
+//! `bristlecone backup schedule`: shows, replaces or removes the cluster's backup schedule.
+
+use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_proto::admin::{BackupStatusResponse, ScheduleBackupRequest};
+use serde_json::json;
+
+use super::run::{CHECK_TIMEOUT, print_notes};
+use super::status::{self, StatusView};
+use crate::blob::BlobUri;
+use crate::cli::Outcome;
+use crate::cli::cluster::Output;
+use crate::cli::cluster::client::{Target, rpc_error, with_deadline};
+use crate::cli::output::print_line;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    /// Where to store backups: s3://, gs://, az://, or file:// on storage that all nodes share [default: the cluster's
+    /// current destination].
+    #[arg(long, value_name = "URI")]
+    to: Option<BlobUri>,
+    /// The interval between backups, such as 6h [default: 24h].
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    every: Option<u64>,
+    /// Also store a restore point every few seconds.
+    #[arg(long)]
+    continuous: bool,
+    /// Delete the restore points that are older than this, such as 7d [default: keep all].
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    keep: Option<u64>,
+    /// Stop all backups and forget the destination. Stored backups are not deleted.
+    #[arg(long, conflicts_with_all = ["to", "every", "continuous", "keep"])]
+    off: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let request = ScheduleBackupRequest {
+        destination: args.to.map(|uri| uri.to_string()).unwrap_or_default(),
+        every_seconds: args.every.unwrap_or(0),
+        continuous: args.continuous,
+        keep_seconds: args.keep.unwrap_or(0),
+        off: args.off,
+    };
+    let status = if request == ScheduleBackupRequest::default() {
+        status::fetch(&args.target).await?
+    } else {
+        let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
+        let response = admin.schedule_backup(with_deadline(request, CHECK_TIMEOUT)).await.map_err(rpc_error)?.into_inner();
+        print_notes(&response.notes);
+        StatusView::new(BackupStatusResponse { state: response.state, ..BackupStatusResponse::default() })
+    };
+    match args.target.output {
+        Output::Json => print_line(format_args!("{:#}", json!(status.settings))),
+        Output::Table => print_line(status.settings.describe()),
+    }
+    Ok(Outcome::Done)
+}
+
+fn parse_seconds(text: &str) -> Result<u64, &'static str> {
+    const SECOND: u64 = 1_000_000_000;
+    let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
+    let whole = nanos.filter(|nanos| *nanos > 0 && nanos.is_multiple_of(SECOND));
+    whole.map(|nanos| nanos / SECOND).ok_or("expected a positive number of whole seconds, such as 90s, 6h or 7d")
+}

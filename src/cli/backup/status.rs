@@ -1,0 +1,218 @@
+//! `bristlecone backup status`: shows the backup settings, the newest restore point, and any problems.
+
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::admin::{BackupStatusRequest, BackupStatusResponse};
+use bristlecone_proto::backup::{BaseProgress, GroupProgress, PointSummary};
+use indicatif::{HumanBytes, HumanCount};
+use prost_types::Timestamp;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::backup::format_time;
+use crate::cli::Outcome;
+use crate::cli::cluster::Output;
+use crate::cli::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::cli::output::print_line;
+
+/// The state of backups, in the form of the JSON output. Times are in RFC 3339.
+#[derive(Debug, Serialize)]
+pub(super) struct StatusView {
+    #[serde(flatten)]
+    pub settings: SettingsView,
+    /// The node that coordinates backups, if it responded.
+    coordinator: Option<u64>,
+    /// Everything that was acknowledged before this time can be restored.
+    current_as_of: Option<String>,
+    age_seconds: Option<i64>,
+    newest_point: Option<String>,
+    pub last_run: Option<PointView>,
+    /// A requested run is not finished yet.
+    run_pending: bool,
+    pub upload: Option<UploadView>,
+    /// The most log that any node keeps for the next restore point.
+    pub unshipped_bytes: u64,
+    last_gap: Option<GapView>,
+    last_pruned: Option<String>,
+    /// The steps whose latest attempt failed, however briefly.
+    failures: Vec<String>,
+    warnings: Vec<String>,
+    #[serde(skip)]
+    pub finished_run: u64,
+    #[serde(skip)]
+    pub cancelled_run: u64,
+    /// The size of the objects written since the last run.
+    #[serde(skip)]
+    pub stored_bytes: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct SettingsView {
+    destination: Option<String>,
+    key_id: Option<String>,
+    every_seconds: Option<i64>,
+    continuous: bool,
+    keep_seconds: Option<i64>,
+}
+
+/// The restore point of a run.
+#[derive(Debug, Serialize)]
+pub(super) struct PointView {
+    pub id: String,
+    pub time: String,
+    base: String,
+    /// A base was stored since the previous run.
+    full: bool,
+    /// The size of the objects written since the previous run.
+    stored_bytes: u64,
+}
+
+/// A base that is being stored.
+#[derive(Debug, Serialize)]
+pub(super) struct UploadView {
+    base: String,
+    pub percent: u64,
+    pub rows: u64,
+    pub row_bytes: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct GapView {
+    from: Option<String>,
+    until: Option<String>,
+    reason: String,
+}
+
+pub(super) async fn run(target: &Target) -> anyhow::Result<Outcome> {
+    let status = fetch(target).await?;
+    match target.output {
+        Output::Json => print_line(format_args!("{:#}", json!(status))),
+        Output::Table => print_line(status.describe()),
+    }
+    Ok(if status.warnings.is_empty() { Outcome::Done } else { Outcome::Unhealthy })
+}
+
+pub(super) async fn fetch(target: &Target) -> anyhow::Result<StatusView> {
+    let mut admin = target.connect(REQUEST_TIMEOUT).await?;
+    Ok(StatusView::new(admin.backup_status(BackupStatusRequest {}).await.map_err(rpc_error)?.into_inner()))
+}
+
+impl StatusView {
+    pub fn new(response: BackupStatusResponse) -> Self {
+        let BackupStatusResponse { state, nodes, warnings, now } = response;
+        let state = state.unwrap_or_default();
+        let progress = state.progress.unwrap_or_default();
+        let coordinator = nodes.iter().find_map(|(node, report)| Some((*node, report.coordinator.as_ref()?)));
+        let saved = progress.point.as_ref().and_then(|point| point.time);
+        let current_as_of = coordinator.and_then(|(_, report)| report.current_as_of).or(saved);
+        let failures = coordinator.iter().flat_map(|(_, report)| &report.failures);
+        Self {
+            settings: SettingsView {
+                key_id: state.target.as_ref().map(|target| target.key_id.clone()).filter(|id| !id.is_empty()),
+                destination: state.target.map(|target| target.uri),
+                every_seconds: state.schedule.and_then(|schedule| schedule.every).map(|every| every.seconds),
+                continuous: state.schedule.is_some_and(|schedule| schedule.continuous),
+                keep_seconds: state.schedule.and_then(|schedule| schedule.keep).map(|keep| keep.seconds),
+            },
+            coordinator: coordinator.map(|(node, _)| node),
+            current_as_of: current_as_of.map(time),
+            age_seconds: now.zip(current_as_of).map(|(now, then)| (now.seconds - then.seconds).max(0)),
+            newest_point: progress.point.map(|point| point.id),
+            last_run: progress.run_point.map(PointView::new),
+            run_pending: state.requested_run > progress.finished_run.max(state.cancelled_run),
+            upload: progress.upload.map(UploadView::new),
+            unshipped_bytes: nodes.values().map(|report| report.unshipped_bytes).max().unwrap_or(0),
+            last_gap: (progress.gap)
+                .map(|gap| GapView { from: gap.from.map(time), until: gap.until.map(time), reason: gap.reason }),
+            last_pruned: progress.pruned.map(time),
+            failures: failures.map(|failure| format!("{}: {}", failure.step, failure.reason)).collect(),
+            warnings,
+            finished_run: progress.finished_run,
+            cancelled_run: state.cancelled_run,
+            stored_bytes: progress.stored_bytes,
+        }
+    }
+
+    /// Returns why the backup is not advancing at the moment, if it is not.
+    pub fn problem(&self) -> Option<String> {
+        let no_coordinator = || self.coordinator.is_none().then(|| "no node coordinates the backup".to_string());
+        self.failures.first().cloned().or_else(no_coordinator)
+    }
+
+    fn describe(&self) -> String {
+        let mut lines = vec![self.settings.describe()];
+        if self.settings.destination.is_none() {
+            return lines.concat();
+        }
+        lines.push(match (&self.current_as_of, self.age_seconds) {
+            (Some(time), Some(age)) => format!("Restorable:  everything before {time} ({age} s ago)"),
+            _ => "Restorable:  nothing yet".to_string(),
+        });
+        if let Some(run) = &self.last_run {
+            lines.push(format!("Last run:    {} ({})", run.id, run.describe_size()));
+        }
+        if let Some(UploadView { percent, rows, row_bytes, .. }) = self.upload {
+            lines.push(format!("New base:    {percent}%, {} rows, {}", HumanCount(rows), HumanBytes(row_bytes)));
+        } else if self.run_pending {
+            lines.push("Running:     storing the log".to_string());
+        }
+        lines.push(format!("Kept log:    up to {} per node", HumanBytes(self.unshipped_bytes)));
+        if let Some(GapView { from: Some(from), until: Some(until), reason }) = &self.last_gap {
+            lines.push(format!("Last gap:    {from} to {until}, because {reason}"));
+        }
+        lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
+        lines.join("\n")
+    }
+}
+
+impl SettingsView {
+    pub fn describe(&self) -> String {
+        let Some(destination) = &self.destination else {
+            return "Backups are off. `bristlecone backup schedule --to URI` turns them on.".to_string();
+        };
+        let encryption = self.key_id.as_ref().map_or("not encrypted".to_string(), |id| format!("key {id}"));
+        let schedule = self.every_seconds.map_or("none; backups run on request".to_string(), |every| {
+            let continuous = if self.continuous { "continuous, and " } else { "" };
+            let kept = self.keep_seconds.map_or("until pruned by hand".to_string(), |it| format!("for {}", period(it)));
+            format!("{continuous}every {}; kept {kept}", period(every))
+        });
+        format!("Destination: {destination} ({encryption})\nSchedule:    {schedule}")
+    }
+}
+
+impl PointView {
+    fn new(point: PointSummary) -> Self {
+        let PointSummary { id, time: at, base_id, has_new_base, stored_bytes } = point;
+        Self { id, time: at.map(time).unwrap_or_default(), base: base_id, full: has_new_base, stored_bytes }
+    }
+
+    pub fn describe_size(&self) -> String {
+        format!("{}, {}", if self.full { "full" } else { "incremental" }, HumanBytes(self.stored_bytes))
+    }
+}
+
+impl UploadView {
+    fn new(upload: BaseProgress) -> Self {
+        let (done, all) = upload.groups.values().map(slots_done).fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+        Self { base: upload.id, percent: 100 * done / all.max(1), rows: upload.rows, row_bytes: upload.row_bytes }
+    }
+}
+
+/// Returns how many of a group's slots are stored, and how many it has. Rows are spread evenly over the slots.
+fn slots_done(group: &GroupProgress) -> (u64, u64) {
+    let extent = group.start.and_then(|start| start.extent).unwrap_or_default();
+    let all = extent.end_slot.saturating_sub(extent.first_slot);
+    let next = group.next_key.first_chunk().map_or(0, |slot| u32::from(u16::from_be_bytes(*slot)));
+    let done = if group.is_complete { all } else { next.saturating_sub(extent.first_slot).min(all) };
+    (done.into(), all.into())
+}
+
+fn time(at: Timestamp) -> String {
+    format_time(nanos(&at))
+}
+
+/// Formats a duration in the largest unit that divides it evenly.
+fn period(seconds: i64) -> String {
+    let units = [(86_400, "d"), (3_600, "h"), (60, "m")];
+    let (length, unit) = units.into_iter().find(|(length, _)| seconds % length == 0).unwrap_or((1, "s"));
+    format!("{}{unit}", seconds / length)
+}
