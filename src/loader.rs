@@ -109,6 +109,14 @@ pub fn record(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<
     Ok(rows.get(&key)?.and_then(|value| record::Entity::decode(value).ok()))
 }
 
+/// Reads a run's head row. Returns `None` if it is absent or cannot be decoded.
+///
+/// # Errors
+/// Fails if the store cannot be read.
+pub fn head(rows: &(impl Read + ?Sized), slot: Slot, run_id: &str) -> Result<Option<record::Head>, Error> {
+    Ok(rows.get(&Key::run(run_id, RunRow::Head).encode(slot))?.and_then(|value| record::Head::decode(value).ok()))
+}
+
 /// Returns the workflow id in a run's visibility record. If the record cannot be decoded, falls back to scanning the
 /// workflow id index.
 ///

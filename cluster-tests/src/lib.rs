@@ -12,6 +12,7 @@
 #![allow(clippy::indexing_slicing, reason = "a wrong index is a failed test")]
 
 pub mod api;
+pub mod archival;
 pub mod backup;
 pub mod cluster;
 pub mod disk;

@@ -114,6 +114,16 @@ Exit codes:
   2  The cluster is unhealthy, but every group has a quorum
   4  A group has lost its quorum";
 
+pub(super) const ARCHIVE_STATUS: &str = "\
+Examples:
+  bristlecone archive status
+  bristlecone archive status --namespace orders -o json
+
+Exit codes:
+  0  Archival works
+  1  The status could not be fetched
+  2  Archival is failing, or a shard did not report its backlog";
+
 pub(super) const CLUSTER_HEALTH: &str = "\
 Examples:
   # Wait until the cluster is healthy

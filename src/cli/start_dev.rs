@@ -15,6 +15,7 @@ use super::{Cli, Outcome, serve};
 use crate::config::{self, Setting};
 use crate::node::{NodeConfig, Role};
 use crate::server::ServerInfo;
+use crate::server::archival_flags::ArchivalFlags;
 use crate::server::settings::LogFormat;
 use crate::server::tls_flags::TlsFlags;
 use crate::stdio::{self, Urgency};
@@ -69,6 +70,14 @@ pub(super) struct Args {
     /// File with keys that have the cluster's admin role, one per line. Turns authorization on.
     #[arg(long, value_name = "FILE")]
     admin_key_file: Option<PathBuf>,
+    /// Where namespaces archive to unless they name a URI [default: the directory bristlecone-archive next to
+    /// --db-filename, or a temporary directory].
+    #[arg(long, value_name = "URI")]
+    archival_uri: Option<String>,
+    /// URIs at or below which namespaces may archive, in addition to --archival-uri [default: any directory, if the
+    /// server has no authorization and listens only on loopback].
+    #[arg(long, value_delimiter = ',', value_name = "PREFIX,...")]
+    archival_allow: Vec<String>,
     /// Log level: debug, info, warn, error, never, or a list of filter directives.
     #[arg(long, default_value = "warn", value_name = "LEVEL")]
     log_level: String,
@@ -143,6 +152,10 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     };
     config.auth.config = args.auth_config;
     config.auth.admin_key_file = args.admin_key_file;
+    let archival = ArchivalFlags { uri: args.archival_uri, allow: args.archival_allow, ..ArchivalFlags::default() };
+    config.archival = archival.into_options(config.data_dir.as_deref())?;
+    config.archival.allows_any_directory =
+        config.archival.allowed.is_empty() && args.ip.is_loopback() && !config.auth.is_enabled();
     config::apply(&mut config.settings, &args.dynamic_config_value)?;
     config.check_exposure()?;
     Ok(config)
@@ -205,7 +218,9 @@ pub(super) fn drop_unknown(argv: Vec<OsString>) -> Vec<OsString> {
                 }
             }
             // Ignoring a misspelled flag of this kind would leave the server less protected than intended.
-            None if ["--tls", "--auth", "--admin"].iter().any(|prefix| text.starts_with(prefix)) => kept.push(word),
+            None if ["--tls", "--auth", "--admin", "--archival"].iter().any(|prefix| text.starts_with(prefix)) => {
+                kept.push(word)
+            }
             None if matches!(text.as_str(), "--help" | "-h") => kept.push(word),
             None => {
                 let warning = format!("bristlecone: ignoring unknown start-dev argument {text}\n");

@@ -271,6 +271,10 @@ keys! {
     "frontend.visibilityMaxPageSize": Namespace, number, frontend.visibility_page_max;
     /// Minimum retention period of a namespace.
     "system.namespaceMinRetentionLocal": Cluster, milliseconds, frontend.retention_ms_min;
+    /// How long a run may outlast its retention: the pause between sweeps for expired runs.
+    "history.retentionTimerJitterDuration": Cluster, milliseconds, closed_runs.sweep_interval_ms;
+    /// How long a closed run may wait before it is archived, so that visibility records are uploaded in batches.
+    "history.archivalProcessorArchiveDelay": Cluster, milliseconds, closed_runs.archive_delay_ms;
     /// Maximum bad binaries per namespace.
     "frontend.maxBadBinaries": Namespace, number, frontend.bad_binaries_max;
     /// Maximum length of a worker's build id.

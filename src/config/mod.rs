@@ -49,6 +49,23 @@ pub struct Settings {
     pub warn: WarnThresholds,
     /// Settings for online backups.
     pub backup: BackupSettings,
+    /// When closed runs are archived and purged.
+    pub closed_runs: ClosedRunSettings,
+}
+
+/// When closed runs are archived and purged. Times are in milliseconds.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ClosedRunSettings {
+    /// How long a closed run waits for others, to be archived together (`history.archivalProcessorArchiveDelay`).
+    pub archive_delay_ms: i64,
+    /// Pause between a shard's sweeps for runs that are past their retention (`history.retentionTimerJitterDuration`).
+    pub sweep_interval_ms: i64,
+}
+
+impl Default for ClosedRunSettings {
+    fn default() -> Self {
+        Self { archive_delay_ms: 5_000, sweep_interval_ms: 60_000 }
+    }
 }
 
 /// Sizes above which a warning is logged for a workflow, well before it reaches the corresponding hard limit.

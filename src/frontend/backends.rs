@@ -11,8 +11,8 @@ use crate::health::Health;
 use crate::memory::Budget;
 use crate::metadata::{Meta, MetaView};
 use crate::routing::{
-    self, HistoryClient, NamespaceData, NodeInfo, Router, TaskDispatcher, VisibilityClient, WorkerRegistry,
-    WorkflowClient,
+    self, ArchiveLocations, HistoryClient, NamespaceData, NodeInfo, Router, TaskDispatcher, VisibilityClient,
+    WorkerRegistry, WorkflowClient,
 };
 use crate::token::Tokens;
 
@@ -31,6 +31,8 @@ pub struct Backends {
     pub visibility: Arc<VisibilityClient>,
     /// Fences shards when a namespace is deleted.
     pub namespace_data: Arc<NamespaceData>,
+    /// Checks archival URIs.
+    pub archive_locations: Arc<ArchiveLocations>,
     /// Tracks worker heartbeats.
     pub workers: Arc<WorkerRegistry>,
     /// Reads and changes cluster metadata.
@@ -92,6 +94,11 @@ impl Frontend {
     /// Returns the client for namespace deletion.
     pub fn namespace_data(&self) -> &Arc<NamespaceData> {
         &self.backends().namespace_data
+    }
+
+    /// Returns the places to which the cluster may archive.
+    pub fn archive_locations(&self) -> &ArchiveLocations {
+        &self.backends().archive_locations
     }
 
     /// Returns the registry of worker heartbeats.

@@ -11,6 +11,7 @@
 mod activities;
 pub mod admin_service;
 pub(crate) mod admission;
+mod archival_settings;
 pub(crate) mod authorization;
 mod backends;
 pub(crate) mod batch;

@@ -1,5 +1,6 @@
 //! Background jobs that run on top of the frontend and the router.
 
+pub mod archival;
 pub mod backup;
 pub mod batch;
 pub mod namespace_deletion;

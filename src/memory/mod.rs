@@ -62,6 +62,8 @@ pub struct Budget {
     pub brokers: Account,
     /// Deadlines of the next minute, by shard.
     pub deadlines: Account,
+    /// Histories and visibility records on their way to an archive, by archival URI.
+    pub archival: Account,
     history_reads: Semaphore,
     /// In units of [`SEARCH_UNIT_BYTES`].
     searches: Arc<Semaphore>,
@@ -83,6 +85,7 @@ impl Budget {
             backlogs: account("backlogs", plan.backlogs),
             brokers: account("brokers", plan.brokers),
             deadlines: account("deadlines", plan.deadlines),
+            archival: account("archival", plan.archival),
             history_reads: Semaphore::new(plan.history_reads()),
             searches: Arc::new(Semaphore::new(plan.searches() / SEARCH_UNIT_BYTES)),
             plan,
@@ -139,7 +142,7 @@ impl Budget {
             gauge!("memory_budget_capacity_bytes", "account" => name).set(bytes as f64);
         }
         let charged = [&self.uploads, &self.requests, &self.responses, &self.entities, &self.pinned, &self.workers];
-        for account in charged.into_iter().chain([&self.backlogs, &self.brokers, &self.deadlines]) {
+        for account in charged.into_iter().chain([&self.backlogs, &self.brokers, &self.deadlines, &self.archival]) {
             account.publish();
         }
     }

@@ -50,6 +50,8 @@ pub struct Plan {
     pub brokers: usize,
     /// Capacity of [`Budget::deadlines`](super::Budget::deadlines).
     pub deadlines: usize,
+    /// Capacity of [`Budget::archival`](super::Budget::archival).
+    pub archival: usize,
 }
 
 impl Plan {
@@ -85,6 +87,7 @@ impl Plan {
             backlogs: share(3).min(256 * MIB),
             brokers: share(3).min(256 * MIB),
             deadlines: share(1),
+            archival: share(1),
         }
     }
 
@@ -131,8 +134,8 @@ mod tests {
             let plan = Plan::of(limit).expect("enough");
             let fixed: usize = plan.fixed_shares().iter().map(|(_, bytes)| bytes).sum();
             let accounts = plan.uploads + plan.requests + plan.responses + plan.entities + plan.pinned + plan.workers;
-            let caches = plan.backlogs + plan.brokers + plan.deadlines;
-            assert!(BASE + fixed + accounts + caches < percent(limit, 91), "{plan:?}");
+            let caches = plan.backlogs + plan.brokers + plan.deadlines + plan.archival;
+            assert!(BASE + fixed + accounts + caches < percent(limit, 92), "{plan:?}");
         }
     }
 

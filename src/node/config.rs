@@ -13,6 +13,7 @@ use crate::auth::AuthOptions;
 use crate::backup::Keys;
 use crate::config::Settings;
 use crate::memory::Plan;
+use crate::routing::ArchivalOptions;
 use crate::tls::TlsOptions;
 
 /// The default of [`NodeConfig::replace_after`].
@@ -63,6 +64,8 @@ pub struct NodeConfig {
     pub metrics_insecure: bool,
     /// Allows ports that other machines can reach to lack TLS or authorization. It turns neither off.
     pub insecure: bool,
+    /// Where namespaces may archive to.
+    pub archival: ArchivalOptions,
     /// Settings given at startup.
     pub settings: Settings,
     /// The dynamic configuration file, which overrides `settings` and is reloaded when it changes.
@@ -151,6 +154,7 @@ impl NodeConfig {
             metrics_listen: None,
             metrics_insecure: false,
             insecure: false,
+            archival: ArchivalOptions { allows_any_directory: true, ..ArchivalOptions::default() },
             settings: Settings::default(),
             dynamic_config: None,
             memory: Plan::development(),

@@ -1,6 +1,7 @@
 //! Serves Prometheus metrics and probes over HTTP: `/metrics`, `/healthz` (liveness) and `/readyz` (readiness).
 
 mod access;
+mod archival;
 mod server;
 
 use std::net::SocketAddr;
@@ -83,6 +84,7 @@ fn ready(health: &Health) -> (StatusCode, String) {
 
 async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, tasks: Tasks) {
     let mut every = tokio::time::interval(SAMPLE_INTERVAL);
+    let mut archival = archival::ArchivalGauges::default();
     loop {
         every.tick().await;
         let (status, view) = (sources.node.control.local_status(), sources.node.meta.view());
@@ -113,6 +115,7 @@ async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, ta
         for namespace in view.namespaces().filter(|namespace| namespace.record.deleted.is_none()) {
             crate::shard::announce_counters(&namespace.record.name);
         }
+        archival.publish(&sources.node.shards, &view);
         sources.memory.publish();
         let handle = handle.clone();
         let upkeep = move || {

@@ -311,8 +311,17 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
         view,
         fatal: fatal_sender.clone(),
     };
-    let wiring::Components { meta_actor, peer_service, frontend, admin, namespace_deletion, backup_job, readiness, reconciler } =
-        wiring::assemble(&env, foundation);
+    let wiring::Components {
+        meta_actor,
+        peer_service,
+        frontend,
+        admin,
+        namespace_deletion,
+        archiver,
+        backup_job,
+        readiness,
+        reconciler,
+    } = wiring::assemble(&config, &env, foundation);
     let reconciler::ReconcilerContext { meta, queues, health, .. } = &*reconciler;
     env.tasks.spawn(meta_actor.run());
     if let Some(mapper) = &ports.builtin_mapper {
@@ -342,6 +351,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
     reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
     env.tasks.spawn_service("backup", backup_job.run());
+    env.tasks.spawn_service("archiver", archiver);
     env.tasks.spawn(dynamic.watch(env.tasks.clone()));
     // Create the namespaces before serving the API, so that the first client finds them.
     namespaces::ensure(&config, &env, meta.clone()).await;

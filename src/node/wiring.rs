@@ -3,26 +3,28 @@
 use std::sync::Arc;
 
 use bristlecone_raft::Groups;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
-use super::Env;
 use super::readiness::ReadinessContext;
 use super::reconciler::ReconcilerContext;
+use super::{Env, NodeConfig};
 use crate::auth::Guard;
 use crate::backup::Keys;
 use crate::config::DynamicConfig;
 use crate::frontend::admin_service::Admin;
 use crate::frontend::{Backends, Frontend};
 use crate::health::{Clocks, Disk, Health, ReadFailures};
+use crate::jobs::archival::Archiver;
 use crate::jobs::backup::BackupJob;
 use crate::jobs::namespace_deletion::NamespaceDeletion;
 use crate::matching::Queues;
 use crate::memory::{Budget, CacheShare};
 use crate::metadata::{META_GROUP, Meta, MetaActor, MetaView};
 use crate::routing::{
-    BackupAgent, BackupContext,
-    ClusterControl, HistoryClient, LocalStore, NamespaceData, NodeInfo, PeerService, Router, ShardSender,
-    TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
+    ArchiveLocations, BackupAgent, BackupContext, ClusterControl, HistoryClient, LocalStore, NamespaceData, NodeInfo,
+    PeerService, Router, ShardSender, TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
 };
 use crate::shard::{ShardContext, Shards};
 use crate::token::Tokens;
@@ -56,13 +58,15 @@ pub(super) struct Components {
     pub admin: Admin,
     pub namespace_deletion: NamespaceDeletion,
     pub backup_job: BackupJob,
+    pub archiver: BoxFuture<'static, ()>,
     pub readiness: ReadinessContext,
     pub reconciler: Arc<ReconcilerContext>,
 }
 
 /// Constructs the components of a node. Starts no tasks.
-pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
-    let Foundation { info, tokens, guard, disk, health, memory, dynamic, backup_keys, groups, peers, view, fatal } = foundation;
+pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -> Components {
+    let Foundation { info, tokens, guard, disk, health, memory, dynamic, backup_keys, groups, peers, view, fatal } =
+        foundation;
     let (me, tokens, disk) = (info.node_id, Arc::new(tokens), Arc::new(disk));
     let clocks = Arc::new(Clocks::new(env.clock.clone()));
     let read_failures = ReadFailures::new(fatal);
@@ -89,8 +93,22 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
     let visibility = Arc::new(VisibilityClient::new(router.clone(), store.clone(), memory.clone()));
     let namespace_data = Arc::new(NamespaceData::new(router.clone(), store.clone()));
     let workers = Arc::new(WorkerRegistry::new(router.clone(), queues.clone(), memory.workers.clone()));
-    let control =
-        ClusterControl::new(info.clone(), router.clone(), groups.clone(), queues.clone(), health.clone(), disk.clone());
+    let archive_locations = Arc::new(ArchiveLocations::new(
+        config.archival.clone(),
+        config.data_dir.as_deref(),
+        env.blobs.clone(),
+        router.clone(),
+        env.entropy.clone(),
+    ));
+    let control = ClusterControl::new(
+        info.clone(),
+        router.clone(),
+        groups.clone(),
+        queues.clone(),
+        health.clone(),
+        disk.clone(),
+        archive_locations.clone(),
+    );
     let control = Arc::new(control);
     let backup = Arc::new(BackupAgent::new(BackupContext {
         me,
@@ -109,6 +127,7 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
     }));
     let backup_job = BackupJob::new(backup.clone(), clocks.clone());
 
+    let (new_epochs, epochs) = mpsc::unbounded_channel();
     let shard_context = Arc::new(ShardContext {
         me,
         store: env.state.clone(),
@@ -123,7 +142,9 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
         entities_max: ENTITIES_MAX,
         memory: memory.clone(),
         read_failures,
+        archiver: new_epochs,
     });
+    let archiver = Archiver::new(shard_context.clone(), shards.clone(), archive_locations.clone()).run(epochs).boxed();
     let peer_service = PeerService::new(
         router.clone(),
         history.clone(),
@@ -136,7 +157,8 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
         queues.clone(),
         clocks.clone(),
     );
-    let admin = Admin::new(meta.clone(), router.clone(), visibility.clone(), control.clone(), backup, env.clock.clone());
+    let admin =
+        Admin::new(meta.clone(), router.clone(), visibility.clone(), control.clone(), backup, env.clock.clone());
     let namespace_deletion =
         NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
     let frontend = Frontend::new(Backends {
@@ -146,6 +168,7 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
         dispatcher,
         visibility,
         namespace_data,
+        archive_locations,
         workers,
         metadata: meta.clone(),
         node: info,
@@ -175,6 +198,7 @@ pub(super) fn assemble(env: &Env, foundation: Foundation) -> Components {
         admin,
         namespace_deletion,
         backup_job,
+        archiver,
         readiness,
         reconciler: Arc::new(reconciler),
     }

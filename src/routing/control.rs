@@ -16,7 +16,7 @@ use bristlecone_raft::{Group, Groups};
 use tokio::time::{Instant, timeout};
 
 use super::errors::{peer_failure, unavailable};
-use super::{Result, Router};
+use super::{ArchiveLocations, Result, Router};
 use crate::health::{Disk, Health};
 use crate::matching::Queues;
 use crate::metadata::META_GROUP;
@@ -57,6 +57,7 @@ pub struct ClusterControl {
     queues: Queues,
     health: Arc<Health>,
     disk: Arc<Disk>,
+    archives: Arc<ArchiveLocations>,
 }
 
 impl ClusterControl {
@@ -68,13 +69,19 @@ impl ClusterControl {
         queues: Queues,
         health: Arc<Health>,
         disk: Arc<Disk>,
+        archives: Arc<ArchiveLocations>,
     ) -> Self {
-        Self { info, router, groups, queues, health, disk }
+        Self { info, router, groups, queues, health, disk, archives }
     }
 
     /// Returns the identity and addresses of this node.
     pub fn node(&self) -> &NodeInfo {
         &self.info
+    }
+
+    /// Returns the places to which the cluster may archive.
+    pub fn archives(&self) -> &Arc<ArchiveLocations> {
+        &self.archives
     }
 
     /// Returns the status of any member, or `None` if it does not respond within `time`.
@@ -127,7 +134,7 @@ impl ClusterControl {
             polls: self.queues.polls().len() as u64,
             api_address: info.api_address.clone(),
             internal_address: info.internal_address.clone(),
-            archival_problem: String::new(),
+            archival_problem: self.archives.problem(),
         };
         let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let view = self.router.meta();

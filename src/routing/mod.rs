@@ -9,6 +9,7 @@
 //! | [`TaskDispatcher`] | Polls, task responses and query results |
 //! | [`VisibilityClient`] | Visibility queries and audits across all shards |
 //! | [`NamespaceData`] | Fences and scans for namespace deletion |
+//! | [`ArchiveLocations`] | Checks of archival URIs on all members |
 //! | [`WorkerRegistry`] | Worker heartbeats and shutdowns |
 //! | [`ClusterControl`] | Node status, leadership transfer and retirement |
 //! | [`BackupAgent`] | Holds and uploads for the backup coordinator |
@@ -19,6 +20,7 @@
 //! Any node can serve any call. A call is retried within the caller's deadline when that is safe, and an entity's reply
 //! is returned only when it is durable and linearizable. Errors are [`Rejection`]s: gRPC statuses with typed details.
 
+mod archive_locations;
 mod backup;
 mod control;
 mod dispatcher;
@@ -37,6 +39,7 @@ mod workflows;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::runtime::Entropy;
 
+pub use archive_locations::{ArchivalOptions, ArchiveLocations};
 pub use backup::{BackupAgent, BackupContext, overdue};
 pub use control::{ClusterControl, LocalLevels, NodeInfo};
 pub use dispatcher::TaskDispatcher;

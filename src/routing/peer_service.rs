@@ -248,7 +248,7 @@ impl PeerService {
                 self.queues.serve_flush(from.node_id, deadline).await;
                 response::Kind::Done(Done {})
             }
-            request::Kind::CheckArchive(_) => response::Kind::Failed(reply::not_understood("archive check")),
+            request::Kind::CheckArchive(check) => self.control.archives().serve_check(check).await,
             request::Kind::Ping(_) => response::Kind::Done(Done {}),
             request::Kind::Retire(_) => {
                 self.control.retire_local(StopPhase::Drained).await;

@@ -59,6 +59,16 @@ impl ServerBuilder {
         self.with(|settings| settings.data_dir = Some(dir.into()))
     }
 
+    /// Sets where namespaces archive to unless they name a URI, such as `s3://bucket/path`.
+    pub fn archival_uri(self, uri: impl ToString) -> Self {
+        self.with(|settings| settings.archival_uri = Some(uri.to_string()))
+    }
+
+    /// Lets namespaces archive at or below this URI too. May be called several times.
+    pub fn archival_allow(self, prefix: impl ToString) -> Self {
+        self.with(|settings| settings.archival_allow.get_or_insert_default().push(prefix.to_string()))
+    }
+
     /// Keeps all data in memory, where it is lost when the server stops. Such a node is always a cluster of its own.
     pub fn in_memory(self) -> Self {
         Self { in_memory: true, ..self }

@@ -17,6 +17,7 @@
 //!   [`Error::NotReleased`] is the only exception.
 //! - Any future of a [`Server`] can be dropped without harm.
 
+pub(crate) mod archival_flags;
 mod builder;
 mod error;
 mod membership;

@@ -14,6 +14,7 @@ use bristlecone_machine::time::{Units, parse_duration};
 use bristlecone_proto::FeatureLevels;
 use serde::Deserialize;
 
+use super::archival_flags::{ArchivalFlags, ArchivePart};
 use super::membership::{self, RoleFlags};
 use super::peer_tls_flags::{PeerTlsFlags, Token};
 use super::tls_flags::TlsFlags;
@@ -102,6 +103,16 @@ pub(crate) struct Settings {
     /// copy elsewhere. It is read at startup [default: backups are not encrypted].
     #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
     pub(super) backup_key_file: Option<PathBuf>,
+    /// Where namespaces archive to unless they name a URI: s3://, gs://, az:// or file://. A directory must be shared by
+    /// all nodes [default: the directory bristlecone-archive next to --data-dir].
+    #[arg(long, env = "BRISTLECONE_ARCHIVAL_URI", value_name = "URI")]
+    pub(super) archival_uri: Option<String>,
+    /// URIs at or below which namespaces may archive, in addition to --archival-uri.
+    #[arg(long, env = "BRISTLECONE_ARCHIVAL_ALLOW", value_delimiter = ',', value_name = "PREFIX,...")]
+    pub(super) archival_allow: Option<Vec<String>>,
+    /// What a new namespace archives if the request to register it sets no archival state [default: nothing].
+    #[arg(long, env = "BRISTLECONE_ARCHIVAL_DEFAULT", value_enum, value_delimiter = ',', value_name = "PART,...")]
+    archival_default: Option<Vec<ArchivePart>>,
     /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least
     /// 256MiB [default: the cgroup limit, or half of the machine's memory].
     #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
@@ -243,6 +254,9 @@ impl Settings {
             auth_config: self.auth_config.or(other.auth_config),
             admin_key_file: self.admin_key_file.or(other.admin_key_file),
             backup_key_file: self.backup_key_file.or(other.backup_key_file),
+            archival_uri: self.archival_uri.or(other.archival_uri),
+            archival_allow: self.archival_allow.or(other.archival_allow),
+            archival_default: self.archival_default.or(other.archival_default),
             memory_limit: self.memory_limit.or(other.memory_limit),
             shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
             feature_level_max: self.feature_level_max.or(other.feature_level_max),
@@ -354,7 +368,13 @@ impl Settings {
             Some("never") => None,
             Some(text) => Some(duration("--replace-after", text)?),
         };
+        let archival = ArchivalFlags {
+            uri: self.archival_uri,
+            allow: self.archival_allow.unwrap_or_default(),
+            default: self.archival_default.unwrap_or_default(),
+        };
         Ok(NodeConfig {
+            archival: archival.into_options(self.data_dir.as_deref())?,
             data_dir: self.data_dir,
             node_name: self.node_name.unwrap_or_default(),
             advertise: advertised_address("--advertise", self.advertise, listen)?,

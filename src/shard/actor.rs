@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine as machine;
-use bristlecone_proto::entity::{EntityId, PersistTaskStart, PurgeRun, Wake, input};
+use bristlecone_proto::entity::{EntityId, PersistTaskStart, Wake, input};
 use bristlecone_proto::node::QueueKey;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
@@ -34,6 +34,7 @@ use super::backlog::Backlog;
 use super::cache::EntityCache;
 use super::clock::ShardTime;
 use super::deadlines::Deadlines;
+use super::due_runs::DueRuns;
 use super::fetch::{Fetcher, Loaded};
 use super::mailbox::{Body, Lane, Mailbox, QueryEvent, ReplyTo, ShardMessage, explicit_run, reject};
 use super::memory::CacheBudget;
@@ -45,7 +46,7 @@ use super::queries::Queries;
 use super::ready::ReadyQueue;
 use super::reoffer::ReofferRequests;
 use super::repair::RepairQueue;
-use super::retention::{Expired, Sweeper};
+use super::retention::Sweeper;
 use super::sizes::SizeWarnings;
 use super::status::{EpochEndReason, Monitor};
 use super::updates::UpdateWaits;
@@ -90,6 +91,7 @@ pub struct Actor {
     deadlines: Deadlines,
     backlog: Backlog,
     outbox: Outbox,
+    due_runs: Arc<DueRuns>,
 
     // Waiting callers and periodic work.
     queries: Queries,
@@ -160,6 +162,11 @@ impl Actor {
                 return reason;
             }
         }
+    }
+
+    /// Returns the epoch's due runs, which the actor shares with the archiver.
+    pub fn due_runs(&self) -> Arc<DueRuns> {
+        Arc::clone(&self.due_runs)
     }
 
     /// Fails every waiting caller after the epoch has ended. Callers in the pending batch get `error`.
@@ -246,6 +253,7 @@ impl Actor {
         let due = due.filter(|_| !self.is_held);
         // Wake up periodically regardless, to advance the deadline horizon.
         let latest = now_at + Duration::from_secs(10);
+        let latest = self.sweeper.next_at().map_or(latest, |sweep_at| latest.min(sweep_at.max(self.expire_at)));
         let waits = !self.queries.is_empty() || !self.update_waits.is_empty();
         due.unwrap_or(latest).min(latest).min(if waits { self.expire_at } else { latest })
     }
@@ -341,8 +349,8 @@ impl Actor {
             Event::Expired(found, took) => {
                 let found = found.map_err(|error| self.read_failed(&error))?;
 
-                for Expired { entity, run_id } in self.sweeper.finished(found, took) {
-                    self.admit(ShardMessage::one_way(entity, input::Kind::PurgeRun(PurgeRun { run_id })));
+                for expired in self.sweeper.finished(found, took) {
+                    self.admit(expired.into_purge());
                 }
             }
             Event::Refill(refill, read) => {

@@ -138,7 +138,7 @@ fn current_runs(store: &dyn Read, slot: Slot, id: &EntityId) -> Result<BTreeSet<
 }
 
 impl ErasurePlan {
-    /// Deletes the runs' state, history, tasks and visibility rows.
+    /// Deletes the runs' state, history, tasks, visibility rows and due rows.
     fn plan_runs(&mut self, store: &dyn Read, slot: Slot, id: &EntityId) -> Result<(), Error> {
         let namespace_id = id.namespace_id.as_str();
         for run_id in &self.run_ids {
@@ -154,6 +154,11 @@ impl ErasurePlan {
                 })?;
             }
         }
+        visit(store, &keys::archive_due_from(slot, namespace_id, i64::MIN), |raw, key, _| {
+            if matches!(key, Some(Key::ArchiveDue { run, .. }) if self.run_ids.contains(&run.to_string())) {
+                self.rows.delete(raw);
+            }
+        })?;
         visit(store, &keys::tasks(slot), |raw, key, _| {
             if let Some(Key::Task { namespace, kind, queue, priority, scheduled, run, event, .. }) = key
                 && namespace == Id::new(namespace_id)

@@ -93,7 +93,10 @@ impl Host {
         let recovery = Actor::recover(Arc::clone(&self.ctx), self.group.clone(), epoch, self.channels.clone());
         let Some(mut actor) = recovery.await else { return };
         self.channels.monitor.epoch_began();
+        self.channels.monitor.set_due_runs(actor.due_runs());
         self.leads.send_replace(true);
+        // The archiver is gone only if the node is stopping.
+        drop(self.ctx.archiver.send(actor.due_runs()));
         tracing::info!(
             group = self.group.id(),
             term = epoch.id().term,

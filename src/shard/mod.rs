@@ -26,6 +26,7 @@ mod wakes;
 
 mod deadlines;
 
+mod due_runs;
 mod erase;
 pub(crate) mod freshness;
 pub mod history;
@@ -60,11 +61,12 @@ use bristlecone_storage::runtime::{Entropy, Tasks, compute};
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::{Slot, slot_of};
 use parking_lot::RwLock;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 pub use self::metrics::announce_counters;
 pub use client::ClusterClient;
+pub use due_runs::{DueRuns, Floors};
 pub use history::EventReader;
 
 use crate::config::DynamicConfig;
@@ -178,6 +180,8 @@ pub struct ShardContext {
     pub memory: Arc<Budget>,
     /// Receives failed reads of `store`.
     pub read_failures: ReadFailures,
+    /// Gives the archiver the due runs of each epoch that begins.
+    pub archiver: mpsc::UnboundedSender<Arc<DueRuns>>,
 }
 
 impl ShardContext {

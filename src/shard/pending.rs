@@ -6,6 +6,7 @@ use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_storage::state::BatchBuilder;
 
 use super::delivery::Delivery;
+use super::due_runs::DueChange;
 use super::mailbox::{Claim, Responder, ShardMessage, reject};
 use super::metrics::BatchMetrics;
 use super::{CallError, EntityKey};
@@ -30,6 +31,8 @@ pub struct Effects {
     pub grown: Vec<EntityKey>,
     /// Deleted outbox rows, as sender, sequence and receiver. Their receipts can be deleted.
     pub delivered: Vec<(EntityId, u64, EntityId)>,
+    /// Due rows that the batch writes or deletes.
+    pub due_changes: Vec<DueChange>,
     /// Counter increments to publish.
     pub metrics: BatchMetrics,
 }
@@ -96,6 +99,11 @@ impl PendingBatch {
     /// Records that the batch deletes an outbox row.
     pub fn delivered(&mut self, sender: EntityId, sequence: u64, receiver: EntityId) {
         self.effects.delivered.push((sender, sequence, receiver));
+    }
+
+    /// Records that the batch writes or deletes a due row.
+    pub fn due_changed(&mut self, change: DueChange) {
+        self.effects.due_changes.push(change);
     }
 
     /// Adds a step's counter increments.

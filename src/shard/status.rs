@@ -4,15 +4,17 @@
 //! A node can remain Raft leader while its actor is missing, stuck or failing. A shard's health is therefore derived
 //! from timestamps that the actor records as it works. The actor is never relied on to report its own failure.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::node::{QuarantinedWorkflow, ShardStatus};
+use bristlecone_proto::node::{ArchiveBacklog, QuarantinedWorkflow, ShardStatus};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::Shard;
 use super::quarantine::Quarantined;
+use super::{DueRuns, Shard};
 use crate::metadata::MetaView;
 
 /// How long a leader may be without an actor. Matches how long calls wait for a leader.
@@ -22,6 +24,8 @@ const ITERATION_MAX: Duration = Duration::from_secs(5);
 /// This many failed epochs within [`FAILURE_WINDOW`] make the shard unhealthy.
 const FAILURES_MAX: usize = 3;
 const FAILURE_WINDOW: Duration = Duration::from_secs(10);
+/// Maximum namespaces whose archival backlog one shard's status lists.
+const ARCHIVE_BACKLOGS_MAX: usize = 200;
 
 /// Records the progress of a shard's actor.
 #[derive(Debug, Default)]
@@ -37,6 +41,8 @@ struct Progress {
     /// When the last [`FAILURES_MAX`] epochs failed.
     failures: VecDeque<Instant>,
     quarantined: Quarantined,
+    /// `None` between epochs.
+    due_runs: Option<Arc<DueRuns>>,
 }
 
 impl Shard {
@@ -57,15 +63,29 @@ impl Shard {
             None => workflow,
         };
         let quarantined = first.into_iter().map(named).collect();
-        let archive_backlogs = Vec::new();
+        let (mut archive_backlogs, is_counted) = self.archive_backlogs(meta);
+        let archive_backlogs_complete = is_counted && archive_backlogs.len() <= ARCHIVE_BACKLOGS_MAX;
+        archive_backlogs.sort_by_key(|backlog| Reverse(backlog.oldest_age_ms));
+        archive_backlogs.truncate(ARCHIVE_BACKLOGS_MAX);
         Some(ShardStatus {
             group_id: self.group.id(),
             problem,
             quarantined_count: count,
             quarantined,
             archive_backlogs,
-            archive_backlogs_complete: true,
+            archive_backlogs_complete,
         })
+    }
+
+    /// Returns the backlogs of this node's archiver for the shard, and whether it has counted all due runs.
+    pub fn archive_backlogs(&self, meta: &MetaView) -> (Vec<ArchiveBacklog>, bool) {
+        let due_runs = self.monitor.0.lock().due_runs.clone();
+        let (mut backlogs, is_counted) = due_runs.map(|due_runs| due_runs.backlogs(due_runs.now())).unwrap_or_default();
+        for backlog in &mut backlogs {
+            let entry = meta.namespace_by_id(&backlog.namespace_id);
+            backlog.namespace = entry.map_or(&backlog.namespace_id, |entry| &entry.record.name).clone();
+        }
+        (backlogs, is_counted)
     }
 }
 
@@ -80,6 +100,9 @@ impl Monitor {
     pub fn epoch_ended(&self, group_id: u64, reason: EpochEndReason) {
         let mut progress = self.0.lock();
         (progress.has_actor, progress.iteration_began) = (false, None);
+        if let Some(due_runs) = progress.due_runs.take() {
+            due_runs.end();
+        }
         match reason {
             EpochEndReason::NotLeader | EpochEndReason::LeadershipTransfer => {}
             EpochEndReason::Unknown | EpochEndReason::Storage => {
@@ -100,6 +123,11 @@ impl Monitor {
     /// Records that the actor is waiting for work.
     pub fn idle(&self) {
         self.0.lock().iteration_began = None;
+    }
+
+    /// Publishes the due runs of the current epoch, until it ends.
+    pub fn set_due_runs(&self, due_runs: Arc<DueRuns>) {
+        self.0.lock().due_runs = Some(due_runs);
     }
 
     /// Publishes the latest scan of quarantined entities.

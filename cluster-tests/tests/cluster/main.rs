@@ -3,6 +3,7 @@
 #![allow(clippy::indexing_slicing, reason = "an out-of-bounds index should fail the test")]
 
 mod admission;
+mod archival;
 mod authentication;
 mod authorization;
 mod batch;

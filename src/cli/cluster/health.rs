@@ -41,6 +41,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                 "held": view.held,
                 "quarantined_workflows": view.quarantined_workflows,
                 "backup_warnings": view.backup_warnings,
+                "archival_warnings": view.archival_warnings,
             });
             print_line(format_args!("{health:#}"));
         }
@@ -70,6 +71,7 @@ pub(super) fn notes(view: &ClusterView) -> Vec<String> {
             from.time
         ));
     }
+    notes.extend(view.archival_warnings.iter().map(|warning| format!("warning: {warning}")));
     let count = view.quarantined_workflows;
     if count > 0 {
         notes.push(format!("warning: quarantined workflows: {count} (see `bristlecone cluster quarantined`)"));

@@ -1,5 +1,6 @@
 //! `bristlecone cluster`: inspects and changes a cluster through the admin service of any of its nodes.
 
+mod archival;
 mod ca;
 pub(super) mod client;
 mod drain;

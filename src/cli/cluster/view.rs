@@ -44,6 +44,8 @@ pub(super) struct ClusterView {
     pub(super) restored_from: Option<RestoreView>,
     /// Problems with backups. They do not make the cluster unhealthy.
     pub(super) backup_warnings: Vec<String>,
+    /// Problems with archival. They do not make the cluster unhealthy.
+    pub(super) archival_warnings: Vec<String>,
     pub(super) nodes: Vec<NodeView>,
     pub(super) groups: Vec<GroupView>,
 }
@@ -167,6 +169,7 @@ impl ClusterView {
                 inconsistent: restore.is_inconsistent,
             }),
             backup_warnings: status.backup_warnings.clone(),
+            archival_warnings: super::archival::warnings(&status),
             nodes,
             groups,
         };

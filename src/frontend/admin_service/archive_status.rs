@@ -34,8 +34,10 @@ pub(crate) async fn archive_status(admin: &Admin, request: ArchiveStatusRequest)
         }
     }
     let groups = cluster.shards.iter().map(|shard| shard.group_id);
-    let missing_shards = groups.filter(|group_id| !leaders.contains_key(group_id)).collect();
-    Ok(ArchiveStatusResponse { namespaces, default_uri: String::new(), missing_shards })
+    let is_counted = |group_id: &u64| leaders.get(group_id).is_some_and(|(_, shard)| shard.archive_backlogs_complete);
+    let missing_shards = groups.filter(|group_id| !is_counted(group_id)).collect();
+    let default_uri = admin.control.archives().default_uri().map(ToString::to_string).unwrap_or_default();
+    Ok(ArchiveStatusResponse { namespaces, default_uri, missing_shards })
 }
 
 fn settings(namespace: &record::Namespace) -> NamespaceArchive {

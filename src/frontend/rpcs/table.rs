@@ -127,7 +127,7 @@ rpcs! {
         }
         RegisterNamespace {
             types: RegisterNamespaceRequest => RegisterNamespaceResponse,
-            handler: register_namespace, status: Partly("local namespaces only, no archival"),
+            handler: register_namespace, status: Partly("local namespaces only"),
             permission: NamespaceAdmin,
             scope: Cluster, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
         }
@@ -145,7 +145,7 @@ rpcs! {
         }
         UpdateNamespace {
             types: UpdateNamespaceRequest => UpdateNamespaceResponse,
-            handler: update_namespace, status: Partly("local namespaces only, no archival"),
+            handler: update_namespace, status: Partly("local namespaces only"),
             permission: NamespaceAdmin,
             scope: Namespace, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
         }

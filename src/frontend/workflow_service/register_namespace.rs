@@ -4,9 +4,10 @@ use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::{RegisterNamespaceRequest, RegisterNamespaceResponse};
 
+use crate::frontend::archival_settings::Setting;
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, errors, namespaces};
 
@@ -24,7 +25,13 @@ pub async fn handle(
         return Err(errors::namespace_already_exists(&request.namespace));
     }
     namespaces::check_clusters(&request.active_cluster_name, &request.clusters)?;
-    let namespace = record::Namespace {
+    let defaults = frontend.archive_locations().default_parts();
+    let archival = [
+        Setting::new(request.history_archival_state(), &request.history_archival_uri).or_default(defaults.history),
+        Setting::new(request.visibility_archival_state(), &request.visibility_archival_uri)
+            .or_default(defaults.visibility),
+    ];
+    let mut namespace = record::Namespace {
         id: frontend.new_id(),
         name: request.namespace,
         state: NamespaceState::Registered.into(),
@@ -33,10 +40,9 @@ pub async fn handle(
         data: request.data,
         retention: Some(retention),
         created: Some(timestamp(frontend.wall())),
-        history_archival_state: ArchivalState::Disabled.into(),
-        visibility_archival_state: ArchivalState::Disabled.into(),
         ..record::Namespace::default()
     };
+    frontend.set_archival(&mut namespace, archival, call.work_deadline()).await?;
     frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline()).await?;
     Ok(RegisterNamespaceResponse {})
 }

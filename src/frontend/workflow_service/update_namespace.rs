@@ -8,6 +8,7 @@ use bristlecone_proto::temporal::api::enums::v1::{NamespaceState as State, Repli
 use bristlecone_proto::temporal::api::namespace::v1::{NamespaceConfig, UpdateNamespaceInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateNamespaceRequest, UpdateNamespaceResponse};
 
+use crate::frontend::archival_settings::Setting;
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, errors, namespaces, search_attributes};
 
@@ -29,6 +30,11 @@ pub async fn handle(
         return Err(reply::invalid_argument(format!("Bad binary checksum {bad_binary} doesn't exists.")));
     }
     check_replication(before, &request)?;
+    if let Some(config) = &request.config {
+        let history = Setting::new(config.history_archival_state(), &config.history_archival_uri);
+        let visibility = Setting::new(config.visibility_archival_state(), &config.visibility_archival_uri);
+        frontend.set_archival(&mut namespace, [history, visibility], call.work_deadline()).await?;
+    }
     if namespace != *before {
         let call = frontend.metadata().call(meta_call::Kind::PutNamespace(namespace), call.work_deadline());
         namespace = call.await?.namespace.ok_or_else(errors::incomplete_metadata_reply)?;

@@ -56,8 +56,9 @@ impl Actor {
         }
     }
 
-    fn perform(&mut self, Effects { actions, touched, grown, delivered, metrics }: Effects) {
+    fn perform(&mut self, Effects { actions, touched, grown, delivered, due_changes, metrics }: Effects) {
         metrics.publish();
+        self.due_runs.applied(due_changes);
         for key in touched {
             if let Some(cached) = self.entities.loaded(&key) {
                 cached.applied();

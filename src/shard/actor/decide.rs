@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::Actor;
 use crate::loader::WrittenHistory;
 use crate::metadata::NamespaceEntry;
+use crate::shard::due_runs::DueChange;
 use crate::shard::erase::Target;
 use crate::shard::freshness::Lookup;
 use crate::shard::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage, is_wake, reject};
@@ -333,6 +334,9 @@ impl Actor {
                     if let Some(target) = self.outbox.removed(key, *sequence) {
                         self.pending.delivered(id.clone(), *sequence, target);
                     }
+                }
+                &Row::ArchiveDue { due, is_due, .. } => {
+                    self.pending.due_changed(DueChange { namespace_id: id.namespace_id.clone(), slot, due, is_due });
                 }
                 // Wake the long polls in these two cases as well. A long poll can wait for the state of a standalone
                 // activity, and it must find out when its run is purged.

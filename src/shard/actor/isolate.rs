@@ -3,6 +3,8 @@
 use bristlecone_machine as machine;
 use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::{Row, reply};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::node::claim_result::Outcome;
 
@@ -41,6 +43,8 @@ impl Actor {
             return Some(message);
         };
         match &message.body {
+            // A corrupt run cannot show that it is archived, so only an explicit deletion removes it.
+            body if Target::of_purge(body).is_some() && self.is_archived_first(&message.entity) => {}
             body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, message),
             // Internal messages treat a corrupt closed run as if it were deleted.
             Body::Input { input, respond }
@@ -52,6 +56,13 @@ impl Actor {
             _ => reject(message, CallError::Quarantined(reason)),
         }
         None
+    }
+
+    /// Returns whether the entity's runs must be archived before retention purges them.
+    fn is_archived_first(&self, id: &EntityId) -> bool {
+        let meta = self.ctx.meta.borrow();
+        let archives = meta.namespace_by_id(&id.namespace_id).is_some_and(|entry| entry.for_machine.archives.any());
+        archives && id.kind() == EntityKind::Workflow
     }
 
     fn screen_quarantined(&mut self, key: &EntityKey, message: ShardMessage, reason: String) -> Option<ShardMessage> {

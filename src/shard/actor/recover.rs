@@ -23,6 +23,7 @@ use crate::shard::backlog::Backlog;
 use crate::shard::cache::EntityCache;
 use crate::shard::clock::ShardTime;
 use crate::shard::deadlines::Deadlines;
+use crate::shard::due_runs::DueRuns;
 use crate::shard::mailbox::{Mailbox, ShardMessage};
 use crate::shard::memory::CacheBudget;
 use crate::shard::outbox::Outbox;
@@ -76,6 +77,7 @@ impl Actor {
             reoffer,
             stop,
             monitor,
+            due_runs: Arc::new(DueRuns::new(group.id(), slots.clone(), now)),
             slots,
             time,
             background: Background::new(Arc::clone(&ctx)),
@@ -91,7 +93,7 @@ impl Actor {
             backlog: recovered.backlog,
             outbox,
             update_waits: Default::default(),
-            sweeper: Sweeper::after_failover(),
+            sweeper: Sweeper::after_failover(Arc::clone(&ctx.dynamic)),
             repairs: Default::default(),
             quarantine_counter: Default::default(),
             size_warnings: Default::default(),

@@ -1,0 +1,344 @@
+//! Writing archives: which runs are archived, what retention may purge, and outages of the store.
+
+mod settings;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::ensure;
+use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
+use bristlecone_cluster_tests::archival::{
+    self, SHORT_RETENTION, close_run, is_stored, temporal, terminate, wait_archived, wait_purged, wait_status,
+};
+use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
+use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_proto::temporal::api::command::v1::command::Attributes;
+use bristlecone_proto::temporal::api::command::v1::{
+    Command, ContinueAsNewWorkflowExecutionCommandAttributes, FailWorkflowExecutionCommandAttributes,
+};
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy, WorkflowType};
+use bristlecone_proto::temporal::api::enums::v1::CommandType;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use futures::{StreamExt, stream};
+use serde_json::Value;
+use tonic::Code;
+
+use super::{assert_success, status_with_leaders, stderr, stdout};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// Calls an RPC through an [`Api`].
+macro_rules! call {
+    ($api:expr, $rpc:ident, $request:expr) => {
+        $api.call($request, |mut client, request| async move { client.$rpc(request).await }).await
+    };
+}
+use call;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
+    let mut cluster = Cluster::unstarted("archival-closing", 1);
+    archival::configure(&mut cluster, "");
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    let earlier = close_run(&api, "../closed before enabling", &()).await;
+    archival::enable(&api, "", DAY).await;
+
+    let mut closed = BTreeSet::from([close_run(&api, "terminated", &()).await]);
+    closed.insert(api.start_with_run_timeout("timed out", Duration::from_millis(1)).await.expect("start"));
+    closed.extend(close_a_chain(&api).await);
+    let activity = close_standalone_activity(&api).await;
+    let all_closed = || async {
+        let listed = archived_run_ids(&api).await;
+        if listed == closed { Ok(()) } else { Err(listed) }
+    };
+    until("exactly the runs that closed since enabling", RECOVERY_TIMEOUT, all_closed).await;
+    assert!(cluster.node(1).dir.join("bristlecone-archive").is_dir(), "the default is next to the data directory");
+
+    let events = api.history("../closed before enabling", &earlier).await.expect("the history");
+    archival::set_retention(&api, SHORT_RETENTION).await;
+    wait_purged(&api, "../closed before enabling", &earlier).await;
+    assert_eq!(archived_history(&api, "../closed before enabling", &earlier).await, events);
+    until("the standalone activity to be purged", RECOVERY_TIMEOUT, || async {
+        let described = call!(api, describe_activity_execution, activity.clone());
+        if described.is_err_and(|status| status.code() == Code::NotFound) { Ok(()) } else { Err(()) }
+    })
+    .await;
+    closed.insert(earlier);
+    assert_eq!(archived_run_ids(&api).await, closed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
+    let mut cluster = Cluster::unstarted("archival-outage", 1);
+    let (root, port) = (archival::shared_directory(&mut cluster), free_port());
+    archival::configure(&mut cluster, &root);
+    cluster.node(1).flags.extend(["--metrics-port".into(), port.to_string()]);
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
+    let run = |arguments: &str| assert_success(&temporal(&address, arguments));
+    let store = Directory::new(format!("{root}/failing"));
+    archival::enable(&api, &store.uri, SHORT_RETENTION).await;
+    run("operator namespace create -n other --retention 1s --history-archival-state enabled");
+
+    store.stop();
+    let (kept, deleted) = (close_run(&api, "kept", &()).await, close_run(&api, "deleted", &()).await);
+    wait_status(&cluster, 1, "the failure", |status| status["backlog"] == 2 && is_failing(status)).await;
+    // A later run of another namespace is archived and purged, so sweeps have passed the two runs.
+    run("workflow start -n other -w kept --type W --task-queue q --run-timeout 1ms");
+    until("the other namespace's run to be purged", RECOVERY_TIMEOUT, || async {
+        let listed = stdout(&temporal(&address, "workflow count -n other"));
+        if listed.trim() == "Total: 0" { Ok(()) } else { Err(listed) }
+    })
+    .await;
+    assert_eq!(count_histories(&Directory::new(root).path), 1);
+    assert!(is_stored(&api, "kept", &kept).await);
+
+    let table = cluster.command(1, "archive", &["status"]);
+    assert_eq!(table.status.code(), Some(2));
+    assert!(stdout(&table).contains("mount the same shared storage"), "{table:?}");
+    wait_for_warning(&cluster, "archival of namespace default is failing (backlog: 2").await;
+    until("the metrics", RECOVERY_TIMEOUT, || async {
+        let metric = async |name| scrape::metric(port, &format!("{name}{{namespace=\"default\"}}")).await;
+        ensure!(metric("archival_backlog_runs").await == Some(2.0));
+        ensure!(metric("archival_oldest_age_seconds").await > Some(0.0));
+        ensure!(metric("archival_failures").await > Some(0.0));
+        Ok(())
+    })
+    .await;
+
+    // None of these needs the store.
+    run("operator namespace update -n default --history-archival-state enabled --description unchanged");
+    let request = DeleteWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        workflow_execution: Some(execution("deleted", &deleted)),
+    };
+    drop(call!(api, delete_workflow_execution, request));
+    assert!(!is_stored(&api, "deleted", &deleted).await);
+    wait_status(&cluster, 1, "one run less", |status| status["backlog"] == 1).await;
+    run("operator namespace update -n default --history-archival-state disabled --visibility-archival-state disabled");
+    wait_purged(&api, "kept", &kept).await;
+    wait_status(&cluster, 1, "no failure", |status| status["backlog"] == 0 && !is_failing(status)).await;
+
+    // Deleting a namespace neither waits for its backlog nor changes its archive.
+    store.start();
+    archival::enable(&api, "", SHORT_RETENTION).await;
+    close_run(&api, "archived", &()).await;
+    wait_archived(&cluster, 1).await;
+    store.stop();
+    close_run(&api, "not archived", &()).await;
+    run("operator namespace delete -n default --yes");
+    until("the namespace and its backlog to be gone", RECOVERY_TIMEOUT, || async {
+        let status: Value = serde_json::from_slice(&cluster.cli(1, &["health", "-o", "json"]).stdout)?;
+        let listed = stdout(&cluster.command(1, "archive", &["status"]));
+        ensure!(status["archival_warnings"] == Value::Array(Vec::new()), "{status}");
+        ensure!(listed.contains("other") && !listed.contains("/failing"), "{listed}");
+        Ok(())
+    })
+    .await;
+    store.start();
+    assert_eq!(count_histories(&store.path), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_run_is_lost_when_the_store_stops_and_the_leader_is_killed_between_uploads() {
+    let mut cluster = Cluster::unstarted("archival-failover", 3);
+    let root = archival::shared_directory(&mut cluster);
+    archival::configure(&mut cluster, "");
+    for number in cluster.numbers() {
+        cluster.node(number).flags.extend(["--archival-allow".into(), root.clone()]);
+    }
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
+    let [histories, records] = ["histories", "records"].map(|name| Directory::new(format!("{root}/{name}")));
+
+    // Each node has its own default directory.
+    let update = "operator namespace update -n default --retention 1s --history-archival-state enabled";
+    let refused = temporal(&address, update);
+    assert!(stderr(&refused).contains("needs shared storage"), "{refused:?}");
+    let uris = format!("--history-uri {} --visibility-uri {}", histories.uri, records.uri);
+    until("archival to be enabled", RECOVERY_TIMEOUT, || async {
+        let output = temporal(&address, &format!("{update} --visibility-archival-state enabled {uris}"));
+        if output.status.success() { Ok(()) } else { Err(output) }
+    })
+    .await;
+
+    histories.stop();
+    records.stop();
+    let close = |number: usize| {
+        let (api, id) = (api.clone(), format!("w{number}"));
+        async move {
+            let run_id = close_run(&api, &id, &"x".repeat(number * 1_000)).await;
+            let events = api.history(&id, &run_id).await.expect("the history");
+            (id, run_id, events)
+        }
+    };
+    let runs: Vec<_> = stream::iter(0..60).map(close).buffered(16).collect().await;
+    wait_status(&cluster, 2, "the backlog", |status| status["backlog"] == runs.len() && is_failing(status)).await;
+
+    // Histories are uploaded, but their records cannot be.
+    histories.start();
+    until("the first histories", RECOVERY_TIMEOUT, || async {
+        if count_histories(&histories.path) > 0 { Ok(()) } else { Err("none") }
+    })
+    .await;
+    let namespace_id = api.namespace_id().await.expect("the namespace");
+    let victim = cluster.leader(shard_of(&status_with_leaders(&cluster).await, &namespace_id, "w0")).await;
+    cluster.node(victim).kill();
+    let survivor = victim % 3 + 1;
+    wait_status(&cluster, survivor, "the same backlog", |status| status["backlog"] == runs.len()).await;
+
+    records.start();
+    wait_archived(&cluster, survivor).await;
+    for (id, run_id, events) in &runs {
+        wait_purged(&api, id, run_id).await;
+        assert_eq!(&archived_history(&api, id, run_id).await, events);
+    }
+    assert_eq!(archived_run_ids(&api).await, runs.iter().map(|(_, run_id, _)| run_id.clone()).collect());
+    let shown = temporal(&cluster.address(survivor), &format!("workflow show -w w0 -r {}", runs[0].1));
+    assert!(stdout(&shown).contains("WorkflowExecutionTerminated"), "{shown:?}");
+}
+
+/// An archive in a directory, which can be taken away like a mount.
+struct Directory {
+    uri: String,
+    path: PathBuf,
+}
+
+impl Directory {
+    fn new(uri: String) -> Self {
+        Self { path: uri.trim_start_matches("file://").into(), uri }
+    }
+
+    /// Call this only while nothing is uploaded, because an upload would create the directory again.
+    fn stop(&self) {
+        std::fs::rename(&self.path, self.path.with_extension("stopped")).expect("move the directory away");
+    }
+
+    fn start(&self) {
+        std::fs::rename(self.path.with_extension("stopped"), &self.path).expect("move the directory back");
+    }
+}
+
+fn count_histories(directory: &Path) -> usize {
+    let paths = std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let is_history = |path: &Path| path.extension().is_some_and(|extension| extension == "history");
+    paths.map(|path| usize::from(is_history(&path)) + count_histories(&path)).sum()
+}
+
+fn is_failing(status: &Value) -> bool {
+    status["errors"].as_array().is_some_and(|errors| !errors.is_empty())
+}
+
+/// Waits until `cluster health` calls the cluster healthy, with a warning that contains `text`.
+async fn wait_for_warning(cluster: &Cluster, text: &str) {
+    until(text, RECOVERY_TIMEOUT, || async {
+        let output = cluster.cli(1, &["health"]);
+        if output.status.success() && stdout(&output).contains(text) { Ok(()) } else { Err(output) }
+    })
+    .await;
+}
+
+async fn archived_run_ids(api: &Api) -> BTreeSet<String> {
+    let mut request = ListArchivedWorkflowExecutionsRequest { namespace: NAMESPACE.into(), ..Default::default() };
+    let mut run_ids = BTreeSet::new();
+    loop {
+        let page = call!(api, list_archived_workflow_executions, request.clone()).expect("list the archive");
+        for info in page.executions {
+            assert!(run_ids.insert(info.execution.unwrap_or_default().run_id), "a run is listed twice");
+        }
+        if page.next_page_token.is_empty() {
+            return run_ids;
+        }
+        request.next_page_token = page.next_page_token;
+    }
+}
+
+async fn archived_history(api: &Api, workflow_id: &str, run_id: &str) -> Vec<HistoryEvent> {
+    let execution = Some(execution(workflow_id, run_id));
+    let request = GetWorkflowExecutionHistoryRequest { namespace: NAMESPACE.into(), execution, ..Default::default() };
+    let response = call!(api, get_workflow_execution_history, request).expect("the archived history");
+    assert!(response.archived);
+    response.history.unwrap_or_default().events
+}
+
+/// Closes the runs of one workflow by continue-as-new, by a failure that is retried, by a reset and by termination.
+/// Returns their ids.
+async fn close_a_chain(api: &Api) -> Vec<String> {
+    let queue = Some(TaskQueue { name: "chain".into(), ..Default::default() });
+    let retry_policy = RetryPolicy { initial_interval: Duration::from_millis(1).try_into().ok(), ..Default::default() };
+    let start = StartWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        workflow_id: "chain".into(),
+        workflow_type: Some(WorkflowType { name: "W".into() }),
+        task_queue: queue.clone(),
+        request_id: "chain".into(),
+        ..Default::default()
+    };
+    call!(api, start_workflow_execution, start).expect("start");
+    let continued =
+        ContinueAsNewWorkflowExecutionCommandAttributes { retry_policy: Some(retry_policy), ..Default::default() };
+    let continued = Attributes::ContinueAsNewWorkflowExecutionCommandAttributes(continued);
+    let failure = Some(Default::default());
+    let failed = Attributes::FailWorkflowExecutionCommandAttributes(FailWorkflowExecutionCommandAttributes { failure });
+    let mut run_ids = Vec::new();
+    for (kind, attributes) in
+        [(CommandType::ContinueAsNewWorkflowExecution, continued), (CommandType::FailWorkflowExecution, failed)]
+    {
+        let poll = PollWorkflowTaskQueueRequest {
+            namespace: NAMESPACE.into(),
+            task_queue: queue.clone(),
+            ..Default::default()
+        };
+        let task = until("a workflow task", RECOVERY_TIMEOUT, || async {
+            let task = call!(api, poll_workflow_task_queue, poll.clone())?;
+            ensure!(!task.task_token.is_empty(), "no task");
+            Ok(task)
+        })
+        .await;
+        run_ids.push(task.workflow_execution.unwrap_or_default().run_id);
+        let commands = vec![Command { command_type: kind.into(), attributes: Some(attributes), ..Default::default() }];
+        let respond =
+            RespondWorkflowTaskCompletedRequest { task_token: task.task_token, commands, ..Default::default() };
+        // A retry finds the task completed.
+        drop(call!(api, respond_workflow_task_completed, respond));
+    }
+    run_ids.push(api.describe("chain").await.expect("the retry").execution.unwrap_or_default().run_id);
+    let reset = ResetWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        workflow_execution: Some(execution("chain", &run_ids[0])),
+        workflow_task_finish_event_id: 4,
+        request_id: "reset".into(),
+        ..Default::default()
+    };
+    run_ids.push(call!(api, reset_workflow_execution, reset).expect("reset").run_id);
+    terminate(api, "chain", &run_ids[3]).await;
+    assert_eq!(run_ids.iter().collect::<BTreeSet<_>>().len(), 4);
+    run_ids
+}
+
+/// Starts a standalone activity that times out at once, and returns the request that describes it.
+async fn close_standalone_activity(api: &Api) -> DescribeActivityExecutionRequest {
+    let start = StartActivityExecutionRequest {
+        namespace: NAMESPACE.into(),
+        activity_id: "standalone".into(),
+        activity_type: Some(ActivityType { name: "A".into() }),
+        task_queue: Some(TaskQueue { name: "unpolled".into(), ..Default::default() }),
+        schedule_to_close_timeout: Duration::from_millis(1).try_into().ok(),
+        request_id: "standalone".into(),
+        ..Default::default()
+    };
+    call!(api, start_activity_execution, start.clone()).expect("start an activity");
+    DescribeActivityExecutionRequest {
+        namespace: start.namespace,
+        activity_id: start.activity_id,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,52 @@
+//! The flags that say where namespaces may archive to.
+
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use bristlecone_machine::ArchiveParts;
+use serde::Deserialize;
+
+use crate::blob::BlobUri;
+use crate::routing::ArchivalOptions;
+
+/// The values of `--archival-uri`, `--archival-allow` and `--archival-default`.
+#[derive(Debug, Default)]
+pub(crate) struct ArchivalFlags {
+    pub uri: Option<String>,
+    pub allow: Vec<String>,
+    pub default: Vec<ArchivePart>,
+}
+
+/// A value of `--archival-default`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ArchivePart {
+    /// The histories of closed workflows.
+    History,
+    /// Their visibility records.
+    Visibility,
+}
+
+impl ArchivalFlags {
+    /// Validates the flags of a node with this data directory, without contacting any store.
+    ///
+    /// # Errors
+    /// A URI is invalid, or the default URI is inside the data directory.
+    pub(crate) fn into_options(self, data_dir: Option<&Path>) -> anyhow::Result<ArchivalOptions> {
+        let allowed: Result<Vec<BlobUri>, _> = self.allow.iter().map(|prefix| prefix.parse()).collect();
+        let options = ArchivalOptions {
+            default_uri: self.uri.map(|uri| uri.parse::<BlobUri>()).transpose().context("--archival-uri")?,
+            allowed: allowed.context("--archival-allow")?,
+            allows_any_directory: false,
+            default_parts: ArchiveParts {
+                history: self.default.contains(&ArchivePart::History),
+                visibility: self.default.contains(&ArchivePart::Visibility),
+            },
+        };
+        ensure!(
+            !data_dir.is_some_and(|data_dir| options.is_default_in(data_dir)),
+            "--archival-uri is inside the data directory, which is erased when a node is replaced; use another directory"
+        );
+        Ok(options)
+    }
+}
