@@ -24,6 +24,8 @@ mod reader;
 mod replay;
 mod repository;
 mod summary;
+#[cfg(test)]
+mod tests;
 mod verify;
 
 pub use chunk::{CHUNK_BYTES, Cut, cut_chunk, position};

@@ -1,0 +1,123 @@
+//! What reading and verifying do with objects that are missing, corrupt, foreign, late or duplicated.
+
+use super::*;
+use crate::blob::Fault;
+
+fn flipped(object: &[u8]) -> Bytes {
+    let mut bytes = object.to_vec();
+    bytes[object.len() / 2] ^= 1;
+    bytes.into()
+}
+
+#[tokio::test]
+async fn every_needed_object_is_rejected_if_missing_corrupt_or_swapped() {
+    let mut source = Source::new(Some(new_keys()));
+    let (_, point) = source.backup().await;
+    // The first segment ends where the base starts.
+    source.blobs.remove(&source.names("/log/")[0]);
+    let objects = source.blobs.objects();
+    for (name, object) in &objects {
+        let others = objects.iter().filter(|(other, _)| *other != name).map(|(_, other)| other.clone());
+        for replacement in others.chain([flipped(object), object.slice(1..), Bytes::new()]).map(Some).chain([None]) {
+            match replacement.clone() {
+                Some(bytes) => source.blobs.insert(name, bytes),
+                None => source.blobs.remove(name),
+            }
+            assert!(restore(&source.repository, &point).await.unwrap_err().is_fault_in_backup(), "{name}");
+            let points = [point.clone()];
+            let verified = source.repository.verify(&points, no_progress(), no_progress()).await.unwrap();
+            assert!(verified.restorable.is_empty(), "{name}");
+            let is_gap = replacement.is_none() && name.ends_with(".log");
+            let named = if is_gap { "in c/log/2" } else { &name[URI.len() + 1..] };
+            assert!(verified.faults.iter().any(|fault| fault.to_string().contains(named)), "{name}: {verified:?}");
+        }
+        source.blobs.insert(name, object.clone());
+    }
+    source.assert_restores(&point).await;
+}
+
+#[tokio::test]
+async fn log_of_another_history_is_rejected() {
+    let (mut source, mut fork) = (Source::new(None), Source::new(None));
+    let (_, point) = source.backup().await;
+    for _ in 0..3 {
+        fork.work();
+    }
+    fork.commit(&Batch::default(), false);
+    source.blobs.remove(source.names("/log/").last().unwrap());
+    source.repository.put_log(fork.segment(3, 4)).await.unwrap();
+    let error = restore(&source.repository, &point).await.unwrap_err();
+    assert!(error.to_string().contains("not the ones that the point was taken on"), "{error}");
+    assert!(source.verify_all().await.restorable.is_empty());
+}
+
+#[tokio::test]
+async fn late_objects_of_a_deposed_leader_change_nothing() {
+    let mut source = Source::new(None);
+    let (base, point) = source.backup().await;
+    source.work();
+    source.finish_base(Upload { id: base.0.clone(), ..source.start_base() }).await;
+    source.ship(1, 5).await;
+    // This one sorts first, and cannot be read without its key.
+    open(&source.blobs, "c", Some(new_keys())).put_log(source.segment(3, 3)).await.unwrap();
+    source.assert_restores(&point).await;
+    let verified = source.verify_all().await;
+    assert_eq!((verified.restorable.len(), verified.fault_count), (1, 1), "{verified:?}");
+}
+
+#[tokio::test]
+async fn recovered_entries_stay_apart_from_the_log_of_the_cluster() {
+    let mut source = Source::new(None);
+    let (_, point) = source.backup().await;
+    let base = source.finish_base(source.start_base()).await;
+    source.work();
+    source.repository.put_recovered_log(&base.0, source.segment(5, 5)).await.unwrap();
+    let recovered = source.put_point(&Point { is_inconsistent: true, ..source.current_point(&base) }).await;
+    assert_eq!(source.names("c/log/").len(), 3);
+    source.assert_restores(&point).await;
+    source.assert_restores(&recovered).await;
+}
+
+#[tokio::test]
+async fn a_gap_affects_only_later_points_and_shows_in_the_summary() {
+    let mut source = Source::new(None);
+    let (base, first) = source.backup().await;
+    let second = source.round(&base).await;
+    source.round(&base).await;
+    let lost = source.names("/log/").pop().unwrap();
+    source.round(&base).await;
+    source.blobs.remove(&lost);
+
+    let verified = source.verify_all().await;
+    assert_eq!(Vec::from_iter(&verified.restorable), [&first.id, &second.id]);
+    assert_eq!(verified.faults[0].to_string(), "the backup is incomplete: missing entries 7 to 8 in c/log/2");
+    let summary = source.repository.summary().await.unwrap();
+    assert_eq!(summary.ranges(), [TimeRange { from: first.time, until: second.time, points: 2 }]);
+    assert_eq!((summary.bases[0].points, summary.bases[0].incomplete_points), (4, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_or_a_missing_key_is_not_a_faulty_backup() {
+    let keys = new_keys();
+    let mut source = Source::new(Some(keys.clone()));
+    let points = [source.backup().await.1];
+    let keyless = open(&source.blobs, "c", None);
+    assert!(matches!(keyless.verify(&points, no_progress(), no_progress()).await, Err(Error::Key(_))));
+    let summary = keyless.summary().await.unwrap();
+    assert_eq!((&summary.points[..], summary.bases[0].key), (&points[..], Some(keys.id())));
+
+    source.blobs.set_faults(|call| call.name.ends_with(".chunk").then_some(Fault::Fail));
+    assert!(matches!(source.repository.verify(&points, no_progress(), no_progress()).await, Err(Error::Store(_))));
+}
+
+#[tokio::test]
+async fn a_base_or_point_that_omits_rows_is_not_written() {
+    let mut source = Source::new(None);
+    let (base, _) = source.backup().await;
+    let mut point = source.current_point(&base);
+    let mut manifest = source.repository.read_manifest(&point).await.unwrap();
+    manifest.groups[1].chunks.remove(1);
+    assert!(matches!(source.repository.put_base(&manifest).await, Err(Error::Invalid(_))));
+    point.groups.pop();
+    assert!(matches!(source.repository.put_point(&point).await, Err(Error::Invalid(_))));
+}

@@ -1,0 +1,104 @@
+//! The stored bytes, the key file, and what the wrong key does.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ring::digest::{SHA256, digest};
+
+use super::*;
+
+/// Two backups that a separate implementation wrote by following `docs/backup-format.md`: one plain, and one
+/// encrypted with a key of all zeros. Never change them. Every later version must still restore them.
+const GOLDEN: &str = include_str!("golden.txt");
+
+#[tokio::test]
+async fn golden_backups_restore() {
+    for (variant, keys) in [("plain/", None), ("encrypted/", Some(Keys::parse(&STANDARD.encode([0; 32])).unwrap()))] {
+        let blobs = ModelBlobs::new();
+        for (name, object) in GOLDEN.lines().filter_map(|line| line.strip_prefix(variant)?.split_once(' ')) {
+            blobs.insert(&format!("{URI}/{name}"), STANDARD.decode(object).unwrap().into());
+        }
+        let repository = open(&blobs, "golden", keys);
+        let point = repository.find_point(&PointSelector::Latest).await.unwrap();
+        assert_eq!((point.id.as_str(), point.kind()), ("20270101-000001.500-00000d", "run"));
+        assert_eq!(format_time(point.time), "2027-01-01T00:00:01.500Z");
+        let seven = 7_i64.to_le_bytes();
+        let rows: [(&[u8], &[u8]); 3] = [(b"\0\x01a", &seven), (b"\0\x02b", &seven), (b"\xff\xfd\x60", b"cluster")];
+        let rows = rows.map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        assert_eq!(restore(&repository, &point).await.unwrap(), rows);
+    }
+}
+
+#[test]
+fn every_truncation_bit_flip_and_renaming_is_corruption() {
+    for keys in [None, Some(new_keys())] {
+        let object = frame::seal("c/a", b"some content", keys.as_ref(), 1).unwrap();
+        let is_corrupt = |name, bytes: &[u8]| matches!(frame::open(name, bytes, keys.as_ref()), Err(Error::Corrupt { .. }));
+        assert_eq!(frame::open("c/a", &object, keys.as_ref()).unwrap(), "some content");
+        assert!(is_corrupt("c/b", &object) && is_corrupt("d/a", &object));
+        assert!(is_corrupt("c/a", &[&object[..], &[0]].concat()));
+        assert!((0..object.len()).all(|length| is_corrupt("c/a", &object[..length])));
+        for bit in 0..object.len() * 8 {
+            let mut flipped = object.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(is_corrupt("c/a", &flipped), "bit {bit}");
+        }
+    }
+}
+
+/// Changes an object and gives it a valid checksum under `name`, as anyone who can write to the store could.
+fn forge(object: &[u8], name: &str, change: impl FnOnce(&mut [u8])) -> Vec<u8> {
+    let mut forged = object[..object.len() - 32].to_vec();
+    change(&mut forged);
+    let checksum = digest(&SHA256, &[name.as_bytes(), &[0], &forged[..]].concat());
+    [&forged[..], checksum.as_ref()].concat()
+}
+
+#[test]
+fn encrypted_objects_cannot_be_forged_or_read() {
+    let keys = new_keys();
+    let object = frame::seal("c/a", b"some content", Some(&keys), 1).unwrap();
+    assert!(!object.windows(4).any(|window| window == b"some"));
+    assert!(frame::open("c/a", &forge(&object, "c/a", |_| ()), Some(&keys)).is_ok());
+    assert!(frame::open("c/b", &forge(&object, "c/b", |_| ()), Some(&keys)).is_err());
+    for at in 0..object.len() - 32 {
+        assert!(frame::open("c/a", &forge(&object, "c/a", |bytes| bytes[at] ^= 1), Some(&keys)).is_err(), "byte {at}");
+    }
+}
+
+#[test]
+fn decompression_is_bounded_and_newer_formats_are_named() {
+    let object = frame::seal("c/a", &vec![0; 1 << 20], None, 0).unwrap();
+    for claimed in [10, (1 << 20) + 1, u32::MAX] {
+        let forged = forge(&object, "c/a", |bytes| bytes[30..34].copy_from_slice(&claimed.to_le_bytes()));
+        assert!(matches!(frame::open("c/a", &forged, None), Err(Error::Corrupt { .. })), "{claimed}");
+    }
+    let newer = forge(&object, "c/a", |bytes| bytes[4] = 2);
+    assert!(matches!(frame::open("c/a", &newer, None), Err(Error::Unsupported { .. })));
+}
+
+#[test]
+fn key_errors_name_the_key_and_rotation_keeps_old_objects_readable() {
+    let (old, new) = (Keys::generate().unwrap(), Keys::generate().unwrap());
+    let [both, old, new] = [format!("{new}\r\n{old}"), old, new].map(|text| Keys::parse(&text).unwrap());
+    assert_eq!(both.ids().collect::<Vec<_>>(), [new.id(), old.id()]);
+    let object = frame::seal("c/a", b"content", Some(&old), 1).unwrap();
+    assert!(frame::open("c/a", &object, Some(&both)).is_ok());
+    for keys in [None, Some(&new)] {
+        let error = frame::open("c/a", &object, keys).unwrap_err();
+        assert!(matches!(&error, Error::Key(text) if text.contains(&old.id().to_string())), "{error}");
+    }
+    let plain = frame::seal("c/a", b"content", None, 1).unwrap();
+    assert!(matches!(frame::open("c/a", &plain, Some(&both)), Err(Error::Key(_))));
+}
+
+#[test]
+fn key_files_are_validated_and_never_shown() {
+    let file = Keys::generate().unwrap();
+    let key = file.lines().last().unwrap();
+    assert!(!format!("{:?}", Keys::parse(&file).unwrap()).contains(&key[..8]));
+    for invalid in [String::new(), "# comment".into(), key[..40].into(), format!("{key}\n{key}!")] {
+        let error = Keys::parse(&invalid).unwrap_err().to_string();
+        assert!(error.contains("generate-key") && !error.contains(&key[..8]), "{error}");
+    }
+    assert!(Keys::load("/dev/zero".as_ref()).unwrap_err().to_string().contains("larger"));
+}

@@ -1,0 +1,36 @@
+//! Finding points by time and id.
+
+use super::*;
+use crate::blob::Operation;
+
+#[tokio::test]
+async fn points_are_found_across_hours_and_days_without_reading_any() {
+    let mut source = Source::new(None);
+    let error = source.repository.find_point(&PointSelector::Latest).await.unwrap_err();
+    assert!(error.to_string().contains("no backup has finished"), "{error}");
+    let (base, first) = source.backup().await;
+    let mut points = vec![first];
+    for pause in [0, HOUR + 123_456_789, 0, 72 * HOUR] {
+        source.advance(pause);
+        points.push(source.round(&base).await);
+    }
+    source.blobs.insert(&format!("{URI}/c/points/20280101/00/notes.txt"), Bytes::new());
+    source.blobs.set_faults(|call| {
+        assert_eq!(call.operation, Operation::List);
+        None
+    });
+
+    let find = async |selector: PointSelector| source.repository.find_point(&selector).await;
+    assert_eq!(source.repository.all_points().await.unwrap(), points);
+    assert_eq!(find(PointSelector::Latest).await.unwrap(), points[4]);
+    for (earlier, later) in points.iter().zip(&points[1..]) {
+        assert_eq!(&find(PointSelector::Id(later.id.clone())).await.unwrap(), later);
+        assert_eq!(&find(PointSelector::Time(later.time)).await.unwrap(), later);
+        assert_eq!(&find(PointSelector::Time(later.time - 1)).await.unwrap(), earlier);
+    }
+    let error = find(PointSelector::Time(START)).await.unwrap_err();
+    assert!(error.to_string().contains("the oldest is from 2027-01-01T00:00:05.000Z"), "{error}");
+    for id in ["", "../x", "20270101-000005.000-ffffff"] {
+        assert!(matches!(find(PointSelector::Id(id.into())).await, Err(Error::NoMatch(_))), "{id}");
+    }
+}

@@ -1,0 +1,108 @@
+//! What pruning deletes, and what it must never delete.
+
+use std::time::Duration;
+
+use super::*;
+use crate::blob::{Fault, Operation};
+
+async fn prune(source: &Source, keep_hours: u64, dry_run: bool) -> Result<Pruned, Error> {
+    let options = PruneOptions { now: source.clock.wall(), keep: Duration::from_secs(keep_hours * 3_600), dry_run };
+    source.repository.prune(options, no_progress()).await
+}
+
+/// Takes three bases with two points each, a day apart, and lets another day pass.
+async fn three_days() -> (Source, Vec<PointRef>) {
+    let (mut source, mut points) = (Source::new(None), Vec::new());
+    for _ in 0..3 {
+        let (base, first) = source.backup().await;
+        points.extend([first, source.round(&base).await]);
+        source.advance(24 * HOUR);
+    }
+    (source, points)
+}
+
+async fn assert_all_points_restore(source: &Source) -> Vec<PointRef> {
+    let points = source.repository.all_points().await.unwrap();
+    for point in &points {
+        source.assert_restores(point).await;
+    }
+    points
+}
+
+#[tokio::test]
+async fn old_backups_go_but_never_the_newest_point_or_a_foreign_file() {
+    let (source, points) = three_days().await;
+    source.blobs.insert(&format!("{URI}/c/bases/{}/notes.txt", points[0].base_id), Bytes::new());
+    let before = source.blobs.objects();
+    let planned = prune(&source, 60, true).await.unwrap();
+    assert_eq!(source.blobs.objects(), before);
+    assert_eq!(prune(&source, 60, false).await.unwrap(), planned);
+    assert_eq!((planned.points, planned.bases), (2, 1));
+    assert_eq!(planned.objects as usize, before.len() - source.blobs.objects().len());
+    assert_eq!(assert_all_points_restore(&source).await, points[2..]);
+
+    prune(&source, 0, false).await.unwrap();
+    assert_eq!(assert_all_points_restore(&source).await, points[5..]);
+    assert_eq!([".log", ".manifest", "notes.txt"].map(|part| source.names(part).len()), [3, 1, 1]);
+    assert_eq!(prune(&source, 0, false).await.unwrap().objects, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interruption_leaves_no_point_without_its_data() {
+    for deletes in 0.. {
+        let (source, _) = three_days().await;
+        let mut left: i32 = deletes;
+        source.blobs.set_faults(move |call| {
+            left -= i32::from(call.operation == Operation::Delete);
+            (left < 0).then_some(Fault::Deny)
+        });
+        let is_complete = prune(&source, 0, false).await.is_ok();
+        source.blobs.set_fault(None);
+        assert_all_points_restore(&source).await;
+        prune(&source, 0, false).await.unwrap();
+        assert_eq!([".point", ".log", ".manifest"].map(|part| source.names(part).len()), [1, 3, 1]);
+        if is_complete {
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_stalled_backup_is_kept_until_a_later_one_starts() {
+    let (mut source, _) = three_days().await;
+    let mut abandoned = source.start_base();
+    source.copy_chunk(&mut abandoned, 1).await;
+    source.advance(SECOND);
+    let mut stalled = source.start_base();
+    source.copy_chunk(&mut stalled, 1).await;
+    source.work();
+    source.ship(source.log.len(), source.log.len()).await;
+    prune(&source, 0, false).await.unwrap();
+    assert_eq!(source.names(&abandoned.id).len(), 1);
+
+    source.advance(100 * HOUR);
+    assert_eq!(prune(&source, 0, false).await.unwrap().bases, 1);
+    assert!(source.names(&abandoned.id).is_empty());
+    let base = source.finish_base(stalled).await;
+    let point = source.round(&base).await;
+    source.assert_restores(&point).await;
+}
+
+#[tokio::test]
+async fn nothing_is_deleted_if_the_newest_point_is_incomplete() {
+    let (source, _) = three_days().await;
+    source.blobs.remove(source.names(".chunk").last().unwrap());
+    let before = source.blobs.objects();
+    assert!(matches!(prune(&source, 0, false).await, Err(Error::Missing(_))));
+    assert_eq!(source.blobs.objects(), before);
+}
+
+#[tokio::test]
+async fn the_log_of_a_kept_backup_with_an_unknown_key_is_kept() {
+    let (mut source, points) = three_days().await;
+    source.repository = open(&source.blobs, "c", Some(new_keys()));
+    source.backup().await;
+    assert!(prune(&source, 36, false).await.unwrap().log_kept_because.is_some());
+    source.repository = open(&source.blobs, "c", None);
+    source.assert_restores(&points[5]).await;
+}
