@@ -6,7 +6,7 @@
 //! bases/<base id>/<manifest id>.manifest
 //! bases/<base id>/log/...                             only for a point that was recovered from disks
 //! log/<group>/<last index>-<first index>-<random>.log
-//! points/<day>/<hour>/<point id>_<base id>_<kind>.point
+//! points/<day>/<hour>/<point id>_<base id>_<state>_<kind>.point
 //! ```
 //! Ids start with a UTC time, and indexes have 20 digits, so names sort in order. A segment's name starts with its last
 //! index, so that a listing can start at the first segment that reaches past a position.
@@ -16,6 +16,7 @@ use bristlecone_storage::runtime::UnixNanos;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
+use prost::Message;
 
 use crate::blob::Object;
 
@@ -39,6 +40,8 @@ pub struct PointRef {
     pub ends_run: bool,
     /// The point was recovered from surviving disks.
     pub is_inconsistent: bool,
+    /// A hash of the groups' positions. If two points have the same, nothing was written between them.
+    pub(super) state: u32,
 }
 
 /// A listed log segment.
@@ -57,7 +60,9 @@ pub fn format_time(time: UnixNanos) -> String {
 
 impl PointRef {
     pub(super) fn new(point: &Point, time: UnixNanos, random: u128) -> Self {
+        let positions: Vec<u8> = point.groups.iter().flat_map(Message::encode_to_vec).collect();
         Self {
+            state: crc32c::crc32c(&positions),
             id: id(time, random),
             time,
             base_id: point.base_id.clone(),
@@ -69,9 +74,11 @@ impl PointRef {
     /// Returns `None` if `key` is not the name of a point.
     pub(super) fn parse(key: &str) -> Option<Self> {
         let (id, rest) = key.rsplit('/').next()?.strip_suffix(".point")?.split_once('_')?;
-        let (base_id, kind) = rest.split_once('_')?;
+        let (base_id, rest) = rest.split_once('_')?;
+        let (state, kind) = rest.split_once('_')?;
+        let state = u32::from_str_radix(state, 16).ok()?;
         let (ends_run, is_inconsistent) = (kind != "continuous", kind == "recovered");
-        let point = Self { id: id.into(), time: time_of(id)?, base_id: base_id.into(), ends_run, is_inconsistent };
+        let point = Self { id: id.into(), time: time_of(id)?, base_id: base_id.into(), ends_run, is_inconsistent, state };
         (point.key() == key).then_some(point)
     }
 
@@ -85,7 +92,7 @@ impl PointRef {
     }
 
     pub(super) fn key(&self) -> String {
-        format!("{}/{}_{}_{}.point", hour_dir(self.time), self.id, self.base_id, self.kind())
+        format!("{}/{}_{}_{:08x}_{}.point", hour_dir(self.time), self.id, self.base_id, self.state, self.kind())
     }
 
     /// Returns the directory of the log that this point replays. A recovered log may end in entries that were never

@@ -9,7 +9,7 @@ use futures::TryStreamExt;
 use super::frame::{HEADER_BYTES, Header};
 use super::{Error, KeyId, PointRef, Repository, names};
 
-/// Points that are further apart than this belong to different ranges.
+/// Points that are further apart than this belong to different ranges, unless the cluster was idle between them.
 const RANGE_GAP_MAX: UnixNanos = 30 * 1_000_000_000;
 
 /// The backups of one cluster.
@@ -128,7 +128,7 @@ impl Summary {
     /// Returns the periods of continuous backup, oldest first.
     pub fn ranges(&self) -> Vec<TimeRange> {
         let consistent: Vec<&PointRef> = self.points.iter().filter(|point| !point.is_inconsistent).collect();
-        (consistent.chunk_by(|earlier, later| later.time - earlier.time <= RANGE_GAP_MAX))
+        (consistent.chunk_by(|earlier, later| later.time - earlier.time <= RANGE_GAP_MAX || earlier.state == later.state))
             .filter(|points| points.iter().any(|point| !point.ends_run))
             .filter_map(|it| Some(TimeRange { from: it.first()?.time, until: it.last()?.time, points: it.len() }))
             .collect()

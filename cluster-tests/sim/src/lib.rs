@@ -16,6 +16,8 @@
 #![cfg(not(test))]
 #![allow(clippy::indexing_slicing, reason = "an out-of-bounds index just fails the test")]
 
+mod backups;
+mod bank;
 pub mod campaign;
 mod clients;
 mod clock;

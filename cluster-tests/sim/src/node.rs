@@ -87,7 +87,7 @@ pub struct Running {
 }
 
 #[derive(Debug)]
-struct Seeded(Mutex<Rng>);
+pub struct Seeded(pub Mutex<Rng>);
 
 impl Entropy for Seeded {
     fn next(&self) -> u128 {
@@ -214,9 +214,10 @@ impl SimNode {
             state.ended = false;
             state.starts
         };
-        // A disk without an identity file gets an empty state store. If the disk has no power, `exists` returns an
-        // error and the store is kept.
-        if matches!(self.disk.exists(&Path::new(DATA).join("identity")), Ok(false)) {
+        // A disk without an identity or restored rows gets an empty state store. If the disk has no power, `exists`
+        // returns an error and the store is kept.
+        let lacks = |file: &str| matches!(self.disk.exists(&Path::new(DATA).join(file)), Ok(false));
+        if lacks("identity") && lacks("restored") {
             *self.store.lock() = Arc::new(Self::fresh_store(&self.disk));
         }
         let entropy = Rng::of(options.seed, &format!("node {} start {starts}", self.number));

@@ -267,7 +267,7 @@ impl Seen {
     }
 }
 
-fn activity(id: &str, input: &str) -> Command {
+pub fn activity(id: &str, input: &str) -> Command {
     let retry = RetryPolicy {
         initial_interval: millis(200),
         backoff_coefficient: 1.5,
@@ -328,7 +328,7 @@ fn continue_as_new(script: &str, left: u64) -> Command {
     command(CommandType::ContinueAsNewWorkflowExecution, attributes)
 }
 
-fn complete(result: &str) -> Command {
+pub fn complete(result: &str) -> Command {
     let attributes = CompleteWorkflowExecutionCommandAttributes { result: Some(payload(result)) };
     let attributes = CommandAttributes::CompleteWorkflowExecutionCommandAttributes(attributes);
     command(CommandType::CompleteWorkflowExecution, attributes)

@@ -89,13 +89,19 @@ impl World {
 
     /// Adds a machine and starts a node on it.
     pub fn add_node(&self) -> Arc<SimNode> {
+        let node = self.add_machine();
+        self.start(&node);
+        node
+    }
+
+    /// Adds a machine with an empty disk and no process.
+    pub fn add_machine(&self) -> Arc<SimNode> {
         let number = self.machines.fetch_add(1, Ordering::Relaxed) + 1;
         let node = Arc::new(SimNode::new(number, self.options.seed, SimClock::new(self.started_at)));
         if self.options.upgrade {
             node.installed_level.store(super::upgrade::OLD, Ordering::Relaxed);
         }
         self.nodes.lock().insert(number, Arc::clone(&node));
-        self.start(&node);
         node
     }
 

@@ -32,6 +32,7 @@ mod release;
 mod restore;
 mod shutdown;
 mod stalls;
+mod stored_backups;
 mod tls;
 mod upgrades;
 mod visibility;

@@ -34,3 +34,16 @@ async fn points_are_found_across_hours_and_days_without_reading_any() {
         assert!(matches!(find(PointSelector::Id(id.into())).await, Err(Error::NoMatch(_))), "{id}");
     }
 }
+
+#[tokio::test]
+async fn an_outage_ends_a_range_but_an_idle_period_does_not() {
+    let mut source = Source::new(None);
+    let (base, first) = source.backup().await;
+    source.advance(HOUR);
+    let idle = source.put_point(&source.current_point(&base)).await;
+    source.advance(HOUR);
+    let last = source.round(&base).await;
+    let ranges = source.repository.summary().await.unwrap().ranges();
+    let times: Vec<_> = ranges.iter().map(|range| (range.from, range.until)).collect();
+    assert_eq!(times, [(first.time, idle.time), (last.time, last.time)]);
+}

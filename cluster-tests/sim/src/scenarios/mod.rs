@@ -1,8 +1,8 @@
 //! Scripted runs, for situations that random faults rarely reach or that the invariants cannot check.
 //!
 //! # Contract
-//! Except for `upgrade-under-faults` and `bootstrap`, a scenario has no random faults and no background workload. Like
-//! a seeded run, it is deterministic for a given build. Run one with `sim scenario --name NAME`.
+//! Except for `bootstrap` and those whose names end in `under-faults`, a scenario has no random faults. Like a seeded
+//! run, it is deterministic for a given build. Run one with `sim scenario --name NAME`.
 
 mod api_keys;
 mod batch;
@@ -10,6 +10,7 @@ mod bootstrap;
 mod isolated_leader;
 mod metadata;
 mod redelivery;
+mod restore;
 mod upgrade;
 
 use std::sync::Arc;
@@ -35,7 +36,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 15] = [
+pub const ALL: [(&str, Option<Bug>); 19] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -48,6 +49,10 @@ pub const ALL: [(&str, Option<Bug>); 15] = [
     ("key-created-again", Some(Bug::RevokedKeyRecreated)),
     ("upgrade-under-faults", Some(Bug::LevelUsedEarly)),
     ("upgrade-with-absent-member", Some(Bug::AbsentMemberTrusted)),
+    ("restore-under-faults", Some(Bug::EntryReplayedTwice)),
+    ("point-across-slow-link", Some(Bug::PointWithoutHold)),
+    ("point-while-log-fails", Some(Bug::PointBeforeLog)),
+    ("token-from-lost-timeline", Some(Bug::LostTimelineAccepted)),
     ("batch-runner-killed", None),
     ("task-dies", None),
     ("bootstrap", Some(Bug::SilenceMeansEmpty)),
@@ -91,6 +96,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 let options = Options { upgrade: true, shards: 1, ..Options::draw(seed) };
                 upgrade::absent_member(&TestCluster::with_options(options).await?).await
             }
+            "restore-under-faults" => restore::under_faults(seed).await,
+            "point-across-slow-link" => restore::point_across_slow_link(&TestCluster::new(seed, 3).await?).await,
+            "point-while-log-fails" => restore::point_while_log_fails(&TestCluster::new(seed, 1).await?).await,
+            "token-from-lost-timeline" => restore::token_from_lost_timeline(&TestCluster::new(seed, 1).await?).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
             "bootstrap" => bootstrap::run(seed).await,

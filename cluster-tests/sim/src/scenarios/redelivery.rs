@@ -53,7 +53,7 @@ pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
 }
 
 /// Returns a workflow id in a shard that `node` leads.
-fn id_led_by(node: &SimNode, tenant: &Tenant) -> anyhow::Result<String> {
+pub(super) fn id_led_by(node: &SimNode, tenant: &Tenant) -> anyhow::Result<String> {
     let view = internals(node)?.meta.view();
     let is_led = |id: &String| view.shard_of(slot_of(&tenant.id, id)).is_some_and(|shard| leads(node, shard.group_id));
     (0..1_000).map(|number| number.to_string()).find(is_led).context("the node leads no shard")
