@@ -78,7 +78,8 @@ impl PointRef {
         let (state, kind) = rest.split_once('_')?;
         let state = u32::from_str_radix(state, 16).ok()?;
         let (ends_run, is_inconsistent) = (kind != "continuous", kind == "recovered");
-        let point = Self { id: id.into(), time: time_of(id)?, base_id: base_id.into(), ends_run, is_inconsistent, state };
+        let point =
+            Self { id: id.into(), time: time_of(id)?, base_id: base_id.into(), ends_run, is_inconsistent, state };
         (point.key() == key).then_some(point)
     }
 

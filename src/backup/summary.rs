@@ -128,9 +128,10 @@ impl Summary {
     /// Returns the periods of continuous backup, oldest first.
     pub fn ranges(&self) -> Vec<TimeRange> {
         let consistent: Vec<&PointRef> = self.points.iter().filter(|point| !point.is_inconsistent).collect();
-        (consistent.chunk_by(|earlier, later| later.time - earlier.time <= RANGE_GAP_MAX || earlier.state == later.state))
-            .filter(|points| points.iter().any(|point| !point.ends_run))
-            .filter_map(|it| Some(TimeRange { from: it.first()?.time, until: it.last()?.time, points: it.len() }))
-            .collect()
+        (consistent
+            .chunk_by(|earlier, later| later.time - earlier.time <= RANGE_GAP_MAX || earlier.state == later.state))
+        .filter(|points| points.iter().any(|point| !point.ends_run))
+        .filter_map(|it| Some(TimeRange { from: it.first()?.time, until: it.last()?.time, points: it.len() }))
+        .collect()
     }
 }

@@ -65,7 +65,11 @@ pub async fn restore_cluster(world: &World, repository: &Repository, point: &Poi
         machine.crash(true);
         world.start(machine);
     }
-    ensure!(until(world, || is_formed(world)).await, "the restored cluster did not form: {:?}", world.ledger.violations());
+    ensure!(
+        until(world, || is_formed(world)).await,
+        "the restored cluster did not form: {:?}",
+        world.ledger.violations()
+    );
     Ok(())
 }
 

@@ -32,7 +32,8 @@ async fn golden_backups_restore() {
 fn every_truncation_bit_flip_and_renaming_is_corruption() {
     for keys in [None, Some(new_keys())] {
         let object = frame::seal("c/a", b"some content", keys.as_ref(), 1).unwrap();
-        let is_corrupt = |name, bytes: &[u8]| matches!(frame::open(name, bytes, keys.as_ref()), Err(Error::Corrupt { .. }));
+        let is_corrupt =
+            |name, bytes: &[u8]| matches!(frame::open(name, bytes, keys.as_ref()), Err(Error::Corrupt { .. }));
         assert_eq!(frame::open("c/a", &object, keys.as_ref()).unwrap(), "some content");
         assert!(is_corrupt("c/b", &object) && is_corrupt("d/a", &object));
         assert!(is_corrupt("c/a", &[&object[..], &[0]].concat()));

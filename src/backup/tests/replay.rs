@@ -7,9 +7,15 @@ use super::*;
 
 #[derive(Debug, Clone)]
 enum Step {
-    Commit { changes: Vec<Change>, is_stale: bool },
+    Commit {
+        changes: Vec<Change>,
+        is_stale: bool,
+    },
     /// Copies the next chunk, or once the base is complete, ships the log with some overlap and takes a point.
-    Backup { chunk_bytes: usize, overlap: usize },
+    Backup {
+        chunk_bytes: usize,
+        overlap: usize,
+    },
 }
 
 /// An operation on the rows of a few slots. Each kind has its own keys, as in the real tables.
