@@ -15,6 +15,7 @@
 //! after the restore point could match a different history here, so only activity tokens are valid across timelines.
 
 use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
+use bristlecone_storage::planted::{self, Bug};
 use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, KeyInit, Mac};
 use prost::Message;
@@ -154,7 +155,7 @@ impl Tokens {
     /// [`BadToken`] unless `sealed` is a `T` that was sealed with the same key and is valid on this timeline.
     pub fn open<T: Token>(&self, sealed: &[u8]) -> Result<T, BadToken> {
         let (timeline, message) = self.verify::<T>(sealed).ok_or(BadToken)?;
-        if timeline != self.timeline && !T::SURVIVES_RESTORE {
+        if timeline != self.timeline && !T::SURVIVES_RESTORE && !planted::has(Bug::LostTimelineAccepted) {
             return Err(BadToken);
         }
         T::decode(message).map_err(|_| BadToken)
