@@ -230,6 +230,19 @@ need_fault_tools() {
   if has python3; then need_python_sdk; fi
 }
 
+# Puts the object store servers on the PATH. A test whose server is missing reports itself as skipped.
+need_object_stores() {
+  # Version 4.18 accepts no writes for its first 15 s.
+  need_conda_program weed seaweedfs=4.09 || true
+  local source=$root/cluster-tests/azurite work=$tools/azurite
+  if has npm && ! cmp -s "$source/package-lock.json" "$work/installed"; then
+    say "installing azurite"
+    mkdir -p "$work" && cp "$source"/package*.json "$work"
+    (cd "$work" && npm ci --silent --no-audit --no-fund --ignore-scripts && cp package-lock.json installed) || true
+  fi
+  export PATH=$PATH:$work/node_modules/.bin
+}
+
 # Installs what scripts/deploy/release needs besides Rust.
 need_release_tools() { need_conda_program helm kubernetes-helm && need_conda_program syft syft; }
 

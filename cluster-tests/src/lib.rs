@@ -1,7 +1,7 @@
 //! Test harness that runs real server processes and SDK workers, and injects faults into them.
 //!
 //! Start with [`Cluster`]. [`api`] and [`worker`] call it; [`load`], [`probe`] and [`flood`] generate verified load;
-//! [`network`], [`disk`], [`limits`], [`preload`] and [`relay`] inject faults.
+//! [`network`], [`disk`], [`limits`], [`preload`] and [`relay`] inject faults. [`ObjectStore`] holds archives and backups.
 //!
 //! # Contract
 //! Tests wait for conditions with a timeout ([`until`]) instead of sleeping. Dropping a cluster kills its processes
@@ -23,6 +23,7 @@ pub mod load;
 pub mod mode;
 pub mod network;
 pub mod node;
+pub mod object_store;
 pub mod preload;
 pub mod probe;
 pub mod raw;
@@ -37,4 +38,5 @@ pub mod worker;
 
 pub use cluster::Cluster;
 pub use node::Node;
+pub use object_store::ObjectStore;
 pub use wait::{until, within};

@@ -57,6 +57,9 @@ pub enum Operation {
 /// A key is relative to the URI. It has at most 760 bytes, in segments of 1 to 255 characters of `[A-Za-z0-9._-]` that
 /// are separated by `/`. A key must not also be the directory of another key. A `dir` argument is empty for the whole
 /// store, and may end with `/`.
+///
+/// Some servers list a directory `a/` before its siblings `a-1` and `a.x`, against the order of bytes. A listing that
+/// meets such names there fails, so use [`Store::list_dirs`] on a level where they can occur.
 #[derive(Debug, Clone)]
 pub struct Store {
     uri: BlobUri,
@@ -173,6 +176,7 @@ impl Store {
     }
 
     /// Returns the sorted names, without `dir` or a `/`, of the directories directly in `dir` that hold objects.
+    /// Some servers include directories that have just become empty.
     ///
     /// # Errors
     /// The store cannot be listed, or `dir` has more than 100,000 directories.
@@ -192,8 +196,8 @@ impl Store {
         Ok(names)
     }
 
-    /// Checks the URI, the credentials and their permissions, by writing, reading, listing and deleting a small object
-    /// that [`Store::list`] does not show. Takes at most 15 s.
+    /// Checks the URI, the credentials and their permissions, by listing, and by writing, reading and deleting a small
+    /// object that [`Store::list`] does not show. Takes at most 15 s.
     ///
     /// # Errors
     /// The first step that failed. Never `NotFound`.
@@ -203,17 +207,15 @@ impl Store {
         let content = Bytes::from_static(b"Written by Bristlecone to check its access. Safe to delete.\n");
         let lost =
             || Error::Invalid(format!("{} does not return what was written to it; check the endpoint", self.uri));
-        let read = async {
-            match self.get_path(&path, None, 1 << 10).await {
-                Ok(found) if found == content => {}
-                Ok(_) | Err(Error::NotFound(_)) => return Err(lost()),
-                Err(error) => return Err(error),
-            }
-            self.list_page(&prefix, None, 1).await.map(drop)
-        };
         let steps = async {
+            // Listing comes first, because it has the clearest errors for a missing bucket or a wrong region.
+            self.list_page(&format!("{path}/"), None, 1).await?;
             self.put_path(&path, content.clone()).await?;
-            let read = read.await;
+            let read = match self.get_path(&path, None, 1 << 10).await {
+                Ok(found) if found == content => Ok(()),
+                Ok(_) | Err(Error::NotFound(_)) => Err(lost()),
+                Err(error) => Err(error),
+            };
             read.and(self.delete_path(&path).await)
         };
         let outcome = timeout(PROBE_TIMEOUT, steps).await;
@@ -278,6 +280,7 @@ impl Store {
             let verb = operation.verb();
             error.context(&match path.strip_prefix(&self.base()).unwrap_or(path) {
                 "" => format!("cannot {verb} {}", self.uri),
+                key if key.starts_with(key::RESERVED) && key.ends_with('/') => format!("cannot {verb} {}", self.uri),
                 key if key.starts_with(key::RESERVED) => format!("cannot {verb} a test object in {}", self.uri),
                 key => format!("cannot {verb} {key} in {}", self.uri),
             })

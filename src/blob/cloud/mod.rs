@@ -128,8 +128,9 @@ impl Backend for Cloud {
         Box::pin(async move {
             // One more than the limit, to see whether the last entry is a folder.
             let max_keys = Some(PAGE_ENTRIES_MAX.min(limit + 1));
+            let offset = after.and_then(just_before).filter(|offset| offset.as_str() > prefix);
             let mut options =
-                PaginatedListOptions { offset: after.map(str::to_string), max_keys, ..Default::default() };
+                PaginatedListOptions { offset, max_keys, ..Default::default() };
             let mut objects = Vec::new();
             loop {
                 let page = self.list_page(prefix, options).await?;
@@ -162,6 +163,15 @@ impl Backend for Cloud {
             }
         })
     }
+}
+
+/// Returns a name that sorts a little before `path`. Given the name of a directory as its offset, SeaweedFS skips the
+/// objects in it, and given an offset before the prefix, it skips everything.
+fn just_before(path: &str) -> Option<String> {
+    let mut name = path.trim_end_matches('/').to_string();
+    let previous = ('!'..name.pop()?.min('~')).rfind(|previous| *previous != '/');
+    name.extend(previous.into_iter().flat_map(|previous| [previous, '~']));
+    Some(name)
 }
 
 /// Appends the next entry of a listing, and checks the order, on which paging by key depends.

@@ -1,0 +1,57 @@
+//! SeaweedFS, as a server for S3 and for the XML API of Google Cloud Storage.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::{BUCKET, ObjectStore, START_TIMEOUT, installed, send};
+use crate::node::free_port;
+use crate::until;
+
+pub async fn s3() -> ObjectStore {
+    let mut store = ObjectStore::empty("s3");
+    let (key, secret) = ("tester", format!("{:032x}", rand::random::<u128>()));
+    let identity = json!({ "name": key, "credentials": [{ "accessKey": key, "secretKey": secret }] });
+    let ca_file = store.dir.join("ca.crt");
+    let url = start(&mut store, identity, Some(&ca_file)).await;
+    store.root = format!("s3://{BUCKET}");
+    store.set_variables(&[
+        ("AWS_ENDPOINT_URL", &url),
+        ("AWS_CA_BUNDLE", &ca_file.display().to_string()),
+        ("AWS_ACCESS_KEY_ID", key),
+        ("AWS_SECRET_ACCESS_KEY", &secret),
+    ]);
+    store
+}
+
+pub async fn gcs() -> ObjectStore {
+    let mut store = ObjectStore::empty("gcs");
+    let url = start(&mut store, json!({ "name": "anonymous" }), None).await;
+    store.root = format!("gs://{BUCKET}");
+    store.set_variables(&[("GOOGLE_BASE_URL", &url), ("GOOGLE_ALLOW_HTTP", "true"), ("GOOGLE_SKIP_SIGNATURE", "true")]);
+    store
+}
+
+/// Starts the server with one user and one bucket, and returns the URL for clients.
+async fn start(store: &mut ObjectStore, mut identity: Value, ca_file: Option<&Path>) -> String {
+    let mut command = installed("weed");
+    // An administrator's first write would create a missing bucket.
+    identity["actions"] = json!(["Read", "Write", "List"]);
+    fs::write(store.dir.join("s3.json"), json!({ "identities": [identity] }).to_string()).expect("write a file");
+    let (s3, filer) = (free_port(), free_port());
+    command.args(["server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]);
+    command.args(["-master.peers=none", "-master.volumeSizeLimitMB=1024", "-volume.max=30", "-volume.minFreeSpace=0"]);
+    command.args(["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"]);
+    command.args(["-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]);
+    command.args([format!("-s3.port={s3}"), format!("-filer.port={filer}")]);
+    let others = ["master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port.grpc", "s3.port.grpc"];
+    command.args(others.map(|flag| format!("-{flag}={}", free_port())));
+    let url = store.serve(command, s3, ca_file);
+
+    // Writing through the filer creates the bucket and its first volume.
+    let write = format!("PUT /buckets/{BUCKET}/ready");
+    until("SeaweedFS to listen", START_TIMEOUT, || send(s3, "GET /status", "", &[200])).await;
+    until("SeaweedFS to store an object", START_TIMEOUT, || send(filer, &write, "ready", &[201])).await;
+    url
+}
