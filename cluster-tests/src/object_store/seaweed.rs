@@ -45,7 +45,8 @@ async fn start(store: &mut ObjectStore, mut identity: Value, ca_file: Option<&Pa
     command.args(["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"]);
     command.args(["-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]);
     command.args([format!("-s3.port={s3}"), format!("-filer.port={filer}")]);
-    let others = ["master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port.grpc", "s3.port.grpc"];
+    let others =
+        ["master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port.grpc", "s3.port.grpc"];
     command.args(others.map(|flag| format!("-{flag}={}", free_port())));
     let url = store.serve(command, s3, ca_file);
 

@@ -129,8 +129,7 @@ impl Backend for Cloud {
             // One more than the limit, to see whether the last entry is a folder.
             let max_keys = Some(PAGE_ENTRIES_MAX.min(limit + 1));
             let offset = after.and_then(just_before).filter(|offset| offset.as_str() > prefix);
-            let mut options =
-                PaginatedListOptions { offset, max_keys, ..Default::default() };
+            let mut options = PaginatedListOptions { offset, max_keys, ..Default::default() };
             let mut objects = Vec::new();
             loop {
                 let page = self.list_page(prefix, options).await?;
