@@ -36,6 +36,7 @@ def control_plane(tmp_path_factory):
     control_plane = ControlPlane(tmp_path_factory.mktemp("control-plane"))
     control_plane.define_resource("Certificate", "cert-manager.io")
     control_plane.define_resource("ServiceMonitor", "monitoring.coreos.com")
+    control_plane.define_resource("PrometheusRule", "monitoring.coreos.com")
     yield control_plane
     control_plane.stop()
 

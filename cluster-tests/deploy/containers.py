@@ -86,7 +86,7 @@ class Image:
 
 def fill_base(root, server):
     """Copies what Debian's image would provide: a few programs, and the libraries that they and `server` need."""
-    programs = [shutil.which(name, path="/usr/bin:/bin") for name in ["install", "rm"]] + ["/bin/sh"]
+    programs = [shutil.which(name, path="/usr/bin:/bin") for name in ["install", "rm", "sleep"]] + ["/bin/sh"]
     libraries = re.findall(r"(/\S+) \(0x", run("ldd", server, *programs))
     for path in {*programs, *libraries, "/etc/ssl/certs/ca-certificates.crt"}:
         copy = root / path.lstrip("/")

@@ -13,11 +13,12 @@ from support import CHART, run, until
 
 SERVER = "https://127.0.0.1:6443"
 ETCD = "http://127.0.0.1:2379"
-CONTROLLERS = "statefulset,deployment,replicaset,serviceaccount,disruption,garbagecollector,pvc-protection"
+CONTROLLERS = "statefulset,job,deployment,replicaset,serviceaccount,disruption,garbagecollector,pvc-protection"
 GROUPS = {
     "statefulsets": "apis/apps/v1",
     "networkpolicies": "apis/networking.k8s.io/v1",
     "certificates": "apis/cert-manager.io/v1",
+    "prometheusrules": "apis/monitoring.coreos.com/v1",
     "servicemonitors": "apis/monitoring.coreos.com/v1",
 }
 

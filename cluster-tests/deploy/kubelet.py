@@ -148,30 +148,37 @@ class Kubelet:
 
 
 class Pod:
-    """A pod with one container."""
+    """A pod with one container, which starts after its init containers have succeeded."""
 
     def __init__(self, kubelet, manifest, volumes):
         self.kubelet, self.manifest, self.spec = kubelet, manifest, manifest["spec"]
         self.name, self.labels = manifest["metadata"]["name"], manifest["metadata"]["labels"]
         [self.container_spec] = self.spec["containers"]
-        self.ports = {port["name"]: port["containerPort"] for port in self.container_spec["ports"]}
+        self.ports = {port["name"]: port["containerPort"] for port in self.container_spec.get("ports", [])}
         self.is_ready = False
         self.restarts = 0
         self.kill_time = None
-        self.container = self.create_container(volumes)
+        self.phase = "Running"
+        address = kubelet.network.attach()
+        specs = [*self.spec.get("initContainers", []), self.container_spec]
+        self.container, *self.next_containers = [self.create_container(spec, address, volumes) for spec in specs]
         self.start()
 
-    def create_container(self, volumes):
-        spec, security, network = self.container_spec, self.spec["securityContext"], self.kubelet.network
+    def create_container(self, spec, address, volumes):
+        security, network = self.spec["securityContext"], self.kubelet.network
         image = self.kubelet.images[spec["image"].split(":")[0]]
-        env = {variable["name"]: self.value_of(variable) for variable in spec["env"]}
+        env = {}
+        for source in spec.get("envFrom", []):
+            env |= self.kubelet.namespace.secret(source["secretRef"]["name"])
+        env |= {variable["name"]: self.value_of(variable) for variable in spec.get("env", [])}
         arguments = [re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], word) for word in spec.get("args", [])]
         mounts = spec.get("volumeMounts", [])
         assert not any("subPath" in mount for mount in mounts), "such a file is never updated"
         mounts = [(volumes[mount["name"]], mount["mountPath"], mount.get("readOnly")) for mount in mounts]
         user = f"{security['runAsUser']}:{security['runAsGroup']}"
         log = self.kubelet.directory / f"{self.name}.log"
-        return Container(image, network, network.attach(), image.entrypoint + arguments, user, log, env, mounts)
+        command = spec.get("command", image.entrypoint) + arguments
+        return Container(image, network, address, command, user, log, env, mounts)
 
     def value_of(self, variable):
         match variable:
@@ -197,10 +204,9 @@ class Pod:
 
     def update(self):
         if not self.container.is_running():
-            self.report(False)
-            if time.monotonic() > self.start_time + 3:
-                self.restarts += 1
-                self.start()
+            self.handle_exit(self.container.process.returncode)
+            return
+        if self.next_containers:
             return
         has_started = self.probes["startup"].is_passing
         vital = self.probes["liveness" if has_started else "startup"]
@@ -216,6 +222,19 @@ class Pod:
                     self.kubelet.volume(
                         volume, self.manifest, self.kubelet.directory / self.manifest["metadata"]["uid"]
                     )
+
+    def handle_exit(self, code):
+        self.report(False)
+        if self.next_containers and code == 0:
+            self.container = self.next_containers.pop(0)
+            self.start()
+        elif self.spec["restartPolicy"] == "Never":
+            if self.phase == "Running":
+                self.phase = "Failed" if code else "Succeeded"
+                self.kubelet.namespace.send("PATCH", f"pods/{self.name}/status", {"status": {"phase": self.phase}})
+        elif time.monotonic() > self.start_time + 3:
+            self.restarts += 1
+            self.start()
 
     def terminate(self):
         """Stops the container, and returns whether it has exited."""

@@ -31,10 +31,22 @@ EVERYTHING = {
     "service": {"type": "LoadBalancer", "annotations": {"a": "b"}, "loadBalancerSourceRanges": ["10.0.0.0/8"]},
     "spread": {"hosts": "preferred", "zones": "required"},
     "networkPolicy": {"apiFrom": [{"namespaceSelector": {"matchLabels": {"team": "orders"}}}]},
-    "metrics": {"serviceMonitor": {"enabled": True, "apiKeySecret": "scrape", "labels": {"release": "prometheus"}}},
+    "metrics": {
+        "serviceMonitor": {"enabled": True, "apiKeySecret": "scrape", "labels": {"release": "prometheus"}},
+        "prometheusRule": {"enabled": True, "disabled": ["BristleconeNoRedundancy"]},
+    },
+    "objectStorage": {
+        "env": {"AWS_ALLOW_HTTP": True},
+        "existingEnvSecret": "cloud",
+        "existingFilesSecret": "cloud-files",
+        "existingClaim": "shared",
+    },
+    "archival": {"uri": "s3://b/a", "allow": ["gs://b", "file:///mnt/bristlecone"], "default": ["history"]},
+    "backup": {"existingKeySecret": "backup-key"},
+    "restore": {"from": "s3://b/backups?env=far", "time": "2026-03-14T09:26:00Z", "cluster": "old", "clone": True},
     "ui": {"enabled": True, "oidc": OIDC, "extraEnv": [{"name": "A", "value": "b"}]},
     "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
-    "serviceAccountName": "default",
+    "serviceAccountAnnotations": {"eks.amazonaws.com/role-arn": "arn"},
     "podLabels": {"team": "platform"},
     "podAnnotations": {"a": "b"},
     "nodeSelector": {"disk": "ssd"},
@@ -84,6 +96,11 @@ def test_lints_and_has_the_servers_version():
         ({"tls": {"certManager": {"enabled": True}}}, "issuerRef.name"),
         ({"auth": EVERYTHING["auth"]}, "needs tls.clientCASecret"),
         ({"metrics": {"serviceMonitor": {"enabled": True}}}, "apiKeySecret"),
+        ({"metrics": {"prometheusRule": {"enabled": True}}}, "serviceMonitor.enabled"),
+        ({"archival": {"uri": "file:///var/lib/bristlecone/archive"}}, "objectStorage.existingClaim"),
+        ({"backup": {"continuous": True}}, "need backup.uri"),
+        ({"restore": {"from": "s3://b"}}, "the same point"),
+        ({"restore": {"from": "s3://b", "point": "p"}, "backup": {"uri": "s3://b"}}, "restore first"),
         ({"ui": {"enabled": True}}, "sign in"),
         ({"ui": {"enabled": True, "oidc": OIDC}}, "auth.jwt"),
     ],
@@ -117,6 +134,19 @@ def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     monitor = namespace.get(f"servicemonitors/{name}")
     assert monitor["metadata"]["labels"]["release"] == "prometheus"
     assert monitor["spec"]["endpoints"][0]["tlsConfig"]["serverName"] in certificate["dnsNames"]
+
+    [group] = namespace.get(f"prometheusrules/{name}")["spec"]["groups"]
+    selector = f'{{namespace="{namespace.name}",service="{name}-headless"}}'
+    assert "BristleconeNoRedundancy" not in [rule["alert"] for rule in group["rules"]]
+    pages = "".join(page.read_text() for page in (ROOT / "docs").glob("*.md"))
+    for rule in group["rules"]:
+        assert selector in rule["expr"] and f"`{rule['expr'].replace(selector, '')}`" in pages, "it is documented"
+
+    server = pods[f"{name}-4"]["spec"]
+    account = namespace.get(f"serviceaccounts/{server['serviceAccountName']}")
+    assert EVERYTHING["serviceAccountAnnotations"].items() <= account["metadata"]["annotations"].items()
+    [restore], [node] = server["initContainers"], server["containers"]
+    assert all(restore[key] == node[key] for key in ["env", "envFrom", "volumeMounts"])
 
     # The UI gets the CA's certificate and its own OIDC secret, and nothing that the cluster would accept.
     [ui] = [pod["spec"] for pod in pods.values() if pod["metadata"]["labels"]["app.kubernetes.io/component"] == "ui"]
@@ -158,7 +188,11 @@ def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
     namespace.deploy("bristlecone", {"replicas": 5, **reloaded})
     assert (secrets(), template()) == (expected, first_template)
 
-    for values, message in [({"bootstrap": {"shards": 8}}, "was fixed"), ({"insecure": True}, "replicas=0")]:
+    for values, message in [
+        ({"bootstrap": {"shards": 8}}, "was fixed"),
+        ({"insecure": True}, "replicas=0"),
+        ({"restore": EVERYTHING["restore"]}, "a new release"),
+    ]:
         with pytest.raises(CommandFailed, match=message):
             namespace.deploy("bristlecone", values)
 

@@ -101,7 +101,7 @@ def test_systemd_command_runs_a_secured_cluster(archive, image, network, contain
         settings = (archive / "systemd" / "node.toml").read_text()
         (config / "node.toml").write_text(re.sub(r'(?m)^(node-name|advertise) = "n1', rf'\1 = "{name}', settings))
         run("chown", "-R", "999:999", config, state)
-        mounts = [(config, "/etc/bristlecone", True), (state, f"/var/lib/{unit['StateDirectory']}", False)]
+        mounts = [(config, "/etc/bristlecone", True), (state, f"/var/lib/{unit['StateDirectory'].split()[0]}", False)]
         command, log = shlex.split(unit["ExecStart"]), tmp_path / f"{name}.log"
         containers[host] = Container(image, network, network.attach(), command, "999:999", log, mounts=mounts)
     network.publish({host: container.address for host, container in containers.items()})

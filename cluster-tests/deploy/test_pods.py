@@ -1,14 +1,17 @@
 """Runs the chart's pods, and the commands of docs/kubernetes.md against them."""
 
+import json
 import re
 import socket
 import ssl
 import urllib.request
+from datetime import datetime, timezone
 
 import pytest
 
 from control_plane import http_client
 from load import Load
+from release import QUICK
 from support import PROGRAM, CommandFailed, documented_commands, run
 
 
@@ -123,6 +126,44 @@ def test_settings_and_secrets_change_without_a_restart(release, kubelet, namespa
         kubelet.shell(*procedure("Metrics"))
         assert all("raft_term" in scrape(namespace, host) for host in hosts)
     assert not kubelet.deleted and not any(pod.restarts for pod in kubelet.pods.values())
+
+
+@pytest.mark.full
+def test_backs_up_on_a_schedule_and_restores_into_a_new_release(release, kubelet, namespace):
+    claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
+    namespace.send("POST", "persistentvolumeclaims", {"metadata": {"name": "shared"}, "spec": claim})
+    storage = {"objectStorage": {"existingClaim": "shared"}, "archival": {"uri": "file:///mnt/bristlecone/archive"}}
+    environment = f"PATH=$PATH:{PROGRAM.parent} BACKUPS=file:///mnt/bristlecone/backups\n"
+    release.deploy(storage)
+    release.wait_until_healthy(3)
+    kubelet.shell(environment + procedure("Back up")[0])
+    kubelet.shell("kubectl rollout status statefulset/bristlecone")
+    release.wait_until_healthy(3)
+
+    def temporal(*arguments):
+        connection = ["--address", release.address, "--tls-ca-data", release.ca(), "--api-key", release.admin_key()]
+        return kubelet.wait_until(arguments, lambda: run("temporal", *arguments, *connection))
+
+    temporal("operator", "namespace", "update", "--namespace=default", "--history-archival-state=enabled")
+    temporal("workflow", "start", "--type=T", "--task-queue=q", "--workflow-id=survivor")
+    release.cli("backup", "run")
+    time = datetime.now(timezone.utc).isoformat()
+    kubelet.shell("helm uninstall bristlecone --cascade foreground --wait")
+    kubelet.shell("kubectl delete pvc --selector app.kubernetes.io/name=bristlecone")
+
+    # The fourth pod is not a first member, so it restores nothing.
+    install, resume = procedure("Restore")
+    values = QUICK | storage | {"replicas": 4, "backup": {"existingKeySecret": "bristlecone-backup-key"}}
+    (kubelet.directory / "values.yaml").write_text(json.dumps(values))
+    kubelet.shell(f"{environment}TIME={time}\n{install}")
+    assert "survivor" in temporal("workflow", "describe", "--workflow-id=survivor")
+    # A pod that restarts keeps its data.
+    kubelet.shell("kubectl delete pod bristlecone-1; kubectl rollout status statefulset/bristlecone")
+    kubelet.shell(environment + resume)
+    kubelet.shell("kubectl rollout status statefulset/bristlecone")
+    release.wait_until_healthy(4)
+    temporal("workflow", "terminate", "--workflow-id=survivor")
+    release.cli("backup", "run")
 
 
 def served_certificate(host, ca):

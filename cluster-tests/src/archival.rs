@@ -50,16 +50,20 @@ pub fn shared_directory(cluster: &mut Cluster) -> String {
 /// # Panics
 /// Panics if the cluster does not accept that within [`RECOVERY_TIMEOUT`].
 pub async fn enable(api: &Api, uri: &str, retention: Duration) {
-    let config = NamespaceConfig {
+    // A stall can make the check of the URI time out.
+    until("archival to be enabled", RECOVERY_TIMEOUT, || update(api, enabled(uri, retention))).await;
+}
+
+/// Returns the settings that [`enable`] applies.
+pub fn enabled(uri: &str, retention: Duration) -> NamespaceConfig {
+    NamespaceConfig {
         history_archival_state: ArchivalState::Enabled.into(),
         history_archival_uri: uri.to_owned(),
         visibility_archival_state: ArchivalState::Enabled.into(),
         visibility_archival_uri: uri.to_owned(),
         workflow_execution_retention_ttl: retention.try_into().ok(),
         ..NamespaceConfig::default()
-    };
-    // A stall can make the check of the URI time out.
-    until("archival to be enabled", RECOVERY_TIMEOUT, || update(api, config.clone())).await;
+    }
 }
 
 /// Sets the retention.

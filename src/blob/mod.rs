@@ -19,6 +19,8 @@ mod key;
 mod model;
 mod store;
 mod stores;
+#[cfg(test)]
+mod tests;
 mod uri;
 
 pub use error::Error;

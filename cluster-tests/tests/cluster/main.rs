@@ -24,6 +24,7 @@ mod isolation;
 mod listeners;
 mod memory;
 mod node_tls;
+mod object_stores;
 mod operations;
 mod quarantine;
 mod redundancy;

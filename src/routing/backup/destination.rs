@@ -75,7 +75,12 @@ impl BackupAgent {
     async fn probe_members(&self, uri: &str, deadline: Instant) -> Result<(BTreeMap<u64, NodeReport>, Vec<String>)> {
         let store = self.open_store(uri)?;
         let marker = format!("probe-{:032x}", self.ctx.entropy.next());
-        let written = timeout_at(deadline, store.put(&marker, Bytes::from_static(b"probe"))).await;
+        // The probe goes first, because some servers report a write to a missing bucket as a lack of permission.
+        let write = async {
+            store.probe().await?;
+            store.put(&marker, Bytes::from_static(b"probe")).await
+        };
+        let written = timeout_at(deadline, write).await;
         written.map_err(|_| unavailable(&format!("{uri} did not respond in time")))?.map_err(unusable)?;
         let probes = self.members().into_iter().map(|node| {
             let probe = call::Kind::Probe(Probe { uri: uri.to_string(), marker: marker.clone() });

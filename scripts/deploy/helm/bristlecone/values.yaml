@@ -76,6 +76,54 @@ dynamicConfig: {}
 #  limit.blobSize.error:
 #    - value: 1048576
 
+# How the pods reach the object stores of archives and backups (docs/object-storage.md). For a cloud identity, see
+# serviceAccountAnnotations instead. Pods read variables only when they start.
+objectStorage:
+  # Variables that are not secret, such as {AWS_REGION: eu-west-1}.
+  env: {}
+  # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  existingEnvSecret: ""
+  # A Secret whose keys become files in /etc/bristlecone/object-storage, such as a service account's key or a CA.
+  existingFilesSecret: ""
+  # For file:// URIs: a ReadWriteMany claim, which every pod mounts at /mnt/bristlecone.
+  existingClaim: ""
+
+# docs/archival.md. Each namespace turns archival on for itself.
+archival:
+  # Where namespaces archive to unless they name a URI, such as s3://bucket/archive.
+  uri: ""
+  # Further URIs at or below which namespaces may archive.
+  allow: []
+  # What new namespaces archive by default: history, visibility, or both.
+  default: []
+
+# docs/backup.md. If `uri` is set, a job applies this schedule after each install, upgrade and rollback. Removing `uri`
+# leaves the schedule in place: run `bristlecone backup schedule --off`.
+backup:
+  # Such as s3://bucket/backups.
+  uri: ""
+  every: 24h
+  # Also store a restore point every few seconds.
+  continuous: false
+  # Delete restore points that are older than this, such as 7d. By default, all are kept.
+  keep: ""
+  # A Secret whose `key` is a file from `bristlecone backup generate-key`. It encrypts backups, and decrypts the one to
+  # restore. Keep a copy outside Kubernetes: without it, the backups are worthless.
+  existingKeySecret: ""
+
+# Creates the cluster from a backup. Only for a new release; remove it once the cluster runs.
+restore:
+  # The backup.uri of the old cluster.
+  from: ""
+  # Exactly one of these, so that all pods restore the same point: an id from `bristlecone backup list`, or a time such
+  # as "2026-03-14T09:26:00Z".
+  point: ""
+  time: ""
+  # The old cluster's id. Needed only if the URI has backups of several clusters.
+  cluster: ""
+  # Make a copy for testing, which rejects the original's task tokens and never uses an archive.
+  clone: false
+
 log:
   level: info
   format: json
@@ -138,6 +186,12 @@ metrics:
     apiKeySecret: ""
     interval: 30s
     labels: {}
+  # The alerts in alerts.yaml. Needs the ServiceMonitor.
+  prometheusRule:
+    enabled: false
+    # Names of alerts to leave out.
+    disabled: []
+    labels: {}
 
 # Temporal's Web UI. It holds no credential for the cluster: it passes on the token of the user who signed in, whose
 # issuer must be in auth.jwt. With `insecure` and no sign-in, it is read-only.
@@ -182,6 +236,9 @@ securityContext:
 
 # The rest applies to the server's pods only.
 serviceAccountName: ""
+# Instead of naming one, create a service account with these annotations, such as eks.amazonaws.com/role-arn. It is
+# named like the StatefulSet.
+serviceAccountAnnotations: {}
 priorityClassName: ""
 podLabels: {}
 podAnnotations: {}

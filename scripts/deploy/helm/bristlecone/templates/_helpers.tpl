@@ -89,6 +89,18 @@ labels:
 {{ if not (or .Values.insecure .Values.metrics.insecure) }}true{{ end }}
 {{- end -}}
 
+{{/* The variables with which the CLI in a pod calls a secure cluster. */}}
+{{- define "bristlecone.cliEnv" -}}
+- name: BRISTLECONE_API_KEY_FILE
+  value: /etc/bristlecone/admin/key
+- name: TEMPORAL_TLS_SERVER_NAME
+  value: {{ include "bristlecone.serverName" . }}
+{{- with .Values.tls.caKey }}
+- name: TEMPORAL_TLS_SERVER_CA_CERT_PATH
+  value: /etc/bristlecone/tls/{{ . }}
+{{- end }}
+{{- end -}}
+
 {{/* A NetworkPolicy rule. Takes (list PORT PEERS AUTHENTICATES). */}}
 {{- define "bristlecone.ingressRule" -}}
 - ports:

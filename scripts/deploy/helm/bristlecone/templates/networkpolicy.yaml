@@ -2,7 +2,7 @@
 {{- $policy := .Values.networkPolicy }}
 {{- $servers := dict "matchLabels" (include "bristlecone.selectorLabels" (list . "server") | fromYaml) }}
 {{- $ui := dict "matchLabels" (include "bristlecone.selectorLabels" (list . "ui") | fromYaml) }}
-{{- /* Egress stays open: nodes call DNS and identity providers, whose addresses the chart cannot know. */}}
+{{- /* Egress stays open: nodes call DNS, identity providers and object stores, whose addresses the chart cannot know. */}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -14,6 +14,10 @@ spec:
     {{- include "bristlecone.ingressRule" (list 7234 (list (dict "podSelector" $servers)) true) | nindent 4 }}
     {{- include "bristlecone.ingressRule" (list 7233 $policy.apiFrom (not .Values.insecure)) | nindent 4 }}
     {{- include "bristlecone.ingressRule" (list 9090 $policy.metricsFrom (include "bristlecone.metricsSecure" .)) | nindent 4 }}
+    {{- if .Values.backup.uri }}
+    {{- $job := dict "matchLabels" (include "bristlecone.selectorLabels" (list . "backup-schedule") | fromYaml) }}
+    {{- include "bristlecone.ingressRule" (list 7233 (list (dict "podSelector" $job)) true) | nindent 4 }}
+    {{- end }}
     {{- if .Values.ui.enabled }}
     {{- include "bristlecone.ingressRule" (list 7233 (list (dict "podSelector" $ui)) true) | nindent 4 }}
 ---

@@ -2,6 +2,13 @@
 {{- $selector := include "bristlecone.selectorLabels" (list . "server") -}}
 {{- $secure := not .Values.insecure -}}
 {{- $scheme := include "bristlecone.metricsSecure" . | empty | ternary "HTTP" "HTTPS" -}}
+{{- $secrets := dict -}}
+{{- if $secure -}}
+{{- $secrets = dict "tls" (include "bristlecone.tlsSecret" .) "node" (include "bristlecone.nodeSecret" .) "admin" (include "bristlecone.adminKeySecret" .) -}}
+{{- end -}}
+{{- range $volume, $secret := dict "client-ca" .Values.tls.clientCASecret "backup" .Values.backup.existingKeySecret "object-storage" .Values.objectStorage.existingFilesSecret -}}
+{{- if $secret }}{{ $_ := set $secrets $volume $secret }}{{ end -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -32,6 +39,9 @@ spec:
       {{- toYaml (dict $key .) | nindent 6 }}
       {{- end }}
       {{- end }}
+      {{- if .Values.serviceAccountAnnotations }}
+      serviceAccountName: {{ $name }}
+      {{- end }}
       {{- if or .Values.nodeAffinity (ne .Values.spread.hosts "none") }}
       affinity:
         {{- with .Values.nodeAffinity }}
@@ -56,10 +66,36 @@ spec:
           labelSelector:
             matchLabels: {{- $selector | nindent 14 }}
       {{- end }}
+      {{- if .Values.restore.from }}
+      initContainers:
+        - name: restore
+          command:
+            - /bin/sh
+            - -c
+            # Only the first members restore. Other pods join them.
+            - |
+              member=$((${POD_NAME##*-} + 1))
+              [ $member -le {{ .Values.bootstrap.expect }} ] || exit 0
+              exec bristlecone "$@" --member=$member/{{ .Values.bootstrap.expect }}
+            - sh
+          args:
+            - backup
+            - restore
+            - --if-empty
+            - --data-dir=/var/lib/bristlecone/data
+            - --replication-factor={{ .Values.bootstrap.replicationFactor }}
+            {{- range $key, $flag := dict "from" "--from" "point" "--point" "time" "--to" "cluster" "--cluster" }}
+            {{- with get $.Values.restore $key }}
+            - {{ printf "%s=%s" $flag . | quote }}
+            {{- end }}
+            {{- end }}
+            {{- if .Values.restore.clone }}
+            - --clone
+            {{- end }}
+          {{- include "bristlecone.nodeContainer" (list . $secrets) | nindent 10 }}
+      {{- end }}
       containers:
         - name: bristlecone
-          image: {{ include "bristlecone.image" (list .Values.image .Chart.AppVersion) | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - start
             - --data-dir=/var/lib/bristlecone/data
@@ -99,31 +135,16 @@ spec:
             {{- else }}
             - --insecure
             {{- end }}
+            {{- with .Values.archival.uri }}
+            - {{ printf "--archival-uri=%s" . | quote }}
+            {{- end }}
+            {{- range $key := list "allow" "default" }}
+            {{- with get $.Values.archival $key }}
+            - {{ printf "--archival-%s=%s" $key (join "," .) | quote }}
+            {{- end }}
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
-            {{- end }}
-          env:
-            - name: POD_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            - name: MEMORY_LIMIT_BYTES
-              valueFrom:
-                resourceFieldRef:
-                  resource: limits.memory
-            {{- if $secure }}
-            # For `kubectl exec POD -- bristlecone cluster …`.
-            - name: BRISTLECONE_API_KEY_FILE
-              value: /etc/bristlecone/admin/key
-            - name: TEMPORAL_TLS_SERVER_NAME
-              value: {{ include "bristlecone.serverName" . }}
-            {{- with .Values.tls.caKey }}
-            - name: TEMPORAL_TLS_SERVER_CA_CERT_PATH
-              value: /etc/bristlecone/tls/{{ . }}
-            {{- end }}
-            {{- end }}
-            {{- with .Values.extraEnv }}
-            {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
             - {name: api, containerPort: 7233}
@@ -145,25 +166,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2
-          # `kubectl describe pod` then shows why a node refused to start.
-          terminationMessagePolicy: FallbackToLogsOnError
-          resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
-          {{- $secrets := dict }}
-          {{- if $secure }}
-          {{- $secrets = dict "tls" (include "bristlecone.tlsSecret" .) "node" (include "bristlecone.nodeSecret" .) "admin" (include "bristlecone.adminKeySecret" .) }}
-          {{- with .Values.tls.clientCASecret }}{{ $_ := set $secrets "client-ca" . }}{{ end }}
-          {{- end }}
-          # Whole directories: the kubelet never updates a file that is mounted with subPath.
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/bristlecone}
-            - {name: config, mountPath: /etc/bristlecone/config, readOnly: true}
-            {{- range $volume, $_ := $secrets }}
-            - {name: {{ $volume }}, mountPath: /etc/bristlecone/{{ $volume }}, readOnly: true}
-            {{- end }}
-            {{- with .Values.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+          {{- include "bristlecone.nodeContainer" (list . $secrets) | nindent 10 }}
       volumes:
         - name: config
           configMap:
@@ -173,6 +176,11 @@ spec:
           secret:
             secretName: {{ quote $secret }}
             defaultMode: 288 # 0440
+        {{- end }}
+        {{- with .Values.objectStorage.existingClaim }}
+        - name: shared
+          persistentVolumeClaim:
+            claimName: {{ quote . }}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

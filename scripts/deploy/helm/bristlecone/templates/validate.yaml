@@ -59,6 +59,47 @@
 {{- end -}}
 {{- end -}}
 
+{{- if and .Values.metrics.prometheusRule.enabled (not .Values.metrics.serviceMonitor.enabled) -}}
+{{- fail "the alerts select the series that the ServiceMonitor scrapes. Set metrics.serviceMonitor.enabled=true" -}}
+{{- end -}}
+
+{{- if and .Values.serviceAccountName .Values.serviceAccountAnnotations -}}
+{{- fail "serviceAccountAnnotations creates a service account. Remove serviceAccountName, or annotate that account yourself" -}}
+{{- end -}}
+{{- /* On a pod's own volume, each node would have a part of the objects, and lose them together with its data. */ -}}
+{{- $mounts := ternary (list "/mnt/bristlecone") list (ne .Values.objectStorage.existingClaim "") -}}
+{{- range .Values.extraVolumeMounts -}}
+{{- $mounts = append $mounts (trimSuffix "/" .mountPath) -}}
+{{- end -}}
+{{- range $uri := concat (list .Values.archival.uri .Values.backup.uri .Values.restore.from) .Values.archival.allow -}}
+{{- $isUsable := not (hasPrefix "file:" $uri) -}}
+{{- range $mounts -}}
+{{- $isUsable = or $isUsable (hasPrefix (printf "file://%s/" .) (printf "%s/" $uri)) -}}
+{{- end -}}
+{{- if not $isUsable -}}
+{{- fail (printf "%s is not on a volume that all pods share. Set objectStorage.existingClaim, and use a URI below file:///mnt/bristlecone" $uri) -}}
+{{- end -}}
+{{- end -}}
+{{- if and .Values.archival.default (not .Values.archival.uri) -}}
+{{- fail "archival.default needs archival.uri" -}}
+{{- end -}}
+{{- with .Values.backup -}}
+{{- if and (not .uri) (or .continuous .keep (ne .every "24h")) -}}
+{{- fail "backup.every, backup.continuous and backup.keep need backup.uri" -}}
+{{- end -}}
+{{- end -}}
+{{- with .Values.restore -}}
+{{- if and (not .from) (or .point .time .cluster .clone) -}}
+{{- fail "the values in `restore` need restore.from" -}}
+{{- end -}}
+{{- if and .from (eq (empty .point) (empty .time)) -}}
+{{- fail "all pods must restore the same point. Set either restore.point or restore.time" -}}
+{{- end -}}
+{{- if and .from $.Values.backup.uri -}}
+{{- fail "restore first, without backup.uri. When the cluster has been resumed, remove `restore` and set backup.uri" -}}
+{{- end -}}
+{{- end -}}
+
 {{- if .Values.ui.enabled -}}
 {{- $oidc := .Values.ui.oidc -}}
 {{- $given := compact (list $oidc.providerUrl $oidc.clientId $oidc.existingSecret $oidc.callbackUrl) -}}
@@ -77,6 +118,9 @@
 {{- if not (has (printf "%s=%d" $flag (int (get $.Values.bootstrap $key))) $args) -}}
 {{- fail (printf "bootstrap.%s was fixed when the cluster was created. Restore its value" $key) -}}
 {{- end -}}
+{{- end -}}
+{{- if and $.Values.restore.from (not .spec.template.spec.initContainers) -}}
+{{- fail "a backup is restored into a new release, and never over an existing one. Remove `restore`, and see docs/kubernetes.md" -}}
 {{- end -}}
 {{- $hadCertificate := contains "--peer-cert=" (join " " $args) -}}
 {{- $hasCertificate := not (empty $.Values.nodeTls.existingCertificateSecret) -}}

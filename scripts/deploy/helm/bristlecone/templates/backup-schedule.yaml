@@ -1,0 +1,75 @@
+{{- $backup := .Values.backup }}
+{{- if and $backup.uri .Values.replicas }}
+{{- $secure := not .Values.insecure }}
+{{- /* The schedule is stored in the cluster, so a command sets it. Setting the same one again changes nothing. */}}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "bristlecone.metadata" (list . "backup-schedule" "-backup") | nindent 2 }}
+  annotations:
+    helm.sh/hook: post-install,post-upgrade,post-rollback
+    # A job that failed stays, for its log.
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 0
+  template:
+    metadata:
+      labels: {{- include "bristlecone.selectorLabels" (list . "backup-schedule") | nindent 8 }}
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
+      {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" }}
+      {{- with get $.Values $key }}
+      {{- toYaml (dict $key .) | nindent 6 }}
+      {{- end }}
+      {{- end }}
+      containers:
+        - name: schedule
+          image: {{ include "bristlecone.image" (list .Values.image .Chart.AppVersion) | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          command:
+            - /bin/sh
+            - -c
+            # The cluster may still be forming, or its pods restarting with new credentials.
+            - 'tries=0; until bristlecone "$@"; do tries=$((tries + 1)); [ $tries -lt 120 ] || exit 1; sleep 2; done'
+            - sh
+          args:
+            - backup
+            - schedule
+            - --address={{ include "bristlecone.host" . }}:7233
+            - {{ printf "--to=%s" $backup.uri | quote }}
+            - --every={{ $backup.every }}
+            {{- if $backup.continuous }}
+            - --continuous
+            {{- end }}
+            {{- with $backup.keep }}
+            - --keep={{ . }}
+            {{- end }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources:
+            requests: {cpu: 10m, memory: 64Mi}
+            limits: {memory: 256Mi}
+          securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
+          {{- if $secure }}
+          env: {{- include "bristlecone.cliEnv" . | nindent 12 }}
+          volumeMounts:
+            - {name: admin, mountPath: /etc/bristlecone/admin, readOnly: true}
+            {{- if .Values.tls.caKey }}
+            - {name: tls, mountPath: /etc/bristlecone/tls, readOnly: true}
+            {{- end }}
+      volumes:
+        - name: admin
+          secret:
+            secretName: {{ include "bristlecone.adminKeySecret" . | quote }}
+            defaultMode: 288 # 0440
+        {{- with .Values.tls.caKey }}
+        - name: tls
+          secret:
+            secretName: {{ include "bristlecone.tlsSecret" $ | quote }}
+            items:
+              - {key: {{ quote . }}, path: {{ quote . }}}
+        {{- end }}
+          {{- end }}
+{{- end }}
