@@ -35,6 +35,9 @@ pub enum Error {
     /// Storage failed. The node must stop.
     #[error("storage: {0}")]
     Storage(String),
+    /// The state store lacks rows that the log cannot supply. The store must be rebuilt ([`crate::Rebuild`]).
+    #[error("the data directory is corrupt: {0}")]
+    RowsLost(String),
     /// A stored group needs a newer binary. The node must stop.
     #[error("group {0}: {1}")]
     Unsupported(GroupId, UnsupportedLevel),

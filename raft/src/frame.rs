@@ -16,6 +16,7 @@
 //! | 6 snapshot chunk | [`SnapshotChunk`], bytes | [`SnapshotResponse`] |
 //! | 7 snapshot done | [`SnapshotDone`] | [`SnapshotResponse`] |
 //! | 8 quarantine | [`Quarantine`] | [`Quarantine`] |
+//! | 9 snapshot fetch | [`SnapshotFetch`] | [`SnapshotResponse`] |
 //!
 //! Field numbers are never reused. A request of an unknown kind gets `Status::Unknown`.
 
@@ -39,6 +40,7 @@ pub(crate) enum Kind {
     SnapshotChunk,
     SnapshotDone,
     Quarantine,
+    SnapshotFetch,
 }
 
 /// The status byte of a response.
@@ -178,6 +180,17 @@ pub(crate) struct SnapshotResponse {
     pub vote: Option<record::Vote>,
 }
 
+/// Asks any replica to send a snapshot: an open request and the chunks. It responds after the last chunk.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct SnapshotFetch {
+    /// The transfer id to use.
+    #[prost(uint64, tag = "1")]
+    pub transfer: u64,
+    /// The lowest applied index that the caller can use.
+    #[prost(uint64, tag = "2")]
+    pub index_min: u64,
+}
+
 /// Tells a replica that it has lost entries it had acknowledged. The response uses the same message.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Quarantine {
@@ -259,6 +272,7 @@ pub(crate) fn decode_request(mut raw: Bytes) -> Result<Request, Status> {
         6 => Kind::SnapshotChunk,
         7 => Kind::SnapshotDone,
         8 => Kind::Quarantine,
+        9 => Kind::SnapshotFetch,
         _ => return Err(Status::Unknown),
     };
     let group = raw.get_u64_le();
@@ -319,6 +333,7 @@ fn put_request_head(kind: Kind, group: GroupId, to: &mut BytesMut) {
         Kind::SnapshotChunk => 6,
         Kind::SnapshotDone => 7,
         Kind::Quarantine => 8,
+        Kind::SnapshotFetch => 9,
     });
     to.put_u64_le(group);
 }

@@ -125,7 +125,8 @@ impl Groups {
     /// Opens every group in the state store, replays its log, and starts the background tasks. Call it once.
     ///
     /// # Errors
-    /// - [`Error::Storage`]: storage failed, or the log and the state store are inconsistent.
+    /// - [`Error::Storage`]: storage failed.
+    /// - [`Error::RowsLost`]: the state store is older than the start of the log.
     /// - [`Error::ExtentTaken`]: two stored groups own the same slot.
     /// - [`Error::Unsupported`]: a group has applied an entry of a feature level that this node does not support.
     pub async fn open_existing(&self) -> Result<(), Error> {
@@ -296,16 +297,12 @@ impl Node {
     /// Fails if the log has entries of a group that has no rows. Such a replica would forget the entries that it has
     /// acknowledged, and could elect a leader that lacks them.
     fn require_rows(&self, stored: &[GroupId]) -> Result<(), Error> {
-        let log = &self.env.log;
-        let held = |id: &GroupId| log.state(*id).last.is_some_and(|last| last.index > EMPTY_LOG_ID.index);
-        let lost: Vec<GroupId> = log.groups().into_iter().filter(|id| !stored.contains(id) && held(id)).collect();
+        let mut lost = groups_with_entries(&self.env.log);
+        lost.retain(|id| !stored.contains(id));
         if lost.is_empty() {
             return Ok(());
         }
-        Err(Error::Storage(format!(
-            "the log has entries of groups {lost:?}, but their rows are missing: the data directory is corrupt. \
-             Remove this node and join with an empty data directory"
-        )))
+        Err(Error::RowsLost(format!("the log has entries of groups {lost:?}, but their rows are missing")))
     }
 
     async fn open(&self, id: GroupId) -> Result<Group, Error> {
@@ -356,8 +353,9 @@ impl Node {
     /// Reconciles a group's log with its rows after a restart.
     ///
     /// openraft applies committed entries even if this node has not synced them yet, so after a crash the rows may be
-    /// ahead of the log. The log is then reset to start after the last applied entry. If the log has a vote, the vote
-    /// is kept. Otherwise a vote is derived from the last applied entry.
+    /// ahead of the log. So may rows that a repair fetched. If the log lacks the last applied entry, or has another one
+    /// in its place, the log is reset to start after it. If the log has a vote, the vote is kept. Otherwise a vote is
+    /// derived from the last applied entry.
     ///
     /// The opposite case, in which the rows are older than the start of the log, is an error. No crash can cause it.
     async fn align_log(&self, id: GroupId, applied: &AppliedState) -> Result<(), Error> {
@@ -367,9 +365,8 @@ impl Node {
         let log = &self.env.log;
         let state = log.state(id);
         if let Some(purged) = state.purged.filter(|purged| purged.index > applied.index) {
-            return Err(Error::Storage(format!(
-                "the rows of group {id} are at entry {}, but its log begins after entry {}: the data directory is \
-                 corrupt. Remove this node and join with an empty data directory",
+            return Err(Error::RowsLost(format!(
+                "the rows of group {id} are at entry {}, but its log begins after entry {}",
                 applied.index, purged.index
             )));
         }
@@ -378,11 +375,25 @@ impl Node {
             let bytes = Bytes::from(types::vote_to(&vote).encode_to_vec());
             wait_for(|done| log.save_vote(id, bytes, done)).await?;
         }
-        if state.last.as_ref().map(types::log_id_from) < Some(applied) {
+        if !self.log_contains(id, applied).await? {
             let to = types::log_id_to(&applied);
             wait_for(|done| log.reset(id, to, done)).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether `entry` is in the group's log, or is the last one that was purged from it.
+    async fn log_contains(&self, id: GroupId, entry: LogId) -> Result<bool, Error> {
+        let (log, entry) = (&self.env.log, types::log_id_to(&entry));
+        let state = log.state(id);
+        if let Some(purged) = state.purged.filter(|purged| purged.index == entry.index) {
+            return Ok(purged == entry);
+        }
+        if state.last.is_none_or(|last| last.index < entry.index) {
+            return Ok(false);
+        }
+        let found = log.fetch(id, entry.index..entry.index + 1, usize::MAX).await;
+        Ok(found.map_err(|error| Error::Storage(error.to_string()))?.first().is_some_and(|found| found.id == entry))
     }
 
     /// Replaces the entries of a stopped replica with a tombstone.
@@ -402,8 +413,14 @@ impl Node {
     }
 }
 
+/// Returns the groups of which this node has acknowledged an entry or a snapshot.
+pub(crate) fn groups_with_entries(log: &Log) -> Vec<GroupId> {
+    let has_entries = |id: &GroupId| log.state(*id).last.is_some_and(|last| last.index > EMPTY_LOG_ID.index);
+    log.groups().into_iter().filter(has_entries).collect()
+}
+
 /// Starts a log operation and waits until it is durable.
-async fn wait_for(start: impl FnOnce(bristlecone_storage::log::Done)) -> Result<(), Error> {
+pub(crate) async fn wait_for(start: impl FnOnce(bristlecone_storage::log::Done)) -> Result<(), Error> {
     let (done, waited) = oneshot::channel();
     start(Box::new(move |result| drop(done.send(result))));
     let result = waited.await.unwrap_or(Err(LogError::Closed));

@@ -7,7 +7,6 @@ use openraft::Snapshot;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 use prost::Message;
 
-use crate::NodeId;
 use crate::error::UnsupportedLevel;
 use crate::frame::{
     self, AppendResponse, Kind, Quarantine, Request, SnapshotChunk, SnapshotDone, SnapshotOpen, SnapshotResponse,
@@ -16,9 +15,9 @@ use crate::frame::{
 use crate::group::Group;
 use crate::groups::{Groups, Node};
 use crate::log_store::decode_vote;
-use crate::tombstone;
 use crate::transport::Lane;
 use crate::types::{self, LogId, Vote};
+use crate::{NodeId, snapshot_send, tombstone};
 
 impl Groups {
     /// Handles a request that `from` sent with [`crate::Transport::call`], and returns the encoded response.
@@ -59,6 +58,10 @@ async fn serve(node: &Node, from: NodeId, request: Request) -> Result<Bytes, Sta
         }
         Kind::SnapshotDone => snapshot_done(node, &group, request.body).await,
         Kind::Quarantine => quarantine(&group, from, request.body),
+        Kind::SnapshotFetch => {
+            let (link, log) = (&group.inner.link, &group.inner.log);
+            Ok(snapshot_response(snapshot_send::serve_fetch(link, log, from, decode(request.body)?).await))
+        }
     }
 }
 
@@ -181,10 +184,10 @@ fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_raft_proto::re
     (state.vote.and_then(|bytes| decode_vote(bytes).ok()), state.last)
 }
 
-fn snapshot_response(result: Result<(), String>) -> Bytes {
+pub(crate) fn snapshot_response(result: Result<(), String>) -> Bytes {
     frame::response(&SnapshotResponse { rejection: result.err().unwrap_or_default(), vote: None })
 }
 
-fn decode<M: Message + Default>(body: Bytes) -> Result<M, Status> {
+pub(crate) fn decode<M: Message + Default>(body: Bytes) -> Result<M, Status> {
     M::decode(body).map_err(|_| Status::Malformed)
 }

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::cursor::{EpochId, epoch_of};
 use crate::error::Error;
+use crate::row_hash::PendingHashes;
 use crate::types::{self, LogId, SnapshotMeta, StoredMembership};
 use crate::{GroupId, Observer};
 
@@ -37,6 +38,7 @@ pub(crate) struct Shared {
     pub observer: Arc<dyn Observer>,
     /// Why the state machine failed. openraft's own error may only say that the state machine is gone.
     pub failure: OnceLock<String>,
+    pub hashes: PendingHashes,
     applied: Mutex<AppliedState>,
     /// Publishes the index of the last applied entry.
     index: watch::Sender<u64>,
@@ -74,6 +76,7 @@ impl Shared {
             store,
             observer,
             failure: OnceLock::new(),
+            hashes: PendingHashes::default(),
             applied: Mutex::new(applied),
             index,
             kept: Mutex::new(BTreeMap::new()),
@@ -90,9 +93,11 @@ impl Shared {
         read(&self.applied.lock())
     }
 
+    /// Publishes the state that was just written. No other write to the group's rows may begin before this returns.
     pub fn set_applied(&self, applied: AppliedState) {
         let index = applied.index();
         *self.applied.lock() = applied;
+        self.hashes.open_views(index);
         self.index.send_replace(index);
     }
 

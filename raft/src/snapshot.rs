@@ -20,7 +20,7 @@ use std::time::Duration;
 use bristlecone_raft_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Entropy, Tasks};
-use bristlecone_storage::state::{Batch, SnapshotFile, keys};
+use bristlecone_storage::state::{Batch, SnapshotFile, StateStore, keys};
 use bristlecone_storage::vfs::{FileType, Open, Vfs, VfsFile};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -141,8 +141,12 @@ impl Snapshots {
     /// Exports the group's current rows to files.
     pub async fn export(&self, shared: &Arc<Shared>) -> Result<Files, Error> {
         self.require_disk_space(shared)?;
-        let staging = self.new_staging("cut", shared.group)?;
-        let (store, group) = (shared.store.clone(), shared.group);
+        self.export_from(shared.store.clone(), shared.group).await
+    }
+
+    /// Exports a group's rows from any store, without checking the free disk space.
+    pub async fn export_from(&self, store: Arc<dyn StateStore>, group: GroupId) -> Result<Files, Error> {
+        let staging = self.new_staging("cut", group)?;
         // The closure owns the staging directory, because the closure keeps running if this future is dropped.
         let export = move || {
             let view = store.view();

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_storage::log::Log;
 use bristlecone_storage::state::SnapshotFile;
 use bristlecone_storage::vfs::read_exact_at;
 use bytes::Bytes;
@@ -11,7 +12,8 @@ use tokio::time::timeout;
 
 use crate::NodeId;
 use crate::error::Error;
-use crate::frame::{self, Kind, SnapshotChunk, SnapshotDone, SnapshotFileHead, SnapshotOpen, SnapshotResponse};
+use crate::frame::{self, Kind, SnapshotChunk, SnapshotDone, SnapshotFetch, SnapshotFileHead, SnapshotOpen, SnapshotResponse};
+use crate::log_store::decode_vote;
 use crate::network::Link;
 use crate::shared::Shared;
 use crate::snapshot::Files;
@@ -43,6 +45,23 @@ pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Share
     sent
 }
 
+/// Sends the group's current rows to a node that is rebuilding its state store (`rebuild.rs`). The error is the reason
+/// to respond with.
+pub(crate) async fn serve_fetch(link: &Link, log: &Log, to: NodeId, fetch: SnapshotFetch) -> Result<(), String> {
+    let shared = &link.shared;
+    let applied = shared.applied().index();
+    if applied < fetch.index_min {
+        return Err(format!("its replica is at entry {applied}, but entry {} is needed", fetch.index_min));
+    }
+    let _permit = link.snapshots.sends.acquire().await.map_err(|_| "it is stopping")?;
+    // If this replica leads, the receiver can then catch up without a second snapshot.
+    let _kept = shared.keep_log_after(applied);
+    let snapshot = link.snapshots.export(shared).await.map_err(|error| error.to_string())?;
+    // Read the vote after the rows, so that it is at least that of the leader that committed them.
+    let vote = log.state(shared.group).vote.and_then(|bytes| decode_vote(bytes).ok()).ok_or("it has no vote")?;
+    send_files(link, to, fetch.transfer, &vote, &snapshot).await.map_err(|error| error.to_string())
+}
+
 async fn try_send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Shared>) -> Result<Vote, Error> {
     let busy = |_| Error::Busy("the node is stopping".to_string());
     let _permit = link.snapshots.sends.acquire().await.map_err(busy)?;
@@ -62,11 +81,7 @@ async fn try_send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Shared>) -> 
         }
     };
     let transfer = link.snapshots.new_transfer_id();
-    let open = open_message(transfer, &vote, &snapshot);
-    step(link, to, frame::request(Kind::SnapshotOpen, shared.group, &open), chunk_timeout).await?;
-    for (number, file) in (0u32..).zip(&snapshot.files) {
-        send_file(link, to, shared.group, transfer, number, file).await?;
-    }
+    send_files(link, to, transfer, &vote, &snapshot).await?;
     let done = frame::request(Kind::SnapshotDone, shared.group, &SnapshotDone { transfer });
     // The receiver verifies all files before it responds, so the timeout grows with their size.
     let bytes: u64 = snapshot.files.iter().map(|file| file.bytes).sum();
@@ -74,6 +89,16 @@ async fn try_send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Shared>) -> 
     let response = step(link, to, done, wait).await?;
     let vote = response.vote.as_ref().ok_or_else(|| Error::Rejected("the response has no vote".to_string()))?;
     Ok(types::vote_from(vote))
+}
+
+async fn send_files(link: &Link, to: NodeId, transfer: u64, vote: &Vote, snapshot: &Files) -> Result<(), Error> {
+    let group = link.shared.group;
+    let open = frame::request(Kind::SnapshotOpen, group, &open_message(transfer, vote, snapshot));
+    step(link, to, open, link.config.snapshot_chunk_timeout).await?;
+    for (number, file) in (0u32..).zip(&snapshot.files) {
+        send_file(link, to, group, transfer, number, file).await?;
+    }
+    Ok(())
 }
 
 async fn send_file(

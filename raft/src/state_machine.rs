@@ -177,8 +177,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut pending = self.begin_write();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item.map_err(|error| self.failed(error))?;
+            let is_hashed = self.shared.hashes.waits_for(entry.log_id.index);
             self.add_entry(&mut pending, entry, responder).map_err(|error| self.failed(error))?;
-            if pending.entries >= self.entries_max || pending.bytes >= self.bytes_max {
+            if is_hashed || pending.entries >= self.entries_max || pending.bytes >= self.bytes_max {
                 self.commit(pending).await?;
                 pending = self.begin_write();
             }

@@ -135,6 +135,16 @@ Exit codes:
   2  The cluster is unhealthy, but every group has a quorum
   4  A group has lost its quorum";
 
+pub(super) const CLUSTER_CHECK: &str = "\
+Examples:
+  # Compare all replicas after a node had a hardware fault
+  bristlecone cluster check
+
+Exit codes:
+  0  All replicas are equal
+  1  The check could not be completed
+  2  Replicas differ, or some were down or lagging";
+
 pub(super) const CLUSTER_JOIN: &str = "\
 Examples:
   # Add the node at 10.0.0.4 to the cluster that 10.0.0.1 belongs to

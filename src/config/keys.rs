@@ -317,6 +317,8 @@ keys! {
     "frontend.namespaceCount": Namespace, rate, frontend.waits.node;
     /// Cluster-wide limit on concurrent long-running calls per namespace and RPC. If set, overrides the node limit.
     "frontend.globalNamespaceCount": Namespace, rate, frontend.waits.cluster;
+    /// How often all rows are scrubbed and compared between replicas, or 0 for never. Temporal has no such key.
+    "bristlecone.replicaCheckInterval": Cluster, milliseconds, repair.check_interval_ms;
     /// Whether workflow queries are rejected.
     "system.disallowQuery": Namespace, inverted_flag, frontend.queries;
     /// Whether workflow updates are enabled.
@@ -540,7 +542,8 @@ mod tests {
 
     #[test]
     fn all_supported_keys_exist_in_temporal() {
-        let unknown: Vec<&str> = KEYS.iter().map(|key| key.name).filter(|name| !names::is_known(name)).collect();
+        let temporal = KEYS.iter().map(|key| key.name).filter(|name| !name.starts_with("bristlecone."));
+        let unknown: Vec<&str> = temporal.filter(|name| !names::is_known(name)).collect();
         assert_eq!(unknown, Vec::<&str>::new());
     }
 }

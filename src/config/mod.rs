@@ -47,6 +47,8 @@ pub struct Settings {
     pub frontend: FrontendSettings,
     /// Sizes above which a warning is logged.
     pub warn: WarnThresholds,
+    /// Settings for the checks that lead to self-repair.
+    pub repair: RepairSettings,
     /// Settings for online backups.
     pub backup: BackupSettings,
     /// When closed runs are archived and purged.
@@ -65,6 +67,20 @@ pub struct ClosedRunSettings {
 impl Default for ClosedRunSettings {
     fn default() -> Self {
         Self { archive_delay_ms: 5_000, sweep_interval_ms: 60_000 }
+    }
+}
+
+/// Settings for the checks that lead to self-repair.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RepairSettings {
+    /// How often all rows are scrubbed and compared between replicas, in milliseconds, or 0 for never
+    /// (`bristlecone.replicaCheckInterval`).
+    pub check_interval_ms: i64,
+}
+
+impl Default for RepairSettings {
+    fn default() -> Self {
+        Self { check_interval_ms: 24 * 60 * 60 * 1_000 }
     }
 }
 

@@ -79,6 +79,7 @@ impl Disk {
     }
 }
 
-fn free_min(space: Space) -> u64 {
+/// Returns the free bytes below which a node sheds load.
+pub fn free_min(space: Space) -> u64 {
     (space.total / 20).min(FREE_BYTES_MIN)
 }

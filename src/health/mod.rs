@@ -6,6 +6,7 @@ pub mod clocks;
 mod disk;
 pub mod quorum;
 mod read_failures;
+mod repair;
 pub mod stall;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,12 +16,15 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
 pub use clocks::Clocks;
-pub use disk::Disk;
+pub use disk::{Disk, free_min};
 pub use read_failures::ReadFailures;
+pub use repair::RepairState;
 
 /// The readiness, load-shedding state and shutdown phase of this node.
 #[derive(Debug)]
 pub struct Health {
+    /// The state of self-repair.
+    pub repair: RepairState,
     ready: watch::Sender<bool>,
     /// Why the node is not ready. The lock also serializes updates of `ready`.
     unready_reason: Mutex<Option<String>>,
@@ -39,6 +43,7 @@ pub struct Health {
 impl Default for Health {
     fn default() -> Self {
         Self {
+            repair: RepairState::default(),
             ready: watch::Sender::new(false),
             unready_reason: Mutex::new(Some("the node is starting".to_string())),
             has_been_ready: AtomicBool::new(false),

@@ -1,4 +1,4 @@
-//! Stops the node when a read finds corrupt data.
+//! Stops the node when a read finds corrupt data. It then repairs itself if it can (`node/repair`).
 
 use bristlecone_storage::state::Error;
 use tokio::sync::mpsc::UnboundedSender;

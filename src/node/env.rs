@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use super::config::NodeConfig;
 use super::identity::DataDir;
+use super::repair::{self, Repairable, RocksFiles, StoreFiles};
 use crate::blob::Stores;
 use crate::health::Disk;
 use crate::listen::FileBudget;
@@ -41,6 +42,8 @@ pub struct Env {
     pub tuning: Option<Tuning>,
     /// Whether to serve the API on a port. If not, it is available only through [`super::Node::service`].
     pub api_port: bool,
+    /// `None` if the store cannot be replaced, as in memory.
+    pub(super) repairable: Option<Repairable>,
     /// Held while the process uses the data directory.
     _lock: Option<Arc<dyn DirLock>>,
     stopping: watch::Sender<bool>,
@@ -93,7 +96,7 @@ impl Env {
             open_files_max: base.open_files_max.min(i32::try_from(files.store).unwrap_or(i32::MAX)),
             ..base
         };
-        let (vfs, state): (Arc<dyn Vfs>, Arc<dyn StateStore>) = match &config.data_dir {
+        let (vfs, state, repairable): (Arc<dyn Vfs>, Arc<dyn StateStore>, _) = match &config.data_dir {
             Some(dir) => {
                 let vfs: Arc<dyn Vfs> = Arc::new(RealVfs);
                 let data = DataDir::new(Arc::clone(&vfs), dir)?;
@@ -101,19 +104,19 @@ impl Env {
                 data.prepare(&config.role, &fresh_key())?;
                 // On a full disk this releases the ballast, so that the store can open.
                 Disk::new(Arc::clone(&vfs), Some(dir)).manage_ballast();
-                let state = RocksStore::open(&data.state(), options(RocksOptions::server()));
-                let state = state.with_context(|| format!("cannot open {}", data.state().display()))?;
-                (vfs, Arc::new(state))
+                let files = RocksFiles { dir: data.state(), options: options(RocksOptions::server()) };
+                let (state, repairable) = repair::open_store(&data, Arc::new(files))?;
+                (vfs, state, Some(repairable))
             }
             None => {
                 let state = RocksStore::in_memory(options(RocksOptions::small())).context("cannot open the store")?;
                 let vfs: Arc<dyn Vfs> = Arc::new(ModelVfs::volatile());
                 DataDir::new(Arc::clone(&vfs), &root(config))?.prepare(&config.role, &fresh_key())?;
-                (vfs, Arc::new(state))
+                (vfs, Arc::new(state), None)
             }
         };
         let env = Self::new(Arc::new(TcpNetwork), vfs, state, Arc::new(SystemClock), Arc::new(SystemEntropy), tasks);
-        Ok(Self { _lock: lock, ..env })
+        Ok(Self { _lock: lock, repairable, ..env })
     }
 
     /// Creates an environment from its parts, with default tuning, real object stores, and the API port enabled.
@@ -135,6 +138,7 @@ impl Env {
             tasks,
             tuning: None,
             api_port: true,
+            repairable: None,
             _lock: None,
             stopping: watch::Sender::new(false),
         }
@@ -148,6 +152,17 @@ impl Env {
     pub fn prepare(&self, config: &NodeConfig) -> anyhow::Result<()> {
         let key = uuid::Builder::from_random_bytes(self.entropy.next().to_be_bytes()).into_uuid().to_string();
         self.data_dir(config)?.prepare(&config.role, &key)
+    }
+
+    /// Replaces the state store with the one in `files`, which lets the node repair it. Call this after
+    /// [`Env::prepare`].
+    ///
+    /// # Errors
+    /// The store can be neither opened nor repaired.
+    pub fn open_store(&mut self, config: &NodeConfig, files: Arc<dyn StoreFiles>) -> anyhow::Result<()> {
+        let (state, repairable) = repair::open_store(&self.data_dir(config)?, files)?;
+        (self.state, self.repairable) = (state, Some(repairable));
+        Ok(())
     }
 
     /// Returns a flag that becomes true when the API must stop accepting calls.

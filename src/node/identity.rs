@@ -8,6 +8,7 @@
 //! promised    like `identity`, with a record.Promise; present while a node creates a cluster with others
 //! peer-keys   like `identity`, with a record.Keyring; present if the node uses TLS between nodes
 //! restored    like `identity`, with a record.RestoredData; present from `backup restore` until the first start
+//! repair      like `identity`, with a record.Repair; present once the state store has needed a repair
 //! LOCK        held while a process uses the directory
 //! log.mark    how far `log/` is synced (`storage::log`)
 //! ```
@@ -28,7 +29,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_proto::FeatureLevels;
-use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, RestoredData};
+use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, Repair, RestoredData};
 use bristlecone_storage::log::{Log, is_log_file, mark_path};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::is_store_file;
@@ -49,6 +50,7 @@ const START_RECORD: u64 = 0;
 /// Read limit for the identity and marker files. The identity of a first member holds the initial metadata.
 const FILE_BYTES_MAX: usize = 1 << 20;
 const PROMISE_FILE: &str = "promised";
+const REPAIR_FILE: &str = "repair";
 const RESTORED_FILE: &str = "restored";
 /// The file with the node's secrets for TLS between nodes.
 pub const KEYRING_FILE: &str = "peer-keys";
@@ -309,6 +311,22 @@ impl DataDir {
     /// An I/O error.
     pub fn write_promise(&self, promise: &Promise) -> anyhow::Result<()> {
         self.write_record(PROMISE_FILE, promise)
+    }
+
+    /// Reads the record of the current and recent repairs. It is empty if there were none.
+    ///
+    /// # Errors
+    /// The file is unreadable or corrupt.
+    pub fn repair(&self) -> anyhow::Result<Repair> {
+        Ok(self.read_record(REPAIR_FILE)?.unwrap_or_default())
+    }
+
+    /// Replaces the record of repairs atomically.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn write_repair(&self, repair: &Repair) -> anyhow::Result<()> {
+        self.write_record(REPAIR_FILE, repair)
     }
 
     /// Returns the path of the keyring.

@@ -4,7 +4,8 @@
 //! [`launch`] and [`start`] return once the API accepts requests. A new node waits for its cluster without a time
 //! limit, but a member starts even without a quorum. Until then, the node's ports say what it is waiting for.
 //! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`] its tasks must be stopped: storage or a background
-//! task has failed, and continuing could violate the node's guarantees.
+//! task has failed, and continuing could violate the node's guarantees. The same holds after a [`Restart`], with which
+//! a start or a running node can end; the caller then starts the node again.
 
 #[cfg(test)]
 mod admission_tests;
@@ -28,6 +29,7 @@ mod ports;
 mod quorum;
 mod readiness;
 mod reconciler;
+mod repair;
 mod resources;
 pub mod restore;
 mod second_cluster;
@@ -50,6 +52,7 @@ pub use config::{NodeConfig, Role};
 pub use env::{Env, SystemEntropy, Tuning};
 pub(crate) use identity::DataDir;
 pub use peer_tls::{PeerCertificates, PeerTlsOptions};
+pub use repair::{Restart, StoreFiles};
 pub use resources::Resources;
 
 use self::joins::{Gatekeeper, JoinHandler};
@@ -91,6 +94,8 @@ pub enum Ending {
     Retired,
     /// It failed for the given reason, and its tasks must be stopped at once.
     Failed(String),
+    /// Its state store is damaged. Its tasks must be stopped at once, and the next start repairs the store.
+    Restart(Restart),
 }
 
 /// Supplies this node's identity and the list of removed members to the transport's handshake.
@@ -155,7 +160,7 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
     // If the check fails, opening the directory reports the error.
     let lacks = |name| config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join(name).try_exists(), Ok(false)));
     let is_empty = lacks("identity") && lacks("restored");
-    let ports = Ports::open(&config, true, resources.tasks()).await?;
+    let ports = Ports::open(&config, true, resources.health(), resources.tasks()).await?;
     if is_empty && config.role == Role::Restart {
         config.role = Role::Join { seeds: vec![ports.wait_for_seed().await?] };
     }
@@ -168,13 +173,18 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
 ///
 /// # Errors
 /// Fails with a message for the operator if the data directory is corrupt, a copy, from another cluster, or from a
-/// removed node; if a port is in use; or if joining is rejected for good.
+/// removed node; if a port is in use; or if joining is rejected for good. Fails with [`Restart`] during a repair.
 pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
-    let ports = Ports::open(&config, env.api_port, &env.tasks).await?;
+    let ports = Ports::open(&config, env.api_port, Arc::default(), &env.tasks).await?;
     start_on(ports, config, env).await
 }
 
 async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Node> {
+    let started = Box::pin(try_start(ports, config.clone(), env.clone())).await;
+    started.map_err(|error| repair::after_failed_start(&config, &env, error))
+}
+
+async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Node> {
     let boot = (env.entropy.next() as u64).max(1);
     let supported = config.feature_levels();
     let policy = Arc::new(HandshakePolicy { boot, supported, ..HandshakePolicy::default() });
@@ -235,6 +245,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
     bootstrap::persist_identity(&config, &env, &log, &mut startup).await?;
     let identity = startup.identity.clone();
     policy.set_identity(&identity);
+    ports.health.repair.set_incarnation(identity.incarnation);
 
     let observer = Arc::new(MetaObserver::new(Arc::clone(&env.state), fatal_sender.clone())?);
     let view = observer.watch();
@@ -256,7 +267,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
     }
     ports.report("replaying the log");
     let raft_config = env.tuning.as_ref().map_or_else(RaftConfig::default, |tuning| tuning.raft.clone());
-    let groups = Groups::new(RaftEnv {
+    let raft = RaftEnv {
         node_id: identity.node_id,
         log,
         state: Arc::clone(&env.state),
@@ -271,7 +282,18 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
             feature_level_max: supported.max,
             ..raft_config
         },
-    })?;
+    };
+    if let Some(repairable) = env.repairable.as_ref().filter(|repairable| repairable.is_rebuilding()) {
+        env.tasks.spawn(copy_check.watch(Arc::clone(&ports.health), fatal_sender));
+        let (config, env, ports, peers, server) = (&config, &env, &ports, &peers, &server);
+        let repairer = repair::Repairer { config, env, repairable, ports, peers, server, view, node_id: identity.node_id };
+        return Err(tokio::select! {
+            biased;
+            reason = failure(&mut fatal, env) => anyhow::anyhow!(reason),
+            outcome = repairer.run(raft) => outcome,
+        });
+    }
+    let groups = Groups::new(raft)?;
     server.set_groups(groups.clone());
     let state_dir = env.data_dir(&config)?.state();
     groups.open_existing().await.with_context(|| format!("cannot open the groups in {}", state_dir.display()))?;
@@ -349,6 +371,7 @@ async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<
     }
     env.tasks.spawn(feature_level::reconcile(Arc::clone(&reconciler), me.clone()));
     reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
+    repair::spawn_checks(&reconciler, &env);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
     env.tasks.spawn_service("backup", backup_job.run());
     env.tasks.spawn_service("archiver", archiver);
@@ -496,13 +519,16 @@ impl Node {
         &self.info().internal_address
     }
 
-    /// Waits until the node fails, or is asked to stop because it is being removed.
+    /// Waits until the node fails, needs a repair, or is asked to stop because it is being removed.
     pub async fn ending(&mut self) -> Ending {
-        tokio::select! {
+        let health = &self.reconciler.health;
+        let reason = tokio::select! {
             biased;
-            reason = failure(&mut self.fatal, &self.env) => Ending::Failed(reason),
-            () = self.reconciler.health.retirement_requested() => Ending::Retired,
-        }
+            reason = failure(&mut self.fatal, &self.env) => reason,
+            reason = repair::damaged(&self.env, health) => reason,
+            () = health.retirement_requested() => return Ending::Retired,
+        };
+        repair::after_failure(self, reason)
     }
 }
 

@@ -51,10 +51,9 @@ impl Ports {
     ///
     /// # Errors
     /// A port is in use, a TLS or authentication file is invalid, or the audit log cannot be opened.
-    pub async fn open(config: &NodeConfig, has_api_port: bool, tasks: &Tasks) -> anyhow::Result<Self> {
+    pub async fn open(config: &NodeConfig, has_api_port: bool, health: Arc<Health>, tasks: &Tasks) -> anyhow::Result<Self> {
         config.log_exposure();
         let tls = ServerTls::load(config.tls.as_ref(), tasks).await?;
-        let health = Arc::new(Health::default());
         let builtin_mapper = start_builtin_mapper(&config.auth, Arc::new(SystemClock), tasks).await?;
         let mapper = builtin_mapper.clone().map(|mapper| mapper as Arc<dyn ClaimMapper>);
         let guard = new_guard(config, mapper.or(config.auth.claim_mapper.clone()), Arc::new(SystemClock))?;

@@ -75,7 +75,9 @@ pub(super) fn publish_gauges(ctx: &ReconcilerContext) {
 /// current replica here.
 fn assess(ctx: &ReconcilerContext, view: &MetaView, live: &BTreeSet<u64>) -> BTreeMap<u64, Redundancy> {
     // A peer can be live before the local metadata lists it, or after that lists it as removed.
-    let is_live = |node: u64| live.contains(&node) || !ctx.peers.is_silent(node);
+    let responds = |node: u64| live.contains(&node) || !ctx.peers.is_silent(node);
+    // A node that is about to exit, or is repairing its store, responds but does not vote.
+    let is_live = |node: u64| responds(node) && ctx.peers.stop_phase(node) != StopPhase::Drained;
     let from_replica = |group_id: u64, is_assigned: bool| {
         // A replica that was dropped from its group keeps an outdated list of voters.
         let group = ctx.groups.group(group_id).filter(|group| is_assigned || group.leadership().borrow().is_local)?;

@@ -40,8 +40,6 @@ const LAG_MAX: u64 = 100;
 const REPLICA_REMOVAL_GRACE: Duration = Duration::from_secs(5);
 /// How often a node checks whether it has been removed from the cluster.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the scrubber reads all rows, to find corruption while the other replicas are still intact.
-const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Minimum interval between warnings that this node leads groups although it is ineligible.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a node may need, once its metadata is current, to compare clocks with its peers.
@@ -92,7 +90,6 @@ pub(super) fn spawn(
     tasks.spawn_service("placement", reconcile_placement(ctx.clone()));
     tasks.spawn(register(ctx.clone(), me, seeds));
     tasks.spawn(exit_if_removed(ctx.clone(), fatal.clone()));
-    tasks.spawn_service("scrubber", scrub(ctx.clone()));
 }
 
 /// Broadcasts this node's clock twice a second.
@@ -566,18 +563,6 @@ async fn is_rejected_as_removed(ctx: &ReconcilerContext, view: &MetaView) -> boo
         }
     }
     false
-}
-
-/// Verifies all rows periodically. A corrupt file stops the node with an error that names the file.
-async fn scrub(ctx: Arc<ReconcilerContext>) {
-    loop {
-        let store = Arc::clone(&ctx.shard_context.store);
-        match ctx.shard_context.tasks.blocking(move || store.verify()).await {
-            Ok(()) => {}
-            Err(error) => ctx.shard_context.read_failures.report(&error),
-        }
-        tokio::time::sleep(SCRUB_INTERVAL).await;
-    }
 }
 
 /// Returns the voter to which a stopping node should transfer a group, or `None` if all others are down or stopping.

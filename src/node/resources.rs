@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::{Env, NodeConfig};
+use crate::health::Health;
 use crate::in_flight::wait_until;
 
 /// How long the release waits for work that cannot be aborted, such as a write to a slow disk.
@@ -24,6 +25,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Resources {
     tasks: Tasks,
+    health: Arc<Health>,
     /// Shared with the thread that opens the storage, which continues if the start is abandoned.
     storage: Arc<Mutex<Option<Storage>>>,
 }
@@ -38,7 +40,7 @@ struct Storage {
 
 impl Default for Resources {
     fn default() -> Self {
-        Self { tasks: Tasks::threaded(), storage: Arc::default() }
+        Self { tasks: Tasks::threaded(), health: Arc::default(), storage: Arc::default() }
     }
 }
 
@@ -47,6 +49,11 @@ impl Resources {
     /// [`Node`](super::Node) must have been dropped. Returns `false` if that takes too long; the directory then stays
     /// locked.
     pub async fn release(self) -> bool {
+        self.release_within(RELEASE_TIMEOUT).await
+    }
+
+    /// Like [`Resources::release`], with another time limit.
+    pub async fn release_within(self, time: Duration) -> bool {
         let is_unused =
             || Arc::strong_count(&self.storage) == 1 && self.storage.lock().as_ref().is_none_or(Storage::is_unshared);
         let close = async {
@@ -55,12 +62,17 @@ impl Resources {
             let storage = self.storage.lock().take();
             self.tasks.blocking(move || drop(storage)).await;
         };
-        let released = timeout(RELEASE_TIMEOUT, close).await.is_ok();
+        let released = timeout(time, close).await.is_ok();
         if !released {
             // Something may still write to the directory, so no other node may lock it.
             std::mem::forget(self.storage);
         }
         released
+    }
+
+    /// Returns the node's health, which says what a start is waiting for.
+    pub fn health(&self) -> Arc<Health> {
+        Arc::clone(&self.health)
     }
 
     pub(super) fn tasks(&self) -> &Tasks {

@@ -19,6 +19,8 @@ pub struct Disk {
     pub(super) identity: NodeIdentity,
     pub(super) store: state::Result<Arc<dyn StateStore>>,
     pub(super) log: Result<LogReader, LogError>,
+    /// The groups whose rows are known to differ from those of the majority, and were not repaired yet.
+    pub(super) diverged: Vec<u64>,
     _lock: Option<Box<dyn DirLock>>,
 }
 
@@ -55,7 +57,9 @@ impl Disk {
             Err(error @ LogError::Open(_)) if !matches!(vfs.exists(&data.log()), Ok(false)) => return Err(error.into()),
             log => log,
         };
-        Ok(Self { dir: dir.to_owned(), identity, store: open_store(&data.state()), log, _lock: lock })
+        // The rows may still be the only copy, so a corrupt record of repairs does not rule them out.
+        let diverged = data.repair().unwrap_or_default().diverged.iter().map(|found| found.group_id).collect();
+        Ok(Self { dir: dir.to_owned(), identity, store: open_store(&data.state()), log, diverged, _lock: lock })
     }
 
     /// Describes what is wrong with the directory as a whole.

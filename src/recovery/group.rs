@@ -67,7 +67,7 @@ impl Recovered {
         let replicas = self.replicas(disks, &extent);
         let witnesses = replicas.iter().filter(|replica| replica.log.is_some_and(|log| log.lost_tail().is_none()));
         let witnesses: BTreeSet<u64> = witnesses.map(|replica| replica.disk.identity.node_id).collect();
-        let newest = replicas.first().map(|replica| replica.last).unwrap_or_default();
+        let newest = replicas.iter().map(|replica| replica.last).max_by_key(rank).unwrap_or_default();
         let mut missing: Vec<Slot> = (extent.first_slot..extent.end_slot).flat_map(Slot::try_from).collect();
         let mut report = GroupReport::new(&extent);
         let mut cursor = Cursor::default();
@@ -116,6 +116,10 @@ impl Recovered {
                 None
             });
             let Some(state) = state else { continue };
+            if disk.diverged.contains(&extent.group_id) {
+                let group = extent.group_id;
+                self.warn(disk, format_args!("group {group} differed from the majority, so it is only a last resort"));
+            }
             let applied = state.applied.unwrap_or_default();
             if let Ok(log) = &disk.log {
                 // Rows can be ahead of the log, because a node applies committed entries before it has synced them.
@@ -125,7 +129,7 @@ impl Recovered {
             }
             replicas.push(Replica { disk, store, state, log: None, last: applied });
         }
-        replicas.sort_by_key(|replica| Reverse(rank(&replica.last)));
+        replicas.sort_by_key(|replica| (replica.disk.diverged.contains(&extent.group_id), Reverse(rank(&replica.last))));
         replicas
     }
 

@@ -1,5 +1,6 @@
-//! Operations on nodes and Raft groups: status reports, leadership transfer and retirement.
+//! Operations on nodes and Raft groups: status reports, comparison of replicas, leadership transfer and retirement.
 
+mod comparison;
 mod level_lock;
 
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use crate::matching::Queues;
 use crate::metadata::META_GROUP;
 use crate::shard::Shard;
 
+pub use comparison::Comparison;
 pub use level_lock::LocalLevels;
 
 /// How long a leadership transfer waits for the shard to commit its last batch.
@@ -139,7 +141,7 @@ impl ClusterControl {
         let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let view = self.router.meta();
         let shards = self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
-        StatusReply { node: Some(node), groups, shards, repair: None, peer_tls: self.router.peers().tls_status() }
+        StatusReply { node: Some(node), groups, shards, repair: Some(self.health.repair.status()), peer_tls: self.router.peers().tls_status() }
     }
 
     /// Returns a replica's status. Raft remembers the last leader until a new one is elected, which never happens

@@ -11,7 +11,7 @@
 //! | [`NamespaceData`] | Fences and scans for namespace deletion |
 //! | [`ArchiveLocations`] | Checks of archival URIs on all members |
 //! | [`WorkerRegistry`] | Worker heartbeats and shutdowns |
-//! | [`ClusterControl`] | Node status, leadership transfer and retirement |
+//! | [`ClusterControl`] | Node status, comparison of replicas, leadership transfer and retirement |
 //! | [`BackupAgent`] | Holds and uploads for the backup coordinator |
 //! | [`ShardSender`] | Outbox deliveries on behalf of shards |
 //! | [`PeerService`] | The receiving side of all of these |
@@ -41,7 +41,7 @@ use bristlecone_storage::runtime::Entropy;
 
 pub use archive_locations::{ArchivalOptions, ArchiveLocations};
 pub use backup::{BackupAgent, BackupContext, overdue};
-pub use control::{ClusterControl, LocalLevels, NodeInfo};
+pub use control::{ClusterControl, Comparison, LocalLevels, NodeInfo};
 pub use dispatcher::TaskDispatcher;
 pub(crate) use errors::{deadline_exceeded, overloaded};
 pub use history::HistoryClient;

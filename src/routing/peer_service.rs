@@ -7,10 +7,10 @@ use bristlecone_machine::reply;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::join_reply::Conflict;
 use bristlecone_proto::node::{
-    AllocateNode, ClaimResult, Done, JoinReply, JoinRequest, Notice, Request, Response, StopPhase, meta_call, notice,
+    AllocateNode, ClaimResult, Done, JoinReply, JoinRequest, NodeStatus, Notice, Request, Response, StatusReply, StopPhase, meta_call, notice,
     request, response, shard_control,
 };
-use bristlecone_raft::{Groups, Lane as RaftLane};
+use bristlecone_raft::{Groups, Lane as RaftLane, Rebuild};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::errors::unavailable;
 use super::router::Ask;
 use super::{BackupAgent, ClusterControl, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry};
-use crate::health::Clocks;
+use crate::health::{Clocks, Health};
 use crate::matching::Queues;
 use crate::memory::{self, Priority};
 use crate::transport::{Handler, Lane, PeerIdentity};
@@ -37,13 +37,35 @@ const STARTUP_NOTICES_MAX: usize = 20_000;
 pub struct PeerHandler {
     service: Arc<OnceLock<Arc<PeerService>>>,
     groups: Arc<OnceLock<Groups>>,
+    repairing: Arc<OnceLock<Repairing>>,
     /// Notices received during startup, with their senders. They are kept for two reasons. A lost poll or offer is
     /// resent only after ten seconds. Also, a notice may deliver a task to a poll that ended when this node restarted,
     /// and the start of that task has to be undone.
     startup_notices: Arc<Mutex<Vec<(u64, notice::Kind)>>>,
 }
 
+/// What a node serves instead of its groups and its service while it repairs its state store.
+#[derive(Debug)]
+struct Repairing {
+    rebuild: Rebuild,
+    node_id: u64,
+    health: Arc<Health>,
+}
+
+impl Repairing {
+    fn status(&self) -> StatusReply {
+        let unready_reason = self.health.unready_reason().unwrap_or_default();
+        let node = NodeStatus { node_id: self.node_id, unready_reason, ..NodeStatus::default() };
+        StatusReply { node: Some(node), repair: Some(self.health.repair.status()), ..StatusReply::default() }
+    }
+}
+
 impl PeerHandler {
+    /// Starts to report that this node is repairing its state store, and to accept the transfers for that.
+    pub fn set_repairing(&self, rebuild: Rebuild, node_id: u64, health: Arc<Health>) {
+        drop(self.repairing.set(Repairing { rebuild, node_id, health }));
+    }
+
     /// Starts to accept Raft messages. Later calls have no effect.
     pub fn set_groups(&self, groups: Groups) {
         drop(self.groups.set(groups));
@@ -63,8 +85,11 @@ impl PeerHandler {
 impl Handler for PeerHandler {
     fn request(&self, from: PeerIdentity, request: Request) -> BoxFuture<'static, Response> {
         let Some(service) = self.service.get().cloned() else {
-            let starting = response::Kind::Failed(unavailable("the node is starting; retry"));
-            return async { Response { kind: Some(starting) } }.boxed();
+            let kind = match (self.repairing.get(), request.kind) {
+                (Some(repairing), Some(request::Kind::Status(_))) => response::Kind::Status(repairing.status()),
+                _ => response::Kind::Failed(unavailable("the node is starting; retry")),
+            };
+            return async { Response { kind: Some(kind) } }.boxed();
         };
         async move {
             let time =
@@ -106,6 +131,9 @@ impl Handler for PeerHandler {
     }
 
     fn raft(&self, from: &PeerIdentity, _: Lane, message: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
+        if let Some(repairing) = self.repairing.get() {
+            return repairing.rebuild.handle(from.node_id, message).map(Ok).boxed();
+        }
         let Some(groups) = self.groups.get() else {
             return async { Err("the node is starting".to_string()) }.boxed();
         };
@@ -258,9 +286,8 @@ impl PeerService {
             request::Kind::FetchAuthority(_) => {
                 response::Kind::Failed(reply::failed_precondition("this node does not use the built-in CA"))
             }
-            request::Kind::HashRows(_) | request::Kind::RepairReplica(_) => {
-                response::Kind::Failed(reply::not_understood("request"))
-            }
+            request::Kind::HashRows(hash) => self.control.serve_hash_rows(hash).await,
+            request::Kind::RepairReplica(repair) => self.control.serve_repair_replica(repair),
             request::Kind::ReadSnapshot(_) => {
                 response::Kind::Failed(reply::plain(reply::code::UNIMPLEMENTED, "snapshots are sent through Raft"))
             }

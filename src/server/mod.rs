@@ -15,6 +15,7 @@
 //! - When [`Server::stop`] or [`Server::wait`] returns, or another method returns an error, the server has closed its
 //!   ports and its store and unlocked its data directory. It can then be started again, and the process can exit.
 //!   [`Error::NotReleased`] is the only exception.
+//! - A server whose state store is damaged repairs it by itself. It is unready meanwhile, and keeps its addresses.
 //! - Any future of a [`Server`] can be dropped without harm.
 
 pub(crate) mod archival_flags;
@@ -29,7 +30,9 @@ mod tests;
 pub(crate) mod tls_flags;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
+use futures::FutureExt;
 use tokio::sync::watch;
 
 pub use builder::ServerBuilder;
@@ -91,9 +94,16 @@ impl Server {
     /// Why the server has ended instead.
     pub async fn ready(&self) -> Result<ServerInfo, Error> {
         let ready = async {
-            let running = self.running().await?;
-            running.health.watch_ready().wait_for(|ready| *ready).await.ok()?;
-            Some(running.info)
+            loop {
+                let running = self.running().await?;
+                let mut readiness = running.health.watch_ready();
+                let restarted = |progress: &Progress| (!Arc::ptr_eq(&progress.health, &running.health)).then_some(());
+                tokio::select! {
+                    biased;
+                    restart = self.wait_for(restarted) => restart?,
+                    true = readiness.wait_for(|ready| *ready).map(|ready| ready.is_ok()) => return Some(running.info),
+                }
+            }
         };
         tokio::select! {
             // A node that fails is never marked as unready.
@@ -111,7 +121,7 @@ impl Server {
                 Some(outcome.clone().err().unwrap_or(Error::Stopped).to_string())
             }
             Progress { running: Some(running), .. } => running.health.unready_reason(),
-            Progress { running: None, .. } => Some("the node is starting".to_string()),
+            Progress { health, .. } => health.unready_reason().or_else(|| Some("the node is starting".to_string())),
         }
     }
 

@@ -2,8 +2,10 @@
 //!
 //! # Contract
 //! The supervisor publishes the fields of [`Progress`] in order, and skips only `running`. It never ends early, so no
-//! future that a caller drops can leave a node half stopped.
+//! future that a caller drops can leave a node half stopped. When the node must restart to repair its state store, the
+//! supervisor releases its resources, clears `running`, and starts it again on the same ports.
 
+use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,15 +19,19 @@ use super::{Error, ServerInfo};
 use crate::auth::Guard;
 use crate::config::DynamicConfig;
 use crate::health::Health;
-use crate::node::{self, Ending, Node, NodeConfig, Resources};
+use crate::node::{self, Ending, Node, NodeConfig, Resources, Restart};
 
 /// How long startup may continue after a request to stop. A node that has almost started already has roles in the
 /// cluster, and can only give them up gracefully once startup completes.
 const START_GRACE: Duration = Duration::from_secs(1);
+/// How long a restart waits for work that cannot be aborted. That may be the scrub of a large store.
+const RESTART_RELEASE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How far a server has come in its life.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
+    /// The health of the node's current start.
+    pub health: Arc<Health>,
     /// Set once the API accepts calls.
     pub running: Option<Running>,
     /// Set once the node has ended. It is `Ok` after a requested stop.
@@ -47,14 +53,41 @@ pub(super) struct Running {
 /// Receives the cause of a requested stop, for the log.
 pub(super) type StopRequests = watch::Receiver<Option<&'static str>>;
 
+/// How one start of a node has ended, unless it failed.
+enum Life {
+    Stopped,
+    Restart(Restart),
+}
+
 /// Starts a node, runs it until it ends, and releases its resources.
-pub(super) async fn supervise(config: NodeConfig, stop: StopRequests, progress: watch::Sender<Progress>) {
-    let resources = Resources::default();
-    let life = AssertUnwindSafe(Box::pin(live(config, &resources, stop, &progress))).catch_unwind();
-    let outcome =
-        life.await.unwrap_or_else(|panic| Err(Error::Failed(format!("the node panicked: {}", panic_message(&*panic)))));
+pub(super) async fn supervise(mut config: NodeConfig, stop: StopRequests, progress: watch::Sender<Progress>) {
+    let mut has_run = false;
+    let (outcome, resources) = loop {
+        let resources = Resources::default();
+        progress.send_modify(|progress| (progress.health, progress.running) = (resources.health(), None));
+        let life = AssertUnwindSafe(Box::pin(live(config.clone(), &resources, stop.clone(), &progress)));
+        let life = life.catch_unwind().await;
+        let life = life.map_err(|panic| Error::Failed(format!("the node panicked: {}", panic_message(&*panic))));
+        let restart = match life.and_then(|life| life) {
+            Ok(Life::Restart(restart)) if stop.borrow().is_none() => restart,
+            Ok(Life::Restart(_) | Life::Stopped) => break (Ok(()), Some(resources)),
+            Err(error) if has_run && error != Error::Removed => break (Err(Error::Failed(error.to_string())), Some(resources)),
+            Err(error) => break (Err(error), Some(resources)),
+        };
+        tracing::info!("restarting the node to repair its state store");
+        if let Some(running) = &progress.borrow().running {
+            has_run = true;
+            keep_ports(&mut config, &running.info);
+        }
+        if !resources.release_within(RESTART_RELEASE_TIMEOUT).await {
+            break (Err(Error::Failed(restart.to_string())), None);
+        }
+    };
     progress.send_modify(|progress| progress.outcome = Some(outcome));
-    let released = resources.release().await;
+    let released = match resources {
+        Some(resources) => resources.release().await,
+        None => false,
+    };
     progress.send_modify(|progress| progress.released = Some(released));
 }
 
@@ -63,30 +96,50 @@ async fn live(
     resources: &Resources,
     mut stop: StopRequests,
     progress: &watch::Sender<Progress>,
-) -> Result<(), Error> {
-    let mut starting =
-        Box::pin(node::launch(config, resources).map(|node| node.map_err(|error| Error::startup(&error))));
-    let mut node = tokio::select! {
+) -> Result<Life, Error> {
+    let ended = |error: anyhow::Error| error.downcast().map(Life::Restart).map_err(|error| Error::startup(&error));
+    let mut starting = Box::pin(node::launch(config, resources));
+    let started = tokio::select! {
         biased;
         cause = stop_requested(&mut stop) => {
             tracing::info!(cause, "stop requested while starting");
-            let Ok(node) = timeout(START_GRACE, starting).await else { return Ok(()) };
-            // Skip the shutdown delay: the node was never ready, so no load balancer routes to it.
-            return node?.stop(Duration::ZERO).await.map_err(Error::Failed);
+            return match timeout(START_GRACE, starting).await {
+                // Skip the shutdown delay: the node was never ready, so no load balancer routes to it.
+                Ok(Ok(node)) => node.stop(Duration::ZERO).await.map(|()| Life::Stopped).map_err(Error::Failed),
+                Ok(Err(error)) => ended(error),
+                Err(_) => Ok(Life::Stopped),
+            };
         }
-        node = &mut starting => node?,
+        started = &mut starting => started,
+    };
+    let mut node = match started {
+        Ok(node) => node,
+        Err(error) => return ended(error),
     };
     progress.send_modify(|progress| progress.running = Some(Running::of(&node)));
     let (cause, outcome) = tokio::select! {
         ending = node.ending() => match ending {
             Ending::Failed(reason) => return Err(Error::Failed(reason)),
+            Ending::Restart(restart) => return Ok(Life::Restart(restart)),
             Ending::Retired => ("removal from the cluster", Err(Error::Removed)),
         },
-        cause = stop_requested(&mut stop) => (cause, Ok(())),
+        cause = stop_requested(&mut stop) => (cause, Ok(Life::Stopped)),
     };
     let delay = node.shutdown_delay();
     tracing::info!(cause, ?delay, "stop requested");
     node.stop(delay).await.map_err(Error::Failed).and(outcome)
+}
+
+/// Replaces each port 0 with the port that the node got, so that its addresses stay valid after a restart.
+fn keep_ports(config: &mut NodeConfig, info: &ServerInfo) {
+    let keep = |listen: &mut SocketAddr, address: &str| {
+        if let (0, Ok(address)) = (listen.port(), address.parse::<SocketAddr>()) {
+            listen.set_port(address.port());
+        }
+    };
+    keep(&mut config.listen, &info.api_address);
+    keep(&mut config.internal_listen, &info.internal_address);
+    config.metrics_listen = info.metrics_address.or(config.metrics_listen);
 }
 
 async fn stop_requested(stop: &mut StopRequests) -> &'static str {

@@ -50,6 +50,30 @@ async fn restarts_on_the_same_ports_and_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn repairs_its_store_and_keeps_its_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = |name| Server::builder().data_dir(dir.path().join(name)).listen("127.0.0.24:0").namespace("shop");
+    let first = node("a").bootstrap().shards(1).start().unwrap();
+    let seed = within(first.ready()).await.unwrap();
+    let second = node("b").join([&seed.internal_address]).start().unwrap();
+    let run = start_workflow(&within(second.ready()).await.unwrap(), &Connector::default(), 1).await.unwrap();
+    assert_eq!(second.stop().await, Ok(()));
+
+    // Corrupt the rows of the shard, which come first in the newest table. Only the scrubber reads them.
+    let files = std::fs::read_dir(dir.path().join("b/state")).unwrap().map(|entry| entry.unwrap().path());
+    let table = files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).max().unwrap();
+    let mut bytes = std::fs::read(&table).unwrap();
+    bytes[20] ^= 1;
+    std::fs::write(&table, bytes).unwrap();
+    let second = node("b").start().unwrap();
+    let info = within(second.started()).await.unwrap();
+    within(wait_until(|| second.progress.borrow().health.repair.status().recent_repairs == 1)).await;
+    assert_eq!(within(second.ready()).await.as_ref(), Ok(&info));
+    assert_eq!(start_workflow(&info, &Connector::default(), 1).await, Ok(run));
+    assert_eq!((second.stop().await, first.stop().await), (Ok(()), Ok(())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn two_servers_form_a_cluster_and_one_learns_of_its_removal() {
     let dir = tempfile::tempdir().unwrap();
     let token = PeerTlsOptions::JoinToken(random_key());

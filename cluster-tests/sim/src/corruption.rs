@@ -2,8 +2,9 @@
 //! node. It then starts the lagging node and the corrupted node before the others.
 //!
 //! # Contract
-//! The corrupted node must either refuse to start or still have everything it acknowledged. Otherwise the pair elects a
-//! leader that lacks committed entries, which the invariants detect. A node that refuses to start is replaced.
+//! The corrupted node must refuse to start, or have everything it acknowledged, if necessary after a repair. Otherwise
+//! the pair elects a leader that lacks committed entries, which the invariants detect. A node that stays down is
+//! replaced.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -36,6 +36,7 @@ pub mod run;
 pub mod scenarios;
 mod schedules;
 mod script;
+mod store_files;
 mod tenants;
 mod trace;
 mod updates;

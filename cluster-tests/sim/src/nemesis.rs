@@ -132,6 +132,9 @@ pub async fn supervise(world: Arc<World>, mut node_events: mpsc::UnboundedReceiv
                 }
                 if node.corrupted.load(Ordering::Relaxed) {
                     world.crash(&node, false);
+                    if node.wants_restart() {
+                        restart_later(&world, node, Duration::from_millis(10));
+                    }
                     continue;
                 }
                 if why.contains("feature level") {

@@ -14,11 +14,12 @@ use bristlecone::blob::{ModelBlobs, Stores};
 use bristlecone::config::Settings;
 use bristlecone::grpc::ApiService;
 use bristlecone::node::Internals;
-use bristlecone::node::{Ending, Env, NodeConfig, Role, Tuning};
+use bristlecone::node::{Ending, Env, NodeConfig, Restart, Role, Tuning};
 use bristlecone::transport::Model;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
+use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Direction, KeyRange, Limit, ModelOptions, ModelStore, Read};
 use bristlecone_storage::vfs::{ModelVfs, Open, Vfs};
@@ -30,6 +31,7 @@ use super::clock::SimClock;
 use super::invariants::b11_copies::Wiretap;
 use super::options::Options;
 use super::rng::Rng;
+use super::store_files::ModelFiles;
 
 /// Disk capacity in bytes. It is small so that crashes and full disks are cheap to simulate.
 pub const CAPACITY: u64 = 64 << 20;
@@ -61,6 +63,8 @@ pub struct SimNode {
     /// Replaces the usual role, in which machine 1 bootstraps and the others join.
     pub role: Mutex<Option<Role>>,
     store: Mutex<Arc<ModelStore>>,
+    /// The store that a repair is building.
+    pub(crate) replacement: Mutex<Option<Arc<ModelStore>>>,
     state: Mutex<State>,
 }
 
@@ -76,6 +80,8 @@ struct State {
     stopping: Option<tokio::sync::oneshot::Sender<()>>,
     /// Whether the process has completed a graceful shutdown.
     ended: bool,
+    /// Whether the process has ended to repair its store, and expects to be started again.
+    wants_restart: bool,
 }
 
 /// Handles to a running node.
@@ -115,6 +121,7 @@ impl SimNode {
             wiretap: None,
             role: Mutex::default(),
             store,
+            replacement: Mutex::default(),
             state,
         }
     }
@@ -149,6 +156,11 @@ impl SimNode {
     /// Returns whether the process has completed a graceful shutdown.
     pub fn has_stopped(&self) -> bool {
         self.state.lock().ended
+    }
+
+    /// Returns whether the last process ended to repair its store.
+    pub fn wants_restart(&self) -> bool {
+        self.state.lock().wants_restart
     }
 
     /// Returns whether a process exists, even if it is still starting.
@@ -211,7 +223,7 @@ impl SimNode {
             state.starts += 1;
             state.tasks = Some(tasks.clone());
             state.stopping = Some(stop);
-            state.ended = false;
+            (state.ended, state.wants_restart) = (false, false);
             state.starts
         };
         // A disk without an identity or restored rows gets an empty state store. If the disk has no power, `exists`
@@ -242,11 +254,13 @@ impl SimNode {
         tasks.clone().spawn(async move {
             let started = async {
                 env.prepare(&config)?;
+                env.open_store(&config, Arc::new(ModelFiles(Arc::downgrade(&this))))?;
                 bristlecone::node::start(config, env).await
             };
             let mut node = match started.await {
                 Ok(node) => node,
                 Err(error) => {
+                    this.state.lock().wants_restart = error.is::<Restart>();
                     // The receiver lives as long as the simulation.
                     drop(events.send(NodeEvent::Ended(this.number, format!("{error:#}"))));
                     return;
@@ -263,6 +277,10 @@ impl SimNode {
                 biased;
                 ending = node.ending() => match ending {
                     Ending::Failed(why) => return drop(events.send(NodeEvent::Ended(this.number, why))),
+                    Ending::Restart(restart) => {
+                        this.state.lock().wants_restart = true;
+                        return drop(events.send(NodeEvent::Ended(this.number, restart.to_string())));
+                    }
                     Ending::Retired => true,
                 },
                 _ = stopped => false,
@@ -355,6 +373,9 @@ impl SimNode {
         // The state store has no write-ahead log, so unflushed rows are lost with the process.
         let crashed = self.store.lock().crash();
         *self.store.lock() = Arc::new(crashed);
+        if let Some(replacement) = &mut *self.replacement.lock() {
+            *replacement = Arc::new(replacement.crash());
+        }
     }
 
     fn config(&self, options: &Options, seeds: Vec<String>) -> NodeConfig {
@@ -376,13 +397,19 @@ impl SimNode {
             limits.history_events_suggest = 8;
             limits.soft_start_ms_max = 100;
         }
+        let mut repair = usual.settings.repair.clone();
+        // Any repair of a sound node is a violation, so this looks for false alarms. With a planted bug, a repair would
+        // end the run before the invariant that is meant to find the bug.
+        if options.mixed && !planted::any() {
+            repair.check_interval_ms = 20_000;
+        }
         NodeConfig {
             data_dir: Some(PathBuf::from(DATA)),
             node_name: format!("n{}", self.number),
             internal_listen: address(7234),
             role: self.role.lock().clone().unwrap_or(role),
             replace_after: Some(Duration::from_secs(3)),
-            settings: Settings { core: limits, ..usual.settings.clone() },
+            settings: Settings { core: limits, repair, ..usual.settings.clone() },
             shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),
             feature_level_max: self.installed_level.load(Ordering::Relaxed),
             memory,

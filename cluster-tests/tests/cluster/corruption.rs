@@ -1,6 +1,7 @@
-//! A node with a corrupt file refuses to start and names the file. Its replacement recovers from the other replicas.
+//! A node with a corrupt log or identity refuses to start and names the file. Its replacement recovers from the other
+//! replicas. A corrupt state store needs no replacement (`repair.rs`).
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,21 +20,7 @@ async fn corrupt_log_is_detected() {
     // Corrupt data that was synced long ago. Corruption at the end would look like a torn write.
     flip(&segment, 4_500);
     assert_start_fails(&mut cluster, &segment).await;
-    repair(&mut cluster, &histories).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn corrupt_table_is_detected() {
-    let mut cluster = Cluster::start("table", 3).await;
-    let histories = write(&cluster).await;
-    // A graceful stop flushes the state store.
-    cluster.node(3).stop().await;
-    let state = cluster.node(3).data_dir().join("state");
-    let table = largest_file(&state, "sst");
-    let middle = fs::metadata(&table).expect("the path exists").len() / 3;
-    flip(&table, middle);
-    assert_start_fails(&mut cluster, &table).await;
-    repair(&mut cluster, &histories).await;
+    replace(&mut cluster, &histories).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -44,11 +31,11 @@ async fn corrupt_identity_is_detected() {
     let identity = cluster.node(3).data_dir().join("identity");
     flip(&identity, 20);
     assert_start_fails(&mut cluster, &identity).await;
-    repair(&mut cluster, &histories).await;
+    replace(&mut cluster, &histories).await;
 }
 
 /// Starts workflows with enough input to fill several files, and returns their ids and encoded histories.
-async fn write(cluster: &Cluster) -> Vec<(String, Vec<u8>)> {
+pub(super) async fn write(cluster: &Cluster) -> Vec<(String, Vec<u8>)> {
     let api = Api::new(&cluster.addresses());
     let mut histories = Vec::new();
     for number in 0..60 {
@@ -76,13 +63,18 @@ async fn assert_start_fails(cluster: &mut Cluster, file: &Path) {
 }
 
 /// Replaces node 3 with an empty one, and asserts that every node returns the expected histories.
-async fn repair(cluster: &mut Cluster, histories: &[(String, Vec<u8>)]) {
+async fn replace(cluster: &mut Cluster, histories: &[(String, Vec<u8>)]) {
     super::status_with_leaders(cluster).await;
     let removed = cluster.cli(1, &["remove", "n3"]);
     super::assert_success(&removed);
     cluster.replace(3);
     cluster.node(3).start().expect("spawn the server");
     cluster.wait_healthy().await;
+    assert_histories(cluster, histories).await;
+}
+
+/// Asserts that every node returns the expected histories.
+pub(super) async fn assert_histories(cluster: &Cluster, histories: &[(String, Vec<u8>)]) {
     for number in cluster.numbers() {
         let api = Api::new(&[cluster.address(number)]);
         for (id, expected) in histories {
@@ -91,14 +83,17 @@ async fn repair(cluster: &mut Cluster, histories: &[(String, Vec<u8>)]) {
     }
 }
 
-fn flip(file: &Path, offset: u64) {
-    let open = OpenOptions::new().read(true).write(true).open(file).expect("the path exists");
+pub(super) fn flip(file: &Path, offset: u64) {
+    flip_in(&OpenOptions::new().read(true).write(true).open(file).expect("the path exists"), offset);
+}
+
+pub(super) fn flip_in(open: &File, offset: u64) {
     let mut byte = [0];
     open.read_exact_at(&mut byte, offset).expect("the offset is within the file");
     open.write_all_at(&[byte[0] ^ 0x10], offset).expect("writable");
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+pub(super) fn files(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> =
         fs::read_dir(dir).expect("the path exists").map(|entry| entry.expect("readable").path()).collect();
     files.sort();
@@ -108,9 +103,4 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 fn first_file(dir: &Path, wanted: impl Fn(&[u8]) -> bool) -> PathBuf {
     let found = files(dir).into_iter().find(|path| wanted(&fs::read(path).expect("readable")));
     found.expect("a matching file exists")
-}
-
-fn largest_file(dir: &Path, extension: &str) -> PathBuf {
-    let tables = files(dir).into_iter().filter(|path| path.extension().is_some_and(|found| found == extension));
-    tables.max_by_key(|path| fs::metadata(path).expect("the path exists").len()).expect("a matching file exists")
 }

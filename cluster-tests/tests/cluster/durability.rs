@@ -179,8 +179,8 @@ async fn corruption_on_one_node_loses_no_acknowledged_write() {
         (CorruptionKind::OlderCopy, segment, true),
         (CorruptionKind::Remove, log.clone(), true),
         (CorruptionKind::Remove, data.join("log.mark"), true),
-        (CorruptionKind::TruncateHalf, scenario.file("MANIFEST-"), true),
-        (CorruptionKind::Remove, state.clone(), true),
+        (CorruptionKind::TruncateHalf, scenario.file("MANIFEST-"), false),
+        (CorruptionKind::Remove, state.clone(), false),
         (CorruptionKind::OlderCopy, data.join("identity"), false),
     ];
     for (number, (corruption, path, refuses)) in cases.into_iter().enumerate() {

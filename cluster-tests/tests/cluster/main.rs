@@ -30,6 +30,7 @@ mod quarantine;
 mod redundancy;
 mod rejections;
 mod release;
+mod repair;
 mod restore;
 mod shutdown;
 mod stalls;

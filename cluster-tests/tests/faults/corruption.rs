@@ -1,4 +1,5 @@
-//! Disk corruption: a torn write at the end of the log is discarded, and a bit flip is detected.
+//! Disk corruption: a torn write at the end of the log is discarded, and a bit flip is detected. A node repairs
+//! a corrupt table by itself.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -6,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bristlecone_cluster_tests::preload::TornWrite;
+use bristlecone_cluster_tests::until;
 use rand::RngExt;
 
 use super::{Harness, rounds};
@@ -13,6 +15,7 @@ use super::{Harness, rounds};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The message that a node logs when it finds a partial batch at the end of its log.
 const DISCARDED: &str = "discarding a torn batch";
+const REPAIRED: &str = "the state store was repaired";
 
 /// Returns the newest log segment that has data, and the offset at which the data ends.
 fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
@@ -72,10 +75,18 @@ async fn f12_bit_flip_in_log_or_table() {
         };
         let at = flip_a_bit(&file, end);
         let node = harness.cluster.node(victim);
+        let repairs = node.log().matches(REPAIRED).count();
         node.start().expect("spawn the server");
-        let ended = node.wait_for_exit(TIMEOUT).await;
-        assert!(!ended.success(), "the flip of bit {at} in {} was not detected", file.display());
-        harness.replace(victim, id).await;
+        let flip = format!("the flip of bit {at} in {}", file.display());
+        if round % 2 == 0 {
+            assert!(!node.wait_for_exit(TIMEOUT).await.success(), "{flip} was not detected");
+            harness.replace(victim, id).await;
+        } else {
+            let node = &*node;
+            let is_repaired = || async { (node.log().matches(REPAIRED).count() > repairs).then_some(()).ok_or("none") };
+            until(&format!("the repair of {flip}"), TIMEOUT, is_repaired).await;
+            harness.recover().await;
+        }
     }
     harness.finish("F-12 a bit flip in the log or a table, all detected", rounds).await;
 }

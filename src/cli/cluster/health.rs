@@ -72,6 +72,10 @@ pub(super) fn notes(view: &ClusterView) -> Vec<String> {
         ));
     }
     notes.extend(view.archival_warnings.iter().map(|warning| format!("warning: {warning}")));
+    for node in view.nodes.iter().filter(|node| node.recent_repairs > 0) {
+        let (label, count, reason) = (view.node_label(node.id), node.recent_repairs, &node.repair_reason);
+        notes.push(format!("warning: repairs of {label} in the last 24 hours: {count}; check its disk ({reason})"));
+    }
     let count = view.quarantined_workflows;
     if count > 0 {
         notes.push(format!("warning: quarantined workflows: {count} (see `bristlecone cluster quarantined`)"));
@@ -108,6 +112,9 @@ fn node_problem(view: &ClusterView, node: &NodeView) -> Option<String> {
     match node.health.as_str() {
         // The lost quorum is reported for its groups.
         "ready" | "no-quorum" => None,
+        "repairing" => {
+            Some(format!("{label} is repairing its state store: {} ({})", node.repair_progress, node.repair_reason))
+        }
         "shedding" => Some(format!("{label} is shedding load: {}", node.shedding)),
         "starting" | "unready" => Some(format!("{label} is not ready: {}", node.unready_reason)),
         "wrong-cluster" => Some(format!(
@@ -146,6 +153,9 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
     }
     if !group.problem.is_empty() {
         problems.push(format!("{name} cannot commit: {}", group.problem));
+    }
+    if group.disputed {
+        problems.push(format!("{name}: the rows of the replicas differ, and no majority agrees; see docs/self-repair.md"));
     }
     for node in &group.quarantined {
         let node = view.node_label(*node);

@@ -2,6 +2,7 @@
 
 mod archival;
 mod ca;
+mod check;
 pub(super) mod client;
 mod drain;
 mod health;
@@ -43,6 +44,11 @@ pub(super) enum Command {
     /// Check the cluster's health and list any problems.
     #[command(after_help = help::CLUSTER_HEALTH)]
     Health(health::Args),
+    /// Compare the rows of all replicas now.
+    ///
+    /// A node whose rows differ from those of the majority restarts and repairs itself.
+    #[command(after_help = help::CLUSTER_CHECK)]
+    Check(check::Args),
     /// Add a waiting node to a cluster.
     ///
     /// The node at --address must have been started with an empty data directory, and without --bootstrap or --join.
@@ -98,6 +104,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Status(args) => status::run(args).await,
             Command::Members(args) => members::run(args).await,
             Command::Health(args) => health::run(args).await,
+            Command::Check(args) => check::run(args).await,
             Command::Join(args) => join::run(args).await,
             Command::Drain(args) => drain::run(args).await,
             Command::Undrain(args) => drain::undrain(args).await,

@@ -68,8 +68,8 @@ pub(super) struct NodeView {
     pub(super) name: String,
     /// One of `joining`, `active`, `draining`, `leaving` and `removed`.
     pub(super) state: String,
-    /// One of `ready`, `starting`, `unready`, `no-quorum`, `stopping`, `shedding`, `unreachable` and `wrong-cluster`,
-    /// or `-` for a removed member.
+    /// One of `ready`, `starting`, `unready`, `no-quorum`, `stopping`, `repairing`, `shedding`, `unreachable` and
+    /// `wrong-cluster`, or `-` for a removed member.
     pub(super) health: String,
     /// Whether the node reported its status.
     pub(super) responded: bool,
@@ -79,6 +79,12 @@ pub(super) struct NodeView {
     pub(super) unready_reason: String,
     /// Why the node is shedding load. Empty if it is not.
     pub(super) shedding: String,
+    /// What the repair of the node's state store is doing. Empty if there is none.
+    pub(super) repair_progress: String,
+    /// What caused the current or latest repair.
+    pub(super) repair_reason: String,
+    /// The number of repairs that completed in the last 24 hours.
+    pub(super) recent_repairs: u32,
     pub(super) api_address: String,
     pub(super) internal_address: String,
     pub(super) version: String,
@@ -122,6 +128,8 @@ pub(super) struct GroupView {
     pub(super) wanted: Vec<u64>,
     /// Replicas that lost entries which they had acknowledged.
     pub(super) quarantined: Vec<u64>,
+    /// The replicas' rows differ, and no majority of them agrees.
+    pub(super) disputed: bool,
     /// Why the leader cannot commit. Empty if it can.
     pub(super) problem: String,
     pub(super) quarantined_workflows: u64,
@@ -254,12 +262,14 @@ impl NodeView {
         let id = member.node_id;
         let node = status.nodes.get(&id).and_then(|reply| reply.node.clone());
         let responded = node.is_some();
+        let repair = status.nodes.get(&id).and_then(|reply| reply.repair.clone()).unwrap_or_default();
         let failure = status.connection_failures.get(&id).filter(|_| !responded).cloned().unwrap_or_default();
         let has_no_quorum = groups.iter().any(|group| group.id == META_GROUP && group.quorum_lost);
         let health = match &node {
             _ if member.state() == State::Removed => "-",
             None if failure.is_another_cluster => "wrong-cluster",
             None => "unreachable",
+            Some(_) if !repair.progress.is_empty() => "repairing",
             Some(node) if node.stopping => "stopping",
             Some(_) if has_no_quorum => "no-quorum",
             Some(node) if !node.ready && node.has_been_ready => "unready",
@@ -280,6 +290,9 @@ impl NodeView {
             unreachable_reason: failure.reason,
             unready_reason: node.unready_reason,
             shedding: node.shedding,
+            repair_progress: repair.progress,
+            repair_reason: repair.reason,
+            recent_repairs: repair.recent_repairs,
             api_address: member.api_address.clone(),
             internal_address: member.internal_address.clone(),
             version: if node.version.is_empty() { member.version.clone() } else { node.version },
@@ -348,6 +361,7 @@ impl GroupView {
             learners: best.learners,
             wanted: shard.map(|shard| shard.replicas.clone()).unwrap_or_default(),
             quarantined: best.quarantined,
+            disputed: status.nodes.values().flat_map(|reply| &reply.repair).any(|own| own.disputed_groups.contains(&id)),
             problem: led.map(|led| led.problem.clone()).unwrap_or_default(),
             quarantined_workflows: led.map_or(0, |led| led.quarantined_count),
             last_index: best.last_index,
@@ -417,7 +431,7 @@ pub(super) fn list<T: Display>(items: &[T]) -> String {
     }
 }
 
-fn size(bytes: u64) -> String {
+pub(super) fn size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut rest = bytes;
     for unit in UNITS {

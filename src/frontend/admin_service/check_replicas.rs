@@ -1,12 +1,29 @@
 //! `CheckReplicas` compares the rows of one group's replicas, for as many rows as fit into one call.
 
+use std::time::Duration;
+
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::{CheckReplicasRequest, CheckReplicasResponse};
-use tokio::time::Instant;
+use bristlecone_storage::state::KeyRange;
+use tokio::time::{Instant, timeout_at};
 
 use super::super::Result;
 use super::Admin;
 
-pub(crate) async fn check_replicas(_: &Admin, _: CheckReplicasRequest, _: Instant) -> Result<CheckReplicasResponse> {
-    Err(reply::not_understood("request"))
+/// Working time per call, short enough for the client to update a progress bar.
+const WORK_PER_CALL: Duration = Duration::from_secs(1);
+
+pub(crate) async fn check_replicas(
+    admin: &Admin,
+    request: CheckReplicasRequest,
+    deadline: Instant,
+) -> Result<CheckReplicasResponse> {
+    let range = KeyRange { start: request.start, ..KeyRange::all() };
+    let mut comparison = admin.control.compare_replicas(request.group_id, range)?;
+    let started = Instant::now();
+    while !comparison.is_done() && started.elapsed() < WORK_PER_CALL {
+        let step = timeout_at(deadline, comparison.step()).await;
+        step.map_err(|_| reply::plain(reply::code::UNAVAILABLE, "the replicas did not respond in time; retry"))??;
+    }
+    Ok(comparison.into_report())
 }

@@ -11,6 +11,7 @@ mod isolated_leader;
 mod metadata;
 mod redelivery;
 mod restore;
+mod repair;
 mod upgrade;
 
 use std::sync::Arc;
@@ -36,7 +37,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 19] = [
+pub const ALL: [(&str, Option<Bug>); 23] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -53,6 +54,10 @@ pub const ALL: [(&str, Option<Bug>); 19] = [
     ("point-across-slow-link", Some(Bug::PointWithoutHold)),
     ("point-while-log-fails", Some(Bug::PointBeforeLog)),
     ("token-from-lost-timeline", Some(Bug::LostTimelineAccepted)),
+    ("repair-with-power-cuts", Some(Bug::RepairDropsLogTail)),
+    ("repair-from-stale-replica", Some(Bug::RepairLowersVote)),
+    ("repair-diverged-leader", Some(Bug::RepairKeepsDivergedRows)),
+    ("repair-two-nodes", None),
     ("batch-runner-killed", None),
     ("task-dies", None),
     ("bootstrap", Some(Bug::SilenceMeansEmpty)),
@@ -100,6 +105,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "point-across-slow-link" => restore::point_across_slow_link(&TestCluster::new(seed, 3).await?).await,
             "point-while-log-fails" => restore::point_while_log_fails(&TestCluster::new(seed, 1).await?).await,
             "token-from-lost-timeline" => restore::token_from_lost_timeline(&TestCluster::new(seed, 1).await?).await,
+            "repair-with-power-cuts" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, true).await,
+            "repair-from-stale-replica" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, false).await,
+            "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
+            "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
             "bootstrap" => bootstrap::run(seed).await,

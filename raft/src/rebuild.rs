@@ -1,0 +1,209 @@
+//! Fills an empty state store with the rows of a node's groups, while none of them is open.
+//!
+//! # Contract
+//! - A group's rows come from the node's previous store or from any other replica; no leader is needed. They are
+//!   accepted only if they are at or after the point to which the local log is purged, so the log supplies the rest.
+//! - The log's entries are never changed: a commit may rest on this node's copy of them.
+//! - A vote is never lowered. It is raised to the source's, so that this node rejects a deposed leader whose entries
+//!   contradict the new rows. That is durable before the rows are.
+//! - Groups that are complete are served to other nodes, so nodes that rebuild at the same time can help each other.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::state::{self, Batch, StateStore};
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use prost::Message;
+
+use crate::error::{Error, UnsupportedLevel};
+use crate::frame::{self, Kind, Request, SnapshotChunk, SnapshotFetch, SnapshotOpen, SnapshotResponse, Status};
+use crate::groups::{Env, groups_with_entries, wait_for};
+use crate::inbound::{decode, snapshot_response};
+use crate::log_store::decode_vote;
+use crate::network::Link;
+use crate::shared::{Shared, storage};
+use crate::snapshot::{Files, SnapshotData, Snapshots};
+use crate::transport::{Lane, TransportError};
+use crate::types::{self, Vote};
+use crate::{GroupId, NodeId, snapshot_send};
+
+/// How long a source may take to export a snapshot. Sending it may take longer.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// Rebuilds the state store in [`Env::state`], which must be empty at first. It is cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Rebuild {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    env: Env,
+    snapshots: Arc<Snapshots>,
+    /// The group and the transfer id of the current fetch. Any other snapshot is refused: a leader that sent it would
+    /// count on this node having it, but the new store is discarded if the node crashes before it is complete.
+    expected: Mutex<Option<(GroupId, u64)>>,
+    received_chunks: AtomicU64,
+}
+
+impl Rebuild {
+    /// Prepares the staging directory. Blocks briefly on disk I/O.
+    ///
+    /// # Errors
+    /// [`Error::Storage`] if the staging directory is unusable.
+    pub fn new(env: Env) -> Result<Self, Error> {
+        let snapshots = Arc::new(Snapshots::new(env.vfs.clone(), env.tasks.clone(), env.entropy.clone(), &env.config)?);
+        let inner = Inner { env, snapshots, expected: Mutex::default(), received_chunks: AtomicU64::new(0) };
+        Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// Returns the groups that need rows before the node can open them, ordered by id.
+    pub fn groups(&self) -> Vec<GroupId> {
+        groups_with_entries(&self.inner.env.log)
+    }
+
+    /// Copies a group's rows from the node's previous store. Their checksums are verified on the way.
+    ///
+    /// # Errors
+    /// - [`Error::Rejected`]: the rows are corrupt, missing or too old. Fetch them instead.
+    /// - [`Error::Storage`], [`Error::Unsupported`]: the node must stop.
+    pub async fn copy(&self, group: GroupId, previous: &Arc<dyn StateStore>) -> Result<(), Error> {
+        let exported = self.inner.snapshots.export_from(previous.clone(), group).await;
+        self.install(group, exported.map_err(|error| Error::Rejected(error.to_string()))?, None).await
+    }
+
+    /// Fetches a group's rows from its replica on node `from`.
+    ///
+    /// # Errors
+    /// - [`Error::Rejected`], [`Error::Busy`]: that node cannot supply them now. Try another one, or retry later.
+    /// - [`Error::Storage`], [`Error::Unsupported`]: the node must stop.
+    pub async fn fetch(&self, group: GroupId, from: NodeId) -> Result<(), Error> {
+        let Inner { snapshots, expected, .. } = &*self.inner;
+        let transfer = snapshots.new_transfer_id().max(1);
+        *expected.lock() = Some((group, transfer));
+        let fetched = self.receive(group, from, transfer).await;
+        *expected.lock() = None;
+        let (files, vote) = fetched.inspect_err(|_| snapshots.forget(group))?;
+        self.install(group, files, Some(vote)).await
+    }
+
+    /// Handles a request that `from` sent with [`crate::Transport::call`], and returns the encoded response. To Raft,
+    /// this node has no replicas.
+    pub fn handle(&self, from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes> {
+        let this = self.clone();
+        async move { this.serve(from, request).await.unwrap_or_else(frame::error_response) }.boxed()
+    }
+
+    async fn serve(&self, from: NodeId, request: Bytes) -> Result<Bytes, Status> {
+        let Request { kind, group, body } = frame::decode_request(request)?;
+        let Inner { env, snapshots, expected, received_chunks } = &*self.inner;
+        match kind {
+            Kind::SnapshotOpen => {
+                let open: SnapshotOpen = decode(body)?;
+                if *expected.lock() != Some((group, open.transfer)) {
+                    return Err(Status::NoSuchGroup);
+                }
+                Ok(snapshot_response(snapshots.open(group, &open)))
+            }
+            Kind::SnapshotChunk => {
+                let (chunk, bytes) = frame::decode_sized::<SnapshotChunk>(body).ok_or(Status::Malformed)?;
+                let written = snapshots.chunk(group, chunk, bytes).await;
+                received_chunks.fetch_add(written.is_ok().into(), Ordering::Relaxed);
+                Ok(snapshot_response(written))
+            }
+            Kind::SnapshotFetch => {
+                let shared = Shared::load(group, env.state.clone(), env.observer.clone());
+                let shared = Arc::new(shared.map_err(|_| Status::Stopped)?.ok_or(Status::NoSuchGroup)?);
+                let (transport, config) = (env.transport.clone(), env.config.clone());
+                let link = Link::new(env.node_id, shared, transport, snapshots.clone(), config, env.log.clone());
+                Ok(snapshot_response(snapshot_send::serve_fetch(&link, &env.log, from, decode(body)?).await))
+            }
+            Kind::Append | Kind::Vote | Kind::PreVote | Kind::Transfer | Kind::SnapshotDone | Kind::Quarantine => {
+                Err(Status::NoSuchGroup)
+            }
+        }
+    }
+
+    /// Asks `from` to send a snapshot, and returns it with the sender's vote.
+    async fn receive(&self, group: GroupId, from: NodeId, transfer: u64) -> Result<(Files, Vote), Error> {
+        let Inner { env, snapshots, .. } = &*self.inner;
+        let fetch = SnapshotFetch { transfer, index_min: self.index_min(group) };
+        let request = frame::request(Kind::SnapshotFetch, group, &fetch);
+        match env.transport.call(from, Lane::Snapshot, request, FETCH_TIMEOUT).await {
+            Ok(raw) => match frame::decode_response::<SnapshotResponse>(raw) {
+                Ok(response) if response.rejection.is_empty() => {}
+                Ok(response) => return Err(Error::Rejected(response.rejection)),
+                Err(Status::NoSuchGroup) => return Err(Error::Rejected("it has no sound replica".to_string())),
+                Err(status) => return Err(Error::Busy(format!("it responded with {status:?}"))),
+            },
+            Err(TransportError::Timeout) => self.wait_while_receiving().await,
+            Err(error @ TransportError::Unreachable) => return Err(Error::Busy(error.to_string())),
+        }
+        match snapshots.done(group, transfer).await.map_err(Error::Rejected)? {
+            (vote, _, SnapshotData::Files(files)) => Ok((files, vote)),
+            (_, _, SnapshotData::Rows(_)) => Err(Error::Rejected("the snapshot has no files".to_string())),
+        }
+    }
+
+    /// Waits until no more chunks arrive. The source keeps sending after the call has timed out.
+    async fn wait_while_receiving(&self) {
+        let Inner { env, received_chunks, .. } = &*self.inner;
+        loop {
+            let before = received_chunks.load(Ordering::Relaxed);
+            tokio::time::sleep(env.config.snapshot_chunk_timeout).await;
+            if received_chunks.load(Ordering::Relaxed) == before {
+                return;
+            }
+        }
+    }
+
+    async fn install(&self, group: GroupId, snapshot: Files, source_vote: Option<Vote>) -> Result<(), Error> {
+        let Inner { env, snapshots, .. } = &*self.inner;
+        let index_min = self.index_min(group);
+        let Some(applied) = snapshot.applied.log_id.filter(|applied| applied.index >= index_min) else {
+            return Err(Error::Rejected(format!("the rows are older than entry {index_min}, where the log begins")));
+        };
+        UnsupportedLevel::check(snapshot.applied.cursor.feature_level, env.config.feature_level_max)
+            .map_err(|error| Error::Unsupported(group, error))?;
+        let claimed = snapshots.claim(group, snapshot.applied.extent);
+        claimed.map_err(|other| Error::Rejected(format!("group {other} holds some of its slots")))?;
+        let leader_id = source_vote.map_or(applied.leader_id, |vote| vote.leader_id.max(applied.leader_id));
+        self.raise_vote(group, Vote { leader_id, committed: false }).await?;
+        if planted::has(Bug::RepairDropsLogTail) {
+            wait_for(|done| env.log.reset(group, types::log_id_to(&applied), done)).await?;
+        }
+        let store = env.state.clone();
+        let ingest = move || {
+            // Own all of the snapshot, because dropping it deletes its files.
+            let snapshot = snapshot;
+            store.ingest(&snapshot.files, &Batch::default())
+        };
+        match env.tasks.blocking(ingest).await {
+            Ok(()) => env.observer.installed(group, applied.index),
+            // A staged file was damaged on the local disk. The store is unchanged.
+            Err(error @ state::Error::Corrupt { .. }) => return Err(Error::Rejected(error.to_string())),
+            Err(error) => return Err(storage(error)),
+        }
+        Ok(())
+    }
+
+    async fn raise_vote(&self, group: GroupId, vote: Vote) -> Result<(), Error> {
+        let log = &self.inner.env.log;
+        let own = log.state(group).vote.map(decode_vote).transpose();
+        let own = own.map_err(|error| Error::Storage(error.to_string()))?;
+        if own.is_some_and(|own| own.leader_id >= vote.leader_id) && !planted::has(Bug::RepairLowersVote) {
+            return Ok(());
+        }
+        wait_for(|done| log.save_vote(group, Bytes::from(types::vote_to(&vote).encode_to_vec()), done)).await
+    }
+
+    /// Returns the lowest applied index from which the local log can continue. An empty replica is at 0.
+    fn index_min(&self, group: GroupId) -> u64 {
+        self.inner.env.log.state(group).purged.map_or(0, |id| id.index).max(1)
+    }
+}

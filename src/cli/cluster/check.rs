@@ -1,0 +1,119 @@
+//! `bristlecone cluster check`: compares the rows of all replicas now, and shows the results.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bristlecone_proto::admin::{CheckReplicasRequest, CheckReplicasResponse};
+use bytes::Bytes;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+
+use super::super::Outcome;
+use super::client::{self, REQUEST_TIMEOUT, Target, rpc_error, with_deadline};
+use super::view::{list, size};
+use super::{Output, table};
+use crate::cli::output::print_line;
+use crate::metadata::{META_GROUP, group_name};
+
+/// Timeout for one request, which compares rows for about a second.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    /// Check only this Raft group [default: all groups].
+    #[arg(long, value_name = "ID")]
+    group: Option<u64>,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// The result for one group. This is an element of the JSON output.
+#[derive(Debug, Default, Serialize)]
+struct GroupResult {
+    group: u64,
+    /// One of `equal`, `incomplete`, `repairing` and `disputed`.
+    result: &'static str,
+    rows: u64,
+    bytes: u64,
+    /// The nodes that differ from the majority.
+    diverged: BTreeSet<u64>,
+    /// The nodes that were down or lagging.
+    skipped: BTreeSet<u64>,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let groups = match args.group {
+        Some(group) => vec![group],
+        None => {
+            let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
+            std::iter::once(META_GROUP).chain(status.shards.iter().map(|shard| shard.group_id)).collect()
+        }
+    };
+    let style = ProgressStyle::with_template("{bar:40} {pos}/{len} groups, {msg}")?;
+    let bar = ProgressBar::new(groups.len() as u64).with_style(style);
+    let mut results = Vec::new();
+    for group in groups {
+        results.push(check_group(&args.target, group, &bar).await?);
+        bar.inc(1);
+    }
+    bar.finish_and_clear();
+    print(args.target.output, &results)?;
+    Ok(if results.iter().all(|group| group.result == "equal") { Outcome::Done } else { Outcome::Unhealthy })
+}
+
+async fn check_group(target: &Target, group_id: u64, bar: &ProgressBar) -> anyhow::Result<GroupResult> {
+    let mut total = GroupResult { group: group_id, ..GroupResult::default() };
+    let (mut start, mut is_disputed) = (Bytes::new(), false);
+    loop {
+        bar.set_message(format!("{} of {}", size(total.bytes), group_name(group_id)));
+        let part = check_part(target, CheckReplicasRequest { group_id, start }).await?;
+        total.rows += part.rows;
+        total.bytes += part.bytes;
+        total.diverged.extend(part.diverged);
+        total.skipped.extend(part.skipped);
+        is_disputed |= part.is_disputed;
+        if part.next.is_empty() {
+            break;
+        }
+        start = part.next;
+    }
+    total.skipped = &total.skipped - &total.diverged;
+    total.result = match (is_disputed, total.diverged.is_empty(), total.skipped.is_empty()) {
+        (true, _, _) => "disputed",
+        (false, false, _) => "repairing",
+        (false, true, false) => "incomplete",
+        (false, true, true) => "equal",
+    };
+    Ok(total)
+}
+
+async fn check_part(target: &Target, request: CheckReplicasRequest) -> anyhow::Result<CheckReplicasResponse> {
+    // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
+    let mut admin = target.connect(CHECK_TIMEOUT).await?;
+    match admin.check_replicas(with_deadline(request, CHECK_TIMEOUT)).await {
+        Ok(response) => Ok(response.into_inner()),
+        // A lost connection is reported with either code.
+        Err(status) if matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown) => {
+            Err(rpc_error(status).context(
+                "the check was interrupted. A node that finds its own rows to be wrong restarts at once, so see \
+                 `bristlecone cluster health`, and run the check again",
+            ))
+        }
+        Err(status) => Err(rpc_error(status)),
+    }
+}
+
+fn print(output: Output, results: &[GroupResult]) -> anyhow::Result<()> {
+    if output == Output::Json {
+        print_line(serde_json::to_string_pretty(results)?);
+        return Ok(());
+    }
+    let nodes = |nodes: &BTreeSet<u64>| list(&nodes.iter().collect::<Vec<_>>());
+    let mut rows = table(&["GROUP", "RESULT", "ROWS", "SIZE", "DIVERGED", "SKIPPED"]);
+    for GroupResult { group, result, rows: count, bytes, diverged, skipped } in results {
+        let (group, count) = (group.to_string(), count.to_string());
+        rows.add_row([group, (*result).to_string(), count, size(*bytes), nodes(diverged), nodes(skipped)]);
+    }
+    print_line(&rows);
+    Ok(())
+}

@@ -1,0 +1,96 @@
+//! What a node knows about its own repairs, and about replicas that differ.
+
+use std::collections::BTreeMap;
+
+use bristlecone_proto::node::RepairStatus;
+use bristlecone_proto::record::Divergence;
+use bristlecone_storage::state::KeyRange;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+/// The state of a node's self-repair, from its start until it ends.
+#[derive(Debug, Default)]
+pub struct RepairState {
+    inner: Mutex<Inner>,
+    /// The first report that one of this node's replicas is in the minority.
+    divergence: watch::Sender<Option<Divergence>>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    incarnation: u64,
+    progress: String,
+    reason: String,
+    recent_repairs: u32,
+    /// For each group whose replicas differ without a majority, a range that covers the differences.
+    disputes: BTreeMap<u64, KeyRange>,
+}
+
+impl RepairState {
+    /// Returns the part of the node's status that concerns repairs.
+    pub fn status(&self) -> RepairStatus {
+        let inner = self.inner.lock();
+        RepairStatus {
+            progress: inner.progress.clone(),
+            reason: inner.reason.clone(),
+            recent_repairs: inner.recent_repairs,
+            disputed_groups: inner.disputes.keys().copied().collect(),
+        }
+    }
+
+    /// Records the cause of the current or latest repair, and the number of recent ones.
+    pub fn set_history(&self, reason: &str, recent_repairs: u32) {
+        let mut inner = self.inner.lock();
+        (inner.reason, inner.recent_repairs) = (reason.to_string(), recent_repairs);
+    }
+
+    /// Records what the repair is doing. Returns whether that has changed.
+    pub fn set_progress(&self, progress: &str) -> bool {
+        std::mem::replace(&mut self.inner.lock().progress, progress.to_string()) != progress
+    }
+
+    /// Records the number of the node's current start.
+    pub fn set_incarnation(&self, incarnation: u64) {
+        self.inner.lock().incarnation = incarnation;
+    }
+
+    /// Returns the number of the node's current start.
+    pub fn incarnation(&self) -> u64 {
+        self.inner.lock().incarnation
+    }
+
+    /// Reports that a replica of this node differs from the majority. The node then restarts to repair it.
+    pub fn report_divergence(&self, divergence: Divergence) {
+        self.divergence.send_modify(|first| {
+            first.get_or_insert(divergence);
+        });
+    }
+
+    /// Returns the reported divergence, if there is one.
+    pub fn divergence(&self) -> Option<Divergence> {
+        self.divergence.borrow().clone()
+    }
+
+    /// Waits until a divergence is reported.
+    pub async fn diverged(&self) {
+        // Cannot fail: the sender lives in `self`.
+        drop(self.divergence.subscribe().wait_for(Option::is_some).await);
+    }
+
+    /// Records that a group's replicas differ within `range`, with no majority.
+    pub fn add_dispute(&self, group_id: u64, range: KeyRange) {
+        let mut inner = self.inner.lock();
+        let known = inner.disputes.entry(group_id).or_insert_with(|| range.clone());
+        *known = KeyRange::new(range.start.min(known.start.clone()), range.end.max(known.end.clone()));
+    }
+
+    /// Forgets a group's dispute, unless it has grown beyond the `settled` range.
+    pub fn settle_dispute(&self, group_id: u64, settled: &KeyRange) {
+        self.inner.lock().disputes.retain(|id, range| *id != group_id || !settled.covers(range));
+    }
+
+    /// Returns the disputed range of each group that has one.
+    pub fn disputes(&self) -> BTreeMap<u64, KeyRange> {
+        self.inner.lock().disputes.clone()
+    }
+}

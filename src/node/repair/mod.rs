@@ -1,0 +1,194 @@
+//! Self-repair: a node whose state store is corrupt, or differs from the other replicas, builds a new one.
+//!
+//! # Contract
+//! The node keeps its id, its log and its votes. It records the damage in the `repair` file, ends at once, and asks to
+//! be started again ([`Restart`]). That start opens no group and serves no client. It fills a replacement store
+//! (`rebuild.rs`) and asks for another start, which swaps the stores. The old store is not changed until then.
+//!
+//! | crash after | state on disk | recovery |
+//! | --- | --- | --- |
+//! | the damage is found | the old store | the scrub at startup, or the next comparison, finds it again |
+//! | `repair` says rebuilding | the old store, and maybe a partial replacement | the replacement is begun again |
+//! | a vote is raised | the same, with a higher vote | none needed: a higher vote is always safe |
+//! | `repair` says discarding | a complete replacement, and some of the old files | the old files are deleted |
+//! | `repair` says moving | the replacement's files, in either directory | the remaining files are moved |
+//! | `repair` says none | the new store | a normal start, which replays the log from the new rows |
+//!
+//! Only a checksum failure, lost rows or a divergence start a repair. An I/O error or a full disk never does, and
+//! neither does anything at feature level 0.
+
+mod checks;
+mod rebuild;
+mod store_files;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use bristlecone_proto::Feature;
+use bristlecone_proto::record::repair::Phase;
+use bristlecone_proto::record::{Divergence, Repair};
+use bristlecone_storage::state::{self, StateStore};
+use tokio::time::timeout;
+
+pub(super) use checks::spawn_checks;
+pub(super) use rebuild::Repairer;
+pub(super) use store_files::RocksFiles;
+pub use store_files::StoreFiles;
+
+use super::identity::{DataDir, REPLACE_ADVICE};
+use super::{Ending, Env, Node, NodeConfig};
+use crate::health::Health;
+use crate::metadata::group_name;
+
+/// For how long a repair counts as recent.
+const RECENT_NANOS: u64 = 24 * 60 * 60 * 1_000_000_000;
+/// How often the node asks the store whether any caller, such as a snapshot export, has met corrupt data.
+const CORRUPTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Limit on the stored reason for a repair, in characters.
+const REASON_CHARS_MAX: usize = 1_000;
+
+/// The error with which a start ends when a repair needs another one. Release the node's resources, and start it again.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("the node must restart to repair its state store: {reason}")]
+pub struct Restart {
+    /// What caused the repair.
+    pub reason: String,
+}
+
+/// What a node needs to repair its store.
+#[derive(Debug, Clone)]
+pub(super) struct Repairable {
+    files: Arc<dyn StoreFiles>,
+    /// The `repair` file as of this start.
+    record: Repair,
+}
+
+impl Repairable {
+    /// Returns whether this start must rebuild the store instead of serving it.
+    pub fn is_rebuilding(&self) -> bool {
+        self.record.phase() == Phase::Rebuilding
+    }
+}
+
+/// Completes any swap of stores, and opens the node's store. If that must be repaired, returns an empty replacement.
+///
+/// # Errors
+/// The store cannot be opened, and either is not corrupt or cannot be repaired.
+pub(super) fn open_store(
+    dir: &DataDir,
+    files: Arc<dyn StoreFiles>,
+) -> anyhow::Result<(Arc<dyn StateStore>, Repairable)> {
+    finish_swap(dir, &*files).context("cannot put the repaired state store in place")?;
+    if dir.repair()?.phase() == Phase::None {
+        let error = match files.open() {
+            Ok(store) => return Ok((store, Repairable { files, record: dir.repair()? })),
+            Err(error) => error,
+        };
+        if !matches!(error, state::Error::Corrupt { .. }) || !begin(dir, &error.to_string(), None)? {
+            return Err(error).with_context(|| format!("cannot open {}", dir.state().display()));
+        }
+    }
+    let record = dir.repair()?;
+    let failed = || format!("{}, and a replacement store cannot be created", record.reason);
+    files.remove_replacement().with_context(failed)?;
+    let replacement = files.create_replacement().with_context(failed)?;
+    Ok((replacement, Repairable { files, record }))
+}
+
+/// Turns the error of a start into [`Restart`] if a repair would remedy it.
+pub(super) fn after_failed_start(config: &NodeConfig, env: &Env, error: anyhow::Error) -> anyhow::Error {
+    if env.repairable.as_ref().is_none_or(Repairable::is_rebuilding) {
+        return error;
+    }
+    let reason = match (env.state.corruption(), error.downcast_ref()) {
+        (Some(corruption), _) => corruption.to_string(),
+        (None, Some(bristlecone_raft::Error::RowsLost(_))) => format!("{error:#}"),
+        (None, _) => return error,
+    };
+    match env.data_dir(config).and_then(|dir| begin(&dir, &reason, None)) {
+        Ok(true) => Restart { reason }.into(),
+        Ok(false) => anyhow!("{reason}; {REPLACE_ADVICE}"),
+        Err(error) => error,
+    }
+}
+
+/// Waits until the store is known to be corrupt or to have diverged, and returns the reason for stopping.
+pub(super) async fn damaged(env: &Env, health: &Health) -> String {
+    loop {
+        if let Some(reason) = damage(env, health) {
+            return format!("{reason}; {REPLACE_ADVICE}");
+        }
+        drop(timeout(CORRUPTION_POLL_INTERVAL, health.repair.diverged()).await);
+    }
+}
+
+/// Decides how a running node ends after a `failure`, and records the damage if it will repair itself.
+pub(super) fn after_failure(node: &Node, failure: String) -> Ending {
+    let (env, health) = (&node.env, &node.reconciler.health);
+    let can_repair = env.repairable.is_some() && !node.reconciler.peers.remembered_addresses().is_empty();
+    let Some(reason) = damage(env, health).filter(|_| can_repair) else { return Ending::Failed(failure) };
+    health.set_fence(Some(format!("the node is restarting to repair its state store: {reason}")));
+    health.set_unready_reason(None);
+    match env.data_dir(&node.config).and_then(|dir| begin(&dir, &reason, health.repair.divergence())) {
+        Ok(true) => Ending::Restart(Restart { reason }),
+        Ok(false) => Ending::Failed(failure),
+        Err(error) => Ending::Failed(format!("{error:#}")),
+    }
+}
+
+fn damage(env: &Env, health: &Health) -> Option<String> {
+    let diverged = health.repair.divergence().map(|Divergence { group_id, index, .. }| {
+        format!("the rows of {} differ from those of the other replicas at entry {index}", group_name(group_id))
+    });
+    diverged.or_else(|| env.state.corruption().map(ToString::to_string))
+}
+
+/// Durably records that the store must not be served. Returns `false` if the directory cannot be repaired: it belongs
+/// to no member yet, or a binary that would ignore the record may still use it.
+fn begin(dir: &DataDir, reason: &str, divergence: Option<Divergence>) -> anyhow::Result<bool> {
+    if dir.identity()?.is_none_or(|identity| identity.feature_level < Feature::SelfRepair.level()) {
+        return Ok(false);
+    }
+    tracing::error!(reason, "the state store is damaged and will be repaired");
+    let record = Repair {
+        phase: Phase::Rebuilding.into(),
+        reason: reason.chars().take(REASON_CHARS_MAX).collect(),
+        diverged: divergence.into_iter().collect(),
+        completed: dir.repair()?.completed,
+    };
+    dir.write_repair(&record).with_context(|| format!("{reason}, and the repair cannot be recorded"))?;
+    Ok(true)
+}
+
+fn finish_swap(dir: &DataDir, files: &dyn StoreFiles) -> anyhow::Result<()> {
+    let mut record = dir.repair()?;
+    if record != Repair::default() && dir.identity()?.is_none() {
+        // The record is left from another node that used this directory.
+        return dir.write_repair(&Repair::default());
+    }
+    if record.phase() == Phase::Discarding {
+        files.discard()?;
+        record.set_phase(Phase::Moving);
+        dir.write_repair(&record)?;
+    }
+    if record.phase() == Phase::Moving {
+        files.move_replacement()?;
+        dir.write_repair(&Repair { phase: Phase::None.into(), diverged: Vec::new(), ..record })?;
+        tracing::info!("the state store was repaired");
+    }
+    Ok(())
+}
+
+/// Returns when the recent repairs completed. `now` is in Unix nanoseconds.
+fn recent_repairs(record: &Repair, now: i64) -> Vec<i64> {
+    record.completed.iter().copied().filter(|at| at.abs_diff(now) < RECENT_NANOS).collect()
+}
+
+/// Publishes the cause of the latest repair and the number of recent ones.
+fn publish_history(record: &Repair, env: &Env, health: &Health) {
+    let recent = u32::try_from(recent_repairs(record, env.clock.wall()).len()).unwrap_or(u32::MAX);
+    health.repair.set_history(&record.reason, recent);
+    metrics::gauge!("repairs_recent").set(recent);
+    metrics::gauge!("repair_in_progress").set(u8::from(record.phase() == Phase::Rebuilding));
+}

@@ -1,0 +1,242 @@
+//! The start of a node that fills a replacement for its state store.
+//!
+//! # Contract
+//! A group whose local rows pass their checksums and are not known to differ is copied from the old store. That needs
+//! no peer, and keeps the replicas independent: fetching it could duplicate a fault that nobody has noticed yet, and
+//! make it the majority. The other groups are fetched from any replica that is not known to be wrong. The node waits
+//! without a time limit for such a replica and for disk space, and says so. It gives up, with its old store unchanged,
+//! only if no other replica exists or it has been repaired too often.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use bristlecone_proto::node::{Notice, StopPhase, notice};
+use bristlecone_proto::record::Repair;
+use bristlecone_proto::record::member::State;
+use bristlecone_proto::record::repair::Phase;
+use bristlecone_raft::{Env as RaftEnv, Error as RaftError, Rebuild};
+use bristlecone_storage::planted::{self, Bug};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::super::identity::REPLACE_ADVICE;
+use super::super::ports::Ports;
+use super::super::{Env, NodeConfig};
+use super::{Repairable, Restart, publish_history, recent_repairs};
+use crate::health::{Clocks, clocks};
+use crate::metadata::{MetaView, group_name};
+use crate::routing::PeerHandler;
+use crate::transport::Peers;
+
+/// A node that has been repaired this often recently has a lasting fault, and stops instead.
+const RECENT_REPAIRS_MAX: usize = 3;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The longest pause between rounds of fetches. A failed fetch may have cost its source a whole export.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// The parts of a starting node that a repair uses. Its identity is established, and its log is open.
+#[derive(Debug)]
+pub(in crate::node) struct Repairer<'a> {
+    pub config: &'a NodeConfig,
+    /// Its store is the empty replacement.
+    pub env: &'a Env,
+    pub repairable: &'a Repairable,
+    pub ports: &'a Ports,
+    pub peers: &'a Peers,
+    pub server: &'a PeerHandler,
+    /// Empty until the meta group has been restored.
+    pub view: watch::Receiver<Arc<MetaView>>,
+    pub node_id: u64,
+}
+
+impl Repairer<'_> {
+    /// Builds the replacement. The result is [`Restart`] on success, and otherwise the reason for stopping.
+    pub async fn run(&self, raft: RaftEnv) -> anyhow::Error {
+        let Repairable { files, record } = self.repairable;
+        publish_history(record, self.env, &self.ports.health);
+        let built = tokio::select! {
+            biased;
+            built = self.build(raft) => built,
+            never = self.announce_absence() => match never {},
+        };
+        match built {
+            Ok(()) => self.commit().err().unwrap_or_else(|| Restart { reason: record.reason.clone() }.into()),
+            Err(error) => {
+                // Free the space. If this fails, the next repair does it.
+                drop(files.remove_replacement());
+                anyhow!("{}; {error:#}", record.reason)
+            }
+        }
+    }
+
+    async fn build(&self, raft: RaftEnv) -> anyhow::Result<()> {
+        if self.other_members().is_empty() {
+            return Err(self.give_up("there is no other node to repair it from"));
+        }
+        let recent = recent_repairs(&self.repairable.record, self.env.clock.wall()).len();
+        if recent >= RECENT_REPAIRS_MAX {
+            let why = format!("this node was repaired {recent} times in 24 hours, so check its disk and memory");
+            return Err(self.give_up(&why));
+        }
+        let rebuild = Rebuild::new(raft)?;
+        self.server.set_repairing(rebuild.clone(), self.node_id, Arc::clone(&self.ports.health));
+        self.wait_for_room().await?;
+        let mut missing = self.copy_sound_groups(&rebuild).await?;
+        let mut pause = RETRY_PAUSE;
+        while !missing.is_empty() {
+            let mut problems = Vec::new();
+            for group in std::mem::take(&mut missing) {
+                if let Err(problem) = self.fetch(&rebuild, group).await? {
+                    missing.push(group);
+                    problems.push(problem);
+                }
+            }
+            if let Some(problem) = problems.first() {
+                self.report(problem);
+                sleep(pause).await;
+                pause = (pause + RETRY_PAUSE).min(RETRY_PAUSE_MAX);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the replacement is complete. Each group was durable once it was installed.
+    fn commit(&self) -> anyhow::Result<()> {
+        let (record, now) = (&self.repairable.record, self.env.clock.wall());
+        let completed = recent_repairs(record, now).into_iter().chain([now]).collect();
+        let record = Repair { phase: Phase::Discarding.into(), completed, ..record.clone() };
+        self.env.data_dir(self.config)?.write_repair(&record)
+    }
+
+    /// Ends the repair, and returns the advice for the operator. The next start uses the old store again, whose
+    /// checksums keep corrupt rows from being served. Nothing would do that for diverged rows, so they stay blocked.
+    fn give_up(&self, why: &str) -> anyhow::Error {
+        let record = &self.repairable.record;
+        let cleared = Repair { phase: Phase::None.into(), ..record.clone() };
+        let clear = || self.env.data_dir(self.config)?.write_repair(&cleared);
+        match record.diverged.is_empty().then(clear) {
+            Some(Err(error)) => error,
+            Some(Ok(())) | None => anyhow!("{why}. Its data is unchanged; {REPLACE_ADVICE}"),
+        }
+    }
+
+    async fn wait_for_room(&self) -> anyhow::Result<()> {
+        loop {
+            let files = Arc::clone(&self.repairable.files);
+            let missing = self.env.tasks.blocking(move || files.missing_bytes()).await;
+            match missing.context("cannot measure the free disk space")?.div_ceil(1 << 20) {
+                0 => return Ok(()),
+                mib => self.report(&format!("waiting for {mib} MiB more free disk space")),
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Copies what it can from the old store, and returns the groups that are still missing.
+    async fn copy_sound_groups(&self, rebuild: &Rebuild) -> anyhow::Result<Vec<u64>> {
+        self.report("opening the old store");
+        let files = Arc::clone(&self.repairable.files);
+        let Ok(old) = self.env.tasks.blocking(move || files.open_read_only()).await else {
+            return Ok(rebuild.groups());
+        };
+        let mut missing = Vec::new();
+        for group in rebuild.groups() {
+            if !self.diverged_nodes(group).is_empty() && !planted::has(Bug::RepairKeepsDivergedRows) {
+                missing.push(group);
+                continue;
+            }
+            self.report(&format!("copying {} from the old store", group_name(group)));
+            if let Err(reason) = retryable(rebuild.copy(group, &old).await)? {
+                tracing::warn!(group, reason, "the local rows cannot be used");
+                missing.push(group);
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Asks each possible source once. The inner error says what the node is waiting for.
+    async fn fetch(&self, rebuild: &Rebuild, group: u64) -> anyhow::Result<Result<(), String>> {
+        let name = group_name(group);
+        let mut reasons = Vec::new();
+        for node in &self.other_members() - &self.diverged_nodes(group) {
+            // A fetch from a node that cannot supply the group fails at once, so announce only one that takes time.
+            let mut fetch = Box::pin(rebuild.fetch(group, node));
+            let fetched = match tokio::time::timeout(RETRY_PAUSE, &mut fetch).await {
+                Ok(fetched) => fetched,
+                Err(_) => {
+                    self.report(&format!("fetching {name} from node {node}"));
+                    fetch.await
+                }
+            };
+            match retryable(fetched)? {
+                Ok(()) => {
+                    tracing::info!(group, peer = node, "fetched the rows of a group");
+                    return Ok(Ok(()));
+                }
+                Err(reason) => reasons.push(format!("node {node}: {reason}")),
+            }
+        }
+        let is_only_replica = self.view.borrow().shard(group).is_some_and(|shard| shard.replicas == [self.node_id]);
+        if is_only_replica {
+            return Err(self.give_up(&format!("{name} has no other replica to repair it from")));
+        }
+        Ok(Err(format!("waiting for a sound replica of {name} ({})", reasons.join("; "))))
+    }
+
+    /// Returns the nodes whose replica of `group` is known to be wrong.
+    fn diverged_nodes(&self, group: u64) -> BTreeSet<u64> {
+        let diverged = self.repairable.record.diverged.iter().filter(|divergence| divergence.group_id == group);
+        diverged.flat_map(|divergence| divergence.node_ids.iter().copied().chain([self.node_id])).collect()
+    }
+
+    /// Returns the other members, and makes sure that each has an address. The log remembers those that this node has
+    /// ever been connected to, so they can be found without the metadata.
+    fn other_members(&self) -> BTreeSet<u64> {
+        let view = Arc::clone(&self.view.borrow());
+        let registered = view.present_members().map(|member| (member.node_id, member.internal_address.clone()));
+        let is_removed = |node: u64| view.member(node).is_some_and(|member| member.state() == State::Removed);
+        let mut members = BTreeSet::new();
+        for (node, address) in self.peers.remembered_addresses().into_iter().chain(registered) {
+            if node != self.node_id
+                && !is_removed(node)
+                && (self.peers.address(node).is_some() || self.peers.set_address(node, &address).is_ok())
+            {
+                members.insert(node);
+            }
+        }
+        members
+    }
+
+    /// Keeps telling the members that this node takes no work. It is connected, so they would otherwise choose it as a
+    /// broker or a leader.
+    async fn announce_absence(&self) -> std::convert::Infallible {
+        let clocks = Clocks::new(Arc::clone(&self.env.clock));
+        loop {
+            let mut reading = clocks.reading(true);
+            reading.set_stop_phase(StopPhase::Drained);
+            for node in self.other_members() {
+                // The next reading makes up for a lost one.
+                drop(self.peers.notify(node, Notice { kind: Some(notice::Kind::Clock(reading)) }));
+            }
+            sleep(clocks::BROADCAST_INTERVAL).await;
+        }
+    }
+
+    fn report(&self, progress: &str) {
+        if self.ports.health.repair.set_progress(progress) {
+            tracing::info!(progress, "repairing the state store");
+            self.ports.report_waiting(format!("the node is repairing its state store: {progress}"));
+        }
+    }
+}
+
+/// Separates the failures that another source or a later attempt may remedy from those that stop the node.
+fn retryable(result: Result<(), RaftError>) -> anyhow::Result<Result<(), String>> {
+    match result {
+        Ok(()) => Ok(Ok(())),
+        Err(RaftError::Rejected(reason) | RaftError::Busy(reason)) => Ok(Err(reason)),
+        Err(error) => Err(error).context("the repair failed, and will begin again at the next start"),
+    }
+}
