@@ -11,6 +11,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | [`process`], [`stdio`], [`in_flight`], [`rate_limit`], [`token`], [`memory`], [`listen`] | Utilities |
+//! | [`proto_json`] | The JSON form of Temporal's messages |
 //! | [`query`] | The visibility query language |
 //! | [`config`] | Dynamic configuration |
 //! | [`tls`] | Certificates and TLS for listeners and clients |
@@ -59,6 +60,7 @@ pub mod memory;
 pub mod metadata;
 pub mod node;
 pub mod process;
+pub mod proto_json;
 pub mod query;
 pub mod rate_limit;
 pub mod recovery;

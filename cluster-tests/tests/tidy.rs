@@ -54,6 +54,7 @@ const LAYERS: &[&str] = &[
     "token",
     "memory",
     "listen",
+    "proto_json",
     "query",
     "config",
     "tls",

@@ -10,15 +10,32 @@
 //! decoding run off the runtime's threads. Readers charge their buffers to the current call, if there is one; writers
 //! leave that to the caller.
 
+mod candidates;
+mod history;
 mod names;
+mod namespaces;
 mod object;
+mod records;
+mod scope;
+mod search;
+#[cfg(test)]
+mod tests;
+mod verify;
 mod write;
 
 pub use bristlecone_proto::archive::{HistoryLocation, Record, Run};
 use bristlecone_storage::runtime::Tasks;
+pub use history::{Batch, History};
+pub use namespaces::Description;
+pub use records::run_of;
+pub use search::{Hit, Page, Position, Search};
+pub use verify::Verified;
 
 use crate::blob::{self, Store};
 use crate::memory::Exhausted;
+
+/// Maximum concurrent requests of one operation.
+const REQUESTS_MAX: usize = 16;
 
 /// The part of an object store that holds one namespace's archive. Cheap to create and to clone.
 #[derive(Debug, Clone)]
@@ -66,10 +83,24 @@ impl Archive {
     pub fn new(store: Store, tasks: Tasks, namespace_id: &str) -> Self {
         Self { store, tasks, namespace_id: namespace_id.to_owned() }
     }
+
+    /// Returns the id of the namespace.
+    pub fn namespace_id(&self) -> &str {
+        &self.namespace_id
+    }
 }
 
 impl Error {
     fn corrupt(key: &str, reason: impl Into<String>) -> Self {
         Self::Corrupt { key: key.to_owned(), reason: reason.into() }
+    }
+}
+
+/// Turns the error for a missing object into `None`. An operator's lifecycle rule may remove an object at any time.
+fn unless_missing<T>(outcome: std::result::Result<T, blob::Error>) -> Result<Option<T>> {
+    match outcome {
+        Ok(found) => Ok(Some(found)),
+        Err(blob::Error::NotFound(_)) => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }

@@ -11,8 +11,10 @@
 //! ```
 //! Integers are big-endian. The header has each block's checksum, so a block can be fetched and verified alone.
 
+use std::ops::Range;
+
 use bristlecone_proto::archive::{Block, Header, header};
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 
 use super::{Error, Result};
@@ -20,6 +22,8 @@ use super::{Error, Result};
 const MAGIC: [u8; 4] = *b"BCAR";
 const VERSION: u32 = 1;
 const PREFIX_BYTES: usize = 16;
+/// Maximum size of a header. That of a 50 MB history has about 4 KB.
+const HEADER_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of a block after decompression. It is far above the size of any batch of events.
 const BLOCK_BYTES_MAX: usize = 64 << 20;
 const ZSTD_LEVEL: i32 = 3;
@@ -68,6 +72,87 @@ impl Builder {
         }
         object.into()
     }
+}
+
+/// An object's verified header, and the positions of its blocks.
+#[derive(Debug)]
+pub(super) struct Layout {
+    pub kind: header::Kind,
+    /// Each block, with its range of bytes in the object.
+    pub blocks: Vec<(Block, Range<u64>)>,
+    /// The size of the whole object.
+    pub bytes: u64,
+}
+
+impl Layout {
+    /// Returns how many bytes [`Layout::parse`] needs, given the start of an object.
+    pub fn header_end(key: &str, start: &[u8]) -> Result<usize> {
+        let Some(mut prefix) = start.get(..PREFIX_BYTES).and_then(|prefix| prefix.strip_prefix(MAGIC.as_slice())) else {
+            return Err(Error::corrupt(key, "it does not start like an archived object"));
+        };
+        let (_version, header_bytes) = (prefix.get_u32(), prefix.get_u32() as usize);
+        if header_bytes > HEADER_BYTES_MAX {
+            return Err(Error::corrupt(key, "its header is too large"));
+        }
+        Ok(PREFIX_BYTES + header_bytes)
+    }
+
+    /// Verifies and decodes the header at the start of an object, which must belong to the namespace.
+    pub fn parse(key: &str, namespace_id: &str, start: &[u8]) -> Result<Self> {
+        let corrupt = |reason: &str| Error::corrupt(key, reason);
+        let end = Self::header_end(key, start)?;
+        let (prefix, header) = start.get(..end).ok_or_else(|| corrupt("its header is cut off"))?.split_at(PREFIX_BYTES);
+        let (covered, mut checksum) = prefix.split_at(PREFIX_BYTES - 4);
+        if crc32c::crc32c_append(crc32c::crc32c(covered), header) != checksum.get_u32() {
+            return Err(corrupt("its header has a wrong checksum"));
+        }
+        let (_magic, mut fields) = covered.split_at(MAGIC.len());
+        let version = fields.get_u32();
+        if version != VERSION {
+            return Err(Error::NewerFormat { key: key.to_owned(), version });
+        }
+        let header = Header::decode(header).map_err(|_| corrupt("its header does not decode"))?;
+        if header.namespace_id != namespace_id {
+            return Err(corrupt("it belongs to another namespace"));
+        }
+        let (mut blocks, mut bytes) = (Vec::new(), end as u64);
+        for block in header.blocks {
+            if block.raw_bytes as usize > BLOCK_BYTES_MAX || block.stored_bytes as usize > 2 * BLOCK_BYTES_MAX {
+                return Err(corrupt("one of its blocks is too large"));
+            }
+            let range = bytes..bytes + u64::from(block.stored_bytes);
+            bytes = range.end;
+            blocks.push((block, range));
+        }
+        Ok(Self { kind: header.kind.ok_or_else(|| corrupt("its header has no kind"))?, blocks, bytes })
+    }
+
+    /// Checks that the object has the size that its header implies.
+    pub fn check_size(&self, key: &str, bytes: u64) -> Result<()> {
+        if bytes != self.bytes {
+            return Err(Error::corrupt(key, format!("it has {bytes} bytes instead of {}", self.bytes)));
+        }
+        Ok(())
+    }
+}
+
+/// Verifies, decompresses and decodes a block.
+pub(super) fn decode_block<M: Message + Default>(key: &str, block: &Block, stored: &[u8]) -> Result<M> {
+    if stored.len() != block.stored_bytes as usize {
+        return Err(Error::corrupt(key, "it is cut off"));
+    }
+    if crc32c::crc32c(stored) != block.crc32c {
+        return Err(Error::corrupt(key, "one of its blocks has a wrong checksum"));
+    }
+    let raw_bytes = block.raw_bytes as usize;
+    let raw = zstd::bulk::decompress(stored, raw_bytes).ok().filter(|raw| raw.len() == raw_bytes);
+    let raw = raw.ok_or_else(|| Error::corrupt(key, "one of its blocks does not decompress"))?;
+    M::decode(Bytes::from(raw)).map_err(|_| Error::corrupt(key, "one of its blocks does not decode"))
+}
+
+/// Returns the part of `object` in `range`, or `None` if the object ends earlier.
+pub(super) fn slice(object: &Bytes, range: &Range<u64>) -> Option<Bytes> {
+    (range.end <= object.len() as u64).then(|| object.slice(range.start as usize..range.end as usize))
 }
 
 /// The event ids of a batch, which is otherwise left undecoded.

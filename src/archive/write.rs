@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::time::{self, UnixNanos};
+use bristlecone_machine::time::UnixNanos;
 use bristlecone_proto::archive::header::Kind;
 use bristlecone_proto::archive::{Batches, HistoryHeader, NamespaceHeader, Records, RecordsHeader};
 use bristlecone_proto::record::Namespace;
@@ -11,14 +11,12 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
 use super::object::{Builder, end_of_batch};
-use super::{Archive, Error, HistoryLocation, Record, Result, Run, names};
+use super::{Archive, Error, HistoryLocation, REQUESTS_MAX, Record, Result, Run, names, run_of};
 
 /// A history's block ends at the first batch that takes it to this size. Reading a page fetches whole blocks.
 const HISTORY_BLOCK_BYTES: usize = 256 << 10;
 /// A records object ends at the first record that takes it to this size.
 const RECORDS_BYTES: usize = 1 << 20;
-/// Maximum concurrent uploads of one call.
-const PUTS_MAX: usize = 16;
 
 impl Archive {
     /// Writes the namespace's name and search attributes, which readers need when there is no cluster.
@@ -76,16 +74,9 @@ impl Archive {
             let store = self.store.clone();
             async move { store.put(&key, object).await }
         };
-        stream::iter(objects).map(put).buffer_unordered(PUTS_MAX).try_collect::<()>().await?;
+        stream::iter(objects).map(put).buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
         Ok(bytes)
     }
-}
-
-/// Returns the run that a record describes, or `None` if the run is not closed.
-pub(super) fn run_of(record: &Record) -> Option<Run> {
-    let visibility = record.visibility.as_ref()?;
-    let close_time = time::nanos(visibility.close_time.as_ref()?);
-    Some(Run { workflow_id: visibility.workflow_id.clone(), run_id: visibility.run_id.clone(), close_time })
 }
 
 fn encode_history(namespace_id: &str, run: Run, batches: Vec<Bytes>) -> Result<Bytes> {

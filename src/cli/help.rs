@@ -195,6 +195,29 @@ Exit codes:
   1  The status could not be fetched
   2  A member prevents finalizing";
 
+pub(super) const ARCHIVE_VERIFY: &str = "\
+Examples:
+  bristlecone archive verify --from s3://bucket/archive
+  bristlecone archive verify --from file:///srv/archive --namespace orders -o json
+
+Exit codes:
+  0  The archive is intact
+  1  The archive could not be read
+  2  An object is corrupt or missing";
+
+pub(super) const ARCHIVE_EXPORT: &str = "\
+Examples:
+  # Print the history of a workflow's last run
+  bristlecone archive export --from s3://bucket/archive -n orders -w order-17 > history.json
+
+  # Write the histories of failed workflows to a directory
+  bristlecone archive export --from s3://bucket/archive -n orders --dir failed -q 'ExecutionStatus = \"Failed\"'
+
+Exit codes:
+  0  Success
+  1  The command failed
+  2  Some histories are corrupt or missing, and the others were exported";
+
 pub(super) const VISIBILITY: &str = "\
 Examples:
   bristlecone visibility verify

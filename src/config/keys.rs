@@ -269,6 +269,12 @@ keys! {
     "system.enableCrossNamespaceCommands": Cluster, flag, core.cross_namespace_commands;
     /// Maximum rows per page of a visibility query.
     "frontend.visibilityMaxPageSize": Namespace, number, frontend.visibility_page_max;
+    /// Maximum rows per page of a list of archived workflows.
+    "frontend.visibilityArchivalQueryMaxPageSize": Cluster, number, frontend.archived_page_max;
+    /// Whether a history that the cluster no longer has is read from the archive.
+    "system.enableReadFromHistoryArchival": Cluster, flag, frontend.read_archived_histories;
+    /// Whether archived workflows can be listed.
+    "system.enableReadFromVisibilityArchival": Cluster, flag, frontend.read_archived_records;
     /// Minimum retention period of a namespace.
     "system.namespaceMinRetentionLocal": Cluster, milliseconds, frontend.retention_ms_min;
     /// How long a run may outlast its retention: the pause between sweeps for expired runs.

@@ -141,6 +141,12 @@ pub struct FrontendSettings {
     pub raw_history: bool,
     /// Maximum rows per page of a visibility query (`frontend.visibilityMaxPageSize`).
     pub visibility_page_max: u32,
+    /// Maximum rows per page of a list of archived workflows (`frontend.visibilityArchivalQueryMaxPageSize`).
+    pub archived_page_max: u32,
+    /// Whether histories are read from archives (`system.enableReadFromHistoryArchival`).
+    pub read_archived_histories: bool,
+    /// Whether archived workflows can be listed (`system.enableReadFromVisibilityArchival`).
+    pub read_archived_records: bool,
     /// Minimum retention period of a namespace (`system.namespaceMinRetentionLocal`).
     pub retention_ms_min: i64,
     /// Maximum bad binaries per namespace (`frontend.maxBadBinaries`).
@@ -249,6 +255,9 @@ impl Default for FrontendSettings {
             query_task_page_max: 256,
             raw_history: false,
             visibility_page_max: 1_000,
+            archived_page_max: 10_000,
+            read_archived_histories: true,
+            read_archived_records: true,
             retention_ms_min: 3_600_000,
             bad_binaries_max: 10,
             batch_executions_max: 1_000,

@@ -44,9 +44,6 @@ const UNHANDLED: Policy = Policy {
     long_poll: LongPoll::Never,
 };
 
-/// The client name that the `temporal` CLI sends.
-const CLI_CLIENT_NAME: &str = "temporal-cli";
-
 /// The entry point for calls of one RPC.
 pub(crate) struct Endpoint {
     rpc: &'static Rpc,
@@ -185,7 +182,7 @@ impl AdmittedCall {
         } else if name.is_none() {
             frontend.admit_to_node()?;
         }
-        let is_cli = call.client_name == CLI_CLIENT_NAME;
+        let is_cli = call.is_cli();
         let adapt = |rejection| if is_cli { final_if_quorum_lost(&frontend, rejection) } else { rejection };
         if hold::applies(&frontend, rpc) {
             Box::pin(hold::check(&frontend, rpc, &call, is_cli)).await.map_err(adapt)?;

@@ -126,6 +126,11 @@ impl Call {
         self.polls_end.map_or(until, |end| until.min(end.max(self.started)))
     }
 
+    /// Returns whether the caller is the `temporal` CLI.
+    pub fn is_cli(&self) -> bool {
+        self.client_name == "temporal-cli"
+    }
+
     /// Returns whether histories include events that are not persisted yet. Workers and their test tools need them. The
     /// CLI and the UI show histories to people, who should see only persisted events.
     pub fn wants_virtual_events(&self) -> bool {

@@ -145,6 +145,14 @@ impl Frontend {
         self.inner.waits.take(call.rpc, namespace, limit).map(Some).inspect_err(|_| self.refund())
     }
 
+    /// Counts a read of a namespace's archive, until the permit is dropped.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if the namespace already has `limit` reads of this kind.
+    pub(super) fn acquire_archive_permit(&self, kind: &'static str, namespace: &str, limit: u32) -> Result<WaitPermit> {
+        self.inner.waits.take(kind, namespace, Some(limit.into())).map_err(|_| errors::too_many_archive_reads())
+    }
+
     /// Counts a client's start request as in flight, until [`Start::finish`]. When the CPU is the bottleneck, work
     /// queues up in the async runtime, where the limit on a shard's mailbox has no effect. Excess starts therefore have
     /// to be rejected here.

@@ -79,6 +79,10 @@ pub fn too_many_long_polls() -> Rejection {
     concurrency_limit_reached("namespace concurrent poller limit exceeded")
 }
 
+pub fn too_many_archive_reads() -> Rejection {
+    concurrency_limit_reached("the namespace has too many concurrent reads of its archive; retry with backoff")
+}
+
 fn concurrency_limit_reached(message: &str) -> Rejection {
     let detail = ResourceExhaustedFailure {
         cause: ResourceExhaustedCause::ConcurrentLimit.into(),

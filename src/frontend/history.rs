@@ -56,6 +56,16 @@ pub struct HistoryResponse {
     /// The token for the next page. Empty after the last page.
     #[prost(bytes = "bytes", tag = "3")]
     pub next_page_token: Bytes,
+    /// Whether the events come from the archive. Unused when reading backward.
+    #[prost(bool, tag = "4")]
+    pub archived: bool,
+}
+
+/// The order in which a history is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    OldestFirst,
+    NewestFirst,
 }
 
 /// A source of history events.
@@ -79,9 +89,15 @@ pub(super) trait HistorySource: Sync {
         reverse: bool,
         deadline: Instant,
     ) -> impl Future<Output = Result<EventPage>> + Send;
+
+    /// Returns the run's close time if the events come from an archive.
+    fn archived_close_time(&self) -> Option<i64> {
+        None
+    }
 }
 
 /// A validated request for a page of history.
+#[derive(Clone)]
 pub(super) struct HistoryRead {
     pub entity: EntityId,
     pub execution: WorkflowExecution,
@@ -94,6 +110,8 @@ pub(super) struct HistoryRead {
     pub wait_max: Duration,
     /// Whether reading forward returns encoded batches.
     pub raw: bool,
+    /// Whether the caller wants `NOT_FOUND` rather than an archived history.
+    pub skip_archival: bool,
 }
 
 /// The encoded events of a page, and the position of the next page.
@@ -122,7 +140,27 @@ impl HistoryRead {
             wait: false,
             wait_max: Duration::from_millis(settings.frontend.history_wait_ms.unsigned_abs()),
             raw: settings.frontend.raw_history,
+            skip_archival: false,
         })
+    }
+
+    /// Returns the id of the run being read. It is empty for the first page of the current run.
+    pub fn run_id(&self) -> &str {
+        self.token.as_ref().map_or(&self.execution.run_id, |token| &token.run_id)
+    }
+
+    /// Reads a page in either direction.
+    pub async fn page(
+        self,
+        direction: Direction,
+        source: &impl HistorySource,
+        call: &Call,
+        tokens: &Tokens,
+    ) -> Result<HistoryResponse> {
+        match direction {
+            Direction::OldestFirst => self.forward(source, call, tokens).await,
+            Direction::NewestFirst => self.backward(source, call, tokens).await,
+        }
     }
 
     /// Reads a page, oldest event first.
@@ -134,7 +172,7 @@ impl HistoryRead {
                 self.all_events(source, call).await?
             }
         };
-        Ok(seal(page, raw, tokens))
+        Ok(HistoryResponse { archived: source.archived_close_time().is_some(), ..seal(page, raw, source, tokens) })
     }
 
     /// Reads a page, newest event first.
@@ -155,7 +193,7 @@ impl HistoryRead {
         }
         token.end_event_id = page.next_event_id;
         let next = (page.next_event_id > token.next_event_id).then_some(token);
-        Ok(seal(Page { batches: vec![encode(events)], next }, false, tokens))
+        Ok(seal(Page { batches: vec![encode(events)], next }, false, source, tokens))
     }
 
     async fn all_events(self, source: &impl HistorySource, call: &Call) -> Result<Page> {
@@ -277,18 +315,15 @@ fn open(entity: &EntityId, run_id: &str, token: &[u8], tokens: &Tokens) -> Resul
     Ok(token)
 }
 
-fn seal(page: Page, raw: bool, tokens: &Tokens) -> HistoryResponse {
-    let next_page_token = page.next.map(|token| tokens.seal(&token)).unwrap_or_default();
-    if !raw {
-        return HistoryResponse {
-            history: Some(page.batches.concat().into()),
-            raw_history: Vec::new(),
-            next_page_token,
-        };
-    }
+fn seal(page: Page, raw: bool, source: &impl HistorySource, tokens: &Tokens) -> HistoryResponse {
+    let next = page.next.map(|token| HistoryPageToken { archived_close_time: source.archived_close_time(), ..token });
+    let next_page_token = next.map(|token| tokens.seal(&token)).unwrap_or_default();
     let blob = |data| DataBlob { encoding_type: EncodingType::Proto3.into(), data };
-    let raw_history = page.batches.into_iter().map(blob).collect();
-    HistoryResponse { history: Some(Bytes::new()), raw_history, next_page_token }
+    let (history, raw_history) = match raw {
+        true => (Bytes::new(), page.batches.into_iter().map(blob).collect()),
+        false => (page.batches.concat().into(), Vec::new()),
+    };
+    HistoryResponse { history: Some(history), raw_history, next_page_token, archived: false }
 }
 
 fn head(execution: &WorkflowExecution) -> HistoryHead {

@@ -12,6 +12,7 @@ mod activities;
 pub mod admin_service;
 pub(crate) mod admission;
 mod archival_settings;
+mod archive;
 pub(crate) mod authorization;
 mod backends;
 pub(crate) mod batch;

@@ -228,7 +228,7 @@ mod tests {
         let off = count(|status| *status == RpcStatus::Off);
         let mut text = format!(
             "{} of the API's {} RPCs are served. {off} more respond as Temporal does when the feature is disabled \
-             (deprecated versioning, archives, remote clusters, triggers of workflow rules); the others return \
+             (deprecated versioning, remote clusters, triggers of workflow rules); the others return \
              `UNIMPLEMENTED`.\n\n| RPC | Served | [Permission](authorization.md) |\n| --- | --- | --- |\n",
             table.len() - missing - off,
             table.len()

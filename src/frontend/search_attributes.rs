@@ -33,8 +33,12 @@ pub fn check_name(name: &str) -> Result<()> {
 
 /// Returns the type of a built-in or custom attribute, or `None` if it does not exist.
 pub fn type_of(name: &str, namespace: &record::Namespace) -> Option<Kind> {
-    let custom = || namespace.search_attributes.get(name).and_then(|kind| Kind::try_from(*kind).ok());
-    query::type_of(name).or_else(custom)
+    type_among(name, &namespace.search_attributes)
+}
+
+/// Like [`type_of`], given the types of the custom attributes.
+pub fn type_among(name: &str, custom: &BTreeMap<String, i32>) -> Option<Kind> {
+    query::type_of(name).or_else(|| Kind::try_from(*custom.get(name)?).ok())
 }
 
 /// Returns how many attributes of a type a namespace may have.

@@ -4,6 +4,8 @@
 //! A page token holds the sort key of the last row returned, the namespace id and a hash of the query, so it is valid
 //! only for that query. Every full page has a token, so the last page may be empty.
 
+use std::collections::BTreeMap;
+
 use bristlecone_machine::reply;
 use bristlecone_machine::time;
 use bristlecone_proto::entity::Rejection;
@@ -74,7 +76,8 @@ impl Frontend {
             }),
             _ => Bytes::new(),
         };
-        let executions = rows.into_iter().filter_map(|row| row.visibility).map(|row| info(row, namespace)).collect();
+        let custom = &namespace.search_attributes;
+        let executions = rows.into_iter().filter_map(|row| row.visibility).map(|row| info(row, custom)).collect();
         Ok(Page { executions, next_page_token })
     }
 
@@ -108,7 +111,8 @@ impl Frontend {
         Ok(CountWorkflowExecutionsResponse { count: groups.iter().map(|group| group.count).sum(), groups })
     }
 
-    fn open_page_token(&self, namespace: &record::Namespace, query_hash: u64, token: &[u8]) -> Result<Bytes> {
+    /// Returns the position in a page token, which must belong to this namespace and query.
+    pub(super) fn open_page_token(&self, namespace: &record::Namespace, query_hash: u64, token: &[u8]) -> Result<Bytes> {
         let opened = self.tokens().open(token).map_err(|BadToken| errors::bad_list_token());
         let token: ListPageToken = opened?;
         if token.namespace_id != namespace.id || token.query_hash != query_hash {
@@ -153,7 +157,8 @@ fn is_set(time: &Timestamp) -> bool {
     time.seconds > YEAR_ONE_SECONDS || (time.seconds == YEAR_ONE_SECONDS && time.nanos > 0)
 }
 
-fn parse(query: &str, namespace: &record::Namespace) -> std::result::Result<Filter, Rejection> {
+/// Parses a query with the namespace's search attributes.
+pub(super) fn parse(query: &str, namespace: &record::Namespace) -> std::result::Result<Filter, Rejection> {
     let _parsing = memory::scratch(query::parsing_bytes(query))?;
     Filter::parse(query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
 }
@@ -168,7 +173,8 @@ fn group(status: &str, count: i64) -> AggregationGroup {
     AggregationGroup { group_values: vec![payload], count }
 }
 
-fn info(row: Visibility, namespace: &record::Namespace) -> WorkflowExecutionInfo {
+/// Converts a record to its form in responses. `custom` has the types of the custom search attributes.
+pub(super) fn info(row: Visibility, custom: &BTreeMap<String, i32>) -> WorkflowExecutionInfo {
     let closed = row.close_time.is_some();
     let execution_time = row.execution_time.or(row.start_time);
     let run = |workflow_id: String, run_id: String| WorkflowExecution { workflow_id, run_id };
@@ -193,7 +199,7 @@ fn info(row: Visibility, namespace: &record::Namespace) -> WorkflowExecutionInfo
         parent_execution: has_parent.then(|| run(row.parent_workflow_id, row.parent_run_id)),
         execution_time,
         memo: Some(row.memo.unwrap_or_default()),
-        search_attributes: Some(registered_attributes(row.search_attributes.unwrap_or_default(), namespace)),
+        search_attributes: Some(registered_attributes(row.search_attributes.unwrap_or_default(), custom)),
         task_queue: row.task_queue,
         state_transition_count: at_close(row.transitions),
         history_size_bytes: at_close(row.history_size),
@@ -205,9 +211,9 @@ fn info(row: Visibility, namespace: &record::Namespace) -> WorkflowExecutionInfo
 
 /// Drops attributes that have been removed from the namespace, and unwraps single-element lists of any type other than
 /// `KeywordList`. Some SDKs send every value as a list.
-fn registered_attributes(mut attributes: SearchAttributes, namespace: &record::Namespace) -> SearchAttributes {
+fn registered_attributes(mut attributes: SearchAttributes, custom: &BTreeMap<String, i32>) -> SearchAttributes {
     attributes.indexed_fields.retain(|name, payload| {
-        let kind = search_attributes::type_of(name, namespace);
+        let kind = search_attributes::type_among(name, custom);
         if kind != Some(Kind::KeywordList)
             && let Some(value) = single_element(&payload.data)
         {
@@ -263,13 +269,13 @@ mod tests {
             search_attributes: Some(SearchAttributes { indexed_fields: fields.into() }),
             ..Visibility::default()
         };
-        let open = info(row.clone(), &namespace);
+        let open = info(row.clone(), &namespace.search_attributes);
         assert_eq!((open.history_length, open.execution_time, open.execution_duration), (0, at(5), None));
         assert_eq!(open.root_execution, open.execution);
         assert_eq!(open.parent_execution, None);
         let names: Vec<_> = open.search_attributes.expect("some").indexed_fields.into_keys().collect();
         assert_eq!(names, ["BuildIds", "Mine"]);
-        let closed = info(Visibility { close_time: at(65), ..row }, &namespace);
+        let closed = info(Visibility { close_time: at(65), ..row }, &namespace.search_attributes);
         assert_eq!((closed.history_length, closed.execution_duration.map(|d| d.seconds)), (7, Some(60)));
     }
 
@@ -281,7 +287,7 @@ mod tests {
         let shown = |name: &str, data: &'static str| {
             let payload = Payload { data: data.into(), ..Payload::default() };
             let attributes = SearchAttributes { indexed_fields: [(name.to_owned(), payload)].into() };
-            registered_attributes(attributes, &namespace).indexed_fields.remove(name).expect("it is known").data
+            registered_attributes(attributes, &namespace.search_attributes).indexed_fields.remove(name).expect("it is known").data
         };
         assert_eq!(shown("Word", "[\"a\"]"), "\"a\"");
         assert_eq!(shown("Word", "[\"a\",\"b\"]"), "[\"a\",\"b\"]");

@@ -130,11 +130,12 @@ impl ArchiveLocations {
         prepared.unwrap_or_else(|_| Err(unusable(format!("{uri} did not respond in time"))))
     }
 
-    /// Returns the store to which this node may write a namespace's archive.
+    /// Returns the store of a namespace's archive. Readers need the check of the marker too, because a directory that is
+    /// not mounted looks like an empty archive.
     ///
     /// # Errors
     /// The URI is invalid, or it is a directory without the namespace's marker.
-    pub async fn open_for_writing(&self, uri: &str, namespace_id: &str) -> std::result::Result<Store, blob::Error> {
+    pub async fn open(&self, uri: &str, namespace_id: &str) -> std::result::Result<Store, blob::Error> {
         let store = self.stores.open(&uri.parse()?)?;
         if store.uri().scheme() != Scheme::File {
             return Ok(store);

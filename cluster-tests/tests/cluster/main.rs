@@ -4,6 +4,7 @@
 
 mod admission;
 mod archival;
+mod archive_reading;
 mod authentication;
 mod authorization;
 mod batch;

@@ -1,6 +1,9 @@
 //! `bristlecone archive`: shows the progress of archival, and reads an archive without a cluster.
 
 mod status;
+mod export;
+mod source;
+mod verify;
 
 use clap::Subcommand;
 
@@ -11,10 +14,21 @@ pub(super) enum Command {
     /// Show the archival settings and the backlog of each namespace.
     #[command(after_help = help::ARCHIVE_STATUS)]
     Status(status::Args),
+    /// Check every object of an archive. Needs no running cluster.
+    ///
+    /// Checks checksums, that each history is complete and belongs to its run, and that each visibility record has its
+    /// history.
+    #[command(after_help = help::ARCHIVE_VERIFY)]
+    Verify(verify::Args),
+    /// Write archived histories as JSON for the SDKs' replayers. Needs no running cluster.
+    #[command(after_help = help::ARCHIVE_EXPORT)]
+    Export(export::Args),
 }
 
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     match command {
         Command::Status(args) => super::serve::block_on(status::run(args)),
+        Command::Verify(args) => super::serve::block_on(verify::run(args)),
+        Command::Export(args) => super::serve::block_on(export::run(args)),
     }
 }

@@ -523,9 +523,9 @@ rpcs! {
         }
         ListArchivedWorkflowExecutions {
             types: ListArchivedWorkflowExecutionsRequest => ListArchivedWorkflowExecutionsResponse,
-            handler: list_archived_workflow_executions, status: Off,
+            handler: list_archived_workflow_executions, status: Served,
             permission: NamespaceRead,
-            scope: Namespace, quota: Visibility, priority: Normal, metadata: Cached, long_poll: Never,
+            scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
         }
         CountWorkflowExecutions {
             types: CountWorkflowExecutionsRequest => CountWorkflowExecutionsResponse,

@@ -3,7 +3,7 @@
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
 
 use crate::frontend::call::Call;
-use crate::frontend::history::{HistoryRead, HistoryResponse};
+use crate::frontend::history::{Direction, HistoryRead, HistoryResponse};
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Frontend, Result, check};
 
@@ -24,5 +24,6 @@ pub async fn handle(
         HistoryRead::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
     reading.filter = filter;
     reading.wait = request.wait_new_event;
-    reading.forward(&frontend, &call, frontend.tokens()).await
+    reading.skip_archival = request.skip_archival;
+    frontend.read_history(&call, &namespace.record, reading, Direction::OldestFirst).await
 }

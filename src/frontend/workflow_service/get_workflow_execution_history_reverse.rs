@@ -3,7 +3,7 @@
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryReverseRequest;
 
 use crate::frontend::call::Call;
-use crate::frontend::history::{HistoryRead, HistoryResponse};
+use crate::frontend::history::{Direction, HistoryRead, HistoryResponse};
 use crate::frontend::namespaces::entity_id;
 use crate::frontend::{Frontend, Result, check};
 
@@ -18,5 +18,5 @@ pub async fn handle(
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let known = (frontend.tokens(), &*settings);
     let reading = HistoryRead::begin(entity, execution, request.maximum_page_size, &request.next_page_token, known)?;
-    reading.backward(&frontend, &call, frontend.tokens()).await
+    frontend.read_history(&call, &namespace.record, reading, Direction::NewestFirst).await
 }

@@ -1,6 +1,5 @@
-//! `ListArchivedWorkflowExecutions` validates the request, then reports that archival is not configured.
+//! `ListArchivedWorkflowExecutions` lists the archived executions that match a visibility query, newest close first.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListArchivedWorkflowExecutionsRequest, ListArchivedWorkflowExecutionsResponse,
 };
@@ -8,17 +7,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
 
-/// Maximum page size.
-const PAGE_ROWS_MAX: i32 = 10_000;
-
 pub async fn handle(
     frontend: Frontend,
-    _: Call,
+    call: Call,
     request: ListArchivedWorkflowExecutionsRequest,
 ) -> Result<ListArchivedWorkflowExecutionsResponse> {
-    frontend.namespace(&request.namespace)?;
-    if request.page_size > PAGE_ROWS_MAX {
-        return Err(reply::invalid_argument(format!("PageSize is larger than allowed {PAGE_ROWS_MAX}.")));
-    }
-    Err(reply::invalid_argument("Cluster is not configured for visibility archival."))
+    let namespace = frontend.namespace(&request.namespace)?;
+    let (query, token) = (&request.query, &request.next_page_token);
+    let page = frontend.list_archived(&call, &namespace.record, query, request.page_size, token).await?;
+    Ok(ListArchivedWorkflowExecutionsResponse { executions: page.executions, next_page_token: page.next_page_token })
 }

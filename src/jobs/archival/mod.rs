@@ -122,7 +122,7 @@ impl Archiver {
 
     /// Opens a namespace's archive at `uri`, and describes the namespace there if it has changed.
     async fn open(&self, namespace: &Namespace, uri: &str) -> archive::Result<Archive> {
-        let store = self.locations.open_for_writing(uri, &namespace.id).await?;
+        let store = self.locations.open(uri, &namespace.id).await?;
         let archive = Archive::new(store, self.ctx.tasks.clone(), &namespace.id);
         let key = (namespace.id.clone(), uri.to_owned());
         let is_described = self.described.lock().get(&key) == Some(&namespace.version);

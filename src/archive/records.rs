@@ -1,0 +1,72 @@
+//! Decodes the objects that hold visibility records.
+
+use std::collections::BTreeMap;
+
+use bristlecone_machine::time;
+use bristlecone_proto::archive::Block;
+use bristlecone_proto::archive::header::Kind;
+use bytes::Bytes;
+use prost::Message;
+
+use super::names::{self, RecordsName};
+use super::object::{self, Layout};
+use super::{Error, Record, Result, Run};
+
+/// Returns the run that a record describes, or `None` if the run is not closed.
+pub fn run_of(record: &Record) -> Option<Run> {
+    let visibility = record.visibility.as_ref()?;
+    let close_time = time::nanos(visibility.close_time.as_ref()?);
+    Some(Run { workflow_id: visibility.workflow_id.clone(), run_id: visibility.run_id.clone(), close_time })
+}
+
+/// A records object whose header has been checked against its name.
+pub(super) struct RecordsObject {
+    /// The types of the custom search attributes when the records were archived.
+    pub search_attributes: BTreeMap<String, i32>,
+    name: RecordsName,
+    block: Block,
+    stored: Bytes,
+}
+
+/// `Records` with its elements left encoded, because a decoded record is several times larger.
+#[derive(Message)]
+struct EncodedRecords {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    records: Vec<Bytes>,
+}
+
+impl RecordsObject {
+    /// Checks the header of a whole object.
+    pub fn parse(namespace_id: &str, name: RecordsName, object: &Bytes) -> Result<Self> {
+        let layout = Layout::parse(&name.key, namespace_id, object)?;
+        layout.check_size(&name.key, object.len() as u64)?;
+        let (Kind::Records(header), [(block, range)]) = (layout.kind, layout.blocks.as_slice()) else {
+            return Err(Error::corrupt(&name.key, "it does not hold visibility records"));
+        };
+        if (header.oldest_close_time, header.newest_close_time) != (name.oldest, name.newest)
+            || name.oldest / names::MINUTE != name.newest / names::MINUTE
+        {
+            return Err(Error::corrupt(&name.key, "it holds records of another time"));
+        }
+        let stored = object::slice(object, range).unwrap_or_default();
+        Ok(Self { search_attributes: header.search_attributes, name, block: *block, stored })
+    }
+
+    /// Returns the memory that [`RecordsObject::for_each`] needs.
+    pub fn raw_bytes(&self) -> usize {
+        self.block.raw_bytes as usize
+    }
+
+    /// Verifies and decodes the records one by one. This takes CPU time.
+    pub fn for_each(&self, mut visit: impl FnMut(Run, Record)) -> Result<()> {
+        let RecordsName { key, oldest, newest } = &self.name;
+        for encoded in object::decode_block::<EncodedRecords>(key, &self.block, &self.stored)?.records {
+            // Decoding from a slice copies the payloads, so a record does not keep the whole block alive.
+            let record = Record::decode(&*encoded).map_err(|_| Error::corrupt(key, "a record does not decode"))?;
+            let run = run_of(&record).filter(|run| (*oldest..=*newest).contains(&run.close_time));
+            let run = run.filter(|run| names::is_safe(&run.run_id));
+            visit(run.ok_or_else(|| Error::corrupt(key, "a record has a wrong close time or run id"))?, record);
+        }
+        Ok(())
+    }
+}

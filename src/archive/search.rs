@@ -1,0 +1,200 @@
+//! Searches the archived visibility records, newest close time first.
+//!
+//! # Contract
+//! A page holds all matches between two [`Position`]s, each once, however many objects repeat it. The pages of a search
+//! therefore neither overlap nor leave out a record that was in the archive when the search began. When its time is up,
+//! a page ends early and may be empty, but it always advances the position.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bristlecone_machine::time::UnixNanos;
+use futures::future::try_join_all;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::candidates::Candidates;
+use super::names::RecordsName;
+use super::records::RecordsObject;
+use super::{Archive, Error, Record, Result, Run, scope, unless_missing};
+use crate::memory;
+use crate::query::{Filter, Sort};
+
+/// Maximum encoded size of a page's records. A single larger record gets a page to itself.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+
+/// A request for one page.
+#[derive(Debug, Clone)]
+pub struct Search {
+    /// Selects the records.
+    pub filter: Arc<Filter>,
+    /// [`Page::next`] of the previous page.
+    pub after: Option<Position>,
+    /// Maximum number of records.
+    pub rows_max: usize,
+    /// When to return the page even though it is not full.
+    pub until: Instant,
+}
+
+/// A place in the order of records. Searches return greater positions first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    /// The run's close time.
+    pub close_time: UnixNanos,
+    /// The run's id, which breaks ties.
+    pub run_id: String,
+}
+
+/// One page of matches.
+#[derive(Debug)]
+pub struct Page {
+    /// The matches, newest first.
+    pub hits: Vec<Hit>,
+    /// Where to continue. `None` after the last page.
+    pub next: Option<Position>,
+}
+
+/// A record that matches a filter.
+#[derive(Debug)]
+pub struct Hit {
+    /// The record. It has a visibility record with a close time.
+    pub record: Record,
+    /// The types of the namespace's custom search attributes when the record was archived.
+    pub search_attributes: Arc<BTreeMap<String, i32>>,
+}
+
+/// The newest matches among the records read so far, up to a page of them.
+struct Matches {
+    filter: Arc<Filter>,
+    /// Records at or above this position belong to earlier pages.
+    ceiling: Position,
+    /// The greatest match that did not fit. It and all below it belong to later pages.
+    floor: Option<Position>,
+    hits: BTreeMap<Position, Hit>,
+    rows_max: usize,
+    bytes: usize,
+}
+
+impl Archive {
+    /// Returns a page of the records that match a filter.
+    ///
+    /// # Errors
+    /// The store failed, an object is corrupt, or the call has no memory. [`Error::Invalid`] if the filter asks for
+    /// groups or for another order.
+    pub async fn search(&self, search: Search) -> Result<Page> {
+        let Search { filter, after, rows_max, until } = search;
+        check_filter(&filter)?;
+        let (oldest, newest) = scope::close_times(filter.condition.as_ref()).into_inner();
+        let ceiling = after.into_iter().fold(Position::above(newest), Position::min);
+        let newest = if ceiling.run_id.is_empty() { ceiling.close_time.saturating_sub(1) } else { ceiling.close_time };
+        let mut matches = Matches {
+            filter: Arc::clone(&filter),
+            ceiling,
+            floor: None,
+            hits: BTreeMap::new(),
+            rows_max: rows_max.max(1),
+            bytes: 0,
+        };
+        if newest < oldest {
+            return Ok(matches.into_last_page());
+        }
+        let mut candidates = Candidates::new(self, filter.condition.as_ref(), oldest..=newest).await?;
+        let mut charged = 0;
+        while let Some(frontier) = candidates.frontier() {
+            let is_late = Instant::now() >= until;
+            if matches.is_full_above(frontier) || (is_late && frontier < newest) {
+                return Ok(matches.into_page_above(frontier));
+            }
+            if candidates.is_ready() || (is_late && candidates.has_listed()) {
+                let (objects, bytes) = candidates.take();
+                matches = self.read_into(matches, objects, bytes).await?;
+                // Decoded records and their conversion to a response take a multiple of the encoded size.
+                memory::hold(4 * matches.bytes.saturating_sub(charged))?;
+                charged = charged.max(matches.bytes);
+            } else {
+                candidates.list_more().await?;
+            }
+        }
+        Ok(matches.into_last_page())
+    }
+
+    /// Fetches objects concurrently, and adds their matches.
+    async fn read_into(&self, mut matches: Matches, names: Vec<(RecordsName, u64)>, bytes: u64) -> Result<Matches> {
+        let _stored = memory::scratch(bytes as usize)?;
+        let fetches: Vec<_> = names.into_iter().map(|(name, bytes)| self.fetch_records(name, bytes)).collect();
+        let objects: Vec<RecordsObject> = try_join_all(fetches).await?.into_iter().flatten().collect();
+        let _raw = memory::scratch(objects.iter().map(RecordsObject::raw_bytes).max().unwrap_or(0))?;
+        let add_all = move || {
+            for mut object in objects {
+                let types = Arc::new(std::mem::take(&mut object.search_attributes));
+                object.for_each(|run, record| matches.add(run, record, &types))?;
+            }
+            Ok(matches)
+        };
+        self.tasks.blocking(add_all).await
+    }
+
+    async fn fetch_records(&self, name: RecordsName, bytes: u64) -> Result<Option<RecordsObject>> {
+        let object = unless_missing(self.store.get_at_most(&name.key, bytes).await)?;
+        object.map(|object| RecordsObject::parse(&self.namespace_id, name, &object)).transpose()
+    }
+}
+
+impl Position {
+    /// Returns the least position above all runs that closed at `time`.
+    fn above(time: UnixNanos) -> Self {
+        Self { close_time: time.saturating_add(1), run_id: String::new() }
+    }
+}
+
+impl Matches {
+    fn add(&mut self, run: Run, record: Record, search_attributes: &Arc<BTreeMap<String, i32>>) {
+        let position = Position { close_time: run.close_time, run_id: run.run_id };
+        let is_wanted = position < self.ceiling
+            && self.floor.as_ref().is_none_or(|floor| *floor < position)
+            && !self.hits.contains_key(&position)
+            && record.visibility.as_ref().is_some_and(|visibility| self.filter.matches(visibility));
+        if !is_wanted {
+            return;
+        }
+        self.bytes += record.encoded_len();
+        self.hits.insert(position, Hit { record, search_attributes: Arc::clone(search_attributes) });
+        while (self.hits.len() > self.rows_max || (self.bytes > PAGE_BYTES_MAX && self.hits.len() > 1))
+            && let Some((position, hit)) = self.hits.pop_first()
+        {
+            self.bytes -= hit.record.encoded_len();
+            self.floor = Some(position);
+        }
+    }
+
+    /// Returns whether the page is full of records that closed after `time`.
+    fn is_full_above(&self, time: UnixNanos) -> bool {
+        (self.floor.is_some() || self.hits.len() >= self.rows_max)
+            && self.hits.first_key_value().is_some_and(|(oldest, _)| oldest.close_time > time)
+    }
+
+    /// Ends the page when all records that closed after `time` have been read.
+    fn into_page_above(mut self, time: UnixNanos) -> Page {
+        let end = Position::above(time);
+        let oldest = self.hits.keys().next().filter(|_| self.is_full_above(time)).cloned();
+        let hits = self.hits.split_off(&end).into_values().rev().collect();
+        Page { hits, next: Some(oldest.unwrap_or(end)) }
+    }
+
+    /// Ends the page when all records have been read.
+    fn into_last_page(self) -> Page {
+        let next = self.hits.keys().next().filter(|_| self.floor.is_some()).cloned();
+        Page { hits: self.hits.into_values().rev().collect(), next }
+    }
+}
+
+/// Rejects what could only be answered by reading the whole archive for each page.
+fn check_filter(filter: &Filter) -> Result<()> {
+    let is_natural = |sort: &Sort| sort.attribute.name == "CloseTime" && sort.descending;
+    let clause = match filter.group_by_status {
+        true => "GROUP BY",
+        false if !filter.order_by.iter().all(is_natural) => "ORDER BY",
+        false => return Ok(()),
+    };
+    Err(Error::Invalid(format!("invalid query: archived workflows are listed newest first; remove '{clause}'")))
+}

@@ -1,0 +1,97 @@
+//! The flags that say where an archive is, and the search for a namespace in it.
+
+use anyhow::bail;
+use bristlecone_storage::runtime::Tasks;
+
+use crate::archive::Archive;
+use crate::blob::{BlobUri, Store, Stores};
+
+/// The location of an archive.
+#[derive(Debug, clap::Args)]
+pub(super) struct Source {
+    /// The namespace's archival URI, such as s3://bucket/archive or file:///srv/archive.
+    #[arg(long, value_name = "URI")]
+    from: String,
+    /// The namespace's visibility archival URI, if it differs from that of its histories.
+    #[arg(long, value_name = "URI")]
+    visibility_from: Option<String>,
+}
+
+/// The stores that [`Source`] names.
+pub(super) struct Location {
+    histories: Store,
+    /// `None` if the records are with the histories.
+    records: Option<Store>,
+    tasks: Tasks,
+}
+
+/// The archives of one namespace.
+pub(super) struct Namespace {
+    /// Empty if the archive does not say.
+    pub name: String,
+    pub histories: Archive,
+    /// `None` if the records are with the histories.
+    pub records: Option<Archive>,
+}
+
+impl Source {
+    /// Opens the stores. The URIs are parsed only here, because clap would repeat a rejected one with its secrets.
+    pub fn open(&self) -> anyhow::Result<Location> {
+        let stores = Stores::system();
+        let open = |uri: &str| stores.open(&uri.parse::<BlobUri>()?);
+        let histories = open(&self.from)?;
+        let records = self.visibility_from.as_deref().map(open).transpose()?;
+        let records = records.filter(|records| records.uri() != histories.uri());
+        Ok(Location { histories, records, tasks: Tasks::threaded() })
+    }
+}
+
+impl Location {
+    /// Returns all namespaces, of which there is at least one.
+    pub async fn namespaces(&self) -> anyhow::Result<Vec<Namespace>> {
+        let mut namespaces: Vec<Namespace> = Vec::new();
+        for store in std::iter::once(&self.histories).chain(&self.records) {
+            for archive in Archive::all(store, &self.tasks).await? {
+                let id = archive.namespace_id();
+                if namespaces.iter().all(|known| known.id() != id) {
+                    let open = |store: &Store| Archive::new(store.clone(), self.tasks.clone(), id);
+                    let (histories, records) = (open(&self.histories), self.records.as_ref().map(open));
+                    namespaces.push(Namespace { name: archive.describe().await?.name, histories, records });
+                }
+            }
+        }
+        if namespaces.is_empty() {
+            let uri = self.histories.uri();
+            bail!("there is no archive at {uri}; use the URI that `temporal operator namespace describe` shows");
+        }
+        Ok(namespaces)
+    }
+
+    /// Returns the namespace with this id or name.
+    pub async fn namespace(&self, wanted: &str) -> anyhow::Result<Namespace> {
+        let (mut found, others): (Vec<_>, Vec<_>) =
+            self.namespaces().await?.into_iter().partition(|known| known.id() == wanted || known.name == wanted);
+        if found.iter().any(|known| known.id() == wanted) {
+            found.retain(|known| known.id() == wanted);
+        }
+        let list = |all: &[Namespace]| all.iter().map(Namespace::label).collect::<Vec<_>>().join(", ");
+        if found.len() > 1 {
+            bail!("several archived namespaces have this name: {}; pass an id to --namespace", list(&found));
+        }
+        match found.pop() {
+            Some(namespace) => Ok(namespace),
+            None => bail!("namespace {wanted} is not in the archive, which has {}", list(&others)),
+        }
+    }
+}
+
+impl Namespace {
+    /// Returns the namespace's id.
+    pub fn id(&self) -> &str {
+        self.histories.namespace_id()
+    }
+
+    fn label(&self) -> String {
+        format!("{:?} ({})", self.name, self.id())
+    }
+}
