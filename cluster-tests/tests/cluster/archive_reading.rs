@@ -111,7 +111,8 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
 
     let middle = api.describe("w4").await.expect("described").close_time.expect("closed");
     let older = format!("CloseTime <= '{middle}' AND WorkflowId != 'w1'");
-    for query in ["", "WorkflowId IN ('w2', 'w7')", "WorkflowId STARTS_WITH 'w' AND HistoryLength > 1", older.as_str()] {
+    for query in ["", "WorkflowId IN ('w2', 'w7')", "WorkflowId STARTS_WITH 'w' AND HistoryLength > 1", older.as_str()]
+    {
         let mut live = api.list(query).await.expect("listed");
         live.sort_by_key(|info| {
             let (close, run) = (info.close_time.expect("closed"), info.execution.clone().expect("a run"));
@@ -175,9 +176,9 @@ async fn assert_failures_are_not_misses(api: &Api, root: &Path, request: &GetWor
     fs::rename(&unmounted, root).expect("move the archive back");
 
     let histories = files(root, "history");
-    histories.iter().for_each(|path| flip_last_byte(path));
+    flip_last_bytes(&histories);
     assert_eq!(code(history_page(api, request.clone()).await), Code::DataLoss);
-    histories.iter().for_each(|path| flip_last_byte(path));
+    flip_last_bytes(&histories);
 }
 
 /// Runs the offline commands on an archive of ten runs, before and after it is damaged.
@@ -207,7 +208,7 @@ fn assert_verified_and_exported(histories: &str, records: &str, namespace_id: &s
 
     // One history is damaged, one is lost, and one is replaced by that of another run.
     let objects = files(&directory(histories), "history");
-    flip_last_byte(&objects[0]);
+    flip_last_bytes(&objects[..1]);
     fs::remove_file(&objects[1]).expect("remove an object");
     fs::copy(&objects[3], &objects[2]).expect("replace an object");
     let [intact, corrupt, missing] = counts(2);
@@ -277,14 +278,16 @@ async fn list_page(api: &Api, query: &str, token: Bytes) -> Result<ListArchivedW
         next_page_token: token,
         query: query.into(),
     };
-    api.call(request, |mut client, request| async move { client.list_archived_workflow_executions(request).await }).await
+    api.call(request, |mut client, request| async move { client.list_archived_workflow_executions(request).await })
+        .await
 }
 
 /// Deletes a run, and waits until the cluster no longer has it.
 async fn delete(api: &Api, run: &GetWorkflowExecutionHistoryRequest) {
     let request =
         DeleteWorkflowExecutionRequest { namespace: NAMESPACE.into(), workflow_execution: run.execution.clone() };
-    let deleted = api.call(request, |mut client, request| async move { client.delete_workflow_execution(request).await });
+    let deleted =
+        api.call(request, |mut client, request| async move { client.delete_workflow_execution(request).await });
     // A retry finds the run deleted.
     assert!(matches!(code(deleted.await), Code::Ok | Code::NotFound));
     let skipping = GetWorkflowExecutionHistoryRequest { skip_archival: true, ..run.clone() };
@@ -320,8 +323,10 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-fn flip_last_byte(path: &Path) {
-    let mut bytes = fs::read(path).expect("read an object");
-    *bytes.last_mut().expect("an object is not empty") ^= 0xff;
-    fs::write(path, bytes).expect("write an object");
+fn flip_last_bytes(paths: &[PathBuf]) {
+    for path in paths {
+        let mut bytes = fs::read(path).expect("read an object");
+        *bytes.last_mut().expect("an object is not empty") ^= 0xff;
+        fs::write(path, bytes).expect("write an object");
+    }
 }
