@@ -4,7 +4,6 @@
 //! ```text
 //! bases/<base id>/<group>-<random>.chunk
 //! bases/<base id>/<manifest id>.manifest
-//! bases/<base id>/log/...                             only for a point that was recovered from disks
 //! log/<group>/<last index>-<first index>-<random>.log
 //! points/<day>/<hour>/<point id>_<base id>_<state>_<kind>.point
 //! ```
@@ -95,12 +94,6 @@ impl PointRef {
     pub(super) fn key(&self) -> String {
         format!("{}/{}_{}_{:08x}_{}.point", hour_dir(self.time), self.id, self.base_id, self.state, self.kind())
     }
-
-    /// Returns the directory of the log that this point replays. A recovered log may end in entries that were never
-    /// committed, so it is kept apart from the cluster's.
-    pub(super) fn log_root(&self) -> String {
-        if self.is_inconsistent { recovered_log(&self.base_id) } else { LOG.to_owned() }
-    }
 }
 
 impl SegmentRef {
@@ -139,15 +132,11 @@ pub(super) fn manifest(base_id: &str, manifest_id: &str) -> String {
 
 /// Returns whether `key`, which is in the directory of a base, has a name that a backup writes there.
 pub(super) fn is_in_base(key: &str) -> bool {
-    [".chunk", MANIFEST_SUFFIX, ".log"].iter().any(|suffix| key.ends_with(suffix))
+    [".chunk", MANIFEST_SUFFIX].iter().any(|suffix| key.ends_with(suffix))
 }
 
-pub(super) fn recovered_log(base_id: &str) -> String {
-    format!("{}/{LOG}", base_dir(base_id))
-}
-
-pub(super) fn log_dir(root: &str, group: u64) -> String {
-    format!("{root}/{group}")
+pub(super) fn log_dir(group: u64) -> String {
+    format!("{LOG}/{group}")
 }
 
 pub(super) fn segment(log_dir: &str, first: u64, last: u64, random: u128) -> String {

@@ -83,7 +83,7 @@ impl Repository {
                 .find(|group| group.start.as_ref().map(group_of) == Some(group_of(target)))
                 .ok_or_else(|| self.base_mismatch(name, target))?
                 .clone();
-            let (start, dir) = (start.unwrap_or_default(), names::log_dir(&name.log_root(), group_of(target)));
+            let (start, dir) = (start.unwrap_or_default(), names::log_dir(group_of(target)));
             let segments = self.segments(&dir, start.index, target.index).await?;
             let group = GroupPlan { target: *target, start, chunks, segments, log_name: self.name(&dir) };
             if !group.follows_base(target) {

@@ -191,7 +191,7 @@ impl Pruner<'_> {
 
     async fn delete_log(&mut self, starts: BTreeMap<u64, u64>) -> Result<(), Error> {
         for (group, start) in starts {
-            let dir = names::log_dir(names::LOG, group);
+            let dir = names::log_dir(group);
             let needed = names::segments_from(&dir, start.saturating_add(1));
             let unneeded = (self.repository.objects(&dir, None))
                 .try_take_while(move |object| ready(Ok(object.key < needed)))

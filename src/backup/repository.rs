@@ -108,17 +108,11 @@ impl Repository {
     /// # Errors
     /// As for [`Repository::put_chunk`].
     pub async fn put_log(&self, segment: LogSegment) -> Result<u64, Error> {
-        self.put_segment(names::LOG, segment).await
-    }
-
-    /// Like [`Repository::put_log`], for a point with `is_inconsistent`. These entries need not be committed, and only
-    /// the inconsistent points of `base_id` read them.
-    ///
-    /// # Errors
-    /// As for [`Repository::put_chunk`].
-    pub async fn put_recovered_log(&self, base_id: &str, segment: LogSegment) -> Result<u64, Error> {
-        check_base_id(base_id)?;
-        self.put_segment(&names::recovered_log(base_id), segment).await
+        let (first, count) = (segment.first_index, segment.entries.len() as u64);
+        let last = count.checked_sub(1).and_then(|more| first.checked_add(more));
+        let last = last.ok_or_else(|| Error::Invalid("a log segment has no entries".into()))?;
+        let key = names::segment(&names::log_dir(segment.group_id), first, last, self.entropy.next());
+        Ok(self.put(&key, move || segment.encode_to_vec().into()).await?.len() as u64)
     }
 
     /// Stores a point. Its manifest, and every group's entries from the base's `start` to the point, must be stored
@@ -139,14 +133,6 @@ impl Repository {
         let content = Point { time: Some(time::timestamp(nanos)), ..point.clone() }.encode_to_vec();
         self.put(&name.key(), move || content.into()).await?;
         Ok(name)
-    }
-
-    async fn put_segment(&self, root: &str, segment: LogSegment) -> Result<u64, Error> {
-        let (first, count) = (segment.first_index, segment.entries.len() as u64);
-        let last = count.checked_sub(1).and_then(|more| first.checked_add(more));
-        let last = last.ok_or_else(|| Error::Invalid("a log segment has no entries".into()))?;
-        let key = names::segment(&names::log_dir(root, segment.group_id), first, last, self.entropy.next());
-        Ok(self.put(&key, move || segment.encode_to_vec().into()).await?.len() as u64)
     }
 
     /// Frames and stores the result of `content`, and returns the object.

@@ -52,14 +52,18 @@ impl Disk {
         let identity = data.identity()?.with_context(|| {
             format!("{} has no identity file: pass the directory that was the node's --data-dir", dir.display())
         })?;
-        let log = match LogReader::open(vfs, &data.log()) {
-            // Going on without the log would lose writes because of a mistake, such as running as the wrong user.
-            Err(error @ LogError::Open(_)) if !matches!(vfs.exists(&data.log()), Ok(false)) => return Err(error.into()),
-            log => log,
-        };
+        let (store, log) = (open_store(&data.state()), LogReader::open(vfs, &data.log()));
+        // Going on would lose writes because of a mistake, such as running as the wrong user.
+        let exists = |path: PathBuf| !matches!(vfs.exists(&path), Ok(false));
+        let remedy = "fix that, or leave this directory out";
+        match (&store, &log) {
+            (Err(error @ state::Error::Io(_)), _) if exists(data.state()) => bail!("{error}; {remedy}"),
+            (_, Err(error @ LogError::Open(_))) if exists(data.log()) => bail!("{error}; {remedy}"),
+            _ => {}
+        }
         // The rows may still be the only copy, so a corrupt record of repairs does not rule them out.
         let diverged = data.repair().unwrap_or_default().diverged.iter().map(|found| found.group_id).collect();
-        Ok(Self { dir: dir.to_owned(), identity, store: open_store(&data.state()), log, diverged, _lock: lock })
+        Ok(Self { dir: dir.to_owned(), identity, store, log, diverged, _lock: lock })
     }
 
     /// Describes what is wrong with the directory as a whole.

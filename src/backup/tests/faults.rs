@@ -66,19 +66,6 @@ async fn late_objects_of_a_deposed_leader_change_nothing() {
 }
 
 #[tokio::test]
-async fn recovered_entries_stay_apart_from_the_log_of_the_cluster() {
-    let mut source = Source::new(None);
-    let (_, point) = source.backup().await;
-    let base = source.finish_base(source.start_base()).await;
-    source.work();
-    source.repository.put_recovered_log(&base.0, source.segment(5, 5)).await.unwrap();
-    let recovered = source.put_point(&Point { is_inconsistent: true, ..source.current_point(&base) }).await;
-    assert_eq!(source.names("c/log/").len(), 3);
-    source.assert_restores(&point).await;
-    source.assert_restores(&recovered).await;
-}
-
-#[tokio::test]
 async fn a_gap_affects_only_later_points_and_shows_in_the_summary() {
     let mut source = Source::new(None);
     let (base, first) = source.backup().await;

@@ -9,6 +9,7 @@ mod batch;
 mod bootstrap;
 mod isolated_leader;
 mod metadata;
+mod recovery;
 mod redelivery;
 mod restore;
 mod repair;
@@ -37,7 +38,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 23] = [
+pub const ALL: [(&str, Option<Bug>); 25] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -58,6 +59,8 @@ pub const ALL: [(&str, Option<Bug>); 23] = [
     ("repair-from-stale-replica", Some(Bug::RepairLowersVote)),
     ("repair-diverged-leader", Some(Bug::RepairKeepsDivergedRows)),
     ("repair-two-nodes", None),
+    ("recovery-from-one-disk", Some(Bug::UncommittedTailDropped)),
+    ("recovery-from-one-disk", Some(Bug::SendSequenceReused)),
     ("batch-runner-killed", None),
     ("task-dies", None),
     ("bootstrap", Some(Bug::SilenceMeansEmpty)),
@@ -109,6 +112,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-from-stale-replica" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, false).await,
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
             "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
+            "recovery-from-one-disk" => recovery::from_one_disk(&TestCluster::new(seed, 3).await?).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
             "bootstrap" => bootstrap::run(seed).await,

@@ -8,6 +8,7 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect, shard_of};
 use bristlecone_cluster_tests::mode::{is_full, skip};
 use bristlecone_cluster_tests::node::{Location, StartMode};
+use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::{Cluster, Node, until, within};
 use bristlecone_proto::admin::BackupStatusRequest;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
@@ -35,9 +36,14 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     let python = python.unwrap_or_else(|| skip("BRISTLECONE_PYTHON is not set: run the test with scripts/test"));
     let mut cluster = Cluster::unstarted("drill", 3);
     let (mut operator, key) = (Operator::new(&mut cluster), scratch(&mut cluster, "backup.key"));
-    operator.set("BACKUPS", format!("file://{}", scratch(&mut cluster, "backups").display()));
+    let store = ObjectStore::s3().await;
+    operator.set("BACKUPS", store.uri("backups"));
+    for (name, value) in store.env() {
+        operator.set(&name, value);
+    }
     assert_success(&operator.set("BRISTLECONE_BACKUP_KEY_FILE", &key).output(GENERATE_KEY));
     for number in cluster.numbers() {
+        store.configure(cluster.node(number));
         cluster.node(number).flags = vec!["--backup-key-file".into(), key.display().to_string()];
     }
     cluster.start_all();
