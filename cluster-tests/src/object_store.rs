@@ -15,7 +15,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use self::gateway::{Gateway, Mode};
@@ -24,6 +24,8 @@ use crate::Node;
 /// The bucket or container that every server has.
 pub const BUCKET: &str = "bucket";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout of one request to a server that is starting.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running object store.
 #[derive(Debug)]
@@ -188,7 +190,7 @@ async fn send(port: u16, request: &str, body: &str, accepted: &[u16]) -> anyhow:
     let headers = format!("host: 127.0.0.1:{port}\r\nconnection: close\r\ncontent-length: {}", body.len());
     stream.write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes()).await?;
     let mut response = String::new();
-    tokio::time::timeout(START_TIMEOUT, stream.read_to_string(&mut response)).await??;
+    tokio::time::timeout(ATTEMPT_TIMEOUT, BufReader::new(stream).read_line(&mut response)).await??;
     let status = response.split(' ').nth(1).context("no response")?.parse()?;
     ensure!(accepted.contains(&status), "{response}");
     Ok(())

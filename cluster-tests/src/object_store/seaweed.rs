@@ -12,9 +12,11 @@ use crate::until;
 pub async fn s3() -> ObjectStore {
     let mut store = ObjectStore::empty("s3");
     let (key, secret) = ("tester", format!("{:032x}", rand::random::<u128>()));
-    let identity = json!({ "name": key, "credentials": [{ "accessKey": key, "secretKey": secret }] });
+    // An administrator's first write would create a missing bucket.
+    let credentials = json!([{ "accessKey": key, "secretKey": secret }]);
+    let identity = json!({ "name": key, "credentials": credentials, "actions": ["Read", "Write", "List"] });
     let ca_file = store.dir.join("ca.crt");
-    let url = start(&mut store, identity, Some(&ca_file)).await;
+    let url = start(&mut store, Some(identity), Some(&ca_file)).await;
     store.root = format!("s3://{BUCKET}");
     store.set_variables(&[
         ("AWS_ENDPOINT_URL", &url),
@@ -27,22 +29,25 @@ pub async fn s3() -> ObjectStore {
 
 pub async fn gcs() -> ObjectStore {
     let mut store = ObjectStore::empty("gcs");
-    let url = start(&mut store, json!({ "name": "anonymous" }), None).await;
+    let url = start(&mut store, None, None).await;
     store.root = format!("gs://{BUCKET}");
     store.set_variables(&[("GOOGLE_BASE_URL", &url), ("GOOGLE_ALLOW_HTTP", "true"), ("GOOGLE_SKIP_SIGNATURE", "true")]);
     store
 }
 
-/// Starts the server with one user and one bucket, and returns the URL for clients.
-async fn start(store: &mut ObjectStore, mut identity: Value, ca_file: Option<&Path>) -> String {
+/// Starts the server with one bucket, and returns the URL for clients. Without a user, it accepts every request.
+async fn start(store: &mut ObjectStore, identity: Option<Value>, ca_file: Option<&Path>) -> String {
     let mut command = installed("weed");
-    // An administrator's first write would create a missing bucket.
-    identity["actions"] = json!(["Read", "Write", "List"]);
-    fs::write(store.dir.join("s3.json"), json!({ "identities": [identity] }).to_string()).expect("write a file");
+    // It would take these as its administrator's keys.
+    command.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
     let (s3, filer) = (free_port(), free_port());
     command.args(["server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]);
     command.args(["-master.peers=none", "-master.volumeSizeLimitMB=1024", "-volume.max=30", "-volume.minFreeSpace=0"]);
-    command.args(["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"]);
+    command.args(["-s3", "-s3.port.iceberg=0"]);
+    if let Some(identity) = identity {
+        fs::write(store.dir.join("s3.json"), json!({ "identities": [identity] }).to_string()).expect("write a file");
+        command.arg("-s3.config=s3.json");
+    }
     command.args(["-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]);
     command.args([format!("-s3.port={s3}"), format!("-filer.port={filer}")]);
     let others =

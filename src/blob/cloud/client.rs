@@ -5,9 +5,9 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 use object_store::list::PaginatedListStore;
-use object_store::{CredentialProvider, ObjectStore, RetryConfig};
+use object_store::{CredentialProvider, ObjectStore, RetryConfig, StaticCredentialProvider};
 use url::Url;
 
 use super::http::Connector;
@@ -25,8 +25,7 @@ type Authenticate = Box<dyn Fn() -> BoxFuture<'static, object_store::Result<()>>
 /// A bucket's client, with its connections and cached credentials.
 pub(super) struct Client {
     pub bucket: Box<dyn Bucket>,
-    /// `None` if requests are anonymous.
-    authenticate: Option<Authenticate>,
+    authenticate: Authenticate,
 }
 
 impl Client {
@@ -43,10 +42,7 @@ impl Client {
 
     /// Fetches or renews the credentials, if necessary.
     pub async fn obtain_credentials(&self) -> object_store::Result<()> {
-        match &self.authenticate {
-            Some(authenticate) => authenticate().await,
-            None => Ok(()),
-        }
+        (self.authenticate)().await
     }
 }
 
@@ -64,7 +60,7 @@ fn s3(settings: &Settings, connector: Connector) -> object_store::Result<Client>
     // Not all compatible servers implement bulk deletion.
     let builder = builder.with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
     let bucket = builder.with_retry(no_retries()).with_http_connector(connector).build()?;
-    Ok(Client { authenticate: Some(authenticate(bucket.credentials())), bucket: Box::new(bucket) })
+    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket) })
 }
 
 fn gcs(settings: &Settings, connector: Connector) -> object_store::Result<Client> {
@@ -72,9 +68,13 @@ fn gcs(settings: &Settings, connector: Connector) -> object_store::Result<Client
     for (name, value) in settings.options() {
         builder = builder.with_config(name.parse()?, value);
     }
+    // The library asks for a token before a write even when it is told to send none.
+    if settings.is_on("skip_signature") {
+        let anonymous = StaticCredentialProvider::new(GcpCredential { bearer: String::new() });
+        builder = builder.with_credentials(Arc::new(anonymous));
+    }
     let bucket = builder.with_retry(no_retries()).with_http_connector(connector).build()?;
-    let authenticate = (!settings.is_on("skip_signature")).then(|| authenticate(bucket.credentials()));
-    Ok(Client { authenticate, bucket: Box::new(bucket) })
+    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket) })
 }
 
 fn azure(settings: &Settings, connector: Connector) -> object_store::Result<Client> {
@@ -83,7 +83,7 @@ fn azure(settings: &Settings, connector: Connector) -> object_store::Result<Clie
         builder = builder.with_config(name.parse()?, value);
     }
     let bucket = builder.with_retry(no_retries()).with_http_connector(connector).build()?;
-    Ok(Client { authenticate: Some(authenticate(bucket.credentials())), bucket: Box::new(bucket) })
+    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket) })
 }
 
 /// Returns the endpoint with the bucket in its host name, if the operator asked for that style.
