@@ -54,3 +54,13 @@ BristleconeHeld:
   for: 30m
   severity: warning
   summary: A restored cluster runs no workflows until `bristlecone cluster resume`.
+BristleconeReplicasDisputed:
+  expr: max(replica_check_disputed_groups{}) > 0
+  for: 5m
+  severity: critical
+  summary: Replicas differ, and no majority agrees, so none of them can be repaired.
+BristleconeNodeRepaired:
+  expr: repairs_recent{} > 0 or repair_in_progress{} == 1
+  for: 5m
+  severity: warning
+  summary: The node had to repair itself. Check its disk and memory.
