@@ -20,6 +20,9 @@ use crate::server::settings::LogFormat;
 use crate::server::tls_flags::TlsFlags;
 use crate::stdio::{self, Urgency};
 
+/// The prefixes of the flags that protect the server.
+const SECURITY_PREFIXES: [&str; 4] = ["--tls", "--auth", "--admin", "--archival"];
+
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Persist data in this directory, which can later become node 1 of a cluster [default: in memory, lost on exit].
@@ -218,9 +221,7 @@ pub(super) fn drop_unknown(argv: Vec<OsString>) -> Vec<OsString> {
                 }
             }
             // Ignoring a misspelled flag of this kind would leave the server less protected than intended.
-            None if ["--tls", "--auth", "--admin", "--archival"].iter().any(|prefix| text.starts_with(prefix)) => {
-                kept.push(word)
-            }
+            None if SECURITY_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) => kept.push(word),
             None if matches!(text.as_str(), "--help" | "-h") => kept.push(word),
             None => {
                 let warning = format!("bristlecone: ignoring unknown start-dev argument {text}\n");

@@ -22,6 +22,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::errors::unavailable;
 use super::{Result, Router, new_id};
 use crate::blob::{self, BlobUri, Scheme, Store, Stores};
 
@@ -109,8 +110,10 @@ impl ArchiveLocations {
     /// Checks that a namespace may use `uri` and that every responding member can, and writes a directory's marker.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` if the URI is not allowed, and `FAILED_PRECONDITION` if a node cannot use it. An outage is not
-    /// `UNAVAILABLE`, because clients would retry that until they time out, and never show the reason.
+    /// - `INVALID_ARGUMENT`: the URI is not allowed.
+    /// - `FAILED_PRECONDITION`: a node cannot use it. That includes an outage of the store, because clients would retry
+    ///   `UNAVAILABLE` until they time out, and never show the reason.
+    /// - `UNAVAILABLE`: no majority of the members responds.
     pub async fn prepare(&self, uri: &BlobUri, namespace_id: &str, deadline: Instant) -> Result<()> {
         self.options.check_allowed(uri, self.default_uri())?;
         if self.data_dir.as_deref().is_some_and(|data_dir| is_in_directory(uri, data_dir)) {
@@ -181,10 +184,17 @@ impl ArchiveLocations {
         let outcomes = join_all(checks).await;
         // A leftover object does no harm.
         drop(store.delete(&key).await);
-        outcomes.into_iter().collect()
+        let responded: Vec<bool> = outcomes.into_iter().collect::<Result<_>>()?;
+        // A minority may be down. Those members report their problem when they first archive.
+        let (checked, members) = (1 + responded.iter().filter(|responded| **responded).count(), 1 + responded.len());
+        if 2 * checked <= members {
+            return Err(unavailable(&format!("only {checked} of {members} nodes could check the archival URI; retry")));
+        }
+        Ok(())
     }
 
-    async fn check_member(&self, member: &Member, uri: &BlobUri, key: &str) -> Result<()> {
+    /// Has a member read an object. Returns `false` if the member does not respond.
+    async fn check_member(&self, member: &Member, uri: &BlobUri, key: &str) -> Result<bool> {
         let check = request::Kind::CheckArchive(CheckArchive { uri: uri.to_string(), key: key.to_owned() });
         let (node, name) = (member.node_id, &member.name);
         match self.router.peers().ask(node, check, Instant::now() + MEMBER_TIMEOUT).await {
@@ -198,8 +208,7 @@ impl ArchiveLocations {
             Ok(Some(response::Kind::Failed(rejection))) if rejection.code == reply::code::FAILED_PRECONDITION => {
                 Err(unusable(format!("on node {node} ({name}): {}", rejection.message)))
             }
-            // A member that is down reports its problem when it first archives.
-            _ => Ok(()),
+            outcome => Ok(matches!(outcome, Ok(Some(response::Kind::Done(_))))),
         }
     }
 }

@@ -133,11 +133,14 @@ impl DueRuns {
         is_empty
     }
 
-    /// Returns the number of a namespace's due runs and its oldest floor, or `None` if it has no floors to take.
-    pub fn waiting(&self, namespace_id: &str) -> Option<(u64, UnixNanos)> {
-        let state = self.state.lock();
-        let queue = state.queues.get(namespace_id)?;
-        Some((queue.runs, queue.floors.oldest()?))
+    /// Returns the number of a namespace's due runs.
+    pub fn runs(&self, namespace_id: &str) -> u64 {
+        self.state.lock().queues.get(namespace_id).map_or(0, |queue| queue.runs)
+    }
+
+    /// Returns a namespace's oldest floor, or `None` if it has no floors to take.
+    pub fn oldest(&self, namespace_id: &str) -> Option<UnixNanos> {
+        self.state.lock().queues.get(namespace_id)?.floors.oldest()
     }
 
     /// Takes all floors of a namespace.

@@ -48,6 +48,8 @@ pub struct ErasurePlan {
     pub run_ids: BTreeSet<String>,
     /// The task rows that are deleted.
     pub tasks: Vec<TaskKey>,
+    /// The times of the due rows that are deleted.
+    pub dues: Vec<UnixNanos>,
     /// Sequences of the outbox rows that are deleted.
     pub sends: Vec<u64>,
     /// What remains of the entity; `None` if only a closed run is deleted.
@@ -99,7 +101,8 @@ pub fn plan(
     now: UnixNanos,
 ) -> Result<ErasurePlan, Error> {
     let (rows, run_ids) = (BatchBuilder::new(), BTreeSet::new());
-    let mut erasure = ErasurePlan { target, rows, run_ids, tasks: Vec::new(), sends: Vec::new(), left: None };
+    let mut erasure =
+        ErasurePlan { target, rows, run_ids, tasks: Vec::new(), dues: Vec::new(), sends: Vec::new(), left: None };
     let current = current_runs(store, slot, id)?;
     let is_entire_entity = match &erasure.target {
         Target::Current | Target::Everything => true,
@@ -155,8 +158,11 @@ impl ErasurePlan {
             }
         }
         visit(store, &keys::archive_due_from(slot, namespace_id, i64::MIN), |raw, key, _| {
-            if matches!(key, Some(Key::ArchiveDue { run, .. }) if self.run_ids.contains(&run.to_string())) {
+            if let Some(Key::ArchiveDue { due, run, .. }) = key
+                && self.run_ids.contains(&run.to_string())
+            {
                 self.rows.delete(raw);
+                self.dues.push(due);
             }
         })?;
         visit(store, &keys::tasks(slot), |raw, key, _| {

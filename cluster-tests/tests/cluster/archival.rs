@@ -12,8 +12,9 @@ use bristlecone_cluster_tests::archival::{
     self, SHORT_RETENTION, close_run, is_stored, temporal, terminate, wait_archived, wait_purged, wait_status,
 };
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
+use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_cluster_tests::{Cluster, ObjectStore, scrape, until};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{
     Command, ContinueAsNewWorkflowExecutionCommandAttributes, FailWorkflowExecutionCommandAttributes,
@@ -23,10 +24,12 @@ use bristlecone_proto::temporal::api::enums::v1::CommandType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
-use futures::{StreamExt, stream};
+use bristlecone_storage::state::keys::{Key, RunRow};
+use futures::future::join_all;
 use serde_json::Value;
 use tonic::Code;
 
+use super::isolation::rewrite_rows;
 use super::{assert_success, status_with_leaders, stderr, stdout};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -115,11 +118,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
 
     // None of these needs the store.
     run("operator namespace update -n default --history-archival-state enabled --description unchanged");
-    let request = DeleteWorkflowExecutionRequest {
-        namespace: NAMESPACE.into(),
-        workflow_execution: Some(execution("deleted", &deleted)),
-    };
-    drop(call!(api, delete_workflow_execution, request));
+    delete(&api, "deleted", &deleted).await;
     assert!(!is_stored(&api, "deleted", &deleted).await);
     wait_status(&cluster, 1, "one run less", |status| status["backlog"] == 1).await;
     run("operator namespace update -n default --history-archival-state disabled --visibility-archival-state disabled");
@@ -147,55 +146,92 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_run_is_lost_when_the_store_stops_and_the_leader_is_killed_between_uploads() {
+async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
+    let mut cluster = Cluster::unstarted("archival-corrupt", 1);
+    let store = Directory::new(archival::shared_directory(&mut cluster));
+    archival::configure(&mut cluster, &store.uri);
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    archival::enable(&api, "", SHORT_RETENTION).await;
+    store.stop();
+    let (bad_head, bad_end) = (close_run(&api, "bad head", &()).await, close_run(&api, "bad end", &()).await);
+    let good = close_run(&api, "good", &()).await;
+    assert!(cluster.node(1).stop().await.success());
+    let corrupted = rewrite_rows(&mut cluster, |key, _| match key {
+        Key::Run { run, row: RunRow::Head } if run.to_string() == bad_head => Some(vec![0xFF]),
+        Key::History { run, first_event: 3 } if run.to_string() == bad_end => Some(vec![0xFF]),
+        _ => None,
+    });
+    assert_eq!(corrupted, 2);
+    store.start();
+    cluster.start_all();
+
+    wait_purged(&api, "good", &good).await;
+    let status =
+        wait_status(&cluster, 1, "two blocked runs", |status| status["backlog"] == 2 && is_failing(status)).await;
+    assert!(status["errors"].to_string().contains("of workflow bad "), "{status}");
+    assert_eq!(count_histories(&store.path), 1);
+    delete(&api, "bad head", &bad_head).await;
+    delete(&api, "bad end", &bad_end).await;
+    wait_status(&cluster, 1, "no failure", |status| status["backlog"] == 0 && !is_failing(status)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_run_is_lost_when_the_store_stops_and_a_leader_is_killed_in_mid_upload() {
+    fail_over(&ObjectStore::s3().await).await;
+    if is_full() {
+        fail_over(&ObjectStore::azure().await).await;
+        fail_over(&ObjectStore::gcs().await).await;
+    }
+}
+
+/// Archives histories to `store`, and visibility records to a shared directory.
+async fn fail_over(store: &ObjectStore) {
     let mut cluster = Cluster::unstarted("archival-failover", 3);
-    let root = archival::shared_directory(&mut cluster);
+    let (histories, records) = (store.uri("histories"), Directory::new(archival::shared_directory(&mut cluster)));
     archival::configure(&mut cluster, "");
     for number in cluster.numbers() {
-        cluster.node(number).flags.extend(["--archival-allow".into(), root.clone()]);
+        store.configure(cluster.node(number));
+        cluster.node(number).flags.extend(["--archival-allow".into(), format!("{histories},{}", records.uri)]);
     }
     cluster.start_all();
     cluster.wait_healthy().await;
     let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
-    let [histories, records] = ["histories", "records"].map(|name| Directory::new(format!("{root}/{name}")));
 
     // Each node has its own default directory.
     let update = "operator namespace update -n default --retention 1s --history-archival-state enabled";
     let refused = temporal(&address, update);
     assert!(stderr(&refused).contains("needs shared storage"), "{refused:?}");
-    let uris = format!("--history-uri {} --visibility-uri {}", histories.uri, records.uri);
+    let uris = format!("--history-uri {histories} --visibility-uri {}", records.uri);
     until("archival to be enabled", RECOVERY_TIMEOUT, || async {
         let output = temporal(&address, &format!("{update} --visibility-archival-state enabled {uris}"));
         if output.status.success() { Ok(()) } else { Err(output) }
     })
     .await;
 
-    histories.stop();
-    records.stop();
-    let close = |number: usize| {
-        let (api, id) = (api.clone(), format!("w{number}"));
-        async move {
-            let run_id = close_run(&api, &id, &"x".repeat(number * 1_000)).await;
-            let events = api.history(&id, &run_id).await.expect("the history");
-            (id, run_id, events)
-        }
+    store.stop();
+    // All runs are in one shard, so its leader is the only node that uploads. Their inputs do not compress well.
+    let (status, namespace_id) = (status_with_leaders(&cluster).await, api.namespace_id().await.expect("its id"));
+    let shard = shard_of(&status, &namespace_id, "w0");
+    let ids = (0..).map(|number| format!("w{number}")).filter(|id| shard_of(&status, &namespace_id, id) == shard);
+    let close = async |id: String| {
+        let input: Vec<u64> = (0..1_000).map(|_| rand::random()).collect();
+        let run_id = close_run(&api, &id, &input).await;
+        let events = api.history(&id, &run_id).await.expect("the history");
+        (id, run_id, events)
     };
-    let runs: Vec<_> = stream::iter(0..60).map(close).buffered(16).collect().await;
+    let runs: Vec<_> = join_all(ids.take(40).map(close)).await;
     wait_status(&cluster, 2, "the backlog", |status| status["backlog"] == runs.len() && is_failing(status)).await;
 
-    // Histories are uploaded, but their records cannot be.
-    histories.start();
-    until("the first histories", RECOVERY_TIMEOUT, || async {
-        if count_histories(&histories.path) > 0 { Ok(()) } else { Err("none") }
-    })
-    .await;
-    let namespace_id = api.namespace_id().await.expect("the namespace");
-    let victim = cluster.leader(shard_of(&status_with_leaders(&cluster).await, &namespace_id, "w0")).await;
+    store.pause_after(100_000);
+    until("an upload", RECOVERY_TIMEOUT, || async { store.is_paused().then_some(()).ok_or("none") }).await;
+    let victim = cluster.leader(shard).await;
     cluster.node(victim).kill();
     let survivor = victim % 3 + 1;
-    wait_status(&cluster, survivor, "the same backlog", |status| status["backlog"] == runs.len()).await;
+    wait_status(&cluster, survivor, "the remaining backlog", |status| status["backlog"] != 0).await;
 
-    records.start();
+    store.start();
     wait_archived(&cluster, survivor).await;
     for (id, run_id, events) in &runs {
         wait_purged(&api, id, run_id).await;
@@ -244,6 +280,15 @@ async fn wait_for_warning(cluster: &Cluster, text: &str) {
         if output.status.success() && stdout(&output).contains(text) { Ok(()) } else { Err(output) }
     })
     .await;
+}
+
+async fn delete(api: &Api, workflow_id: &str, run_id: &str) {
+    let workflow_execution = Some(execution(workflow_id, run_id));
+    let request = DeleteWorkflowExecutionRequest { namespace: NAMESPACE.into(), workflow_execution };
+    // A retry finds the run deleted.
+    if let Err(status) = call!(api, delete_workflow_execution, request) {
+        assert_eq!(status.code(), Code::NotFound, "{status}");
+    }
 }
 
 async fn archived_run_ids(api: &Api) -> BTreeSet<String> {

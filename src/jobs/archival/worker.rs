@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use bristlecone_storage::runtime::UnixNanos;
 use metrics::counter;
 use tokio::time::{Instant, sleep};
 
@@ -52,21 +53,30 @@ impl<'a> Worker<'a> {
                 let Unfinished { floors, error } = std::mem::take(&mut self.blocked);
                 self.due_runs.put_back(&self.namespace_id, floors, &Floors::default(), &error);
             }
-            match self.due_runs.waiting(&self.namespace_id) {
+            match self.due_runs.oldest(&self.namespace_id) {
                 None if self.blocked_until.is_none() && self.due_runs.release(&self.namespace_id) => return,
                 // A restored cluster may yet be discarded, so it does not write to the archive until it is resumed.
-                Some((runs, oldest)) if !self.archiver.ctx.metadata.view().is_held() => {
-                    sleep(self.backoff.unwrap_or_else(|| self.delay(runs, oldest))).await;
+                Some(oldest) if !self.archiver.ctx.metadata.view().is_held() => {
+                    sleep(self.backoff.unwrap_or_else(|| self.delay(oldest))).await;
                     self.round().await;
                 }
-                _ => sleep(IDLE_PAUSE).await,
+                _ => self.idle().await,
             }
         }
     }
 
+    /// Pauses. If a run is deleted meanwhile, it may be the one that was set aside, so those are tried again.
+    async fn idle(&mut self) {
+        let runs = self.due_runs.runs(&self.namespace_id);
+        sleep(IDLE_PAUSE).await;
+        if self.due_runs.runs(&self.namespace_id) < runs {
+            self.blocked_until = self.blocked_until.map(|_| Instant::now());
+        }
+    }
+
     /// Returns how long to wait for more runs.
-    fn delay(&self, runs: u64, oldest: i64) -> Duration {
-        if runs >= RUNS_MAX as u64 && self.blocked_until.is_none() {
+    fn delay(&self, oldest: UnixNanos) -> Duration {
+        if self.due_runs.runs(&self.namespace_id) >= RUNS_MAX as u64 && self.blocked_until.is_none() {
             return Duration::ZERO;
         }
         let delay_ms = self.archiver.ctx.dynamic.global().closed_runs.archive_delay_ms;

@@ -7,6 +7,7 @@ use bristlecone_storage::state::{BatchBuilder, Error};
 
 use super::Actor;
 use crate::shard::background::Event;
+use crate::shard::due_runs::DueChange;
 use crate::shard::erase::{ErasurePlan, Target};
 use crate::shard::limits::Unwritable;
 use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, reject};
@@ -58,7 +59,7 @@ impl Actor {
     }
 
     fn apply_erasure(&mut self, key: &EntityKey, erasure: ErasurePlan, message: ShardMessage) {
-        let ErasurePlan { target, rows, run_ids, tasks, sends, left } = erasure;
+        let ErasurePlan { target, rows, run_ids, tasks, dues, sends, left } = erasure;
         let answer = match target {
             Target::Run(run_id) if run_ids.is_empty() => {
                 reply::rejected(reply::workflow_not_found(key.workflow_id(), &run_id))
@@ -80,6 +81,10 @@ impl Actor {
                 );
                 for task in &tasks {
                     self.backlog.on_row(namespace_id, task, None);
+                }
+                for due in dues {
+                    let namespace_id = namespace_id.to_owned();
+                    self.pending.due_changed(DueChange { namespace_id, slot: key.slot(), due, is_due: false });
                 }
                 for sequence in sends {
                     self.outbox.removed(key, sequence);

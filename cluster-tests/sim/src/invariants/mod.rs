@@ -8,6 +8,7 @@ pub(crate) mod b11_copies;
 pub(crate) mod b12_shutdown;
 pub(crate) mod b13_levels;
 pub(crate) mod b14_bootstrap;
+pub(crate) mod b16_archival;
 pub(crate) mod b17_restore;
 pub(crate) mod b19_repair;
 pub(crate) mod b1_durable;

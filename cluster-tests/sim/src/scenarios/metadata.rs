@@ -156,7 +156,7 @@ async fn delete(cluster: &TestCluster, node: &Arc<SimNode>) -> Result<(), Status
 }
 
 /// Sets the retention directly, because the API's minimum is much longer than a scenario.
-async fn set_retention(node: &SimNode, millis: u64) -> anyhow::Result<()> {
+pub(super) async fn set_retention(node: &SimNode, millis: u64) -> anyhow::Result<()> {
     let put = meta_call::Kind::PutNamespace(record::Namespace { retention: script::millis(millis), ..record(node)? });
     let changed = internals(node)?.meta.call(put, Instant::now() + super::WAIT_TIMEOUT).await;
     changed.map(drop).map_err(|rejection| anyhow!(rejection.message))

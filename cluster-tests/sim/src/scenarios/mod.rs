@@ -5,14 +5,15 @@
 //! run, it is deterministic for a given build. Run one with `sim scenario --name NAME`.
 
 mod api_keys;
+mod archival;
 mod batch;
 mod bootstrap;
 mod isolated_leader;
 mod metadata;
 mod recovery;
 mod redelivery;
-mod restore;
 mod repair;
+mod restore;
 mod upgrade;
 
 use std::sync::Arc;
@@ -38,12 +39,15 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 25] = [
+pub const ALL: [(&str, Option<Bug>); 28] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
+    ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
+    ("sharded-archival-under-faults", Some(Bug::FailedUploadIgnored)),
+    ("archival-rate", None),
     ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
     ("deletion-before-stale-leader", Some(Bug::FenceForgotten)),
     ("key-created-behind-partition", Some(Bug::StaleKeyDenied)),
@@ -87,6 +91,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
+            "archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 1).await?).await,
+            "sharded-archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 3).await?).await,
+            "archival-rate" => archival::rate(&TestCluster::new(seed, 1).await?).await,
             "deletion-with-stale-leader" => {
                 metadata::deletion_with_stale_leader(&TestCluster::new(seed, 1).await?).await
             }
