@@ -133,8 +133,8 @@ impl ArchiveLocations {
         prepared.unwrap_or_else(|_| Err(unusable(format!("{uri} did not respond in time"))))
     }
 
-    /// Returns the store of a namespace's archive. Readers need the check of the marker too, because a directory that is
-    /// not mounted looks like an empty archive.
+    /// Returns the store of a namespace's archive. Readers need the check of the marker too, because a directory that
+    /// is not mounted looks like an empty archive.
     ///
     /// # Errors
     /// The URI is invalid, or it is a directory without the namespace's marker.
@@ -226,8 +226,8 @@ impl ArchivalOptions {
         let prefixes = default_uri.into_iter().chain(&self.allowed);
         match prefixes.filter(|prefix| uri.is_within(prefix)).map(ids_in).max() {
             None => Err(reply::invalid_argument(format!(
-                "archival URI {uri} is not allowed; omit it to use the cluster's default, or ask the operator to add it \
-                 to --archival-allow"
+                "archival URI {uri} is not allowed; omit it to use the cluster's default, or ask the operator to add \
+                 it to --archival-allow"
             ))),
             Some(ids) if ids_in(uri) > ids => Err(reply::invalid_argument(format!(
                 "archival URI {uri} may be inside another namespace's archive; use a path without a UUID"

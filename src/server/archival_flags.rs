@@ -45,7 +45,7 @@ impl ArchivalFlags {
         };
         ensure!(
             !data_dir.is_some_and(|data_dir| options.is_default_in(data_dir)),
-            "--archival-uri is inside the data directory, which is erased when a node is replaced; use another directory"
+            "--archival-uri is inside the data directory, which is erased when a node is replaced; use another"
         );
         Ok(options)
     }

@@ -39,8 +39,8 @@ const PAUSE_INTERVALS_MAX: u32 = 60;
 const CONTINUE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of runs that one sweep returns.
 const RUNS_MAX: usize = 1_000;
-/// A sweep leaves a namespace's slot after this many runs that wait for archival. Runs are archived oldest first, so the
-/// later ones most likely wait too.
+/// A sweep leaves a namespace's slot after this many runs that wait for archival. Runs are archived oldest first, so
+/// the later ones most likely wait too.
 const DUE_RUNS_MAX: usize = 16;
 
 /// A run whose retention period has ended.
