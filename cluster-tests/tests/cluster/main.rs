@@ -7,6 +7,7 @@ mod archival;
 mod archive_reading;
 mod authentication;
 mod authorization;
+mod backup;
 mod batch;
 mod bench;
 mod bootstrap;

@@ -1,16 +1,20 @@
 //! Has the chunks of a new base stored, and then stores its manifest.
 
+use std::time::Duration;
+
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::backup::{Base, BaseProgress, CopyChunk, GroupBase, State, call};
 use futures::StreamExt;
 use futures::stream;
+use tokio::time::{Instant, sleep};
 
 use super::ledger::Ledger;
-use super::{Attempt, Session, Step, UPLOAD_TIMEOUT};
+use super::{Attempt, RETRY_PAUSE, Session, Step, UPLOAD_TIMEOUT};
 use crate::metadata::backup::saved_chunks;
 
 /// The groups that are copied at once. Each node also limits its own uploads.
 const CONCURRENT_GROUPS: usize = 16;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Session<'_> {
     pub(super) async fn upload_bases(&self) {
@@ -26,6 +30,10 @@ impl Session<'_> {
     }
 
     async fn upload_base(&self, upload: &BaseProgress) {
+        // A node may have joined since the destination was checked, and would leave its chunks where no one finds them.
+        while !self.note(Step::Base, self.check_destination().await) {
+            sleep(RETRY_PAUSE).await;
+        }
         let groups: Vec<u64> = upload.groups.keys().copied().collect();
         stream::iter(groups).for_each_concurrent(CONCURRENT_GROUPS, |group| self.copy_group(&upload.id, group)).await;
         // The manifest is built from the saved chunks, which include those of earlier coordinators.
@@ -34,6 +42,11 @@ impl Session<'_> {
             let outcome = self.store_manifest(upload).await;
             self.note_upload(Step::Base, outcome).await;
         }
+    }
+
+    async fn check_destination(&self) -> Attempt {
+        let probed = self.agent.probe_members(&self.target.uri, Instant::now() + PROBE_TIMEOUT).await;
+        probed.map(drop).map_err(|rejection| rejection.message)
     }
 
     /// Copies a group's remaining chunks. It retries on its own, so that one group's failure does not delay the others.
@@ -62,7 +75,8 @@ impl Session<'_> {
         let groups = (upload.groups.iter())
             .map(|(id, group)| GroupBase { start: group.start, chunks: chunks.remove(id).unwrap_or_default() })
             .collect();
-        let base = Base { id: upload.id.clone(), started: upload.started, finished: Some(timestamp(self.now())), groups };
+        let base =
+            Base { id: upload.id.clone(), started: upload.started, finished: Some(timestamp(self.now())), groups };
         let repository = self.repository()?;
         let manifest_id = repository.put_base(&base).await.map_err(|error| error.to_string())?;
         self.update(|ledger| ledger.finish_upload(&upload.id, manifest_id, &self.state(), self.now()));

@@ -24,7 +24,8 @@ impl Session<'_> {
         let mut checked = Instant::now();
         loop {
             self.until(|ledger| ledger.oldest_cut().is_some() || ledger.unshipped().next().is_some()).await;
-            let shipped = if planted::has(Bug::PointBeforeLog) { self.store_points(&mut checked).await } else { Ok(()) };
+            let shipped =
+                if planted::has(Bug::PointBeforeLog) { self.store_points(&mut checked).await } else { Ok(()) };
             let shipped = shipped.and(self.ship_groups().await);
             // A group that failed may have got far enough for some of the cuts.
             let stored = self.store_points(&mut checked).await;
@@ -112,13 +113,7 @@ impl Session<'_> {
             Ok(point) if point.base_id < base.id => Err(Error::Missing(format!("the points of base {}", base.id))),
             other => other.map(drop),
         };
-        match opened {
-            Ok(()) => Ok(None),
-            Err(error) if error.is_fault_in_backup() || matches!(error, Error::NoMatch(_)) => {
-                Ok(Some(format!("the stored backup cannot be continued: {error}")))
-            }
-            Err(error) => Err(error.to_string()),
-        }
+        fault_of(opened)
     }
 
     async fn store_point(&self, cut: &Cut, base: BaseProgress) -> Attempt {
@@ -135,8 +130,26 @@ impl Session<'_> {
             ends_run: cut.run.is_some(),
         };
         let stored = repository.put_point(&point).await.map_err(|error| error.to_string())?;
+        // A run reports success only if all of its objects are really there.
+        if point.ends_run
+            && let Some(fault) = fault_of(repository.open_point(&stored).await.map(drop))?
+        {
+            self.update(|ledger| ledger.break_chain(&self.state(), &fault));
+            return Err(fault);
+        }
         metrics::counter!("backup_points").increment(1);
         self.update(|ledger| ledger.add_point(cut, stored.id, point.base_id));
         Ok(())
+    }
+}
+
+/// Separates a fault in the stored backup, which only a new base remedies, from an error that is worth a retry.
+fn fault_of(opened: Result<(), Error>) -> Attempt<Option<String>> {
+    match opened {
+        Ok(()) => Ok(None),
+        Err(error) if error.is_fault_in_backup() || matches!(error, Error::NoMatch(_)) => {
+            Ok(Some(format!("the stored backup cannot be continued: {error}")))
+        }
+        Err(error) => Err(error.to_string()),
     }
 }

@@ -72,7 +72,14 @@ impl BackupAgent {
     }
 
     /// Returns the reports of the members that passed, and a note for each that does not respond.
-    async fn probe_members(&self, uri: &str, deadline: Instant) -> Result<(BTreeMap<u64, NodeReport>, Vec<String>)> {
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if a member cannot use the destination, or `UNAVAILABLE` if the check times out.
+    pub async fn probe_members(
+        &self,
+        uri: &str,
+        deadline: Instant,
+    ) -> Result<(BTreeMap<u64, NodeReport>, Vec<String>)> {
         let store = self.open_store(uri)?;
         let marker = format!("probe-{:032x}", self.ctx.entropy.next());
         // The probe goes first, because some servers report a write to a missing bucket as a lack of permission.
