@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::cluster::RECOVERY_TIMEOUT;
 use crate::node::server_binary;
+use crate::object_store::ObjectStore;
 use crate::{Cluster, until};
 
 /// Node flags for frequent restore points. The long hold timeout lets them succeed on a busy machine.
@@ -30,6 +31,12 @@ impl Backups {
     pub fn in_directory(dir: &Path) -> Self {
         fs::create_dir_all(dir).expect("create the backup directory");
         Self { uri: format!("file://{}", dir.display()), key_file: None, environment: Vec::new() }
+    }
+
+    /// Returns a destination below the prefix `backups` of an object store.
+    pub fn in_store(store: &ObjectStore) -> Self {
+        let environment = store.env().into_iter().map(|(name, value)| (name, value.into())).collect();
+        Self { uri: store.uri("backups"), key_file: None, environment }
     }
 
     /// Generates a key in `key_file`, with which [`Backups::prepare`] makes the nodes encrypt.

@@ -1,8 +1,7 @@
 //! Online backups: manual, incremental, encrypted and continuous, through outages and failovers.
 
 use std::fs;
-use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
 use anyhow::ensure;
@@ -11,6 +10,7 @@ use bristlecone_cluster_tests::backup::{self, Backups, wait_current, wait_status
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
 use serde_json::Value;
@@ -22,8 +22,8 @@ const QUEUE: &str = "backup";
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_backups_are_incremental_and_encrypted() {
     let mut cluster = Cluster::unstarted("backup-run", 3);
-    let dir = cluster.node(1).dir.with_file_name("backups");
-    let backups = Backups::in_directory(&dir).encrypted(dir.with_file_name("key"));
+    let store = ObjectStore::directory();
+    let backups = Backups::in_store(&store).encrypted(cluster.node(1).dir.with_file_name("key"));
     backups.prepare(&mut cluster);
     for number in cluster.numbers() {
         let node = cluster.node(number);
@@ -46,13 +46,13 @@ async fn manual_backups_are_incremental_and_encrypted() {
     assert!(backups.verify_all() >= 3);
 
     assert!(!Backups { key_file: None, ..backups.clone() }.offline(&["verify"]).status.success());
-    let stored: Vec<u8> = files(&dir).iter().flat_map(|file| fs::read(file).expect("readable")).collect();
+    let stored: Vec<u8> = store.files("backups").iter().flat_map(|file| fs::read(file).expect("readable")).collect();
     let stored = String::from_utf8_lossy(&stored);
     assert!(payloads.iter().all(|payload| !stored.contains(&payload[..16])));
 
     // A backup must not build on objects that someone has deleted.
     let is_chunk = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "chunk");
-    files(&dir).into_iter().filter(is_chunk).for_each(|chunk| fs::remove_file(chunk).expect("removed"));
+    store.files("backups").into_iter().filter(is_chunk).for_each(|chunk| fs::remove_file(chunk).expect("removed"));
     assert_eq!(backups.run(&cluster, &[]).await["full"], true);
     assert!(backups.offline(&["verify"]).status.success());
 
@@ -68,10 +68,11 @@ async fn manual_backups_are_incremental_and_encrypted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn continuous_backup_survives_failovers_and_an_outage() {
     let mut cluster = Cluster::unstarted("backup-continuous", 3);
-    let store = Switch::new(&mut cluster);
-    store.backups.prepare(&mut cluster);
+    let store = ObjectStore::s3().await;
+    let backups = Backups::in_store(&store);
+    backups.prepare(&mut cluster);
     // The base cannot finish until the test lifts this limit.
-    let config = store.link.with_file_name("dynamic.yaml");
+    let config = cluster.node(1).dir.with_file_name("dynamic.yaml");
     let set_rate = |rate: u64| fs::write(&config, format!("backup.baseBytesPerSecond:\n  - value: {rate}\n"));
     for number in cluster.numbers() {
         cluster.node(number).flags.push(format!("--dynamic-config={}", config.display()));
@@ -80,7 +81,7 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     cluster.start_all();
     cluster.wait_healthy().await;
     fill(&cluster, "filler", 150).await;
-    store.backups.schedule(&cluster, &["--continuous"]).await;
+    backups.schedule(&cluster, &["--continuous"]).await;
     let mut waiting = backup::command_line(&cluster, &["run"]);
     let waiting = waiting.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run the CLI");
 
@@ -104,90 +105,72 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     cluster.wait_healthy().await;
     let _worker = Worker::start(&cluster.address(1), QUEUE).await;
     let load = Load::start(QUEUE, &cluster.addresses(), &[QUEUE; 2]);
-    store.set_available(false);
+    store.stop();
     wait_warning(&cluster, "backup failing").await;
     load.wait_for(2).await;
-    // The other replicas have kept the entries that the leader could not store.
+    // Uploads now hang. The other replicas have kept the entries that the leader could not store.
+    store.start();
+    store.pause();
+    load.wait_for(2).await;
     cluster.node(2).kill();
-    store.set_available(true);
+    store.start();
     load.wait_for(2).await;
     wait_current(&cluster).await;
     let status = wait_status(&cluster, "no warnings", |status| status["warnings"] == Value::Array(Vec::new())).await;
     assert_eq!((&status["last_gap"], &status["last_run"]["base"]), (&Value::Null, &base));
     load.finish(&[cluster.address(1), cluster.address(3)]).await;
     cluster.kill_all();
-    assert!(store.backups.verify_all() >= 2);
+    assert!(backups.verify_all() >= 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_schedule_idles_cheaply_recovers_from_a_gap_and_prunes() {
     let mut cluster = Cluster::unstarted("backup-gap", 1);
-    let (store, port) = (Switch::new(&mut cluster), free_port());
-    store.backups.prepare(&mut cluster);
+    let (store, port) = (ObjectStore::directory(), free_port());
+    let backups = Backups::in_store(&store);
+    backups.prepare(&mut cluster);
     cluster.node(1).flags.extend([format!("--metrics-port={port}"), "--set=backup.maxUnshippedBytes=200000".into()]);
     cluster.start_all();
     cluster.wait_healthy().await;
-    let settings = store.backups.schedule(&cluster, &["--continuous", "--every", "6h"]).await;
+    let settings = backups.schedule(&cluster, &["--continuous", "--every", "6h"]).await;
     let repeated = backup::command(&cluster, &["schedule", "--continuous", "--every", "6h"]);
     assert!(stderr(&repeated).contains("not encrypted"), "{repeated:?}");
     assert_eq!([json(&repeated, 0), json(&backup::command(&cluster, &["schedule"]), 0)], [settings.clone(), settings]);
-    let elsewhere = format!("{}-elsewhere", store.backups.uri);
+    let elsewhere = format!("{}-elsewhere", backups.uri);
     wait_error(&cluster, &["run", "--to", &elsewhere], "one destination").await;
 
     until("an idle period without writes", RECOVERY_TIMEOUT, || async {
-        let before = (applied_indexes(&cluster).await, files(&store.dir).len());
+        let before = (applied_indexes(&cluster).await, store.files("backups").len());
         for _ in 0..3 {
             wait_current(&cluster).await;
         }
-        let after = (applied_indexes(&cluster).await, files(&store.dir).len());
+        let after = (applied_indexes(&cluster).await, store.files("backups").len());
         if before == after { Ok(()) } else { Err((before, after)) }
     })
     .await;
     let first = backup::status(&cluster).expect("the status");
 
-    store.set_available(false);
+    store.stop();
     fill(&cluster, "during", 20).await;
     wait_warning(&cluster, "backup gap").await;
-    store.set_available(true);
+    store.start();
     let status = wait_status(&cluster, "the end of the gap", |status| status["last_gap"]["until"].is_string()).await;
     assert!(status["last_gap"]["reason"].to_string().contains("backup.maxUnshippedBytes"), "{status:#}");
-    assert!(store.backups.verify_all() >= 2);
+    assert!(backups.verify_all() >= 2);
     for name in ["backup_gaps", "backup_points", "backup_pause_seconds_count"] {
         assert!(scrape::metric(port, name).await.is_some_and(|count| count >= 1.0), "{name}");
     }
     assert!(scrape::metric(port, "backup_point_age_seconds").await.is_some());
 
-    store.backups.schedule(&cluster, &["--continuous", "--keep", "1s"]).await;
+    backups.schedule(&cluster, &["--continuous", "--keep", "1s"]).await;
     let old_base = first["last_run"]["base"].as_str().expect("a base");
     until("the first base to be pruned", RECOVERY_TIMEOUT, || async {
-        files(&store.dir).into_iter().find(|file| file.to_string_lossy().contains(old_base)).map_or(Ok(()), Err)
+        store.files("backups").into_iter().find(|file| file.to_string_lossy().contains(old_base)).map_or(Ok(()), Err)
     })
     .await;
     assert_eq!(json(&backup::command(&cluster, &["schedule", "--off"]), 0)["destination"], Value::Null);
     cluster.kill_all();
-    assert!(store.backups.verify_all() >= 1);
-}
-
-/// A backup directory that can be made unavailable atomically, because it is reached through a symbolic link.
-struct Switch {
-    backups: Backups,
-    dir: PathBuf,
-    link: PathBuf,
-}
-
-impl Switch {
-    fn new(cluster: &mut Cluster) -> Self {
-        let (dir, link) = (cluster.node(1).dir.with_file_name("store"), cluster.node(1).dir.with_file_name("backups"));
-        fs::create_dir_all(&dir).expect("created");
-        symlink(&dir, &link).expect("linked");
-        Self { backups: Backups::in_directory(&link), dir, link }
-    }
-
-    fn set_available(&self, is_available: bool) {
-        let next = self.link.with_extension("next");
-        symlink(if is_available { &self.dir } else { &self.link }, &next).expect("linked");
-        fs::rename(next, &self.link).expect("renamed");
-    }
+    assert!(backups.verify_all() >= 1);
 }
 
 /// Starts workflows that each have 16 KiB of random input, and returns the inputs.
@@ -225,12 +208,6 @@ async fn wait_warning(cluster: &Cluster, warning: &str) {
 async fn applied_indexes(cluster: &Cluster) -> Vec<u64> {
     let status = status_with_leaders(cluster).await;
     status.nodes.values().flat_map(|node| &node.groups).map(|group| group.applied_index).collect()
-}
-
-/// Returns all files below `dir`. Entries that disappear meanwhile are skipped.
-fn files(dir: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
 fn number(value: &Value) -> u64 {
