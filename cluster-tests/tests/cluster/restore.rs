@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
-use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_cluster_tests::{Cluster, Node, backup, until};
 use bristlecone_storage::state::{Direction, Limit, Read, RocksOptions, RocksStore, keys};
 
-use super::{assert_error, assert_success, json};
+use super::{assert_error, assert_success, json, stdout};
 
 /// Enough for every shard to have some.
 const WORKFLOWS: i64 = 40;
@@ -75,6 +76,11 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     source.wait_healthy().await;
     let uri = backup_uri(&mut source);
     start_workflows(&Api::new(&source.addresses())).await;
+    until("an API key", RECOVERY_TIMEOUT, || async {
+        let output = source.command(1, "auth", &["key", "create", "kept", "--role", "read", "--cluster"]);
+        if output.status.success() { Ok(()) } else { Err(output) }
+    })
+    .await;
     back_up(&source, &uri).await;
 
     let mut cluster = Cluster::unstarted("restore-target", 1);
@@ -104,7 +110,9 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     assert_start_fails(cluster.node(1), "did not finish").await;
     chunks.iter().zip(originals).try_for_each(|(chunk, bytes)| fs::write(chunk, bytes)).expect("writable");
     let report = assert_success(&cluster.restore(1, &with(&["--if-empty"])));
-    assert!(report.contains("shards: 3 of 3") && report.contains("bristlecone cluster resume"), "{report}");
+    for part in ["shards: 3 of 3", "revoked after the point", "bristlecone cluster resume"] {
+        assert!(report.contains(part), "{report}");
+    }
 
     assert_error(&cluster.restore(1, &from), "is not empty: it holds a restore of point");
     assert_error(&cluster.restore(1, &with(&["--if-empty", "--clone"])), "is not empty");
@@ -121,9 +129,20 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     node.flags = vec!["--feature-level-max=0".into()];
     assert_start_fails(node, "the restored data is at feature level 1").await;
     node.flags.clear();
+    // This interrupts the first start after it has created the Raft groups.
+    fs::create_dir(data_dir.join("identity.new")).expect("writable");
+    assert_start_fails(node, "identity.new").await;
+    fs::remove_dir(data_dir.join("identity.new")).expect("still there");
     cluster.start_all();
     cluster.wait_healthy().await;
     assert_eq!(Api::new(&cluster.addresses()).count("").await.expect("counted"), WORKFLOWS);
+    until("the API key, and no backup settings", RECOVERY_TIMEOUT, || async {
+        ensure!(stdout(&cluster.command(1, "auth", &["key", "list"])).contains("kept"));
+        let status = backup::status(&cluster)?;
+        ensure!(!status.to_string().contains(&uri), "{status}");
+        Ok(())
+    })
+    .await;
 
     // An init container runs at every start, also when the backups are gone.
     fs::remove_dir_all(dir.join("backups")).expect("writable");
@@ -138,11 +157,7 @@ fn backup_uri(cluster: &mut Cluster) -> String {
 }
 
 async fn back_up(cluster: &Cluster, uri: &str) {
-    until("a backup", RECOVERY_TIMEOUT, || async {
-        let output = cluster.command(1, "backup", &["run", "--to", uri]);
-        if output.status.success() { Ok(()) } else { Err(output) }
-    })
-    .await;
+    Backups { uri: uri.to_string(), key_file: None, environment: Vec::new() }.run(cluster, &[]).await;
 }
 
 async fn start_workflows(api: &Api) {

@@ -122,7 +122,8 @@ impl Args {
         if let Some(gap) = self.gap(&point).filter(|gap| *gap > POINT_INTERVAL) {
             ensure!(
                 repository.find_point(&PointSelector::Latest).await? != point,
-                "the backups end at {}, which is {} before --to. To restore that point, pass --point {} instead",
+                "the backups end at {}, which is {} before --to: the cluster was idle, or its later writes were not \
+                 backed up. To restore that point, pass --point {} instead",
                 format_time(point.time),
                 format_gap(gap),
                 point.id
@@ -183,8 +184,10 @@ impl Args {
     fn warnings(&self, plan: &RestorePlan, summary: Summary) -> Vec<String> {
         let mut warnings = Vec::new();
         if let Some(gap) = self.gap(&plan.name).filter(|gap| *gap > POINT_INTERVAL) {
-            warnings
-                .push(format!("there is no point in the {} before --to, so those writes are lost", format_gap(gap)));
+            warnings.push(format!(
+                "there is no point in the {} before --to, so any writes in that time are lost",
+                format_gap(gap)
+            ));
         }
         if plan.point.is_inconsistent {
             warnings.push("the point was recovered from disks, so its shards may be from different moments".into());

@@ -4,15 +4,18 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape::{get, metric};
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::{Cluster, archival, until};
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowType};
-use bristlecone_proto::temporal::api::enums::v1::{CommandType, EventType, TaskQueueKind, WorkflowExecutionStatus};
+use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, CommandType, EventType, TaskQueueKind};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::namespace::v1::NamespaceConfig;
+use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
+use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::schedule::v1::{
     Schedule, ScheduleAction, SchedulePatch, ScheduleSpec, TriggerImmediatelyRequest, schedule_action,
 };
@@ -23,7 +26,7 @@ use bytes::Bytes;
 use tonic::{Code, Status};
 
 use super::{WORKFLOWS, back_up, backup_uri, join_restored, start_workflows};
-use crate::{assert_success, json, stdout, wait_cli_success};
+use crate::{assert_success, json, stdout, wait_cli_done, wait_cli_success};
 
 const HOUR: prost_types::Duration = prost_types::Duration { seconds: 3_600, nanos: 0 };
 const SCHEDULED_RUNS: &str = "WorkflowType = 'Scheduled'";
@@ -56,6 +59,8 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
 
     let (mut cluster, port) = (Cluster::unstarted("restore-held", 1), free_port());
     cluster.node(1).flags.push(format!("--metrics-port={port}"));
+    let archive = archival::shared_directory(&mut cluster);
+    archival::configure(&mut cluster, &archive);
     assert_success(&cluster.restore(1, &["--from", &uri]));
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -74,10 +79,14 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     assert_eq!(api.count("TaskQueue = 'backlog'").await.expect("counted"), WORKFLOWS);
     assert_eq!(api.describe("lost").await.expect_err("started after the point").code(), Code::NotFound);
 
+    make_jobs_due(&cluster).await;
     check_held(&cluster, &tokens).await;
+    check_jobs_held(&cluster).await;
     cluster.resume().await;
     assert!(stdout(&wait_cli_success(&cluster, 1, &["resume"]).await).contains("already been resumed"));
     check_resumed(&api, &tokens).await;
+    archival::wait_purged(&api, "w-0", "").await;
+    archival::wait_purged(&api, "w-1", "").await;
 
     // A node that was restored too must not bring its rows in: they lack everything since the resume.
     let late = join_restored(&mut cluster, &uri);
@@ -86,19 +95,32 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     assert!(cluster.node(late).log().contains("discarding this node's restored rows"));
     cluster.node(1).kill();
     let api = Api::new(&[cluster.address(2), cluster.address(3)]);
-    assert_eq!(api.count("TaskQueue = 'backlog'").await.expect("counted"), WORKFLOWS);
+    assert_eq!(api.count("TaskQueue = 'backlog'").await.expect("counted"), WORKFLOWS - 2);
     assert_eq!(api.count(SCHEDULED_RUNS).await.expect("counted"), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clone_rejects_the_tokens_of_the_original() {
-    let mut source = Cluster::start("restore-original", 1).await;
+async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
+    let mut source = Cluster::unstarted("restore-original", 1);
+    let archive = archival::shared_directory(&mut source);
+    archival::configure(&mut source, &archive);
+    source.start_all();
+    source.wait_healthy().await;
+    archival::enable(&Api::new(&source.addresses()), "", Duration::from_secs(3_600)).await;
     let uri = backup_uri(&mut source);
     let tokens = fill_and_back_up(&source, &uri).await;
     let clone = Cluster::restored("restore-clone", 1, &["--from", &uri, "--clone"]).await;
     clone.resume().await;
-    let completed = complete_activity(&Api::new(&clone.addresses()), &tokens.activity_before_point).await;
+    let api = Api::new(&clone.addresses());
+    let completed = complete_activity(&api, &tokens.activity_before_point).await;
     assert_eq!(completed.expect_err("another key").code(), Code::InvalidArgument);
+    let config = call!(api, describe_namespace, DescribeNamespaceRequest {}).expect("described").config.expect("set");
+    assert_eq!((config.history_archival_state(), config.history_archival_uri.as_str()), (ArchivalState::Disabled, ""));
+    let enabled = ArchivalState::Enabled.into();
+    let config =
+        NamespaceConfig { history_archival_state: enabled, history_archival_uri: archive, ..Default::default() };
+    let rejection = archival::update(&api, config).await.expect_err("a clone");
+    assert!(rejection.message().contains("--clone"), "{rejection}");
 }
 
 /// Creates a backlog, a schedule, and a workflow with a sticky queue and three activities, and takes a backup.
@@ -142,6 +164,43 @@ async fn fill_and_back_up(source: &Cluster, uri: &str) -> Tokens {
     }
 }
 
+/// Gives retention, archival and namespace deletion something to do within a second.
+async fn make_jobs_due(cluster: &Cluster) {
+    let api = Api::new(&cluster.addresses());
+    archival::terminate(&api, "w-0", "").await;
+    archival::enable(&api, "", archival::SHORT_RETENTION).await;
+    archival::terminate(&api, "w-1", "").await;
+    let retention = Some(HOUR);
+    let request = RegisterNamespaceRequest {
+        namespace: "doomed".into(),
+        workflow_execution_retention_period: retention,
+        ..Default::default()
+    };
+    let registered = api.call(request, |mut client, request| async move { client.register_namespace(request).await });
+    assert!(registered.await.err().is_none_or(|status| status.code() == Code::AlreadyExists));
+    until("a deleted namespace", RECOVERY_TIMEOUT, || async {
+        let delay = Some(prost_types::Duration { seconds: 0, nanos: 1_000_000 });
+        let request =
+            DeleteNamespaceRequest { namespace: "doomed".into(), namespace_delete_delay: delay, ..Default::default() };
+        match OperatorServiceClient::new(connect(&cluster.address(1)).await?).delete_namespace(request).await {
+            Err(status) if status.code() != Code::NotFound => Err(status.into()),
+            Ok(_) | Err(_) => anyhow::Ok(()),
+        }
+    })
+    .await;
+}
+
+async fn check_jobs_held(cluster: &Cluster) {
+    assert!(archival::is_stored(&Api::new(&cluster.addresses()), "w-0", "").await, "retention ran");
+    archival::wait_status(cluster, 1, "a run that waits for archival", |status| status["backlog"].as_u64() >= Some(1))
+        .await;
+    wait_cli_done(cluster, 1, &["undelete", "doomed"], "there is no namespace").await;
+    let request = DescribeNamespaceRequest { namespace: "doomed".into(), ..Default::default() };
+    let api = Api::new(&cluster.addresses());
+    let described = api.call(request, |mut client, request| async move { client.describe_namespace(request).await });
+    described.await.expect("the deletion was not made final");
+}
+
 /// Makes a timer and a scheduled start due with an operator's calls, and checks that nothing happens.
 async fn check_held(cluster: &Cluster, tokens: &Tokens) {
     let api = Api::new(&cluster.addresses());
@@ -164,17 +223,6 @@ async fn check_held(cluster: &Cluster, tokens: &Tokens) {
         PatchScheduleRequest { schedule_id: "s".into(), patch: Some(patch), request_id: "p".into() }
     )
     .expect("operators may patch schedules");
-    let terminate = TerminateWorkflowExecutionRequest {
-        namespace: NAMESPACE.into(),
-        workflow_execution: Some(execution("w-0", "")),
-        ..Default::default()
-    };
-    // A retry finds the workflow closed.
-    drop(
-        api.call(terminate, |mut client, request| async move { client.terminate_workflow_execution(request).await })
-            .await,
-    );
-    assert_eq!(api.describe("w-0").await.expect("described").status(), WorkflowExecutionStatus::Terminated);
 
     let once = Api::once(&cluster.address(1)).with_timeouts(Duration::from_secs(2), Duration::ZERO);
     let is_held = |status: Status| {
