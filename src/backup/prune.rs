@@ -1,8 +1,9 @@
 //! Deletes the backups that are older than the retention.
 //!
 //! # Contract
-//! - The newest point is kept, and so is the newest that was not recovered from disks. Nothing is deleted unless both
-//!   are complete, because an older backup would then be the only usable one.
+//! - The newest point is kept. So is the one that the cluster continues from, which differs if the newest was
+//!   recovered from disks or is dated in the future. Nothing is deleted unless these are complete, because an older
+//!   backup would then be the only usable one.
 //! - Points are deleted before the objects that they need, so an interruption leaves no point without its data. The
 //!   next run deletes the rest.
 //! - A base without points may be in progress. It is kept while it is the newest, or has been written to recently. It
@@ -57,7 +58,7 @@ pub struct Pruned {
 /// The points, divided into those that stay and those that go.
 #[derive(Default)]
 struct Survey {
-    /// The newest point, and the newest consistent one.
+    /// The points that are kept at any age, oldest first.
     protected: Vec<PointRef>,
     /// The oldest kept point of each base.
     kept: BTreeMap<String, PointRef>,
@@ -84,7 +85,7 @@ impl Repository {
         // List the bases first: one that is started and finished during the survey must not look abandoned.
         let mut bases = self.store.list_dirs(names::BASES).await?;
         bases.retain(|id| names::time_of(id).is_some());
-        let survey = self.survey(cutoff).await?;
+        let survey = self.survey(cutoff, options.now).await?;
         for point in &survey.protected {
             self.open_point(point).await?;
         }
@@ -101,7 +102,7 @@ impl Repository {
         Ok(pruner.pruned)
     }
 
-    async fn survey(&self, cutoff: UnixNanos) -> Result<Survey, Error> {
+    async fn survey(&self, cutoff: UnixNanos, now: UnixNanos) -> Result<Survey, Error> {
         let (mut survey, mut newest, mut consistent) = (Survey::default(), None, None);
         let mut points = self.points();
         while let Some(point) = points.try_next().await? {
@@ -109,7 +110,7 @@ impl Repository {
             if point.time >= cutoff {
                 survey.keep(&point);
             }
-            if !point.is_inconsistent {
+            if !point.is_inconsistent && point.time <= now {
                 consistent = Some(point.clone());
             }
             newest = Some(point);

@@ -4,8 +4,8 @@
 //! Writing the batches to an empty store, in order, yields the group's rows at the point. The rows must not be used
 //! until [`GroupReader::next`] has returned `None`, because only then has the log been checked against the point.
 //!
-//! Objects are fetched and decoded ahead of the caller. A reader holds about `READ_AHEAD_BYTES`, the object that the
-//! caller is processing, and the stored form of the objects that are being decoded.
+//! Objects are fetched ahead of the caller. A reader holds about `READ_AHEAD_BYTES`, the object that the caller is
+//! processing, and the stored form of the chunks that are being decoded.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,8 +23,6 @@ use super::{CHUNK_BYTES, Error, GroupPlan, Repository};
 const READ_AHEAD_BYTES: u64 = 2 * CHUNK_BYTES as u64;
 /// Most log segments are small, so their latency is what limits a restore.
 const READ_AHEAD_OBJECTS: usize = 32;
-/// The assumed ratio of a segment's content to its stored size.
-const LOG_COMPRESSION: u64 = 16;
 
 /// Is called with the stored size of each object that has been read.
 pub type Progress = Arc<dyn Fn(u64) + Send + Sync>;
@@ -64,7 +62,14 @@ pub(super) enum Content {
 
 struct Fetch {
     part: Part,
-    task: JoinHandle<Result<Content, Error>>,
+    task: JoinHandle<Result<Fetched, Error>>,
+}
+
+/// An object that was read ahead. A segment stays compressed until its turn: the size of its content is not known in
+/// advance, so that is the only way to limit the memory of many at once.
+enum Fetched {
+    Decoded(Content),
+    Stored(Bytes),
 }
 
 impl Repository {
@@ -82,12 +87,24 @@ impl Repository {
     }
 
     pub(super) async fn read_part(&self, part: Part) -> Result<Content, Error> {
+        let object = self.get(part.key()).await?;
+        self.decode_part(part, object).await
+    }
+
+    async fn fetch_part(&self, part: Part) -> Result<Fetched, Error> {
+        match &part {
+            Part::Chunk(_) => self.read_part(part).await.map(Fetched::Decoded),
+            Part::Segment(segment) => self.get(&segment.key).await.map(Fetched::Stored),
+        }
+    }
+
+    async fn decode_part(&self, part: Part, object: Bytes) -> Result<Content, Error> {
         let key = part.key().to_owned();
         let decode = move |content: Bytes, checksum: &[u8]| match part {
             Part::Chunk(chunk) => decode_chunk(&chunk, content, checksum).map(Content::Chunk),
             Part::Segment(name) => decode_segment(&name, content).map(Content::Segment),
         };
-        self.get(&key, decode).await
+        self.decode(&key, object, decode).await
     }
 }
 
@@ -108,13 +125,12 @@ impl GroupReader {
                 return Ok(None);
             };
             self.read_ahead();
-            let content = match (&mut fetch.task).await {
-                Ok(Ok(content)) => content,
-                Ok(Err(error)) => {
+            let content = match fetch.content(&self.repository).await {
+                Ok(content) => content,
+                Err(error) => {
                     self.route_around(&fetch.part, replay.index(), error)?;
                     continue;
                 }
-                Err(error) => return Err(Error::Invalid(format!("reading the backup was interrupted: {error}"))),
             };
             let (replay, rows) = match content {
                 Content::Chunk(rows) => (replay, Rows::Chunk(rows)),
@@ -132,14 +148,14 @@ impl GroupReader {
             let Some(part) = self.waiting.pop_front() else { return };
             bytes += part.memory();
             let (repository, wanted) = (self.repository.clone(), part.clone());
-            let task = self.repository.tasks.spawn_joined(async move { repository.read_part(wanted).await });
+            let task = self.repository.tasks.spawn_joined(async move { repository.fetch_part(wanted).await });
             self.fetching.push_back(Fetch { part, task });
         }
     }
 
     /// Continues after entry `index` without an unreadable segment, or returns `error` if no others have its entries.
     fn route_around(&mut self, part: &Part, index: u64, error: Error) -> Result<(), Error> {
-        if matches!(part, Part::Chunk(_)) || matches!(error, Error::Store(_)) {
+        if matches!(part, Part::Chunk(_)) || matches!(error, Error::Store(_) | Error::Invalid(_)) {
             return Err(error);
         }
         self.plan.segments.retain(|segment| segment.key != part.key());
@@ -186,11 +202,21 @@ impl Part {
         }
     }
 
-    /// Estimates the size of the content.
+    /// Returns the usual size of the part once it is [`Fetched`].
     fn memory(&self) -> u64 {
         match self {
             Self::Chunk(_) => CHUNK_BYTES as u64,
-            Self::Segment(segment) => segment.bytes.saturating_mul(LOG_COMPRESSION).min(CHUNK_BYTES as u64),
+            Self::Segment(segment) => segment.bytes,
+        }
+    }
+}
+
+impl Fetch {
+    async fn content(&mut self, repository: &Repository) -> Result<Content, Error> {
+        let fetched = (&mut self.task).await;
+        match fetched.map_err(|error| Error::Invalid(format!("reading the backup was interrupted: {error}")))?? {
+            Fetched::Decoded(content) => Ok(content),
+            Fetched::Stored(object) => repository.decode_part(self.part.clone(), object).await,
         }
     }
 }

@@ -41,10 +41,14 @@ impl Repository {
     /// Returns the ids of the clusters that have a base in `root`, sorted.
     ///
     /// # Errors
-    /// [`Error::Store`].
+    /// [`Error::Store`], or [`Error::NoMatch`] if `root` is itself the directory of a cluster.
     pub async fn clusters(root: &Store) -> Result<Vec<String>, Error> {
-        let mut clusters = Vec::new();
-        for name in root.list_dirs("").await? {
+        let (dirs, mut clusters) = (root.list_dirs("").await?, Vec::new());
+        if [names::BASES, names::POINTS].iter().all(|name| dirs.iter().any(|dir| dir == name)) {
+            let remedy = "leave the cluster id out of the URI, and pass it as --cluster";
+            return Err(Error::NoMatch(format!("it is the directory of one cluster; {remedy}")));
+        }
+        for name in dirs {
             if root.list_dirs(&name).await?.iter().any(|dir| dir == names::BASES || dir == names::POINTS) {
                 clusters.push(name);
             }
@@ -143,13 +147,18 @@ impl Repository {
         Ok(object)
     }
 
-    /// Reads and verifies an object, and passes its content and checksum to `decode` on a blocking thread.
-    pub(super) async fn get<T: Send + 'static>(
+    /// Reads an object, without verifying it.
+    pub(super) async fn get(&self, key: &str) -> Result<Bytes, Error> {
+        self.get_prefix(key, frame::OBJECT_BYTES_MAX).await
+    }
+
+    /// Verifies an object, and passes its content and checksum to `decode`, on a blocking thread.
+    pub(super) async fn decode<T: Send + 'static>(
         &self,
         key: &str,
+        object: Bytes,
         decode: impl FnOnce(Bytes, &[u8]) -> Result<T, String> + Send + 'static,
     ) -> Result<T, Error> {
-        let object = self.get_prefix(key, frame::OBJECT_BYTES_MAX).await?;
         let (name, keys) = (self.name(key), self.keys.clone());
         let open = move || {
             let content = frame::open(&name, &object, keys.as_ref())?;
@@ -159,7 +168,8 @@ impl Repository {
     }
 
     pub(super) async fn get_message<M: Message + Default + 'static>(&self, key: &str) -> Result<M, Error> {
-        self.get(key, |content, _| M::decode(content).map_err(|error| error.to_string())).await
+        let object = self.get(key).await?;
+        self.decode(key, object, |content, _| M::decode(content).map_err(|error| error.to_string())).await
     }
 
     /// Reads at most the first `bytes` of an object, without verifying them.

@@ -89,6 +89,18 @@ async fn a_stalled_backup_is_kept_until_a_later_one_starts() {
 }
 
 #[tokio::test]
+async fn a_point_from_a_wrong_clock_does_not_displace_the_current_backup() {
+    let mut source = Source::new(None);
+    source.advance(1_000 * HOUR);
+    let (_, future) = source.backup().await;
+    source.advance(-1_000 * HOUR);
+    let (_, current) = source.backup().await;
+    source.advance(48 * HOUR);
+    prune(&source, 1, false).await.unwrap();
+    assert_eq!(assert_all_points_restore(&source).await, [current, future]);
+}
+
+#[tokio::test]
 async fn nothing_is_deleted_if_the_newest_point_is_incomplete() {
     let (source, _) = three_days().await;
     source.blobs.remove(source.names(".chunk").last().unwrap());
