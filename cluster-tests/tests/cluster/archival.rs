@@ -190,16 +190,19 @@ async fn no_run_is_lost_when_the_store_stops_and_a_leader_is_killed_in_mid_uploa
 async fn fail_over(store: &ObjectStore) {
     let mut cluster = Cluster::unstarted("archival-failover", 3);
     let (histories, records) = (store.uri("histories"), Directory::new(archival::shared_directory(&mut cluster)));
-    archival::configure(&mut cluster, "");
+    // As on separate machines, the default URI names a different directory on each node.
+    archival::configure(&mut cluster, "file:///proc/self/cwd/local");
     for number in cluster.numbers() {
-        store.configure(cluster.node(number));
-        cluster.node(number).flags.extend(["--archival-allow".into(), format!("{histories},{}", records.uri)]);
+        let node = cluster.node(number);
+        store.configure(node);
+        node.flags.extend(["--archival-allow".into(), format!("{histories},{}", records.uri)]);
+        let mut command = node.command();
+        command.current_dir(&node.dir);
+        node.start_command(command, |_| {}).expect("start the node");
     }
-    cluster.start_all();
     cluster.wait_healthy().await;
     let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
 
-    // Each node has its own default directory.
     let update = "operator namespace update -n default --retention 1s --history-archival-state enabled";
     let refused = temporal(&address, update);
     assert!(stderr(&refused).contains("needs shared storage"), "{refused:?}");
