@@ -3,13 +3,15 @@
 use std::process::{Command, Output};
 
 use anyhow::ensure;
-use bristlecone_cluster_tests::api::{Api, NAMESPACE, closes};
+use bristlecone_cluster_tests::api::{Api, NAMESPACE, closes, execution};
 use bristlecone_cluster_tests::archival::{self, SHORT_RETENTION, close_run, wait_purged};
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::object_store::BUCKET;
 use bristlecone_cluster_tests::{Cluster, ObjectStore, scrape, until};
-use bristlecone_proto::temporal::api::workflowservice::v1::ListArchivedWorkflowExecutionsRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    GetWorkflowExecutionHistoryRequest, ListArchivedWorkflowExecutionsRequest,
+};
 
 use super::{assert_error, assert_success, stderr};
 
@@ -126,7 +128,11 @@ async fn wait_rejected(cluster: &Cluster, api: &Api, uri: &str, error: &str) {
 }
 
 async fn assert_archived(api: &Api, run_id: &str) {
-    let events = api.history("closed/ü", run_id).await.expect("the archived history");
+    let execution = Some(execution("closed/ü", run_id));
+    let request = GetWorkflowExecutionHistoryRequest { namespace: NAMESPACE.into(), execution, ..Default::default() };
+    let read =
+        api.call(request, |mut client, request| async move { client.get_workflow_execution_history(request).await });
+    let events = read.await.expect("the archived history").history.unwrap_or_default().events;
     assert!(events.last().is_some_and(closes), "{events:?}");
     let request = ListArchivedWorkflowExecutionsRequest { namespace: NAMESPACE.into(), ..Default::default() };
     let listed =
