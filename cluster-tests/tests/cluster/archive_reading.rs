@@ -204,7 +204,7 @@ fn assert_verified_and_exported(histories: &str, records: &str, namespace_id: &s
     let printed = assert_success(&archive(&["export", "-w", HOSTILE_ID, &dir_flag]));
     let [file] = &files(&dir, "json")[..] else { panic!("not one file: {printed}") };
     assert_eq!((file.parent(), Path::new(printed.trim_end())), (Some(dir.as_path()), file.as_path()));
-    assert_eq!(assert_success(&archive(&["export", "-q", "WorkflowId > 'w6'", &dir_flag])).lines().count(), 3);
+    assert_eq!(assert_success(&archive(&["export", "-q", "WorkflowId >= 'w6'", &dir_flag])).lines().count(), 3);
 
     // One history is damaged, one is lost, and one is replaced by that of another run.
     let objects = files(&directory(histories), "history");
