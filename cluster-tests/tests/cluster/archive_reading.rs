@@ -9,11 +9,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
-use bristlecone_cluster_tests::node::server_binary;
-use bristlecone_cluster_tests::{Cluster, archival, until};
+use bristlecone_cluster_tests::node::{free_port, server_binary};
+use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, mode, scrape, until};
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, HistoryEventFilterType};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_proto::temporal::api::namespace::v1::NamespaceConfig;
+use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteWorkflowExecutionRequest, GetWorkflowExecutionHistoryRequest, GetWorkflowExecutionHistoryResponse,
     GetWorkflowExecutionHistoryReverseRequest, ListArchivedWorkflowExecutionsRequest,
@@ -118,17 +119,8 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
             let (close, run) = (info.close_time.expect("closed"), info.execution.clone().expect("a run"));
             std::cmp::Reverse((close.seconds, close.nanos, run.run_id))
         });
-        let (mut archived, mut token) = (Vec::new(), Bytes::new());
-        loop {
-            let page = list_page(&api, query, token).await.expect("listed");
-            archived.extend(page.executions);
-            token = page.next_page_token;
-            if token.is_empty() {
-                break;
-            }
-        }
         assert!(!live.is_empty(), "{query}");
-        assert_eq!(archived, live, "{query}");
+        assert_eq!(listed(&api, query).await, live, "{query}");
     }
     let token = list_page(&api, "", Bytes::new()).await.expect("listed").next_page_token;
     assert_eq!(code(list_page(&api, "WorkflowId = 'w1'", token).await), Code::InvalidArgument);
@@ -137,6 +129,54 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
     let namespace_id = api.namespace_id().await.expect("described");
     cluster.kill_all();
     assert_verified_and_exported(&histories, &records, &namespace_id);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_history_is_paged_from_a_cloud_store() {
+    read_from(&ObjectStore::s3().await, if mode::is_full() { 90 } else { 6 }).await;
+    if mode::is_full() {
+        read_from(&ObjectStore::azure().await, 6).await;
+        read_from(&ObjectStore::gcs().await, 6).await;
+    }
+}
+
+/// Archives a run with signals of 500 kB each, and reads it back, also while the store hangs.
+async fn read_from(store: &ObjectStore, signals: usize) {
+    const SIGNAL_BYTES: usize = 500_000;
+    let mut cluster = Cluster::unstarted("archived-in-cloud", 1);
+    let (uri, metrics_port) = (store.uri("archive"), free_port());
+    archival::configure(&mut cluster, &uri);
+    store.configure(cluster.node(1));
+    cluster.node(1).flags.extend(["--metrics-port".to_owned(), metrics_port.to_string()]);
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    archival::enable(&api, "", archival::SHORT_RETENTION).await;
+    let run_id = api.start("large", "W", "unpolled", &(), "once").await.expect("started");
+    for number in 0..signals {
+        let noise: String = (0..SIGNAL_BYTES / 16).map(|_| format!("{:016x}", rand::random::<u64>())).collect();
+        api.signal("large", "s", &noise, &number.to_string()).await.expect("signaled");
+    }
+    let before_close = api.history("large", &run_id).await.expect("a live history");
+    archival::terminate(&api, "large", &run_id).await;
+    archival::wait_purged(&api, "large", &run_id).await;
+
+    let request = history_request("large", &run_id);
+    assert!(archived_events(&api, request.clone()).await.starts_with(&before_close));
+    // The signals compress to half. The limit leaves room for retries, but not for the whole object on each page.
+    let (scheme, _) = uri.split_once(':').expect("a URI");
+    let series = format!("object_store_bytes{{scheme=\"{scheme}\",operation=\"get\"}}");
+    let fetched = scrape::metric(metrics_port, &series).await.expect("a metric");
+    assert!(fetched < (2 * signals * SIGNAL_BYTES) as f64, "{fetched} bytes were fetched");
+    for query in ["", "WorkflowId = 'large'"] {
+        assert_eq!(listed(&api, query).await.len(), 1, "{query}");
+    }
+    let mut verify = Command::new(server_binary());
+    verify.args(["archive", "verify", "--from", &uri, "-o", "json"]).envs(store.env());
+    assert_eq!(json(&verify.output().expect("run the CLI"), 0)["namespaces"][0]["histories"], 1);
+
+    store.pause();
+    wait_for_outage(&api, &request, "did not respond in time").await;
 }
 
 /// A run is found only by its id, in its namespace, and by a caller that does not skip the archive.
@@ -164,14 +204,7 @@ async fn assert_failures_are_not_misses(api: &Api, root: &Path, request: &GetWor
     let live = history_request("live", &api.start("live", "W", "unpolled", &(), "once").await.expect("started"));
     let unmounted = root.with_extension("unmounted");
     fs::rename(root, &unmounted).expect("move the archive");
-    let once = api.clone().with_timeouts(RECOVERY_TIMEOUT, Duration::ZERO);
-    until("the outage to be reported", RECOVERY_TIMEOUT, || async {
-        let status = history_page(&once, request.clone()).await.expect_err("the store is gone");
-        assert_ne!(status.code(), Code::NotFound);
-        let is_outage = status.code() == Code::Unavailable && status.message().contains("cannot read the archive");
-        if is_outage { Ok(()) } else { Err(status) }
-    })
-    .await;
+    wait_for_outage(api, request, "cannot read the archive").await;
     assert!(!history_page(api, live).await.expect("the outage affects only archived runs").archived);
     fs::rename(&unmounted, root).expect("move the archive back");
 
@@ -271,6 +304,18 @@ async fn reversed_events(api: &Api, forward: &GetWorkflowExecutionHistoryRequest
     }
 }
 
+async fn listed(api: &Api, query: &str) -> Vec<WorkflowExecutionInfo> {
+    let (mut executions, mut token) = (Vec::new(), Bytes::new());
+    loop {
+        let page = list_page(api, query, token).await.expect("listed");
+        executions.extend(page.executions);
+        token = page.next_page_token;
+        if token.is_empty() {
+            return executions;
+        }
+    }
+}
+
 async fn list_page(api: &Api, query: &str, token: Bytes) -> Result<ListArchivedWorkflowExecutionsResponse, Status> {
     let request = ListArchivedWorkflowExecutionsRequest {
         namespace: NAMESPACE.into(),
@@ -292,6 +337,17 @@ async fn delete(api: &Api, run: &GetWorkflowExecutionHistoryRequest) {
     assert!(matches!(code(deleted.await), Code::Ok | Code::NotFound));
     let skipping = GetWorkflowExecutionHistoryRequest { skip_archival: true, ..run.clone() };
     wait_for_code(api, &skipping, Code::NotFound).await;
+}
+
+/// Waits for `UNAVAILABLE` with this message, which must come before the caller's deadline.
+async fn wait_for_outage(api: &Api, request: &GetWorkflowExecutionHistoryRequest, message: &str) {
+    let once = api.clone().with_timeouts(Duration::from_secs(1), Duration::ZERO);
+    until("the outage to be reported", RECOVERY_TIMEOUT, || async {
+        let status = history_page(&once, request.clone()).await.expect_err("the store is gone");
+        assert_ne!(status.code(), Code::NotFound);
+        if status.code() == Code::Unavailable && status.message().contains(message) { Ok(()) } else { Err(status) }
+    })
+    .await;
 }
 
 async fn wait_for_code(api: &Api, request: &GetWorkflowExecutionHistoryRequest, wanted: Code) {
