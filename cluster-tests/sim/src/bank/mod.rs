@@ -1,4 +1,4 @@
-//! A workload for disasters: workflows move money between accounts on different shards, by signals, children and updates.
+//! A workload for disasters: workflows move money between accounts, by signals, children and updates.
 //!
 //! # Contract
 //! The workers keep no state and the clients record every request, so the workload outlives the cluster that it started
