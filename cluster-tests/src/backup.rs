@@ -15,6 +15,8 @@ use crate::{Cluster, until};
 /// Node flags for frequent restore points. The long hold timeout lets them succeed on a busy machine.
 pub const FAST_FLAGS: [&str; 2] = ["--set", "backup.pointInterval=300ms,backup.holdTimeout=1s"];
 
+const KEY_FILE_VARIABLE: &str = "BRISTLECONE_BACKUP_KEY_FILE";
+
 /// A backup destination, and what is needed to read it.
 #[derive(Debug, Clone)]
 pub struct Backups {
@@ -130,15 +132,18 @@ pub fn command_line(cluster: &Cluster, arguments: &[&str]) -> Command {
     command
 }
 
-const KEY_FILE_VARIABLE: &str = "BRISTLECONE_BACKUP_KEY_FILE";
-
-async fn until_success(cluster: &Cluster, arguments: &[&str]) -> Value {
+/// Retries [`command`] until it succeeds, because an election can fail it.
+pub async fn wait_success(cluster: &Cluster, arguments: &[&str]) -> Output {
     until(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
         // Do not block this thread, which may run the test's workers.
         let mut command = command_line(cluster, arguments);
         let output = tokio::task::spawn_blocking(move || command.output()).await??;
         ensure!(output.status.success(), "{output:?}");
-        Ok(serde_json::from_slice(&output.stdout)?)
+        Ok(output)
     })
     .await
+}
+
+async fn until_success(cluster: &Cluster, arguments: &[&str]) -> Value {
+    serde_json::from_slice(&wait_success(cluster, arguments).await.stdout).expect("JSON")
 }

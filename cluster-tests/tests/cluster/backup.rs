@@ -1,12 +1,13 @@
 //! Online backups: manual, incremental, encrypted and continuous, through outages and failovers.
 
+use std::cell::RefCell;
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::backup::{self, Backups, wait_current, wait_status};
+use bristlecone_cluster_tests::backup::{self, Backups, wait_current, wait_status, wait_success};
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::node::free_port;
@@ -37,12 +38,14 @@ async fn manual_backups_are_incremental_and_encrypted() {
     wait_error(&cluster, &["run", "--to", "file:///proc/self/cwd/local"], "must be shared storage").await;
 
     let payloads = fill(&cluster, "first", 40).await;
-    let full = backups.run(&cluster, &[]).await;
+    let size = || -> u64 { store.files("backups").iter().flat_map(fs::metadata).map(|file| file.len()).sum() };
+    let (first, full_bytes) = (backups.run(&cluster, &[]).await, size());
     let payloads = [payloads, fill(&cluster, "second", 1).await].concat();
     let incremental = backups.run(&cluster, &[]).await;
-    assert_eq!((&full["full"], &incremental["base"]), (&true.into(), &full["base"]), "{full} {incremental}");
-    assert!(number(&incremental["stored_bytes"]) * 10 < number(&full["stored_bytes"]), "{full} {incremental}");
-    assert_ne!(backups.run(&cluster, &["--full"]).await["base"], full["base"]);
+    assert_eq!((&incremental["full"], &incremental["base"]), (&false.into(), &first["base"]));
+    assert!((size() - full_bytes) * 10 < full_bytes, "{full_bytes} grew to {}", size());
+    let full = backups.run(&cluster, &["--full"]).await;
+    assert_ne!(full["base"], first["base"]);
     assert!(backups.verify_all() >= 3);
 
     assert!(!Backups { key_file: None, ..backups.clone() }.offline(&["verify"]).status.success());
@@ -53,7 +56,7 @@ async fn manual_backups_are_incremental_and_encrypted() {
     // A backup must not build on objects that someone has deleted.
     let is_chunk = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "chunk");
     store.files("backups").into_iter().filter(is_chunk).for_each(|chunk| fs::remove_file(chunk).expect("removed"));
-    assert_eq!(backups.run(&cluster, &[]).await["full"], true);
+    assert_ne!(backups.run(&cluster, &[]).await["base"], full["base"]);
     assert!(backups.offline(&["verify"]).status.success());
 
     // A node that is down does not prevent a backup, but one that has lost its key does.
@@ -83,9 +86,11 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     fill(&cluster, "filler", 150).await;
     backups.schedule(&cluster, &["--continuous"]).await;
     let mut waiting = backup::command_line(&cluster, &["run"]);
-    let waiting = waiting.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run the CLI");
+    let waiting = RefCell::new(waiting.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run the CLI"));
+    let has_exited = || waiting.borrow_mut().try_wait().expect("a child").is_some();
 
-    let is_begun = |status: &Value| status["run_pending"] == true && number(&status["upload"]["rows"]) > 0;
+    let is_begun =
+        |status: &Value| (status["run_pending"] == true || has_exited()) && number(&status["upload"]["rows"]) > 0;
     let begun = wait_status(&cluster, "the first chunks", is_begun).await;
     let coordinator = cluster.leader(META_GROUP).await;
     cluster.node(coordinator).kill();
@@ -94,10 +99,10 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     wait_status(&cluster, "more chunks", is_resumed).await;
     set_rate(0).expect("written");
     cluster.node(coordinator).start().expect("started");
-    let finished = tokio::task::spawn_blocking(move || waiting.wait_with_output()).await.expect("joined");
+    let finished = tokio::task::spawn_blocking(move || waiting.into_inner().wait_with_output()).await.expect("joined");
     let finished = finished.expect("the output");
-    // The request itself may have been in flight to the node that was killed.
-    assert!(finished.status.success() || !stderr(&finished).contains("keeps trying"), "{finished:?}");
+    // An election can fail the request itself, but not the wait that follows it.
+    assert!(finished.status.success() || !stderr(&finished).contains("not encrypted"), "{finished:?}");
     let base =
         wait_status(&cluster, "the base", |status| status["last_run"].is_object()).await["last_run"]["base"].take();
     assert_eq!(base, begun["upload"]["base"], "the upload continued");
@@ -124,7 +129,7 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_schedule_idles_cheaply_recovers_from_a_gap_and_prunes() {
+async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes() {
     let mut cluster = Cluster::unstarted("backup-gap", 1);
     let (store, port) = (ObjectStore::directory(), free_port());
     let backups = Backups::in_store(&store);
@@ -133,9 +138,12 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_and_prunes() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let settings = backups.schedule(&cluster, &["--continuous", "--every", "6h"]).await;
-    let repeated = backup::command(&cluster, &["schedule", "--continuous", "--every", "6h"]);
+    let repeated = wait_success(&cluster, &["schedule", "--continuous", "--every", "6h"]).await;
     assert!(stderr(&repeated).contains("not encrypted"), "{repeated:?}");
-    assert_eq!([json(&repeated, 0), json(&backup::command(&cluster, &["schedule"]), 0)], [settings.clone(), settings]);
+    assert_eq!(
+        [json(&repeated, 0), json(&wait_success(&cluster, &["schedule"]).await, 0)],
+        [settings.clone(), settings]
+    );
     let elsewhere = format!("{}-elsewhere", backups.uri);
     wait_error(&cluster, &["run", "--to", &elsewhere], "one destination").await;
 
@@ -148,7 +156,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_and_prunes() {
         if before == after { Ok(()) } else { Err((before, after)) }
     })
     .await;
-    let first = backup::status(&cluster).expect("the status");
+    let first = wait_status(&cluster, "the first run", |status| status["last_run"].is_object()).await;
 
     store.stop();
     fill(&cluster, "during", 20).await;
@@ -162,13 +170,27 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_and_prunes() {
     }
     assert!(scrape::metric(port, "backup_point_age_seconds").await.is_some());
 
+    // The cluster starts to encrypt by itself, with a new base.
+    let backups = backups.encrypted(cluster.node(1).dir.with_file_name("key"));
+    backups.prepare(&mut cluster);
+    cluster.node(1).kill();
+    cluster.node(1).start().expect("started");
+    let is_encrypted = |status: &Value| status["key_id"].is_string() && status["last_gap"]["until"].is_string();
+    wait_status(&cluster, "an encrypted base", is_encrypted).await;
+
     backups.schedule(&cluster, &["--continuous", "--keep", "1s"]).await;
     let old_base = first["last_run"]["base"].as_str().expect("a base");
-    until("the first base to be pruned", RECOVERY_TIMEOUT, || async {
-        store.files("backups").into_iter().find(|file| file.to_string_lossy().contains(old_base)).map_or(Ok(()), Err)
+    until("the unencrypted backups to be pruned", RECOVERY_TIMEOUT, || async {
+        ensure!(
+            store.files("backups").iter().all(|file| !file.to_string_lossy().contains(old_base)),
+            "{old_base} remains"
+        );
+        let verified = backups.offline(&["verify", "--all"]);
+        ensure!(verified.status.success(), "{verified:?}");
+        Ok(())
     })
     .await;
-    assert_eq!(json(&backup::command(&cluster, &["schedule", "--off"]), 0)["destination"], Value::Null);
+    assert_eq!(json(&wait_success(&cluster, &["schedule", "--off"]).await, 0)["destination"], Value::Null);
     cluster.kill_all();
     assert!(backups.verify_all() >= 1);
 }

@@ -39,7 +39,8 @@ pub(in crate::cli) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let request = RunBackupRequest { destination: args.to.map(|uri| uri.to_string()).unwrap_or_default(), full: args.full };
+    let request =
+        RunBackupRequest { destination: args.to.map(|uri| uri.to_string()).unwrap_or_default(), full: args.full };
     let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
     let response = admin.run_backup(with_deadline(request, CHECK_TIMEOUT)).await.map_err(rpc_error)?.into_inner();
     print_notes(&response.notes);
@@ -50,7 +51,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         }
         return Ok(Outcome::Done);
     }
-    let bar = ProgressBar::new(100).with_style(ProgressStyle::with_template("{bar:40} {pos:>3}% {elapsed} {wide_msg}")?);
+    let bar =
+        ProgressBar::new(100).with_style(ProgressStyle::with_template("{bar:40} {pos:>3}% {elapsed} {wide_msg}")?);
     let point = follow(&args.target, response.run, &bar).await;
     bar.finish_and_clear();
     print_point(args.target.output, &point?);
@@ -66,7 +68,7 @@ pub(super) fn print_notes(notes: &[String]) {
 
 /// Waits until `run` is finished, and returns its restore point. Each poll connects anew, so any node may fail.
 async fn follow(target: &Target, run: u64, bar: &ProgressBar) -> anyhow::Result<PointView> {
-    let mut last_healthy = Instant::now();
+    let (mut last_healthy, mut stored_bytes) = (Instant::now(), 0);
     loop {
         let problem = match status::fetch(target).await {
             Ok(status) if status.finished_run >= run => {
@@ -75,7 +77,9 @@ async fn follow(target: &Target, run: u64, bar: &ProgressBar) -> anyhow::Result<
             Ok(status) => {
                 ensure!(status.cancelled_run < run, "the backup was cancelled, because its destination was changed");
                 show_progress(bar, &status);
-                status.problem()
+                // A failure, such as one of pruning, does not matter while the backup advances.
+                let has_advanced = std::mem::replace(&mut stored_bytes, status.stored_bytes) != status.stored_bytes;
+                status.problem().filter(|_| !has_advanced)
             }
             Err(error) => Some(format!("{error:#}")),
         };
