@@ -10,7 +10,7 @@
 //! | a child, or its parent's knowledge of it | the parent gets a failure, or the child is listed | `children` |
 //! | a signal or cancellation request | it is sent again from the sender's history | `signals` |
 //! | the close of a scheduled workflow | the schedule asks with `ScheduledWatch` | `schedules` |
-//! | the record of having sent a message | the sender's sequence is raised, and the receiver listed | here |
+//! | the record of having sent a message | the sequence is raised; the receiver of a signal is listed | here |
 //! | a namespace, or a rise in the feature level | it is added to the metadata | `metadata` |
 //!
 //! Repairs use only messages that exist at feature level 0. They are written into the backup, so all members that
@@ -21,7 +21,7 @@ mod metadata;
 mod schedules;
 mod signals;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::time::nanos;
 use bristlecone_machine::{Entity, Run};
@@ -64,6 +64,8 @@ pub(super) struct Repair<'a> {
     /// Above the sequence number of every lost message.
     sequence_min: u64,
     inboxes: signals::Inboxes,
+    /// The encoded ids of each receiver and sender for which the receipt of a lost message exists.
+    forgotten: BTreeSet<(String, String)>,
     done: Repairs,
 }
 
@@ -74,7 +76,16 @@ impl<'a> Repair<'a> {
     pub fn new(rows: &'a mut Overlay, meta: MetaView, reach: &'a BTreeMap<Slot, Reach>, sequence_min: u64) -> Self {
         let ends = reach.range(..SLOTS).filter(|(_, reach)| !reach.is_complete).map(|(_, reach)| reach.last_write);
         let horizon = ends.min().unwrap_or(UnixNanos::MAX).saturating_sub(MARGIN_NANOS);
-        Self { rows, meta, reach, horizon, sequence_min, inboxes: BTreeMap::new(), done: Repairs::default() }
+        Self {
+            rows,
+            meta,
+            reach,
+            horizon,
+            sequence_min,
+            inboxes: BTreeMap::new(),
+            forgotten: BTreeSet::new(),
+            done: Repairs::default(),
+        }
     }
 
     /// Repairs all entities, and raises the cluster to `feature_level`.
@@ -109,13 +120,13 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Lists an entity that holds the receipt of a message which the sender has not sent yet.
+    /// Notes an entity that holds the receipt of a message which the sender has not sent yet.
     fn check_receipt(&mut self, key: Key<'_>, _: Bytes) -> Result {
-        let Key::Entity { namespace, workflow, row } = key else { return Ok(()) };
-        let EntityRow::Receipt { namespace: from_namespace, workflow: from, sequence } = row else { return Ok(()) };
-        let sender = self.id(&from_namespace.to_string(), &from);
+        let Key::Entity { workflow, row, .. } = key else { return Ok(()) };
+        let EntityRow::Receipt { namespace, workflow: from, sequence } = row else { return Ok(()) };
+        let sender = self.id(&namespace.to_string(), &from);
         if loader::record(&*self.rows, slot_of(&sender), &sender)?.is_some_and(|record| sequence >= record.next_send) {
-            self.list(&self.id(&namespace.to_string(), &workflow), Problem::MessageMayRepeat, &from);
+            self.forgotten.insert((workflow.into_owned(), sender.encoded_id));
         }
         Ok(())
     }

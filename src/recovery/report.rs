@@ -111,8 +111,8 @@ pub enum Problem {
     ChildLost,
     /// Its parent does not wait for it, and may start it again.
     Orphaned,
-    /// It has applied a message that the sender does not remember delivering, and may get it again.
-    MessageMayRepeat,
+    /// It has received a signal that the sender does not remember delivering, and may get it again.
+    SignalMayRepeat,
     /// Its parent does not know it, and it had not run. It is terminated, so that the parent can start it again.
     OrphanTerminated,
     /// It had lost a signal, which is sent again.

@@ -1,7 +1,7 @@
 """The workload of the disaster recovery drill: accounts that move money by updates, children and signals.
 
-Usage: bank.py ADDRESS ACCOUNT... The worker runs throughout. Each line on standard input is a command, which is
-answered with `ok`. No workflow ignores duplicates, so a message that is lost or repeated changes the total.
+`bank.py ADDRESS` runs the worker. `bank.py ADDRESS ACCOUNT...` runs the clients: each line on standard input is a
+command, which is answered with `ok`. No workflow ignores duplicates, so a lost or repeated message changes the total.
 """
 
 import asyncio
@@ -123,7 +123,9 @@ class Bank:
         self.senders = [asyncio.create_task(self.send()) for _ in range(SENDERS)]
 
     async def send(self) -> None:
-        for number in self.numbers:
+        # The SDK reports a cancelled update as an ordinary error, so cancellation alone would not end this loop.
+        while self.senders:
+            number = next(self.numbers)
             source, to = random.sample(self.accounts, 2)
             account, began = self.client.get_workflow_handle(source), time.time_ns()
             payment = Payment(f"payment-{number}", to, random.randint(1, 100))
@@ -144,8 +146,8 @@ class Bank:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def stop(self) -> None:
-        for sender in self.senders:
-            sender.cancel()
+        while self.senders:
+            self.senders.pop().cancel()
 
     async def audit(self, point_time: int, point_seen: int) -> None:
         """Closes the accounts, and checks them against a restore point that was complete at `point_seen`."""
@@ -168,13 +170,14 @@ class Bank:
 
 async def main(address: str, *accounts: str) -> None:
     client = await Client.connect(address)
+    if not accounts:
+        runner = UnsandboxedWorkflowRunner()
+        return await Worker(client, task_queue=QUEUE, workflows=[Account, Transfer], workflow_runner=runner).run()
     bank = Bank(client, list(accounts))
     commands = {"open": bank.open, "wait": bank.wait, "stop": bank.stop, "audit": bank.audit}
-    runner = UnsandboxedWorkflowRunner()
-    async with Worker(client, task_queue=QUEUE, workflows=[Account, Transfer], workflow_runner=runner):
-        while words := (await asyncio.to_thread(sys.stdin.readline)).split():
-            await commands[words[0]](*map(int, words[1:]))
-            print("ok", flush=True)
+    while words := (await asyncio.to_thread(sys.stdin.readline)).split():
+        await commands[words[0]](*map(int, words[1:]))
+        print("ok", flush=True)
 
 
 if __name__ == "__main__":

@@ -175,7 +175,7 @@ impl Args {
         };
         let fence = match self.clone {
             true => "Make sure that the clone's workers cannot affect real systems",
-            false => "Make sure that the old cluster is stopped for good",
+            false => "Make sure that the old cluster is stopped for good, restart all workers",
         };
         lines.push(format!("\nNext:\n  1. {start}\n  2. {fence}, and end the hold:\n     bristlecone cluster resume"));
         lines.join("\n")

@@ -79,14 +79,17 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// Lists a workflow that received a signal after the last write that its sender's shard has kept.
+    /// Lists a workflow that has a signal whose delivery the sender has forgotten. The signal is then later than
+    /// the last write of the sender's shard, or so close to it that its receipt still exists.
     fn list_forgotten_signals(&mut self, id: &EntityId, events: &[HistoryEvent]) {
         for event in events {
             let Some(A::WorkflowExecutionSignaledEventAttributes(signal)) = &event.attributes else { continue };
             let Some(sender) = &signal.external_workflow_execution else { continue };
             let reach = self.reach.get(&keys::slot_of(&id.namespace_id, &sender.workflow_id));
-            if reach.is_some_and(|reach| !reach.is_complete && time(event) > reach.last_write + MARGIN_NANOS) {
-                self.list(id, Problem::MessageMayRepeat, &sender.workflow_id);
+            let is_later =
+                reach.is_some_and(|reach| !reach.is_complete && time(event) > reach.last_write + MARGIN_NANOS);
+            if is_later || self.forgotten.contains(&(id.encoded_id.clone(), sender.workflow_id.clone())) {
+                self.list(id, Problem::SignalMayRepeat, &sender.workflow_id);
             }
         }
     }
@@ -199,7 +202,8 @@ impl Repair<'_> {
             }
             // A reset drops the senders from the signals that it reapplies, so earlier signals cannot be matched.
             let is_last = searched == RUNS_MAX || run.head.reset_start_time.is_some();
-            let Some(previous) = self.load_run(id, &run.started.continued_execution_run_id)?.filter(|_| !is_last) else {
+            let Some(previous) = self.load_run(id, &run.started.continued_execution_run_id)?.filter(|_| !is_last)
+            else {
                 break;
             };
             run = previous;
@@ -210,10 +214,14 @@ impl Repair<'_> {
     /// Returns a run's events from the batch that starts with `first_event_id`, followed by the buffered ones.
     fn events(&self, id: &EntityId, run: &Run, first_event_id: i64) -> Result<Vec<HistoryEvent>> {
         let (mut history, mut decoded) = (History::default(), Ok(()));
-        self.rows.scan(&keys::history_from(slot_of(id), &run.id, first_event_id), Direction::Forward, &mut |_, batch| {
-            decoded = history.merge(batch);
-            if decoded.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
+        self.rows.scan(
+            &keys::history_from(slot_of(id), &run.id, first_event_id),
+            Direction::Forward,
+            &mut |_, batch| {
+                decoded = history.merge(batch);
+                if decoded.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            },
+        )?;
         decoded.map_err(|error| LoadError::Corrupt(error.to_string()))?;
         history.events.extend(run.buffered.iter().map(|(_, event)| event.clone()));
         Ok(history.events)

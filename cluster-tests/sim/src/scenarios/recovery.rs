@@ -46,8 +46,7 @@ use crate::{backups, script};
 const STALE: [&str; 8] =
     ["waiter", "lost-child", "receiver", "resender", "forgetter", "hasty", "closed-child", "schedule"];
 /// The workflows on the fresh shard.
-const FRESH: [&str; 9] =
-    ["awaited", "loser", "sender", "listener", "orphan", "unborn", "closer", "scheduled", "last"];
+const FRESH: [&str; 9] = ["awaited", "loser", "sender", "listener", "orphan", "unborn", "closer", "scheduled", "last"];
 /// Long enough for all messages to be delivered, and shorter than the retention of their receipts.
 const SETTLE: Duration = Duration::from_secs(3);
 
@@ -154,9 +153,7 @@ impl Cast {
         let expected = [
             (Problem::ChildLost, "loser"),
             (Problem::Orphaned, "orphan"),
-            (Problem::MessageMayRepeat, "listener"),
-            (Problem::MessageMayRepeat, "orphan"),
-            (Problem::MessageMayRepeat, "unborn"),
+            (Problem::SignalMayRepeat, "listener"),
             (Problem::OrphanTerminated, "unborn"),
             (Problem::SignalResent, "receiver"),
             (Problem::CancellationResent, "receiver"),
@@ -183,7 +180,10 @@ impl Cast {
         let request = DescribeScheduleRequest { namespace, schedule_id };
         let is_idle = async || {
             let described = self.api.clone().describe_schedule(timed(request.clone())).await;
-            described.ok().and_then(|response| response.into_inner().info).is_some_and(|info| info.running_workflows.is_empty())
+            described
+                .ok()
+                .and_then(|response| response.into_inner().info)
+                .is_some_and(|info| info.running_workflows.is_empty())
         };
         until("the schedule to see that its workflow has closed", is_idle).await.context("violated: B-18")
     }
@@ -199,7 +199,8 @@ impl Cast {
 
     async fn poll(&self, role: &str) -> anyhow::Result<Bytes> {
         let task_queue = Some(TaskQueue { name: role.into(), ..TaskQueue::default() });
-        let request = PollWorkflowTaskQueueRequest { namespace: self.tenant.name.clone(), task_queue, ..Default::default() };
+        let request =
+            PollWorkflowTaskQueueRequest { namespace: self.tenant.name.clone(), task_queue, ..Default::default() };
         let mut token = Bytes::new();
         until("a workflow task", async || {
             let task = self.api.clone().poll_workflow_task_queue(timed(request.clone())).await;

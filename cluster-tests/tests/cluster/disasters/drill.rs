@@ -24,7 +24,7 @@ const GENERATE_KEY: &str = "bristlecone backup generate-key $BRISTLECONE_BACKUP_
 const ACCOUNTS_PER_SHARD: usize = 2;
 const BANK_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The Python process with the worker and the clients.
+/// The Python process with the clients.
 struct Bank {
     process: Child,
     replies: Lines<BufReader<ChildStdout>>,
@@ -32,9 +32,8 @@ struct Bank {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn money_is_conserved_across_the_loss_of_all_disks() {
-    let python = std::env::var_os("BRISTLECONE_PYTHON");
-    let python = python.unwrap_or_else(|| skip("BRISTLECONE_PYTHON is not set: run the test with scripts/test"));
     let mut cluster = Cluster::unstarted("drill", 3);
+    let mut worker_command = python(&cluster);
     let (mut operator, key) = (Operator::new(&mut cluster), scratch(&mut cluster, "backup.key"));
     let store = ObjectStore::s3().await;
     operator.set("BACKUPS", store.uri("backups"));
@@ -49,7 +48,8 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
-    let mut bank = Bank::start(Command::new(python), &cluster, &api).await;
+    let mut worker = worker_command.spawn().expect("Python runs");
+    let mut bank = Bank::start(&cluster, &api).await;
     bank.ask("open").await;
     let [_, schedule] = section("Resume");
     operator.repeat(&schedule).await;
@@ -73,6 +73,9 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     }
     operator.check_the_result().await;
     assert!(api.count("WorkflowType = 'Transfer'").await.expect("counted") > 0);
+    // As the runbook demands, because the worker has cached workflows from after the point.
+    worker.kill().await.expect("the worker runs");
+    let _worker = worker_command.spawn().expect("Python runs");
     operator.resume().await;
     bank.ask(&format!("audit {} {}", nanos(point), nanos(seen))).await;
     assert_eq!(api.list("ExecutionStatus != 'Completed'").await.expect("listed"), []);
@@ -103,15 +106,15 @@ async fn point_after(cluster: &Cluster, time: Timestamp) -> Timestamp {
 }
 
 impl Bank {
-    /// Starts the worker, with accounts on every shard.
-    async fn start(mut python: Command, cluster: &Cluster, api: &Api) -> Self {
+    /// Starts the process, with accounts on every shard.
+    async fn start(cluster: &Cluster, api: &Api) -> Self {
         let (status, namespace) = (status_with_leaders(cluster).await, api.namespace_id().await.expect("described"));
-        python.args(["-c", BANK, &cluster.address(1)]);
+        let mut python = python(cluster);
         for shard in &status.shards {
             let ids = (0..u16::MAX).map(|number| format!("account-{number}"));
             python.args(ids.filter(|id| shard_of(&status, &namespace, id) == shard.group_id).take(ACCOUNTS_PER_SHARD));
         }
-        let mut process = python.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("runs");
+        let mut process = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Python runs");
         let replies = BufReader::new(process.stdout.take().expect("piped")).lines();
         Self { process, replies }
     }
@@ -128,6 +131,15 @@ impl Bank {
             }
         }
     }
+}
+
+/// Returns the command that runs the workload against node 1, or skips the test.
+fn python(cluster: &Cluster) -> Command {
+    let program = std::env::var_os("BRISTLECONE_PYTHON");
+    let program = program.unwrap_or_else(|| skip("BRISTLECONE_PYTHON is not set: run the test with scripts/test"));
+    let mut command = Command::new(program);
+    command.args(["-c", BANK, &cluster.address(1)]).kill_on_drop(true);
+    command
 }
 
 fn now() -> Timestamp {

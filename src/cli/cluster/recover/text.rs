@@ -61,7 +61,7 @@ pub(super) fn next_steps(args: &Args, point: &PointRef) -> String {
          2. Start the first node, with its usual flags in addition, but without --join:\n  \
          bristlecone start --data-dir {new} --bootstrap\n\
          3. Start the other nodes with empty directories and --join.\n\
-         4. Check the workflows that are listed above, and let the cluster run:\n  \
+         4. Check the workflows that are listed above, restart all workers, and let the cluster run:\n  \
          bristlecone cluster resume",
         point.id,
         key_flag(args),
@@ -135,7 +135,7 @@ fn mismatch(finding: &Finding) -> String {
         Problem::Unreadable => "could not be checked, because rows cannot be decoded".to_string(),
         Problem::ChildLost => format!("its child {other} is lost, and will be reported to it as failed"),
         Problem::Orphaned => format!("its parent {other} does not wait for it, and may start it again"),
-        Problem::MessageMayRepeat => format!("may receive a message from {other} a second time"),
+        Problem::SignalMayRepeat => format!("may receive a signal from {other} a second time"),
         Problem::OrphanTerminated => format!("had not run, and is terminated so that {other} can start it again"),
         Problem::SignalResent => format!("lost a signal from {other}, which will be sent again"),
         Problem::CancellationResent => format!("lost a cancellation from {other}, which will be sent again"),
