@@ -46,13 +46,16 @@ use call;
 async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
     let mut cluster = Cluster::unstarted("archival-closing", 1);
     archival::configure(&mut cluster, "");
+    cluster.node(1).flags.extend(["--memory-limit", "512MiB"].map(String::from));
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
     let earlier = close_run(&api, "../closed before enabling", &()).await;
     archival::enable(&api, "", DAY).await;
 
-    let mut closed = BTreeSet::from([close_run(&api, "terminated", &()).await]);
+    // Together, these need more memory than the archiver has.
+    let input = "x".repeat(1_500_000);
+    let mut closed = BTreeSet::from_iter(join_all(["a", "b", "c"].map(|id| close_run(&api, id, &input))).await);
     closed.insert(api.start_with_run_timeout("timed out", Duration::from_millis(1)).await.expect("start"));
     closed.extend(close_a_chain(&api).await);
     let activity = close_standalone_activity(&api).await;

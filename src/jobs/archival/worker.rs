@@ -114,14 +114,8 @@ impl<'a> Worker<'a> {
         if runs.is_empty() {
             return Ok((rest, Outcome::default()));
         }
-        let view = self.archiver.ctx.metadata.view();
-        let entry = view.namespace_by_id(&self.namespace_id).cloned();
+        let entry = self.archiver.ctx.metadata.view().namespace_by_id(&self.namespace_id).cloned();
         let entry = entry.ok_or_else(|| anyhow::anyhow!("the node has not learned of the namespace yet"))?;
-        anyhow::ensure!(
-            !(view.is_clone() && entry.for_machine.archives.any()),
-            "a cluster that was restored with --clone does not archive; disable archival for the namespace"
-        );
-        drop(view);
         Ok((rest, Round::new(self.archiver, self.shard, &entry).run(runs).await))
     }
 
