@@ -94,6 +94,8 @@ async def test_archived_workflows_are_shown_listed_exported_and_replayed(name, t
         listed = json.loads(await temporal("workflow list --archived --output json"))
         assert ["Customer" in info["searchAttributes"]["indexedFields"] for info in listed] == [True] * 3
 
+    printed = await run(PROGRAM, "archive", "export", "--from", uri, "-w", "greeting", "--run-id", greeting.run_id)
+    assert WorkflowHistory.from_json("greeting", printed) == histories["greeting"]
     query = "Customer = 'ada' OR ExecutionStatus = 'Failed'"
     paths = await run(PROGRAM, "archive", "export", "--from", uri, "--query", query, "--dir", tmp_path / "export")
     exported = {Path(path).name.split("_")[0]: Path(path).read_text() for path in paths.splitlines()}

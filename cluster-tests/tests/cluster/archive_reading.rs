@@ -83,8 +83,10 @@ async fn histories_are_read_from_the_archive_after_retention() {
     })
     .await;
     assert!(archived_events(&api, request.clone()).await == events);
-    fs::write(&settings, "system.enableReadFromHistoryArchival: [{value: false}]").expect("write the settings");
+    let off = ["History", "Visibility"].map(|part| format!("system.enableReadFrom{part}Archival: [{{value: false}}]"));
+    fs::write(&settings, off.join("\n")).expect("write the settings");
     wait_for_code(&api, &request, Code::NotFound).await;
+    assert_eq!(code(list_page(&api, "", Bytes::new()).await), Code::InvalidArgument);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,6 +111,8 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
         archival::close_run(&api, &id, &id).await;
     }
     archival::wait_archived(&cluster, 1).await;
+    let disabled = NamespaceConfig { visibility_archival_state: ArchivalState::Disabled.into(), ..Default::default() };
+    archival::update(&api, disabled).await.expect("disabled");
 
     let middle = api.describe("w4").await.expect("described").close_time.expect("closed");
     let older = format!("CloseTime <= '{middle}' AND WorkflowId != 'w1'");
@@ -177,6 +181,8 @@ async fn read_from(store: &ObjectStore, signals: usize) {
 
     store.pause();
     wait_for_outage(&api, &request, "did not respond in time").await;
+    let failures = scrape::metric(metrics_port, "archive_reads{operation=\"history\",result=\"unavailable\"}").await;
+    assert!(failures >= Some(1.0), "{failures:?}");
 }
 
 /// A run is found only by its id, in its namespace, and by a caller that does not skip the archive.
