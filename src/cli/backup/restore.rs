@@ -164,12 +164,14 @@ impl Args {
         let start = match self.options().share {
             Some(Share { members, replication_factor, .. }) => format!(
                 "Restore the other first members with --point {}, and start each of them:\n     bristlecone start \
-                 --data-dir {dir} --bootstrap-expect {members} --replication-factor {replication_factor} --join ADDRESSES",
+                 --data-dir {dir} --bootstrap-expect {members} --replication-factor {replication_factor} \
+                 --join ADDRESSES",
                 point.id
             ),
             None => format!(
-                "Start the node, and join others to it with empty directories:\n     bristlecone start --data-dir {dir} \
-                 --bootstrap\n     Or restore --point {} on each first member, and start them with --bootstrap-expect.",
+                "Start the node, and join others to it with empty directories:\n     bristlecone start \
+                 --data-dir {dir} --bootstrap\n     Or restore --point {} on each first member, and start them with \
+                 --bootstrap-expect.",
                 point.id
             ),
         };
