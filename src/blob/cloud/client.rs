@@ -5,11 +5,16 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
+use object_store::client::HttpConnector;
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 use object_store::list::PaginatedListStore;
-use object_store::{CredentialProvider, ObjectStore, RetryConfig, StaticCredentialProvider};
+use object_store::path::Path;
+use object_store::{
+    ClientOptions, CredentialProvider, ObjectStore, ObjectStoreExt, RetryConfig, StaticCredentialProvider,
+};
 use url::Url;
 
+use super::azure_delete::AzureDeleter;
 use super::http::Connector;
 use super::settings::Settings;
 use crate::blob::{Error, Scheme};
@@ -26,6 +31,8 @@ type Authenticate = Box<dyn Fn() -> BoxFuture<'static, object_store::Result<()>>
 pub(super) struct Client {
     pub bucket: Box<dyn Bucket>,
     authenticate: Authenticate,
+    /// Replaces the bucket's own deletion.
+    deleter: Option<AzureDeleter>,
 }
 
 impl Client {
@@ -44,6 +51,14 @@ impl Client {
     pub async fn obtain_credentials(&self) -> object_store::Result<()> {
         (self.authenticate)().await
     }
+
+    /// Deletes an object.
+    pub async fn delete(&self, path: &Path) -> object_store::Result<()> {
+        match &self.deleter {
+            Some(deleter) => deleter.delete(path).await,
+            None => self.bucket.delete(path).await,
+        }
+    }
 }
 
 fn s3(settings: &Settings, connector: Connector) -> object_store::Result<Client> {
@@ -60,7 +75,7 @@ fn s3(settings: &Settings, connector: Connector) -> object_store::Result<Client>
     // Not all compatible servers implement bulk deletion.
     let builder = builder.with_config(AmazonS3ConfigKey::DisableBulkDelete, "true");
     let bucket = builder.with_retry(no_retries()).with_http_connector(connector).build()?;
-    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket) })
+    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket), deleter: None })
 }
 
 fn gcs(settings: &Settings, connector: Connector) -> object_store::Result<Client> {
@@ -74,7 +89,7 @@ fn gcs(settings: &Settings, connector: Connector) -> object_store::Result<Client
         builder = builder.with_credentials(Arc::new(anonymous));
     }
     let bucket = builder.with_retry(no_retries()).with_http_connector(connector).build()?;
-    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket) })
+    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket), deleter: None })
 }
 
 fn azure(settings: &Settings, connector: Connector) -> object_store::Result<Client> {
@@ -82,8 +97,14 @@ fn azure(settings: &Settings, connector: Connector) -> object_store::Result<Clie
     for (name, value) in settings.options() {
         builder = builder.with_config(name.parse()?, value);
     }
+    let http = connector.connect(&ClientOptions::new().with_allow_http(settings.is_on("allow_http")))?;
     let bucket = builder.with_retry(no_retries()).with_http_connector(connector).build()?;
-    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket) })
+    let account = settings.get("account_name").unwrap_or_default().to_string();
+    let endpoint =
+        settings.get("endpoint").map_or_else(|| format!("https://{account}.blob.core.windows.net"), Into::into);
+    let (credentials, container) = (Arc::clone(bucket.credentials()), settings.uri.bucket().to_string());
+    let deleter = AzureDeleter { http, credentials, account, endpoint, container };
+    Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket), deleter: Some(deleter) })
 }
 
 /// Returns the endpoint with the bucket in its host name, if the operator asked for that style.

@@ -11,8 +11,6 @@ use crate::blob::{Error, Scheme};
 pub(super) fn request(error: &object_store::Error, settings: &Settings) -> Error {
     let Some(failure) = failure(error) else {
         return match error {
-            // Azure reports the outcome of a deletion inside a successful response.
-            object_store::Error::NotFound { .. } => no_such_object(),
             object_store::Error::InvalidPath { .. } => {
                 Error::Invalid(format!("{error}; remove that object, or use a path that nothing else writes to"))
             }

@@ -1,5 +1,6 @@
 //! A bucket in S3, Google Cloud Storage or Azure Blob Storage, reached through the `object_store` crate.
 
+mod azure_delete;
 mod client;
 mod explain;
 mod http;
@@ -121,7 +122,7 @@ impl Backend for Cloud {
     }
 
     fn delete<'a>(&'a self, path: &'a str) -> Attempt<'a, ()> {
-        Box::pin(self.send(move |client| async move { client.bucket.delete(&Path::parse(path)?).await }))
+        Box::pin(self.send(move |client| async move { client.delete(&Path::parse(path)?).await }))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>, limit: usize) -> Attempt<'a, Vec<Object>> {
