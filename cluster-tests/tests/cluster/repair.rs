@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::corruption::{assert_histories, files, flip, flip_in, write};
 use super::{stdout, wait_cli_success};
 
-/// An offset within the first block of rows in a table.
+/// An offset within the first block of a table, and within the first record of a manifest.
 const FLIPPED_BYTE: u64 = 20;
 const DAMAGED: &str = "the state store is damaged";
 const REPAIRED: &str = "the state store was repaired";
@@ -64,7 +64,7 @@ async fn damage_is_found_and_repaired_under_load() {
 
     // Only the periodic comparison can find a row with a valid checksum.
     cluster.node(2).stop().await;
-    remove_one_row(cluster.node(2));
+    remove_row(cluster.node(2), |key| matches!(key, Key::History { .. }));
     cluster.node(2).start().expect("spawn the server");
     wait_repaired(&mut cluster, 2, 1).await;
     assert!(cluster.node(2).log().contains("differ from those of the other replicas"));
@@ -87,7 +87,7 @@ async fn damage_is_found_and_repaired_under_load() {
 async fn repair_is_reported_and_survives_a_kill() {
     let mut cluster = Cluster::unstarted("repair-kill", 3);
     let port = free_port();
-    cluster.node(3).flags.extend(["--metrics-listen".into(), format!("127.0.0.1:{port}")]);
+    cluster.node(3).flags.extend(["--metrics-port".into(), port.to_string()]);
     cluster.start_all();
     cluster.wait_healthy().await;
     let (histories, id) = (write(&cluster).await, cluster.id_of(3).await);
@@ -101,7 +101,7 @@ async fn repair_is_reported_and_survives_a_kill() {
     cluster.node(3).stop().await;
     let (code, groups) = until("a check without node 3", RECOVERY_TIMEOUT, || async { check(&cluster) }).await;
     assert!(code == 2 && groups.iter().all(|group| group["result"] == "incomplete"), "{groups:?}");
-    remove_one_row(cluster.node(3));
+    remove_row(cluster.node(3), |key| matches!(key, Key::History { .. }));
     cluster.node(3).start().expect("spawn the server");
     cluster.wait_healthy().await;
     // Hold the repair up: the other nodes cannot export a snapshot while a file is in place of their staging directory.
@@ -141,20 +141,75 @@ async fn single_node_keeps_its_data_and_stops() {
     let histories = write(&cluster).await;
     let node = cluster.node(1);
     node.stop().await;
-    let state = node.data_dir().join("state");
-    let before = files(&state);
-    let manifest = before.iter().rfind(|path| path.to_string_lossy().contains("MANIFEST-")).expect("a manifest");
-    flip(manifest, 10);
+    let (before, manifest) = flip_manifest(node);
     node.start().expect("spawn the server");
-    assert!(!node.wait_for_exit(RECOVERY_TIMEOUT).await.success());
-    let log = node.log();
-    let last = log.lines().last().expect("an error");
-    assert!(last.contains(&*manifest.to_string_lossy()) && last.contains("no other node to repair it from"), "{last}");
-    assert_eq!(files(&state), before);
+    assert_gives_up(node, &manifest, "no other node to repair it from").await;
+    assert_eq!(files(&node.data_dir().join("state")), before);
 
-    flip(manifest, 10);
+    flip(&manifest, FLIPPED_BYTE);
     node.start().expect("spawn the server");
     assert_histories(&cluster, &histories).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_repaired_without_a_majority_or_another_replica() {
+    let mut cluster = Cluster::unstarted("repair-pair", 2);
+    cluster.node(1).flags.push("--replication-factor=1".into());
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let histories = write(&cluster).await;
+
+    // Only the metadata group has two replicas.
+    cluster.node(2).stop().await;
+    remove_row(cluster.node(2), |key| matches!(key, Key::NodeRequest { .. }));
+    cluster.node(2).start().expect("spawn the server");
+    until("a dispute", RECOVERY_TIMEOUT, || async {
+        let (code, groups) = check(&cluster)?;
+        ensure!(code == 2 && groups[0]["result"] == "disputed", "{groups:?}");
+        Ok(())
+    })
+    .await;
+    let health = stdout(&cluster.cli(1, &["health"]));
+    assert!(health.contains("the metadata group: the rows of the replicas differ"), "{health}");
+    assert!(cluster.running_nodes().all(|node| !node.log().contains(DAMAGED)));
+
+    // A sparse file makes the store look larger than the disk.
+    let node = cluster.node(2);
+    node.stop().await;
+    let (before, manifest) = flip_manifest(node);
+    let huge = node.data_dir().join("state/999999.blob");
+    File::create(&huge).and_then(|file| file.set_len(15 << 40)).expect("writable");
+    node.start().expect("spawn the server");
+    until("the wait for disk space", RECOVERY_TIMEOUT, || async {
+        let health = stdout(&cluster.cli(1, &["health"]));
+        if health.contains("MiB more free disk space") { Ok(()) } else { Err(health) }
+    })
+    .await;
+    // Unlike a removal, this cannot make the node's listing of its files fail.
+    File::create(&huge).expect("writable");
+    let node = cluster.node(2);
+    assert_gives_up(node, &manifest, "has no other replica to repair it from").await;
+    fs::remove_file(huge).expect("writable");
+    assert_eq!(files(&node.data_dir().join("state")), before);
+
+    flip(&manifest, FLIPPED_BYTE);
+    node.start().expect("spawn the server");
+    assert_histories(&cluster, &histories).await;
+}
+
+/// Corrupts the manifest of a stopped node. Returns the files of its store, and the manifest's path.
+fn flip_manifest(node: &Node) -> (Vec<PathBuf>, PathBuf) {
+    let files = files(&node.data_dir().join("state"));
+    let manifest = files.iter().rfind(|path| path.to_string_lossy().contains("MANIFEST-")).expect("a manifest").clone();
+    flip(&manifest, FLIPPED_BYTE);
+    (files, manifest)
+}
+
+/// Asserts that a node exits with an error that names the corrupt file and gives the `reason`.
+async fn assert_gives_up(node: &mut Node, file: &Path, reason: &str) {
+    assert!(!node.wait_for_exit(RECOVERY_TIMEOUT).await.success());
+    let log = node.log();
+    assert!(log.lines().any(|line| line.contains(&*file.to_string_lossy()) && line.contains(reason)), "{log}");
 }
 
 /// Starts workflows until `stop` is set, and returns the ids of those that were acknowledged.
@@ -217,12 +272,12 @@ fn open_tables(node: &Node) -> Vec<(PathBuf, File)> {
     open.filter(|(_, file)| file.metadata().is_ok_and(|file| file.len() > FLIPPED_BYTE)).collect()
 }
 
-/// Removes a batch of history events from a stopped node's store, as a bug might.
-fn remove_one_row(node: &Node) {
+/// Removes the first matching row from a stopped node's store, as a bug might.
+fn remove_row(node: &Node, matches: fn(&Key<'_>) -> bool) {
     let store = RocksStore::open(&node.data_dir().join("state"), RocksOptions::small()).expect("the node is stopped");
     let mut batch = BatchBuilder::new();
     let remove = &mut |key: &[u8], _: &[u8]| match Key::parse(key) {
-        Ok((_, Key::History { .. })) => {
+        Ok((_, parsed)) if matches(&parsed) => {
             batch.delete(key);
             ControlFlow::Break(())
         }
