@@ -45,22 +45,23 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn batch(source: &Source, changes: &[Change]) -> Batch {
-    let (mut batch, mut has_toggled) = (BatchBuilder::new(), false);
+    let (mut batch, mut may_be_changed) = (BatchBuilder::new(), false);
     for change in changes {
         match *change {
             Change::Put(slot, value) => batch.put(&[0, slot, 1], &[value]),
             Change::Delete(slot) => batch.delete(&[0, slot, 1]),
             Change::Add(slot, amount) => batch.add(&[0, slot, 2], amount.into()),
             // The store does not show what earlier operations of this batch did to the row.
-            Change::Toggle(_) if has_toggled => {}
+            Change::Toggle(_) if may_be_changed => {}
             Change::Toggle(slot) => {
-                has_toggled = true;
+                may_be_changed = true;
                 match source.store.get(&[0, slot, 3]).unwrap() {
                     Some(_) => batch.single_delete(&[0, slot, 3]),
                     None => batch.put(&[0, slot, 3], &[]),
                 }
             }
             Change::DeleteRange(slot, slots) => {
+                may_be_changed = true;
                 batch.delete_range(&KeyRange::new(vec![0, slot, 2], vec![0, slot + slots, 2]));
             }
         }
