@@ -55,14 +55,20 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     operator.repeat(&schedule).await;
 
     // The point must come from the log, not from the first base alone.
-    let first = point_after(&cluster, now()).await;
+    point_after(&cluster, now()).await;
     bank.ask(if is_full() { "wait 1000" } else { "wait 20" }).await;
-    let point = point_after(&cluster, first).await;
+    let point = point_after(&cluster, now()).await;
     let seen = now();
     bank.ask("wait 10").await;
     rehearse(&mut cluster, &mut operator).await;
     cluster.kill_all();
     bank.ask("stop").await;
+    // The runbook demands a restart, because the worker has cached workflows from after the point.
+    worker.kill().await.expect("the worker runs");
+    let recover =
+        operator.set("DATA", cluster.node(1).data_dir()).output("bristlecone cluster recover --data-dir $DATA");
+    let advice = assert_success(&recover);
+    assert!(advice.contains(&store.uri("backups")), "the dry run does not mention the backup: {advice}");
     cluster.numbers().into_iter().for_each(|number| cluster.node(number).wipe());
 
     let [list, restore, start] = section("Restore a backup");
@@ -73,8 +79,6 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     }
     operator.check_the_result().await;
     assert!(api.count("WorkflowType = 'Transfer'").await.expect("counted") > 0);
-    // As the runbook demands, because the worker has cached workflows from after the point.
-    worker.kill().await.expect("the worker runs");
     let _worker = worker_command.spawn().expect("Python runs");
     operator.resume().await;
     bank.ask(&format!("audit {} {}", nanos(point), nanos(seen))).await;
