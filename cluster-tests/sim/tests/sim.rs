@@ -93,7 +93,6 @@ fn known_seed(bug: Bug) -> u64 {
         Bug::PollsNotWithdrawn => 11,
         Bug::ShortPages => 16,
         Bug::RetriedAsNew => 21,
-        Bug::WallClock => 56,
         _ => 1,
     }
 }

@@ -59,7 +59,8 @@ pub(super) fn id_led_by(node: &SimNode, tenant: &Tenant) -> anyhow::Result<Strin
     (0..1_000).map(|number| number.to_string()).find(is_led).context("the node leads no shard")
 }
 
-async fn has_event(
+/// Returns whether the history of the current run of a workflow has an event of this type.
+pub(super) async fn has_event(
     cluster: &TestCluster,
     node: &Arc<SimNode>,
     tenant: &Tenant,
