@@ -12,10 +12,10 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
-use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::node::{Location, StartMode, free_port};
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, Node, scrape, until};
-use bristlecone_storage::state::keys::Key;
+use bristlecone_storage::state::keys::{Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
 use serde_json::{Value, json};
 
@@ -64,7 +64,7 @@ async fn damage_is_found_and_repaired_under_load() {
 
     // Only the periodic comparison can find a row with a valid checksum.
     cluster.node(2).stop().await;
-    remove_row(cluster.node(2), |key| matches!(key, Key::History { .. }));
+    remove_history_row(cluster.node(2));
     cluster.node(2).start().expect("spawn the server");
     wait_repaired(&mut cluster, 2, 1).await;
     assert!(cluster.node(2).log().contains("differ from those of the other replicas"));
@@ -101,7 +101,7 @@ async fn repair_is_reported_and_survives_a_kill() {
     cluster.node(3).stop().await;
     let (code, groups) = until("a check without node 3", RECOVERY_TIMEOUT, || async { check(&cluster) }).await;
     assert!(code == 2 && groups.iter().all(|group| group["result"] == "incomplete"), "{groups:?}");
-    remove_row(cluster.node(3), |key| matches!(key, Key::History { .. }));
+    remove_history_row(cluster.node(3));
     cluster.node(3).start().expect("spawn the server");
     cluster.wait_healthy().await;
     // Hold the repair up: the other nodes cannot export a snapshot while a file is in place of their staging directory.
@@ -153,15 +153,23 @@ async fn single_node_keeps_its_data_and_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_repaired_without_a_majority_or_another_replica() {
-    let mut cluster = Cluster::unstarted("repair-pair", 2);
-    cluster.node(1).flags.push("--replication-factor=1".into());
+    // The nodes create the cluster together, so that no shard has a second replica while it moves.
+    let mut cluster = Cluster::empty("repair-pair");
+    let locations = [Location::local(), Location::local()];
+    let seeds: Vec<String> = locations.iter().map(|location| location.internal.clone()).collect();
+    for location in locations {
+        let number = cluster.create(location, StartMode::Join { seeds: seeds.clone() });
+        cluster.node(number).flags.extend(["--bootstrap-expect=2".into(), "--replication-factor=1".into()]);
+    }
     cluster.start_all();
     cluster.wait_healthy().await;
     let histories = write(&cluster).await;
 
     // Only the metadata group has two replicas.
     cluster.node(2).stop().await;
-    remove_row(cluster.node(2), |key| matches!(key, Key::NodeRequest { .. }));
+    alter_store(cluster.node(2), |_, batch| {
+        batch.put(&Key::NodeRequest { request: "stray".into() }.encode(META_SLOT), &9_u64.to_be_bytes());
+    });
     cluster.node(2).start().expect("spawn the server");
     until("a dispute", RECOVERY_TIMEOUT, || async {
         let (code, groups) = check(&cluster)?;
@@ -272,18 +280,25 @@ fn open_tables(node: &Node) -> Vec<(PathBuf, File)> {
     open.filter(|(_, file)| file.metadata().is_ok_and(|file| file.len() > FLIPPED_BYTE)).collect()
 }
 
-/// Removes the first matching row from a stopped node's store, as a bug might.
-fn remove_row(node: &Node, matches: fn(&Key<'_>) -> bool) {
+/// Removes a batch of history events from a stopped node's store.
+fn remove_history_row(node: &Node) {
+    alter_store(node, |store, batch| {
+        let remove = &mut |key: &[u8], _: &[u8]| match Key::parse(key) {
+            Ok((_, Key::History { .. })) => {
+                batch.delete(key);
+                ControlFlow::Break(())
+            }
+            _ => ControlFlow::Continue(()),
+        };
+        store.scan(&KeyRange::all(), Direction::Forward, remove).expect("the rows are readable");
+    });
+}
+
+/// Changes one row of a stopped node's store with a valid checksum, as a bug might.
+fn alter_store(node: &Node, alter: impl FnOnce(&RocksStore, &mut BatchBuilder)) {
     let store = RocksStore::open(&node.data_dir().join("state"), RocksOptions::small()).expect("the node is stopped");
     let mut batch = BatchBuilder::new();
-    let remove = &mut |key: &[u8], _: &[u8]| match Key::parse(key) {
-        Ok((_, parsed)) if matches(&parsed) => {
-            batch.delete(key);
-            ControlFlow::Break(())
-        }
-        _ => ControlFlow::Continue(()),
-    };
-    store.scan(&KeyRange::all(), Direction::Forward, remove).expect("the rows are readable");
+    alter(&store, &mut batch);
     let batch = batch.finish().expect("the batch is small");
     assert_eq!(batch.len(), 1);
     store.write(&[batch]).and_then(|()| store.flush()).expect("the store is writable");
