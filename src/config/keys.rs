@@ -548,7 +548,8 @@ mod tests {
 
     #[test]
     fn all_supported_keys_exist_in_temporal() {
-        let temporal = KEYS.iter().map(|key| key.name).filter(|name| !name.starts_with("bristlecone."));
+        let is_ours = |name: &&str| name.starts_with("bristlecone.") || name.starts_with("backup.");
+        let temporal = KEYS.iter().map(|key| key.name).filter(|name| !is_ours(name));
         let unknown: Vec<&str> = temporal.filter(|name| !names::is_known(name)).collect();
         assert_eq!(unknown, Vec::<&str>::new());
     }
