@@ -79,7 +79,10 @@ impl Recovered {
             let replayed = match replica.replay(&extent, &slots) {
                 Ok(replayed) => replayed,
                 Err(error) => {
-                    self.warn(replica.disk, format_args!("the log of group {} is unusable: {error:#}", extent.group_id));
+                    self.warn(
+                        replica.disk,
+                        format_args!("the log of group {} is unusable: {error:#}", extent.group_id),
+                    );
                     continue;
                 }
             };
@@ -129,7 +132,8 @@ impl Recovered {
             }
             replicas.push(Replica { disk, store, state, log: None, last: applied });
         }
-        replicas.sort_by_key(|replica| (replica.disk.diverged.contains(&extent.group_id), Reverse(rank(&replica.last))));
+        replicas
+            .sort_by_key(|replica| (replica.disk.diverged.contains(&extent.group_id), Reverse(rank(&replica.last))));
         replicas
     }
 

@@ -107,7 +107,14 @@ impl Repair<'_> {
     }
 
     /// Sends again what the `run` of a child should have received from its parent. Both messages are idempotent.
-    fn resend_to_child(&mut self, parent_id: &EntityId, parent: &Run, child: &Child, id: &EntityId, run: &Run) -> Result {
+    fn resend_to_child(
+        &mut self,
+        parent_id: &EntityId,
+        parent: &Run,
+        child: &Child,
+        id: &EntityId,
+        run: &Run,
+    ) -> Result {
         if !run.is_running() {
             return Ok(());
         }
@@ -127,7 +134,8 @@ impl Repair<'_> {
     /// starts next.
     fn terminate(&mut self, mut entity: Entity, run: &Run) -> Result {
         let slot = slot_of(&entity.id);
-        let (Some(namespace), Some(reach)) = (self.meta.namespace_by_id(&entity.id.namespace_id), self.reach.get(&slot))
+        let (Some(namespace), Some(reach)) =
+            (self.meta.namespace_by_id(&entity.id.namespace_id), self.reach.get(&slot))
         else {
             return Ok(());
         };
