@@ -1,7 +1,6 @@
 //! Takes backups of a test cluster, and inspects them, through the CLI.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use anyhow::{Context, ensure};
@@ -29,12 +28,6 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Returns a destination in a directory, which is created.
-    pub fn in_directory(dir: &Path) -> Self {
-        fs::create_dir_all(dir).expect("create the backup directory");
-        Self { uri: format!("file://{}", dir.display()), key_file: None, environment: Vec::new() }
-    }
-
     /// Returns a destination below the prefix `backups` of an object store.
     pub fn in_store(store: &ObjectStore) -> Self {
         let environment = store.env().into_iter().map(|(name, value)| (name, value.into())).collect();

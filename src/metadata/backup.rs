@@ -115,7 +115,10 @@ pub(super) fn change(
         }
         change::Kind::SaveProgress(save) => {
             if save.revision != state.revision {
-                return Err(reply::plain(reply::code::ABORTED, "the backup settings or their coordinator have changed"));
+                return Err(reply::plain(
+                    reply::code::ABORTED,
+                    "the backup settings or their coordinator have changed",
+                ));
             }
             (state.progress, chunks) = (save.progress, save.chunks);
             state.revision += 1;

@@ -286,7 +286,8 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     if let Some(repairable) = env.repairable.as_ref().filter(|repairable| repairable.is_rebuilding()) {
         env.tasks.spawn(copy_check.watch(Arc::clone(&ports.health), fatal_sender));
         let (config, env, ports, peers, server) = (&config, &env, &ports, &peers, &server);
-        let repairer = repair::Repairer { config, env, repairable, ports, peers, server, view, node_id: identity.node_id };
+        let repairer =
+            repair::Repairer { config, env, repairable, ports, peers, server, view, node_id: identity.node_id };
         return Err(tokio::select! {
             biased;
             reason = failure(&mut fatal, env) => anyhow::anyhow!(reason),

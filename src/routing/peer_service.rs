@@ -7,8 +7,8 @@ use bristlecone_machine::reply;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::join_reply::Conflict;
 use bristlecone_proto::node::{
-    AllocateNode, ClaimResult, Done, JoinReply, JoinRequest, NodeStatus, Notice, Request, Response, StatusReply, StopPhase, meta_call, notice,
-    request, response, shard_control,
+    AllocateNode, ClaimResult, Done, JoinReply, JoinRequest, NodeStatus, Notice, Request, Response, StatusReply,
+    StopPhase, meta_call, notice, request, response, shard_control,
 };
 use bristlecone_raft::{Groups, Lane as RaftLane, Rebuild};
 use bytes::Bytes;
@@ -20,7 +20,9 @@ use tokio::time::Instant;
 
 use super::errors::unavailable;
 use super::router::Ask;
-use super::{BackupAgent, ClusterControl, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry};
+use super::{
+    BackupAgent, ClusterControl, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry,
+};
 use crate::health::{Clocks, Health};
 use crate::matching::Queues;
 use crate::memory::{self, Priority};

@@ -76,8 +76,12 @@ async fn a_deposed_leader_has_no_position() {
 #[tokio::test(start_paused = true)]
 async fn entries_are_kept_for_a_backup_until_it_lets_them_go() {
     let flush_interval = Duration::from_secs(1);
-    let config =
-        RaftConfig { staging_dir: "/data/snapshots".into(), keep_log_bytes: 1, flush_interval, ..RaftConfig::default() };
+    let config = RaftConfig {
+        staging_dir: "/data/snapshots".into(),
+        keep_log_bytes: 1,
+        flush_interval,
+        ..RaftConfig::default()
+    };
     let cluster = Cluster::with_config(65, 1, config).await;
     cluster.create(1, extent(0, 1024), &[1]).await;
     let mut shard = cluster.lead(1).await;

@@ -46,7 +46,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         status::fetch(&args.target).await?
     } else {
         let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
-        let response = admin.schedule_backup(with_deadline(request, CHECK_TIMEOUT)).await.map_err(rpc_error)?.into_inner();
+        let response =
+            admin.schedule_backup(with_deadline(request, CHECK_TIMEOUT)).await.map_err(rpc_error)?.into_inner();
         print_notes(&response.notes);
         StatusView::new(BackupStatusResponse { state: response.state, ..BackupStatusResponse::default() })
     };

@@ -121,8 +121,11 @@ impl StatusView {
             run_pending: state.requested_run > progress.finished_run.max(state.cancelled_run),
             upload: progress.upload.map(UploadView::new),
             unshipped_bytes: nodes.values().map(|report| report.unshipped_bytes).max().unwrap_or(0),
-            last_gap: (progress.gap)
-                .map(|gap| GapView { from: gap.from.map(time), until: gap.until.map(time), reason: gap.reason }),
+            last_gap: (progress.gap).map(|gap| GapView {
+                from: gap.from.map(time),
+                until: gap.until.map(time),
+                reason: gap.reason,
+            }),
             last_pruned: progress.pruned.map(time),
             failures: failures.map(|failure| format!("{}: {}", failure.step, failure.reason)).collect(),
             warnings,

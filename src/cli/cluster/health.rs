@@ -155,7 +155,8 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
         problems.push(format!("{name} cannot commit: {}", group.problem));
     }
     if group.disputed {
-        problems.push(format!("{name}: the rows of the replicas differ, and no majority agrees; see docs/self-repair.md"));
+        problems
+            .push(format!("{name}: the rows of the replicas differ, and no majority agrees; see docs/self-repair.md"));
     }
     for node in &group.quarantined {
         let node = view.node_label(*node);

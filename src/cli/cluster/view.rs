@@ -361,7 +361,11 @@ impl GroupView {
             learners: best.learners,
             wanted: shard.map(|shard| shard.replicas.clone()).unwrap_or_default(),
             quarantined: best.quarantined,
-            disputed: status.nodes.values().flat_map(|reply| &reply.repair).any(|own| own.disputed_groups.contains(&id)),
+            disputed: status
+                .nodes
+                .values()
+                .flat_map(|reply| &reply.repair)
+                .any(|own| own.disputed_groups.contains(&id)),
             problem: led.map(|led| led.problem.clone()).unwrap_or_default(),
             quarantined_workflows: led.map_or(0, |led| led.quarantined_count),
             last_index: best.last_index,

@@ -8,7 +8,11 @@ use super::super::Result;
 use super::Admin;
 use crate::metadata::backup::call;
 
-pub(crate) async fn run_backup(admin: &Admin, request: RunBackupRequest, deadline: Instant) -> Result<RunBackupResponse> {
+pub(crate) async fn run_backup(
+    admin: &Admin,
+    request: RunBackupRequest,
+    deadline: Instant,
+) -> Result<RunBackupResponse> {
     let (target, notes) = admin.backup.check_destination(&request.destination, deadline).await?;
     let run = change::Kind::RequestRun(RequestRun { target: Some(target), full: request.full });
     Ok(RunBackupResponse { run: admin.meta.call(call(run), deadline).await?.backup_run, notes })

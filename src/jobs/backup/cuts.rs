@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! A hold lasts for one round trip to the slowest leader (`bristlecone_raft`, `hold.rs`). None is attempted unless a
-//! survey has just found a leader for every group, quickly enough. After a hold fails, the next one waits twice as long.
-//! An idle cluster is never held.
+//! survey has just found a leader for every group, quickly enough. The pause before the next attempt doubles with each
+//! failed hold. An idle cluster is held only to end a run or a base.
 
 use std::time::Duration;
 
@@ -40,11 +40,13 @@ impl Session<'_> {
                 sleep(PAUSE_MAX.min(PAUSE_MIN * (1 << doublings))).await;
                 continue;
             }
+            let is_changed = |now: &State| (now.requested_run, now.schedule) != (state.requested_run, state.schedule);
+            let needs_round = |ledger: &Ledger| ledger.needs_round(&state, self.now());
             tokio::select! {
                 biased;
                 () = sleep_until(began + self.agent.settings().point_interval()) => {}
-                () = self.until_state(|now| (now.requested_run, now.schedule) != (state.requested_run, state.schedule)) => {}
-                () = self.until(|ledger| ledger.needs_round(&state, self.now())) => sleep_until(began + PAUSE_MIN).await,
+                () = self.until_state(is_changed) => {}
+                () = self.until(needs_round) => sleep_until(began + PAUSE_MIN).await,
             }
         }
     }

@@ -87,7 +87,11 @@ impl Ledger {
     /// Returns what has to be saved, and counts it as saved.
     pub fn take_unsaved(&mut self, revision: u64) -> SaveProgress {
         self.is_dirty = false;
-        SaveProgress { revision, progress: Some(self.progress.clone()), chunks: std::mem::take(&mut self.unsaved_chunks) }
+        SaveProgress {
+            revision,
+            progress: Some(self.progress.clone()),
+            chunks: std::mem::take(&mut self.unsaved_chunks),
+        }
     }
 
     /// Records a pruning. That alone is not worth a log entry, so it is saved with the next change.
@@ -242,7 +246,8 @@ impl Ledger {
     pub fn finish_upload(&mut self, base_id: &str, manifest_id: String, state: &State, now: UnixNanos) {
         if let Some(upload) = self.edit().upload.as_mut().filter(|upload| upload.id == base_id) {
             tracing::info!(base = base_id, rows = upload.rows, bytes = upload.row_bytes, "backup base stored");
-            (upload.manifest_id, upload.finished, upload.run) = (manifest_id, Some(timestamp(now)), state.requested_run);
+            (upload.manifest_id, upload.finished, upload.run) =
+                (manifest_id, Some(timestamp(now)), state.requested_run);
         }
     }
 }

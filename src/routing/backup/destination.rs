@@ -24,7 +24,7 @@ const UNENCRYPTED: &str = "backups are not encrypted, and they contain all paylo
                            tokens; start the nodes with --backup-key-file to encrypt them";
 
 impl BackupAgent {
-    /// Checks `destination`, or the current one if it is empty. Returns the target to store, and notes for the operator.
+    /// Checks `destination`, or the current one if it is empty. Returns the target, and notes for the operator.
     ///
     /// # Errors
     /// - `INVALID_ARGUMENT`: the URI is malformed or missing.

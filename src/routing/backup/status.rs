@@ -53,7 +53,12 @@ impl BackupAgent {
 
 /// Describes how the backups are behind their schedule, if they are. The newest restore point has all writes up to
 /// `current_as_of`.
-pub fn overdue(state: &State, current_as_of: Option<UnixNanos>, settings: BackupSettings, now: UnixNanos) -> Option<String> {
+pub fn overdue(
+    state: &State,
+    current_as_of: Option<UnixNanos>,
+    settings: BackupSettings,
+    now: UnixNanos,
+) -> Option<String> {
     let schedule = state.schedule?;
     let Some(current_as_of) = current_as_of else {
         let since = nanos(state.configured.as_ref()?);

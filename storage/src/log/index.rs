@@ -172,7 +172,12 @@ impl Index {
 
 impl Run {
     fn one(index: u64, location: Location) -> Self {
-        Self { first: index, segment: location.segment, spans: VecDeque::from([location.span]), bytes: location.span.len.into() }
+        Self {
+            first: index,
+            segment: location.segment,
+            spans: VecDeque::from([location.span]),
+            bytes: location.span.len.into(),
+        }
     }
 }
 
