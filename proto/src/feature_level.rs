@@ -28,7 +28,12 @@ impl Feature {
     /// Returns the feature level that introduced this feature.
     pub const fn level(self) -> u32 {
         match self {
-            Self::ApiKeys | Self::Backups | Self::Archival | Self::Restore | Self::PeerCredentials | Self::SelfRepair => 1,
+            Self::ApiKeys
+            | Self::Backups
+            | Self::Archival
+            | Self::Restore
+            | Self::PeerCredentials
+            | Self::SelfRepair => 1,
         }
     }
 }

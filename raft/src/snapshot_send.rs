@@ -12,7 +12,9 @@ use tokio::time::timeout;
 
 use crate::NodeId;
 use crate::error::Error;
-use crate::frame::{self, Kind, SnapshotChunk, SnapshotDone, SnapshotFetch, SnapshotFileHead, SnapshotOpen, SnapshotResponse};
+use crate::frame::{
+    self, Kind, SnapshotChunk, SnapshotDone, SnapshotFetch, SnapshotFileHead, SnapshotOpen, SnapshotResponse,
+};
 use crate::log_store::decode_vote;
 use crate::network::Link;
 use crate::shared::Shared;

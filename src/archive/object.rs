@@ -87,7 +87,8 @@ pub(super) struct Layout {
 impl Layout {
     /// Returns how many bytes [`Layout::parse`] needs, given the start of an object.
     pub fn header_end(key: &str, start: &[u8]) -> Result<usize> {
-        let Some(mut prefix) = start.get(..PREFIX_BYTES).and_then(|prefix| prefix.strip_prefix(MAGIC.as_slice())) else {
+        let Some(mut prefix) = start.get(..PREFIX_BYTES).and_then(|prefix| prefix.strip_prefix(MAGIC.as_slice()))
+        else {
             return Err(Error::corrupt(key, "it does not start like an archived object"));
         };
         let (_version, header_bytes) = (prefix.get_u32(), prefix.get_u32() as usize);

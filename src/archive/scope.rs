@@ -27,7 +27,9 @@ pub(super) fn workflow_ids(condition: &Condition) -> Option<BTreeSet<&str>> {
             let sets: Option<Vec<_>> = any.iter().map(workflow_ids).collect();
             Some(sets?.into_iter().flatten().collect())
         }
-        Condition::Test(attribute, Check::Equal(value)) if attribute.name == "WorkflowId" => Some([text(value)?].into()),
+        Condition::Test(attribute, Check::Equal(value)) if attribute.name == "WorkflowId" => {
+            Some([text(value)?].into())
+        }
         Condition::Test(attribute, Check::In(values)) if attribute.name == "WorkflowId" => {
             values.iter().map(text).collect()
         }

@@ -115,10 +115,10 @@ impl Archive {
 /// Decodes a batch, and checks that a history that ends before the id `end` begins and ends as a closed run does.
 fn check_batch(batch: Batch, end: i64, last_batch_id: i64) -> std::result::Result<(), String> {
     let first = batch.ids.start;
-    let events = api::History::decode(batch.events).map_err(|_| format!("the batch at event {first} does not decode"))?;
-    let starts = |event: &HistoryEvent| {
-        matches!(event.attributes, Some(Attributes::WorkflowExecutionStartedEventAttributes(_)))
-    };
+    let events =
+        api::History::decode(batch.events).map_err(|_| format!("the batch at event {first} does not decode"))?;
+    let starts =
+        |event: &HistoryEvent| matches!(event.attributes, Some(Attributes::WorkflowExecutionStartedEventAttributes(_)));
     if first == 1 && !events.events.first().is_some_and(starts) {
         return Err("its first event does not start a run".into());
     }

@@ -112,7 +112,12 @@ impl Frontend {
     }
 
     /// Returns the position in a page token, which must belong to this namespace and query.
-    pub(super) fn open_page_token(&self, namespace: &record::Namespace, query_hash: u64, token: &[u8]) -> Result<Bytes> {
+    pub(super) fn open_page_token(
+        &self,
+        namespace: &record::Namespace,
+        query_hash: u64,
+        token: &[u8],
+    ) -> Result<Bytes> {
         let opened = self.tokens().open(token).map_err(|BadToken| errors::bad_list_token());
         let token: ListPageToken = opened?;
         if token.namespace_id != namespace.id || token.query_hash != query_hash {
@@ -287,7 +292,11 @@ mod tests {
         let shown = |name: &str, data: &'static str| {
             let payload = Payload { data: data.into(), ..Payload::default() };
             let attributes = SearchAttributes { indexed_fields: [(name.to_owned(), payload)].into() };
-            registered_attributes(attributes, &namespace.search_attributes).indexed_fields.remove(name).expect("it is known").data
+            registered_attributes(attributes, &namespace.search_attributes)
+                .indexed_fields
+                .remove(name)
+                .expect("it is known")
+                .data
         };
         assert_eq!(shown("Word", "[\"a\"]"), "\"a\"");
         assert_eq!(shown("Word", "[\"a\",\"b\"]"), "[\"a\",\"b\"]");

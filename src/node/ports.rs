@@ -51,7 +51,12 @@ impl Ports {
     ///
     /// # Errors
     /// A port is in use, a TLS or authentication file is invalid, or the audit log cannot be opened.
-    pub async fn open(config: &NodeConfig, has_api_port: bool, health: Arc<Health>, tasks: &Tasks) -> anyhow::Result<Self> {
+    pub async fn open(
+        config: &NodeConfig,
+        has_api_port: bool,
+        health: Arc<Health>,
+        tasks: &Tasks,
+    ) -> anyhow::Result<Self> {
         config.log_exposure();
         let tls = ServerTls::load(config.tls.as_ref(), tasks).await?;
         let builtin_mapper = start_builtin_mapper(&config.auth, Arc::new(SystemClock), tasks).await?;

@@ -141,7 +141,13 @@ impl ClusterControl {
         let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let view = self.router.meta();
         let shards = self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
-        StatusReply { node: Some(node), groups, shards, repair: Some(self.health.repair.status()), peer_tls: self.router.peers().tls_status() }
+        StatusReply {
+            node: Some(node),
+            groups,
+            shards,
+            repair: Some(self.health.repair.status()),
+            peer_tls: self.router.peers().tls_status(),
+        }
     }
 
     /// Returns a replica's status. Raft remembers the last leader until a new one is elected, which never happens

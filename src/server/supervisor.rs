@@ -71,7 +71,9 @@ pub(super) async fn supervise(mut config: NodeConfig, stop: StopRequests, progre
         let restart = match life.and_then(|life| life) {
             Ok(Life::Restart(restart)) if stop.borrow().is_none() => restart,
             Ok(Life::Restart(_) | Life::Stopped) => break (Ok(()), Some(resources)),
-            Err(error) if has_run && error != Error::Removed => break (Err(Error::Failed(error.to_string())), Some(resources)),
+            Err(error) if has_run && error != Error::Removed => {
+                break (Err(Error::Failed(error.to_string())), Some(resources));
+            }
             Err(error) => break (Err(error), Some(resources)),
         };
         tracing::info!("restarting the node to repair its state store");

@@ -106,7 +106,10 @@ fn a_copy_works_and_needs_its_cluster_named(backups: &Backups, home: &Path, clus
         assert!(copied.expect("run cp").success());
     }
     assert_error(&copy.run(&["verify"]), "several clusters");
-    assert_error(&Backups { dir: copy.dir.join(cluster_id), ..copy.clone() }.run(&["list"]), "leave the cluster id out");
+    assert_error(
+        &Backups { dir: copy.dir.join(cluster_id), ..copy.clone() }.run(&["list"]),
+        "leave the cluster id out",
+    );
     assert_success(&copy.run(&["verify", "--cluster", cluster_id]));
     assert_eq!(copy.run(&["verify", "--cluster", "renamed"]).status.code(), Some(2));
 }

@@ -79,7 +79,9 @@ async fn golden_objects_are_read_and_written_again() {
     new.archive.write_namespace(&namespace).await.expect("written");
     let events = batches.into_iter().map(|batch| batch.events).collect();
     new.archive.write_history(golden_run(), events).await.expect("written");
-    for (run, history) in [(golden_run(), HistoryLocation::Here), (run("order", "r2", CLOSE_TIME), HistoryLocation::None)] {
+    for (run, history) in
+        [(golden_run(), HistoryLocation::Here), (run("order", "r2", CLOSE_TIME), HistoryLocation::None)]
+    {
         new.archive.write_records(&namespace.search_attributes, vec![record(&run, history)]).await.expect("written");
     }
     // The blocks are too small to be compressed, so they do not depend on the version of zstd.

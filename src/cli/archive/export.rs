@@ -129,7 +129,8 @@ impl Exporter<'_> {
                 Err(error) if matches!(error.downcast_ref(), Some(archive::Error::Store(_))) => return Err(error),
                 Err(error) => {
                     let Run { workflow_id, run_id, .. } = &run;
-                    self.bar.suspend(|| stdio::report(format_args!("workflow {workflow_id:?}, run {run_id}: {error:#}")));
+                    self.bar
+                        .suspend(|| stdio::report(format_args!("workflow {workflow_id:?}, run {run_id}: {error:#}")));
                     self.failed += 1;
                 }
             }

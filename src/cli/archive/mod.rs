@@ -1,8 +1,8 @@
 //! `bristlecone archive`: shows the progress of archival, and reads an archive without a cluster.
 
-mod status;
 mod export;
 mod source;
+mod status;
 mod verify;
 
 use clap::Subcommand;

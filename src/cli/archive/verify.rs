@@ -113,7 +113,10 @@ impl Report {
         self.ignored += u64::from(verified.is_foreign);
         for (key, run) in verified.missing {
             self.missing += 1;
-            self.note(format!("run {} of workflow {:?} has a record, but {key} is missing", run.run_id, run.workflow_id));
+            self.note(format!(
+                "run {} of workflow {:?} has a record, but {key} is missing",
+                run.run_id, run.workflow_id
+            ));
         }
     }
 

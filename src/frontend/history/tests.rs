@@ -264,8 +264,7 @@ fn rejects_token_of_another_run() {
 
 #[test]
 fn empty_history_is_present_in_response() {
-    let wire = HistoryResponse { history: Some(Bytes::new()), ..HistoryResponse::default() }
-        .encode_to_vec();
+    let wire = HistoryResponse { history: Some(Bytes::new()), ..HistoryResponse::default() }.encode_to_vec();
     let decoded = GetWorkflowExecutionHistoryResponse::decode(wire.as_slice()).expect("decodes as the API message");
     assert_eq!(decoded.history, Some(History::default()));
 }

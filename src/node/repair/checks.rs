@@ -141,7 +141,8 @@ mod tests {
     #[test]
     fn each_slot_is_due_once_per_interval() {
         for (slots, tick) in [(341..682, 1), (341..682, 20), (0..1024, 60), (0xFFFD..0xFFFE, 1)] {
-            let ticks = (1_700_000_007..1_700_000_067).step_by(tick).map(|at: i64| at * SECOND..(at + tick as i64) * SECOND);
+            let ticks =
+                (1_700_000_007..1_700_000_067).step_by(tick).map(|at: i64| at * SECOND..(at + tick as i64) * SECOND);
             let due = ticks.flat_map(|time| due_slots(slots.clone(), time, Duration::from_secs(60)));
             let mut due: Vec<Slot> = due.flatten().collect();
             due.sort_unstable();

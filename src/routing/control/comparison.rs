@@ -234,7 +234,8 @@ impl Comparison<'_> {
     }
 
     fn report_dispute(&mut self, sample: &Sample, range: KeyRange) {
-        let hashes: BTreeMap<u64, u64> = sample.digests.iter().map(|(node, (digest, _))| (*node, digest.hash)).collect();
+        let hashes: BTreeMap<u64, u64> =
+            sample.digests.iter().map(|(node, (digest, _))| (*node, digest.hash)).collect();
         let (group, index) = (self.group_id, sample.index);
         tracing::error!(group, index, ?hashes, "replicas differ and no majority agrees, so none is repaired");
         counter!("replica_check_differences_total", "outcome" => "dispute").increment(1);
