@@ -237,9 +237,10 @@ impl ArchivalOptions {
     }
 }
 
-/// Returns the number of segments in a URI's path that could be the id of a namespace.
+/// Returns the number of names in a URI that could be the id of a namespace. An extension is ignored, because a
+/// directory with the name of a namespace's marker would keep that namespace from enabling archival.
 fn ids_in(uri: &BlobUri) -> usize {
-    uri.to_string().split(['/', '?']).filter(|segment| uuid::Uuid::try_parse(segment).is_ok()).count()
+    uri.to_string().split(['/', '?', '.']).filter(|name| uuid::Uuid::try_parse(name).is_ok()).count()
 }
 
 fn marker_key(namespace_id: &str) -> String {
@@ -293,6 +294,7 @@ mod tests {
         assert!(allows("file:///archive") && allows("file:///archive/team") && allows(&format!("s3://b/{ID}/team")));
         assert!(!allows("file:///archive2") && !allows("file:///etc") && !allows("s3://b"));
         assert!(!allows(&format!("file:///archive/{ID}/records")) && !allows(&format!("s3://b/{ID}/{ID}")));
+        assert!(!allows(&format!("file:///archive/{}", marker_key(ID))));
     }
 
     #[test]

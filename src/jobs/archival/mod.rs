@@ -135,6 +135,12 @@ impl Archiver {
         Ok(archive)
     }
 
+    /// Makes the next [`Archiver::open`] describe the namespace again. That small write tests a store that has failed,
+    /// so retries do not hold memory, or the turn for oversized uploads, while they wait for a store that hangs.
+    fn forget_description(&self, namespace_id: &str) {
+        self.described.lock().retain(|(described_id, _), _| described_id != namespace_id);
+    }
+
     /// Waits for the memory to upload `bytes` of rows to `uri`. The caller must hold no other reservation.
     ///
     /// A URI gets only a share of the account, so a store that hangs leaves room for the others. A history may be

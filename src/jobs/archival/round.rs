@@ -90,6 +90,9 @@ impl<'a> Round<'a> {
             candidates = self.upload_records(candidates).await;
         }
         stream::iter(candidates).for_each_concurrent(REPORTS_MAX, |candidate| self.report(candidate)).await;
+        if self.is_delayed() {
+            self.archiver.forget_description(&self.namespace.id);
+        }
         let outcome = self.outcome.into_inner();
         if self.wanted.any() {
             counter!("archival_runs", "namespace" => self.namespace.name.clone()).increment(outcome.finished as u64);

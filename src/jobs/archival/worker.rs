@@ -114,7 +114,13 @@ impl<'a> Worker<'a> {
         if runs.is_empty() {
             return Ok((rest, Outcome::default()));
         }
-        let entry = self.archiver.ctx.metadata.view().namespace_by_id(&self.namespace_id).cloned();
+        let metadata = &self.archiver.ctx.metadata;
+        let archives = metadata.view().namespace_by_id(&self.namespace_id).map(|entry| entry.for_machine.archives);
+        if !archives.unwrap_or_default().any() {
+            // The round would drop the backlog, but this node may not have learned yet that archival was enabled.
+            metadata.catch_up().await.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
+        }
+        let entry = metadata.view().namespace_by_id(&self.namespace_id).cloned();
         let entry = entry.ok_or_else(|| anyhow::anyhow!("the node has not learned of the namespace yet"))?;
         Ok((rest, Round::new(self.archiver, self.shard, &entry).run(runs).await))
     }
