@@ -115,9 +115,7 @@ impl Settings {
             let value = normalize(name, value.trim()).map_err(|rule| Error::Invalid(format!("{variable} {rule}")))?;
             settings.values.insert(name, value);
         }
-        if uri.option("env").is_some() && settings.values.is_empty() {
-            return Err(Error::Invalid(format!("none of its variables is set; {}", settings.how_to_authenticate())));
-        }
+        settings.check_named_environment()?;
         // Falling back to the machine's role would act under another identity than the operator chose.
         if let Some(variable) = unsupported.filter(|_| !settings.has_credentials()) {
             return Err(Error::Invalid(format!("{variable} is not supported; {}", settings.how_to_authenticate())));
@@ -174,6 +172,21 @@ impl Settings {
                 variable("AZURE_STORAGE_SAS_TOKEN")
             ),
         }
+    }
+
+    fn check_named_environment(&self) -> Result<(), Error> {
+        if self.uri.option("env").is_none() {
+            return Ok(());
+        }
+        if self.values.is_empty() {
+            return Err(Error::Invalid(format!("none of its variables is set; {}", self.how_to_authenticate())));
+        }
+        // The fallback would send the token of the machine's AWS role to another provider.
+        if self.uri.scheme() == Scheme::S3 && self.get("endpoint").is_some() && !self.has_credentials() {
+            let (id, key) = (self.variable("AWS_ACCESS_KEY_ID"), self.variable("AWS_SECRET_ACCESS_KEY"));
+            return Err(Error::Invalid(format!("its server needs credentials of its own; set {id} and {key}")));
+        }
+        Ok(())
     }
 
     fn check_endpoint(&self) -> Result<(), Error> {

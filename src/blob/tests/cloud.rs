@@ -7,9 +7,9 @@ use super::{keys, uri};
 use crate::blob::cloud::Cloud;
 use crate::blob::{Error, Store};
 
-const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "static"), ("AWS_SECRET_ACCESS_KEY", "SECRET\n")];
+const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "static"), ("AWS_SECRET_ACCESS_KEY", "hunter2\n")];
 const ROLE: &str =
-    r#"{"AccessKeyId":"role","SecretAccessKey":"SECRET","Token":"SECRET","Expiration":"2200-01-01T00:00:00Z"}"#;
+    r#"{"AccessKeyId":"role","SecretAccessKey":"hunter2","Token":"hunter2","Expiration":"2200-01-01T00:00:00Z"}"#;
 
 fn open(text: &str, variables: &[(&str, &str)]) -> Result<Store, Error> {
     let lookup = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_string());
@@ -40,7 +40,7 @@ async fn assert_authorizes(server: &Server, store: Store, expected: &str) {
 #[track_caller]
 fn assert_error(error: &Error, kind: &str, text: &str) {
     assert!(error.label() == kind && error.to_string().contains(text), "{error:?}");
-    assert!(!error.to_string().contains("SECRET"), "{error}");
+    assert!(!error.to_string().contains("hunter2"), "{error}");
 }
 
 #[tokio::test]
@@ -81,7 +81,7 @@ async fn obtains_azure_credentials_from_each_source() {
     let (server, token) = (Server::start("http").await, file("token"));
     let (url, token) = (server.url.as_str(), token.path().to_str().unwrap());
     let application = [("AZURE_CLIENT_ID", "id"), ("AZURE_TENANT_ID", "tenant"), ("AZURE_AUTHORITY_HOST", url)];
-    for proof in [("AZURE_CLIENT_SECRET", "SECRET"), ("AZURE_FEDERATED_TOKEN_FILE", token)] {
+    for proof in [("AZURE_CLIENT_SECRET", "hunter2"), ("AZURE_FEDERATED_TOKEN_FILE", token)] {
         server.queue("200 OK", r#"{"access_token":"entra","expires_in":3600}"#);
         let variables = [application.as_slice(), &[proof]].concat();
         assert_authorizes(&server, azure(&server, &variables), "Bearer entra").await;
@@ -89,8 +89,8 @@ async fn obtains_azure_credentials_from_each_source() {
     server.queue("200 OK", r#"{"access_token":"managed","expires_on":"7000000000"}"#);
     assert_authorizes(&server, azure(&server, &[("IDENTITY_ENDPOINT", url)]), "Bearer managed").await;
 
-    server.queue("403 Forbidden\r\nx-ms-error-code: AuthenticationFailed", "sig=SECRET");
-    let error = azure(&server, &[("AZURE_STORAGE_SAS_TOKEN", "?sv=1&sig=SECRET")]).get("key").await.unwrap_err();
+    server.queue("403 Forbidden\r\nx-ms-error-code: AuthenticationFailed", "sig=hunter2");
+    let error = azure(&server, &[("AZURE_STORAGE_SAS_TOKEN", "?sv=1&sig=hunter2")]).get("key").await.unwrap_err();
     assert_error(&error, "denied", "AuthenticationFailed");
 }
 
@@ -112,12 +112,13 @@ fn bad_variables_are_reported_before_any_request() {
         ("s3://bucket", ("AWS_PROFILE", "prod"), "AWS_PROFILE is not supported"),
         ("s3://bucket", ("AWS_ENDPOINT_URL", "http://server"), "set AWS_ALLOW_HTTP=true"),
         ("s3://bucket", ("AWS_ENDPOINT_URL", "server:9000"), "must be a URL"),
-        ("s3://bucket", ("AWS_ENDPOINT_URL", "https://key:SECRET@server"), "without credentials"),
+        ("s3://bucket", ("AWS_ENDPOINT_URL", "https://key:hunter2@server"), "without credentials"),
         ("s3://bucket", ("AWS_REGION", "eu west"), "AWS_REGION must consist"),
-        ("s3://bucket", ("AWS_SESSION_TOKEN", "SECRET\nSECRET"), "single line"),
+        ("s3://bucket", ("AWS_SESSION_TOKEN", "hunter2\nhunter2"), "single line"),
         ("s3://bucket?env=far", KEYS[0], "FAR_AWS_ACCESS_KEY_ID"),
-        ("az://box", ("AZURE_STORAGE_ACCOUNT_KEY", "SECRET"), "AZURE_STORAGE_ACCOUNT_NAME"),
-        ("az://box", ("AZURE_STORAGE_CONNECTION_STRING", "SECRET"), "is not supported"),
+        ("s3://bucket?env=far", ("FAR_AWS_ENDPOINT_URL", "https://server"), "credentials of its own"),
+        ("az://box", ("AZURE_STORAGE_ACCOUNT_KEY", "hunter2"), "AZURE_STORAGE_ACCOUNT_NAME"),
+        ("az://box", ("AZURE_STORAGE_CONNECTION_STRING", "hunter2"), "is not supported"),
     ] {
         assert_error(&open(text, &[variable]).unwrap_err(), "invalid", reason);
     }
@@ -131,7 +132,7 @@ async fn rejections_are_explained_without_their_body() {
         ("404 Not Found", "<Code>NoSuchKey</Code>", "not_found", "cannot read key in s3://bucket/p"),
         ("404 Not Found", "<Code>NoSuchBucket</Code>", "invalid", "bucket does not exist"),
         ("404 Not Found", "<html>some proxy</html>", "invalid", "check the endpoint"),
-        ("400 Bad Request", "<Code>ExpiredToken</Code><Token-0>SECRET</Token-0>", "denied", "renew"),
+        ("400 Bad Request", "<Code>ExpiredToken</Code><Token-0>hunter2</Token-0>", "denied", "renew"),
         ("403 Forbidden", "<Code>RequestTimeTooSkewed</Code>", "denied", "clock"),
         ("403 Forbidden", "<Code>InvalidObjectState</Code>", "denied", "storage class"),
         ("301 Moved\r\nx-amz-bucket-region: eu-west-1", "", "invalid", "?region=eu-west-1"),

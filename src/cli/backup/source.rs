@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use bristlecone_storage::runtime::Tasks;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -47,7 +47,7 @@ impl Source {
     }
 
     async fn cluster_ids(&self, root: &Store) -> anyhow::Result<Vec<String>> {
-        let ids = Repository::clusters(root).await.with_context(|| format!("cannot list {}", self.from))?;
+        let ids = Repository::clusters(root).await?;
         match &self.cluster {
             None => Ok(ids),
             Some(id) if ids.contains(id) => Ok(vec![id.clone()]),
