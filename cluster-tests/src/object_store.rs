@@ -111,8 +111,8 @@ impl ObjectStore {
         }
     }
 
-    /// Returns the files of the objects below `prefix`, sorted, so that a test can inspect or corrupt them. Works during
-    /// an outage too. Panics unless the store is a directory.
+    /// Returns the files of the objects below `prefix`, sorted, so that a test can inspect or corrupt them. Works
+    /// during an outage too. Panics unless the store is a directory.
     pub fn files(&self, prefix: &str) -> Vec<PathBuf> {
         assert!(self.server.is_none(), "only a directory has files");
         let (mut files, mut dirs) = (Vec::new(), vec![self.dir.join("objects").join(prefix)]);
