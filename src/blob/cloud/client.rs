@@ -44,7 +44,8 @@ impl Client {
             Scheme::Gcs => gcs(settings, connector),
             Scheme::Azure | Scheme::File => azure(settings, connector),
         };
-        built.map_err(|error| Error::Invalid(format!("{error}; {}", settings.how_to_authenticate())))
+        let remedy = settings.how_to_authenticate();
+        built.map_err(|error| Error::Invalid(format!("{}; {remedy}", without_key(&error, settings))))
     }
 
     /// Fetches or renews the credentials, if necessary.
@@ -105,6 +106,19 @@ fn azure(settings: &Settings, connector: Connector) -> object_store::Result<Clie
     let (credentials, container) = (Arc::clone(bucket.credentials()), settings.uri.bucket().to_string());
     let deleter = AzureDeleter { http, credentials, account, endpoint, container };
     Ok(Client { authenticate: authenticate(bucket.credentials()), bucket: Box::new(bucket), deleter: Some(deleter) })
+}
+
+/// Returns the text of `error` without a service account's key. The library repeats a key that was given in place of
+/// its file's name, and one that was encoded as a JSON string.
+fn without_key(error: &object_store::Error, settings: &Settings) -> String {
+    let mut text = error.to_string();
+    if let Some(file) = settings.get("application_credentials") {
+        text = text.replace(file, &settings.variable("GOOGLE_APPLICATION_CREDENTIALS"));
+    }
+    match text.split_once("invalid type: string") {
+        Some((start, _)) => format!("{start}found a JSON string instead of an object"),
+        None => text,
+    }
 }
 
 /// Returns the endpoint with the bucket in its host name, if the operator asked for that style.

@@ -125,6 +125,16 @@ fn bad_variables_are_reported_before_any_request() {
 }
 
 #[tokio::test]
+async fn a_misplaced_service_account_key_is_not_repeated() {
+    for (variable, text) in [
+        (("GOOGLE_APPLICATION_CREDENTIALS", r#"{"private_key":"SECRET"}"#), "Unable to open"),
+        (("GOOGLE_SERVICE_ACCOUNT_KEY", r#""{\"private_key\":\"SECRET\"}""#), "a JSON string"),
+    ] {
+        assert_error(&open("gs://bucket", &[variable]).unwrap().get("key").await.unwrap_err(), "invalid", text);
+    }
+}
+
+#[tokio::test]
 async fn rejections_are_explained_without_their_body() {
     let server = Server::start("http").await;
     let store = s3(&server, &KEYS);
