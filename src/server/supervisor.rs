@@ -24,7 +24,7 @@ use crate::node::{self, Ending, Node, NodeConfig, Resources, Restart};
 /// How long startup may continue after a request to stop. A node that has almost started already has roles in the
 /// cluster, and can only give them up gracefully once startup completes.
 const START_GRACE: Duration = Duration::from_secs(1);
-/// How long a restart waits for work that cannot be aborted. That may be the scrub of a large store.
+/// How long a restart waits for work that cannot be aborted. That may be the export of a large snapshot.
 const RESTART_RELEASE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How far a server has come in its life.

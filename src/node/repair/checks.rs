@@ -39,7 +39,11 @@ pub(in crate::node) fn spawn_checks(ctx: &Arc<ReconcilerContext>, env: &Env) {
 async fn scrub(ctx: Arc<ReconcilerContext>) {
     loop {
         let store = Arc::clone(&ctx.shard_context.store);
-        if let Err(error) = ctx.shard_context.tasks.blocking(move || store.verify()).await {
+        // End the scrub when this task is aborted, so that a repair or a shutdown need not wait for it.
+        let running = Arc::new(());
+        let task = Arc::downgrade(&running);
+        let verify = move || store.verify_while(&|| task.strong_count() > 0);
+        if let Err(error) = ctx.shard_context.tasks.blocking(verify).await {
             ctx.shard_context.read_failures.report(&error);
         }
         let finished = Instant::now();

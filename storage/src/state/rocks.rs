@@ -411,6 +411,10 @@ impl StateStore for RocksStore {
     }
 
     fn verify(&self) -> Result<()> {
+        self.verify_while(&|| true)
+    }
+
+    fn verify_while(&self, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         self.check_running()?;
         let Some(directory) = &self.directory else {
             return self.scan(&KeyRange::all(), Direction::Forward, &mut |_, _| ControlFlow::Continue(()));
@@ -421,11 +425,11 @@ impl StateStore for RocksStore {
         let slots = keys::SLOTS.div_ceil(parts + 1);
         let all = KeyRange::all();
         let mut start = all.start;
-        for slot in (slots..keys::SLOTS).step_by(slots.into()).map(Some).chain([None]) {
+        for slot in (slots..keys::SLOTS).step_by(slots.into()).map(Some).chain([None]).take_while(|_| is_wanted()) {
             let end = slot.map_or_else(|| all.end.clone(), |slot| keys::slot_range(slot, keys::SLOTS).start);
             let part = KeyRange::new(std::mem::replace(&mut start, end.clone()), end);
             self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
-            let verified = verify_files(directory, &part);
+            let verified = verify_files(directory, &part, is_wanted);
             self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
             verified.map_err(|error| self.note_corruption(integrity::attribute_error(directory, classify(error))))?;
         }
@@ -526,7 +530,11 @@ const PARTS_MAX: u16 = 255;
 const VERIFY_OPEN_FILES: i32 = 20;
 
 /// Reads the rows in `part` through a separate read-only instance, bypassing all caches of the open store.
-fn verify_files(directory: &Path, part: &KeyRange) -> std::result::Result<(), rocksdb::Error> {
+fn verify_files(
+    directory: &Path,
+    part: &KeyRange,
+    is_wanted: &dyn Fn() -> bool,
+) -> std::result::Result<(), rocksdb::Error> {
     let cache = Cache::new_lru_cache(BULK_READ_BYTES);
     let db = DB::open_for_read_only(&tuning::bulk(&cache, VERIFY_OPEN_FILES), directory, false)?;
     let mut reads = ReadOptions::default();
@@ -538,7 +546,8 @@ fn verify_files(directory: &Path, part: &KeyRange) -> std::result::Result<(), ro
     reads.set_total_order_seek(true);
     let mut rows = db.raw_iterator_opt(reads);
     rows.seek_to_first();
-    walk(&mut rows, Direction::Forward, &mut |_, _| ControlFlow::Continue(()))
+    let visit = &mut |_: &[u8], _: &[u8]| if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
+    walk(&mut rows, Direction::Forward, visit)
 }
 
 /// Limits an iterator to `range`. A forward scan of one run or entity uses the prefix bloom filters to skip files

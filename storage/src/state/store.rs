@@ -219,6 +219,14 @@ pub trait StateStore: Read + Sync + 'static {
     /// files cannot be read.
     fn verify(&self) -> Result<()>;
 
+    /// Like [`StateStore::verify`], but may succeed early once `is_wanted` returns `false`. A scrub can take hours.
+    ///
+    /// # Errors
+    /// As for [`StateStore::verify`].
+    fn verify_while(&self, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+        if is_wanted() { self.verify() } else { Ok(()) }
+    }
+
     /// Returns the first [`Corrupt`](super::Error::Corrupt) error that any call has reported about the store's own
     /// files. A write or flush reports what a compaction has found.
     fn corruption(&self) -> Option<&super::Error>;

@@ -286,6 +286,9 @@ fn every_flipped_bit_is_detected_or_harmless() {
     subject.open();
     assert_eq!(rows(subject.store()), Ok(expected));
     subject.store().verify().expect("the files are intact again");
+    let checks = std::cell::Cell::new(0);
+    subject.store().verify_while(&|| checks.replace(checks.get() + 1) < 2).expect("a scrub can be ended early");
+    assert_eq!(checks.get(), 3, "the scrub read on after its second row");
 }
 
 /// Corrupts each file of a closed store in every way. Either all flushed rows survive or the error names the file.
