@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{Extent, GroupState};
 use bristlecone_raft::extent_keys;
-use bristlecone_storage::state::{Batch, BatchBuilder, Direction, KeyRange, Read, keys};
+use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Read, keys};
 use bytes::Bytes;
 use prost::Message;
 
@@ -47,7 +47,7 @@ pub fn cut_chunk(view: &(impl Read + ?Sized), group: u64, from: &[u8], bytes: us
         range.start = Bytes::copy_from_slice(from);
     }
     let (mut rows, mut next) = (BatchBuilder::new(), None);
-    view.scan(&range, Direction::Forward, &mut |key, value| {
+    view.scan_uncached(&range, &mut |key, value| {
         if !rows.is_empty() && rows.bytes_len() + key.len() + value.len() + PUT_OVERHEAD_MAX > bytes {
             next = Some(Bytes::copy_from_slice(key));
             return ControlFlow::Break(());

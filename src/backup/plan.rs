@@ -56,7 +56,11 @@ impl Repository {
         Ok(plan)
     }
 
-    pub(super) async fn read_point(&self, name: &PointRef) -> Result<Point, Error> {
+    /// Reads a point, without checking for the objects that it needs.
+    ///
+    /// # Errors
+    /// As for [`Repository::open_point`].
+    pub async fn read_point(&self, name: &PointRef) -> Result<Point, Error> {
         let point: Point = self.get_message(&name.key()).await?;
         let object = self.name(&name.key());
         if point.feature_level > FEATURE_LEVEL_MAX {

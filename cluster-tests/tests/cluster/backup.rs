@@ -16,6 +16,7 @@ use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
 use serde_json::Value;
 
+use super::rejections::copy_dir;
 use super::{json, status_with_leaders, stderr, stdout};
 
 const QUEUE: &str = "backup";
@@ -193,6 +194,37 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     assert_eq!(json(&wait_success(&cluster, &["schedule", "--off"]).await, 0)["destination"], Value::Null);
     cluster.kill_all();
     assert!(backups.verify_all() >= 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_copy_of_the_disks_does_not_write_into_the_backups() {
+    let mut cluster = Cluster::unstarted("backup-rollback", 1);
+    let store = ObjectStore::directory();
+    let backups = Backups::in_store(&store);
+    backups.prepare(&mut cluster);
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    backups.run(&cluster, &[]).await;
+    cluster.node(1).kill();
+    let copy = cluster.node(1).dir.join("copy");
+    copy_dir(&cluster.node(1).data_dir(), &copy);
+    cluster.node(1).start().expect("started");
+    cluster.wait_healthy().await;
+    for round in 0..5 {
+        fill(&cluster, &format!("lost-{round}"), 4).await;
+    }
+    backups.run(&cluster, &[]).await;
+
+    cluster.node(1).kill();
+    cluster.node(1).set_data_dir(copy);
+    cluster.node(1).start().expect("started");
+    cluster.wait_healthy().await;
+    wait_success(&cluster, &["run", "--detach"]).await;
+    let is_refused = |status: &Value| status["warnings"].to_string().contains("older copies of its disks");
+    wait_status(&cluster, "the refusal", is_refused).await;
+    let elsewhere = Backups { uri: format!("{}-elsewhere", backups.uri), ..backups.clone() };
+    elsewhere.run(&cluster, &[]).await;
+    assert!(backups.verify_all() >= 2 && elsewhere.verify_all() >= 1);
 }
 
 /// Starts workflows that each have 16 KiB of random input, and returns the inputs.

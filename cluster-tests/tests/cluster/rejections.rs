@@ -149,7 +149,7 @@ async fn survives_garbage_on_every_port() {
     }
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub(super) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("created");
     for entry in fs::read_dir(from).expect("the path exists") {
         let entry = entry.expect("readable");

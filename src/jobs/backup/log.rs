@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::time::timestamp;
-use bristlecone_proto::backup::{BaseProgress, Point, ShipLog, ShippedLog, call};
+use bristlecone_machine::time::{nanos, timestamp};
+use bristlecone_proto::backup::{BaseProgress, GroupPosition, Point, ShipLog, ShippedLog, call};
 use bristlecone_storage::planted::{self, Bug};
 use futures::StreamExt;
 use futures::stream;
 use tokio::time::Instant;
 
-use super::ledger::Cut;
+use super::ledger::{Cut, Ledger};
 use super::survey::replicas;
 use super::{Attempt, Session, Step, UPLOAD_TIMEOUT};
 use crate::backup::{Error, PointSelector};
@@ -21,9 +21,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 impl Session<'_> {
     pub(super) async fn ship_log(&self) {
+        let has_work = |ledger: &Ledger| ledger.oldest_cut().is_some() || ledger.unshipped().next().is_some();
         let mut checked = Instant::now();
+        self.until(has_work).await;
+        self.stop_if_rolled_back().await;
         loop {
-            self.until(|ledger| ledger.oldest_cut().is_some() || ledger.unshipped().next().is_some()).await;
+            self.until(has_work).await;
             let shipped =
                 if planted::has(Bug::PointBeforeLog) { self.store_points(&mut checked).await } else { Ok(()) };
             let shipped = shipped.and(self.ship_groups().await);
@@ -31,6 +34,46 @@ impl Session<'_> {
             let stored = self.store_points(&mut checked).await;
             self.note_upload(Step::Log, shipped.and(stored)).await;
         }
+    }
+
+    /// Never returns if the cluster was started from copies of its disks that are older than its backups. It would store
+    /// other entries under the same indexes, which makes both its own points and the stored ones unusable.
+    async fn stop_if_rolled_back(&self) {
+        loop {
+            match self.find_point_ahead().await {
+                Ok(None) => return,
+                Ok(Some(id)) => {
+                    let reason = format!(
+                        "restore point {id} in {} has writes that this cluster lacks, so the cluster was started from \
+                         older copies of its disks; choose another destination with `bristlecone backup schedule --to`",
+                        self.target.uri
+                    );
+                    self.note(Step::Log, Err(reason));
+                    // Checking again would pass once new writes have overtaken the point.
+                    return std::future::pending().await;
+                }
+                Err(reason) => self.note_upload(Step::Log, Err(reason)).await,
+            }
+        }
+    }
+
+    /// Returns the id of the newest stored point, if it has an entry that this cluster has not committed.
+    async fn find_point_ahead(&self) -> Attempt<Option<String>> {
+        let repository = self.repository()?;
+        let newest = async {
+            let name = repository.find_point(&PointSelector::Latest).await?;
+            repository.read_point(&name).await.map(|point| (name.id, point))
+        };
+        let (id, point) = match newest.await {
+            Ok((id, point)) if !point.is_inconsistent => (id, point),
+            Err(error @ Error::Store(_)) => return Err(error.to_string()),
+            // A recovered point may have uncommitted entries, and an unreadable one must not prevent new backups.
+            Ok(_) | Err(_) => return Ok(None),
+        };
+        // Confirmed after the read, these positions include the points of all earlier coordinators.
+        let own = self.survey(true).await?.positions();
+        let own_index = |at: &GroupPosition| Some(own.get(&at.extent?.group_id)?.index);
+        Ok(point.groups.iter().any(|at| own_index(at).is_some_and(|index| index < at.index)).then_some(id))
     }
 
     async fn ship_groups(&self) -> Attempt {
@@ -86,7 +129,7 @@ impl Session<'_> {
         let is_early = planted::has(Bug::PointBeforeLog);
         while let Some(cut) = self.read(|it| it.oldest_cut().filter(|cut| is_early || it.is_shipped(cut)).cloned()) {
             let Some(base) = self.read(|ledger| ledger.base_for(&cut).cloned()) else {
-                self.update(super::Ledger::drop_cut);
+                self.update(Ledger::drop_cut);
                 continue;
             };
             if cut.run.is_some() || checked.elapsed() >= CHECK_INTERVAL {
@@ -107,7 +150,9 @@ impl Session<'_> {
             return Ok(None);
         }
         let repository = self.repository()?;
-        let opened = match repository.find_point(&PointSelector::Latest).await {
+        // Skip points that a wrong clock has dated in the future, or each check would ask for another base.
+        let own_newest = self.read(|ledger| ledger.progress().point.as_ref()?.time).map_or(0, |time| nanos(&time));
+        let opened = match repository.find_point(&PointSelector::Time(own_newest.max(self.now()))).await {
             Ok(point) if point.base_id == base.id => repository.open_point(&point).await.map(drop),
             // Base ids sort by time, so an older one means that all points of `base` are gone.
             Ok(point) if point.base_id < base.id => Err(Error::Missing(format!("the points of base {}", base.id))),

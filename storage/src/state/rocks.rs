@@ -480,14 +480,6 @@ impl Read for RocksView<'_> {
         self.store.scan_with(options, range, direction, visit)
     }
 
-    fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
-        self.store.cursor_with(options, bounds)
-    }
-}
-
-impl View for RocksView<'_> {
     fn scan_uncached(&self, range: &KeyRange, visit: &mut Visitor<'_>) -> Result<()> {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
@@ -496,6 +488,14 @@ impl View for RocksView<'_> {
         self.store.scan_with(options, range, Direction::Forward, visit)
     }
 
+    fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(&self.snapshot);
+        self.store.cursor_with(options, bounds)
+    }
+}
+
+impl View for RocksView<'_> {
     fn export(&self, ranges: &[KeyRange], directory: &Path) -> Result<Vec<SnapshotFile>> {
         self.store.check_running()?;
         if self.store.directory.is_none() {

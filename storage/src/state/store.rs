@@ -43,6 +43,14 @@ pub trait Read: Debug + Send {
     /// As for [`Read::get`]. Some rows may already have been visited.
     fn scan(&self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()>;
 
+    /// Like a forward [`Read::scan`], but a [`View`] reads ahead and does not displace other data from the cache.
+    ///
+    /// # Errors
+    /// As for [`Read::scan`].
+    fn scan_uncached(&self, range: &KeyRange, visit: &mut Visitor<'_>) -> Result<()> {
+        self.scan(range, Direction::Forward, visit)
+    }
+
     /// Returns a cursor for repeated scans within `bounds`. They all see the same point in time, and each is cheaper
     /// than a [`Read::scan`]. A cursor pins old row versions, so hold it for no more than a few seconds.
     ///
@@ -116,14 +124,6 @@ pub struct Page {
 
 /// A point-in-time view of the rows. It pins old row versions, so hold it for no more than a few seconds.
 pub trait View: Read {
-    /// Like a forward [`Read::scan`], but reads ahead and does not displace other data from the cache.
-    ///
-    /// # Errors
-    /// As for [`Read::scan`].
-    fn scan_uncached(&self, range: &KeyRange, visit: &mut Visitor<'_>) -> Result<()> {
-        self.scan(range, Direction::Forward, visit)
-    }
-
     /// Writes the rows in `ranges` as snapshot files into `directory`, creating it if needed.
     ///
     /// The files' spans partition the ranges, and ingesting a file replaces everything in its span.
