@@ -36,7 +36,7 @@ impl Session<'_> {
         }
     }
 
-    /// Never returns if the cluster was started from copies of its disks that are older than its backups. It would store
+    /// Never returns if the cluster runs from copies of its disks that are older than its backups. It would store
     /// other entries under the same indexes, which makes both its own points and the stored ones unusable.
     async fn stop_if_rolled_back(&self) {
         loop {
