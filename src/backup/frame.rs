@@ -80,7 +80,7 @@ pub(super) fn open(name: &str, object: &[u8], keys: Option<&Keys>) -> Result<Byt
         // Otherwise anyone who can write to the store could substitute a backup.
         (None, Some(_)) => Err(Error::Key(format!(
             "{name} is not encrypted, but a key file was given; if this backup was taken without a key, omit \
-             --key-file, and otherwise do not trust it"
+             --key-file and unset BRISTLECONE_BACKUP_KEY_FILE, and otherwise do not trust it"
         ))),
     }
 }

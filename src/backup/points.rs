@@ -65,6 +65,20 @@ impl Repository {
         Err(Error::NoMatch(format!("cluster {} has no restore point {missing}", self.cluster_id())))
     }
 
+    /// Returns whether the next point shows that nothing was written between `point` and it.
+    ///
+    /// # Errors
+    /// [`Error::Store`].
+    pub async fn was_idle_after(&self, point: &PointRef) -> Result<bool, Error> {
+        let mut later = self.objects(POINTS, Some(point.key()));
+        while let Some(object) = later.try_next().await? {
+            if let Some(next) = PointRef::parse(&object.key) {
+                return Ok(next.state == point.state);
+            }
+        }
+        Ok(false)
+    }
+
     fn points_in(&self, dir: &str) -> BoxStream<'static, Result<PointRef, Error>> {
         self.objects(dir, None).try_filter_map(|object| ready(Ok(PointRef::parse(&object.key)))).boxed()
     }

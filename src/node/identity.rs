@@ -59,7 +59,8 @@ const MARKERS: [&str; 2] = ["founding", "join"];
 
 /// Appended to every startup error about corrupt data.
 pub const REPLACE_ADVICE: &str = "to replace this node, run `bristlecone cluster remove` on it and join with an empty \
-                                  data directory (see docs/durability.md)";
+                                  data directory, but keep this one until the cluster is healthy (see \
+                                  docs/durability.md)";
 
 /// Returns the message with which a node exits after it has left its cluster or was removed from it.
 pub fn removed_message(node_id: u64) -> String {

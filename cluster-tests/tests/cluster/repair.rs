@@ -218,6 +218,7 @@ async fn assert_gives_up(node: &mut Node, file: &Path, reason: &str) {
     assert!(!node.wait_for_exit(RECOVERY_TIMEOUT).await.success());
     let log = node.log();
     assert!(log.lines().any(|line| line.contains(&*file.to_string_lossy()) && line.contains(reason)), "{log}");
+    assert!(log.contains("keep this directory") && !log.contains("to replace this node"), "{log}");
 }
 
 /// Starts workflows until `stop` is set, and returns the ids of those that were acknowledged.

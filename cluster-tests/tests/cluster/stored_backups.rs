@@ -105,7 +105,9 @@ fn a_copy_works_and_needs_its_cluster_named(backups: &Backups, home: &Path, clus
         let copied = Command::new("cp").arg("-r").arg(backups.dir.join(cluster_id)).arg(copy.dir.join(name)).status();
         assert!(copied.expect("run cp").success());
     }
-    assert_error(&copy.run(&["verify"]), "several clusters");
+    let ambiguous = copy.run(&["verify"]);
+    assert_error(&ambiguous, "several clusters");
+    assert_error(&ambiguous, &format!("{cluster_id}  newest point: 2"));
     assert_error(
         &Backups { dir: copy.dir.join(cluster_id), ..copy.clone() }.run(&["list"]),
         "leave the cluster id out",

@@ -46,4 +46,7 @@ async fn an_outage_ends_a_range_but_an_idle_period_does_not() {
     let ranges = source.repository.summary().await.unwrap().ranges();
     let times: Vec<_> = ranges.iter().map(|range| (range.from, range.until)).collect();
     assert_eq!(times, [(first.time, idle.time), (last.time, last.time)]);
+    for (point, was_idle) in [(&first, true), (&idle, false), (&last, false)] {
+        assert_eq!(source.repository.was_idle_after(point).await.unwrap(), was_idle, "{point:?}");
+    }
 }

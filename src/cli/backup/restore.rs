@@ -79,6 +79,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     target.require_vacant()?;
     let repository = args.source.open().await?;
     let plan = repository.open_point(&args.find_point(&repository).await?).await?;
+    let uncovered = args.uncovered_time(&repository, &plan.name).await?;
 
     let _lock = vfs.lock(&args.data_dir)?;
     let options = args.options();
@@ -86,9 +87,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let outcome = restore::restore(target, open_store, &repository, &plan, options, progress).await;
     bar.finish_and_clear();
     let summary = outcome.with_context(|| format!("cannot restore point {}", plan.name.id))?;
+    let warnings = warnings(&plan, summary, uncovered);
     match args.output {
-        Output::Json => print_line(format_args!("{:#}", args.to_json(&plan, summary))),
-        Output::Table => print_line(args.report(&plan, summary)),
+        Output::Json => print_line(format_args!("{:#}", args.to_json(&plan, summary, &warnings))),
+        Output::Table => print_line(args.report(&plan, summary, &warnings)),
     }
     Ok(Outcome::Done)
 }
@@ -137,7 +139,13 @@ impl Args {
         u64::try_from(self.to?.saturating_sub(point.time)).ok().map(Duration::from_nanos)
     }
 
-    fn to_json(&self, plan: &RestorePlan, summary: Summary) -> serde_json::Value {
+    /// Returns the gap between the point and `--to`, if it is unusually long and may have had writes.
+    async fn uncovered_time(&self, repository: &Repository, point: &PointRef) -> anyhow::Result<Option<Duration>> {
+        let Some(gap) = self.gap(point).filter(|gap| *gap > POINT_INTERVAL) else { return Ok(None) };
+        Ok((!repository.was_idle_after(point).await?).then_some(gap))
+    }
+
+    fn to_json(&self, plan: &RestorePlan, summary: Summary, warnings: &[String]) -> serde_json::Value {
         json!({
             "restored": true,
             "cluster_id": plan.point.cluster_id,
@@ -147,11 +155,11 @@ impl Args {
             "shards": plan.groups.len() - 1,
             "shards_restored": self.options().groups(plan).len() - 1,
             "namespaces": summary.namespaces,
-            "warnings": self.warnings(plan, summary),
+            "warnings": warnings,
         })
     }
 
-    fn report(&self, plan: &RestorePlan, summary: Summary) -> String {
+    fn report(&self, plan: &RestorePlan, summary: Summary, warnings: &[String]) -> String {
         let (point, dir) = (&plan.name, self.data_dir.display());
         let gap = self.gap(point).map(|gap| format!(" ({} before --to)", format_gap(gap))).unwrap_or_default();
         let mut lines = vec![
@@ -160,7 +168,7 @@ impl Args {
             format!("shards: {} of {}", self.options().groups(plan).len() - 1, plan.groups.len() - 1),
             format!("namespaces: {}", summary.namespaces),
         ];
-        lines.extend(self.warnings(plan, summary).into_iter().map(|warning| format!("warning: {warning}")));
+        lines.extend(warnings.iter().map(|warning| format!("warning: {warning}")));
         let start = match self.options().share {
             Some(Share { members, replication_factor, .. }) => format!(
                 "Restore the other first members with --point {}, and start each of them:\n     bristlecone start \
@@ -182,30 +190,30 @@ impl Args {
         lines.push(format!("\nNext:\n  1. {start}\n  2. {fence}, and end the hold:\n     bristlecone cluster resume"));
         lines.join("\n")
     }
+}
 
-    fn warnings(&self, plan: &RestorePlan, summary: Summary) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if let Some(gap) = self.gap(&plan.name).filter(|gap| *gap > POINT_INTERVAL) {
-            warnings.push(format!(
-                "there is no point in the {} before --to, so any writes in that time are lost",
-                format_gap(gap)
-            ));
-        }
-        if plan.point.is_inconsistent {
-            warnings.push("the point was recovered from disks, so its shards may be from different moments".into());
-        }
-        if summary.api_keys > 0 {
-            warnings.push(format!(
-                "API keys that were revoked after the point are valid again; review the {} restored keys",
-                summary.api_keys
-            ));
-        }
-        let level = Feature::Restore.level();
-        if plan.point.feature_level < level {
-            warnings.push(format!("the feature level rises to {level}, which a restored cluster needs"));
-        }
-        warnings
+fn warnings(plan: &RestorePlan, summary: Summary, uncovered: Option<Duration>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(gap) = uncovered {
+        warnings.push(format!(
+            "there is no point in the {} before --to, so any writes in that time are lost",
+            format_gap(gap)
+        ));
     }
+    if plan.point.is_inconsistent {
+        warnings.push("the point was recovered from disks, so its shards may be from different moments".into());
+    }
+    if summary.api_keys > 0 {
+        warnings.push(format!(
+            "API keys that were revoked after the point are valid again; review the {} restored keys",
+            summary.api_keys
+        ));
+    }
+    let level = Feature::Restore.level();
+    if plan.point.feature_level < level {
+        warnings.push(format!("the feature level rises to {level}, which a restored cluster needs"));
+    }
+    warnings
 }
 
 fn open_store(dir: &Path) -> anyhow::Result<Arc<dyn StateStore>> {

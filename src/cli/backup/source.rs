@@ -7,7 +7,7 @@ use anyhow::bail;
 use bristlecone_storage::runtime::Tasks;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::backup::{Keys, Progress, Repository};
+use crate::backup::{Error, Keys, PointSelector, Progress, Repository, format_time};
 use crate::blob::{BlobUri, Store, Stores};
 use crate::node::SystemEntropy;
 
@@ -32,8 +32,8 @@ impl Source {
             [only] => Ok(only.clone()),
             [] => bail!("there are no backups in {}; pass the URI that was given to `backup run --to`", self.from),
             several => {
-                let ids: Vec<&str> = several.iter().map(Repository::cluster_id).collect();
-                bail!("{} has backups of several clusters; choose one with --cluster: {}", self.from, ids.join(", "))
+                let choices = describe_choices(several).await?;
+                bail!("{} has backups of several clusters; choose one with --cluster:{choices}", self.from)
             }
         }
     }
@@ -65,4 +65,23 @@ pub(in crate::cli) fn byte_progress(total: Option<u64>) -> anyhow::Result<(Progr
     let bar = bar.with_style(ProgressStyle::with_template(template)?);
     let advanced = bar.clone();
     Ok((bar, Arc::new(move |bytes| advanced.inc(bytes))))
+}
+
+/// Returns a line for each cluster, the most recent first. An id alone does not tell a cluster from its predecessors.
+async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> {
+    let mut choices = Vec::new();
+    for repository in repositories {
+        let newest = match repository.find_point(&PointSelector::Latest).await {
+            Ok(point) => Some(point.time),
+            Err(Error::NoMatch(_)) => None,
+            Err(error) => return Err(error),
+        };
+        choices.push((newest, repository.cluster_id()));
+    }
+    choices.sort_unstable();
+    let lines = choices.into_iter().rev().map(|(newest, id)| match newest {
+        Some(time) => format!("\n  {id}  newest point: {}", format_time(time)),
+        None => format!("\n  {id}  no restore point"),
+    });
+    Ok(lines.collect())
 }

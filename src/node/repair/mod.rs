@@ -47,6 +47,9 @@ const RECENT_NANOS: u64 = 24 * 60 * 60 * 1_000_000_000;
 const CORRUPTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit on the stored reason for a repair, in characters.
 const REASON_CHARS_MAX: usize = 1_000;
+/// The remedy for damage to rows that no other node has. Replacing the node would discard them.
+const ONLY_COPY_ADVICE: &str = "keep this directory, which has the only copy. Restore a backup, or save what is \
+                                readable with `bristlecone cluster recover` (see docs/disaster-recovery.md)";
 
 /// The error with which a start ends when a repair needs another one. Release the node's resources, and start it again.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -126,8 +129,10 @@ pub(super) async fn damaged(env: &Env, health: &Health) -> String {
 /// Decides how a running node ends after a `failure`, and records the damage if it will repair itself.
 pub(super) fn after_failure(node: &Node, failure: String) -> Ending {
     let (env, health) = (&node.env, &node.reconciler.health);
-    let can_repair = env.repairable.is_some() && !node.reconciler.peers.remembered_addresses().is_empty();
-    let Some(reason) = damage(env, health).filter(|_| can_repair) else { return Ending::Failed(failure) };
+    let Some(reason) = damage(env, health).filter(|_| env.repairable.is_some()) else { return Ending::Failed(failure) };
+    if node.reconciler.peers.remembered_addresses().is_empty() {
+        return Ending::Failed(format!("{reason}; there is no other node to repair it from; {ONLY_COPY_ADVICE}"));
+    }
     health.set_fence(Some(format!("the node is restarting to repair its state store: {reason}")));
     health.set_unready_reason(None);
     match env.data_dir(&node.config).and_then(|dir| begin(&dir, &reason, health.repair.divergence())) {

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use super::super::identity::REPLACE_ADVICE;
 use super::super::ports::Ports;
 use super::super::{Env, NodeConfig};
-use super::{Repairable, Restart, publish_history, recent_repairs};
+use super::{ONLY_COPY_ADVICE, Repairable, Restart, publish_history, recent_repairs};
 use crate::health::{Clocks, clocks};
 use crate::metadata::{MetaView, group_name};
 use crate::routing::PeerHandler;
@@ -73,12 +73,12 @@ impl Repairer<'_> {
 
     async fn build(&self, raft: RaftEnv) -> anyhow::Result<()> {
         if self.other_members().is_empty() {
-            return Err(self.give_up("there is no other node to repair it from"));
+            return Err(self.give_up("there is no other node to repair it from", ONLY_COPY_ADVICE));
         }
         let recent = recent_repairs(&self.repairable.record, self.env.clock.wall()).len();
         if recent >= RECENT_REPAIRS_MAX {
             let why = format!("this node was repaired {recent} times in 24 hours, so check its disk and memory");
-            return Err(self.give_up(&why));
+            return Err(self.give_up(&why, REPLACE_ADVICE));
         }
         let rebuild = Rebuild::new(raft)?;
         self.server.set_repairing(rebuild.clone(), self.node_id, Arc::clone(&self.ports.health));
@@ -112,13 +112,13 @@ impl Repairer<'_> {
 
     /// Ends the repair, and returns the advice for the operator. The next start uses the old store again, whose
     /// checksums keep corrupt rows from being served. Nothing would do that for diverged rows, so they stay blocked.
-    fn give_up(&self, why: &str) -> anyhow::Error {
+    fn give_up(&self, why: &str, advice: &str) -> anyhow::Error {
         let record = &self.repairable.record;
         let cleared = Repair { phase: Phase::None.into(), ..record.clone() };
         let clear = || self.env.data_dir(self.config)?.write_repair(&cleared);
         match record.diverged.is_empty().then(clear) {
             Some(Err(error)) => error,
-            Some(Ok(())) | None => anyhow!("{why}. Its data is unchanged; {REPLACE_ADVICE}"),
+            Some(Ok(())) | None => anyhow!("{why}. Its data is unchanged; {advice}"),
         }
     }
 
@@ -180,7 +180,7 @@ impl Repairer<'_> {
         }
         let is_only_replica = self.view.borrow().shard(group).is_some_and(|shard| shard.replicas == [self.node_id]);
         if is_only_replica {
-            return Err(self.give_up(&format!("{name} has no other replica to repair it from")));
+            return Err(self.give_up(&format!("{name} has no other replica to repair it from"), ONLY_COPY_ADVICE));
         }
         Ok(Err(format!("waiting for a sound replica of {name} ({})", reasons.join("; "))))
     }
