@@ -15,6 +15,9 @@ pub enum Error {
     /// The URI, key, size or configuration is wrong, or the bucket does not exist. Retrying does not help.
     #[error("{0}")]
     Invalid(String),
+    /// The store, or a proxy in front of it, rejects an object of this size. It may accept smaller ones.
+    #[error("{0}")]
+    TooLarge(String),
 }
 
 impl Error {
@@ -24,13 +27,17 @@ impl Error {
             Self::NotFound(_) => "not_found",
             Self::Unavailable(_) => "unavailable",
             Self::Denied(_) => "denied",
-            Self::Invalid(_) => "invalid",
+            Self::Invalid(_) | Self::TooLarge(_) => "invalid",
         }
     }
 
     /// Puts `context` before the message.
     pub(super) fn context(mut self, context: &str) -> Self {
-        let (Self::NotFound(text) | Self::Unavailable(text) | Self::Denied(text) | Self::Invalid(text)) = &mut self;
+        let (Self::NotFound(text)
+        | Self::Unavailable(text)
+        | Self::Denied(text)
+        | Self::Invalid(text)
+        | Self::TooLarge(text)) = &mut self;
         *text = format!("{context}: {text}");
         self
     }

@@ -79,6 +79,9 @@ fn rejected(failure: &Failure, status: StatusCode, code: &str, region: Option<&s
                 "the bucket is in {region}: set {variable}, or add ?region={region} to the URI"
             )))
         }
+        _ if code == "EntityTooLarge" || status == StatusCode::PAYLOAD_TOO_LARGE => {
+            Error::TooLarge(with("raise the limit on the size of a request, in the store or in its proxy"))
+        }
         ("RequestTimeTooSkewed", _) => Error::Denied(with("correct this machine's clock")),
         ("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired", _) => {
             Error::Denied(with("renew the session token, or use a role, whose credentials renew themselves"))

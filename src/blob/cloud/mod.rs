@@ -22,7 +22,7 @@ use tokio::sync::Mutex;
 use self::client::Client;
 use self::settings::Settings;
 use super::backend::{Attempt, Backend, DIRS_MAX, Download};
-use super::{BlobUri, Error, Object};
+use super::{BlobUri, Error, Object, Scheme};
 
 /// How old a client must be to be replaced after a failure that new credential or CA files could cure.
 const CLIENT_AGE_MIN: Duration = Duration::from_secs(10);
@@ -130,6 +130,8 @@ impl Backend for Cloud {
             // One more than the limit, to see whether the last entry is a folder.
             let max_keys = Some(PAGE_ENTRIES_MAX.min(limit + 1));
             let offset = after.and_then(just_before).filter(|offset| offset.as_str() > prefix);
+            // Without an offset, SeaweedFS returns a page token that repeats or skips objects. `!` precedes every key.
+            let offset = offset.or_else(|| (self.settings.uri.scheme() != Scheme::Azure).then(|| format!("{prefix}!")));
             let mut options = PaginatedListOptions { offset, max_keys, ..Default::default() };
             let mut objects = Vec::new();
             loop {
@@ -185,10 +187,11 @@ fn append(objects: &mut Vec<Object>, entry: &ObjectMeta) -> Result<(), Error> {
         let modified = entry.last_modified.timestamp_nanos_opt().unwrap_or_default();
         objects.push(Object { key, bytes: entry.size, modified });
     } else if entry.size > 0 {
-        return Err(Error::Invalid(
-            "the server does not list objects in order; on Azure, use an account without a hierarchical namespace"
-                .into(),
-        ));
+        let last = objects.last().map_or("", |last| last.key.as_str());
+        return Err(Error::Invalid(format!(
+            "the server does not list objects in order: {key:?} follows {last:?}; move away the one that Bristlecone \
+             did not write or, on Azure, use an account without a hierarchical namespace"
+        )));
     }
     Ok(())
 }

@@ -147,6 +147,8 @@ async fn rejections_are_explained_without_their_body() {
         ("403 Forbidden", "<Code>InvalidObjectState</Code>", "denied", "storage class"),
         ("301 Moved\r\nx-amz-bucket-region: eu-west-1", "", "invalid", "?region=eu-west-1"),
         ("400 Bad Request", "<Region>eu-west-2</Region>", "invalid", "?region=eu-west-2"),
+        ("413 Payload Too Large", "<html>some proxy</html>", "invalid", "raise the limit"),
+        ("400 Bad Request", "<Code>EntityTooLarge</Code>", "invalid", "raise the limit"),
         ("307 Redirect\r\nlocation: /elsewhere", "", "invalid", "307"),
     ] {
         server.queue(head, body);
@@ -184,5 +186,8 @@ async fn listings_skip_folders_and_survive_empty_pages_but_not_disorder() {
     assert_eq!(keys(&store.list("", Some("a"), 9).await.unwrap()), ["b/c", "d-1", "d/e"]);
 
     queue(&[("p/a/b", 1), ("p/a-1", 1)], "");
-    assert_error(&store.list("", None, 9).await.unwrap_err(), "invalid", "in order");
+    assert_error(&store.list("", None, 9).await.unwrap_err(), "invalid", r#"in order: "p/a-1" follows "p/a/b""#);
+    // SeaweedFS needs an offset even for a listing from the start.
+    let request = server.requests().pop().unwrap();
+    assert!(request.contains("start-after=p%2F%21"), "{request}");
 }

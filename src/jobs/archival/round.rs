@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::Archiver;
 use super::read::{self, Closed, DueRun};
 use crate::archive::{self, Archive, HistoryLocation, Record};
-use crate::blob::{BlobUri, OBJECT_BYTES_MAX};
+use crate::blob::{self, BlobUri, OBJECT_BYTES_MAX};
 use crate::metadata::NamespaceEntry;
 use crate::shard::{CallError, Floors, Shard};
 
@@ -132,6 +132,10 @@ impl<'a> Round<'a> {
         match archive.write_history(identity, batches).await {
             Ok(bytes) => self.count_bytes(bytes),
             Err(_) if planted::has(Bug::FailedUploadIgnored) => {}
+            Err(archive::Error::Store(error @ blob::Error::TooLarge(_))) => {
+                self.block(&run, error);
+                return None;
+            }
             Err(archive::Error::Store(error)) if closed.history_bytes as u64 <= OBJECT_BYTES_MAX => {
                 self.delay(&run, error);
                 return None;
