@@ -11,8 +11,8 @@ use crate::node::server_binary;
 use crate::object_store::ObjectStore;
 use crate::{Cluster, until};
 
-/// Node flags for frequent restore points. The long hold timeout lets them succeed on a busy machine.
-pub const FAST_FLAGS: [&str; 2] = ["--set", "backup.pointInterval=300ms,backup.holdTimeout=1s"];
+/// Node flags for frequent restore points.
+pub const FAST_FLAGS: [&str; 2] = ["--set", "bristlecone.backupPointInterval=300ms"];
 
 const KEY_FILE_VARIABLE: &str = "BRISTLECONE_BACKUP_KEY_FILE";
 

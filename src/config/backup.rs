@@ -11,13 +11,13 @@ const HOLD_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 /// The pace of backups, and what they may cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupSettings {
-    /// Milliseconds between the restore points of continuous backup (`backup.pointInterval`).
+    /// Milliseconds between the restore points of continuous backup (`bristlecone.backupPointInterval`).
     pub point_interval_ms: i64,
-    /// The most milliseconds for which a restore point may delay writes (`backup.holdTimeout`).
+    /// The most milliseconds for which a restore point may delay writes (`bristlecone.backupHoldTimeout`).
     pub hold_timeout_ms: i64,
-    /// The most log that a node keeps because it is not stored yet (`backup.maxUnshippedBytes`).
+    /// The most log that a node keeps because it is not stored yet (`bristlecone.backupMaxUnshippedBytes`).
     pub unshipped_bytes_max: u64,
-    /// The rate at which a node reads rows for a base, or 0 for no limit (`backup.baseBytesPerSecond`).
+    /// The rate at which a node reads rows for a base, or 0 for no limit (`bristlecone.backupBaseBytesPerSecond`).
     pub base_bytes_per_second: u64,
 }
 
@@ -37,7 +37,7 @@ impl Default for BackupSettings {
     fn default() -> Self {
         Self {
             point_interval_ms: 5_000,
-            hold_timeout_ms: 100,
+            hold_timeout_ms: 1_000,
             unshipped_bytes_max: 2 << 30,
             base_bytes_per_second: 64 << 20,
         }

@@ -340,13 +340,13 @@ keys! {
     /// How long a deleted namespace can be restored, unless the delete request sets a delay.
     "frontend.deleteNamespaceNamespaceDeleteDelay": Cluster, milliseconds, frontend.delete_delay_ms;
     /// Interval between the restore points of continuous backup, at least 100ms.
-    "backup.pointInterval": Cluster, milliseconds, backup.point_interval_ms;
+    "bristlecone.backupPointInterval": Cluster, milliseconds, backup.point_interval_ms;
     /// Longest time for which taking a restore point may delay writes, from 10ms to 1s.
-    "backup.holdTimeout": Cluster, milliseconds, backup.hold_timeout_ms;
+    "bristlecone.backupHoldTimeout": Cluster, milliseconds, backup.hold_timeout_ms;
     /// Most log that a node keeps for the next backup, in bytes. Beyond it, the next backup stores a new base.
-    "backup.maxUnshippedBytes": Cluster, number, backup.unshipped_bytes_max;
+    "bristlecone.backupMaxUnshippedBytes": Cluster, number, backup.unshipped_bytes_max;
     /// Rate at which each node reads rows for a backup's base, in bytes per second, or 0 for no limit.
-    "backup.baseBytesPerSecond": Cluster, number, backup.base_bytes_per_second;
+    "bristlecone.backupBaseBytesPerSecond": Cluster, number, backup.base_bytes_per_second;
     /// Whether schedules are enabled.
     "frontend.enableSchedules": Namespace, flag, frontend.schedules;
     /// Maximum workflow starts per second by a namespace's schedules, across the cluster, or 0 for no limit.
@@ -548,8 +548,7 @@ mod tests {
 
     #[test]
     fn all_supported_keys_exist_in_temporal() {
-        let is_ours = |name: &&str| name.starts_with("bristlecone.") || name.starts_with("backup.");
-        let temporal = KEYS.iter().map(|key| key.name).filter(|name| !is_ours(name));
+        let temporal = KEYS.iter().map(|key| key.name).filter(|name| !name.starts_with("bristlecone."));
         let unknown: Vec<&str> = temporal.filter(|name| !names::is_known(name)).collect();
         assert_eq!(unknown, Vec::<&str>::new());
     }

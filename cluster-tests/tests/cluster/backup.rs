@@ -77,7 +77,8 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     backups.prepare(&mut cluster);
     // The base cannot finish until the test lifts this limit.
     let config = cluster.node(1).dir.with_file_name("dynamic.yaml");
-    let set_rate = |rate: u64| fs::write(&config, format!("backup.baseBytesPerSecond:\n  - value: {rate}\n"));
+    let set_rate =
+        |rate: u64| fs::write(&config, format!("bristlecone.backupBaseBytesPerSecond:\n  - value: {rate}\n"));
     for number in cluster.numbers() {
         cluster.node(number).flags.push(format!("--dynamic-config={}", config.display()));
     }
@@ -135,7 +136,10 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     let (store, port) = (ObjectStore::directory(), free_port());
     let backups = Backups::in_store(&store);
     backups.prepare(&mut cluster);
-    cluster.node(1).flags.extend([format!("--metrics-port={port}"), "--set=backup.maxUnshippedBytes=200000".into()]);
+    cluster
+        .node(1)
+        .flags
+        .extend([format!("--metrics-port={port}"), "--set=bristlecone.backupMaxUnshippedBytes=200000".into()]);
     cluster.start_all();
     cluster.wait_healthy().await;
     let settings = backups.schedule(&cluster, &["--continuous", "--every", "6h"]).await;
@@ -164,7 +168,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     wait_warning(&cluster, "backup gap").await;
     store.start();
     let status = wait_status(&cluster, "the end of the gap", |status| status["last_gap"]["until"].is_string()).await;
-    assert!(status["last_gap"]["reason"].to_string().contains("backup.maxUnshippedBytes"), "{status:#}");
+    assert!(status["last_gap"]["reason"].to_string().contains("bristlecone.backupMaxUnshippedBytes"), "{status:#}");
     assert!(backups.verify_all() >= 2);
     for name in ["backup_gaps", "backup_points", "backup_pause_seconds_count"] {
         assert!(scrape::metric(port, name).await.is_some_and(|count| count >= 1.0), "{name}");

@@ -42,7 +42,7 @@ pub(in crate::cli) struct Args {
     /// Export only this run of the workflow.
     #[arg(long, short, value_name = "ID", requires = "workflow_id", conflicts_with = "query")]
     run_id: Option<String>,
-    /// Export the runs that match this visibility query. An empty query matches all.
+    /// Export the runs that match this visibility query. An empty query matches all but batch jobs.
     #[arg(long, short, value_name = "QUERY", requires = "dir")]
     query: Option<String>,
     /// Write one file per run to this directory, and print the paths [default: print the history].

@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! A hold lasts for one round trip to the slowest leader (`bristlecone_raft`, `hold.rs`). None is attempted unless a
-//! survey has just found a leader for every group, quickly enough. The pause before the next attempt doubles with each
-//! failed hold. An idle cluster is held only to end a run or a base.
+//! survey has just found a leader for every group, quickly enough. Each miss allows a longer hold, so that a busy
+//! cluster still gets its restore points, and each failed hold doubles the pause before the next attempt. An idle
+//! cluster is held only to end a run or a base.
 
 use std::time::Duration;
 
@@ -24,19 +25,29 @@ use crate::metadata::backup::is_continuous;
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 /// The longest pause after a failed hold.
 const PAUSE_MAX: Duration = Duration::from_secs(16);
+/// How long the first attempt at a cut may hold the groups.
+const FIRST_HOLD_LIMIT: Duration = Duration::from_millis(100);
 /// Timeout for a release, which includes the proposal in flight and a read barrier.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The attempts that have failed since the last cut.
+#[derive(Debug, Default)]
+struct Misses {
+    /// Rounds that held nothing, because a leader responded too slowly.
+    slow_surveys: u32,
+    failed_holds: u32,
+}
+
 impl Session<'_> {
     pub(super) async fn take_cuts(&self) {
-        let mut failed_holds = 0;
+        let mut misses = Misses::default();
         loop {
-            let (began, state, failed_before) = (Instant::now(), self.state(), failed_holds);
-            let outcome = self.round(&state, &mut failed_holds).await;
+            let (began, state, failed_before) = (Instant::now(), self.state(), misses.failed_holds);
+            let outcome = self.round(&state, &mut misses).await;
             // Between runs, the survey only decides whether the log is still worth keeping.
             let is_needed = self.read(|ledger| ledger.is_active(&state, self.now()));
             if !self.note(Step::Cut, if is_needed { outcome } else { Ok(()) }) {
-                let doublings = if failed_holds > failed_before { failed_before.min(16) } else { 0 };
+                let doublings = if misses.failed_holds > failed_before { failed_before.min(16) } else { 0 };
                 sleep(PAUSE_MAX.min(PAUSE_MIN * (1 << doublings))).await;
                 continue;
             }
@@ -51,7 +62,7 @@ impl Session<'_> {
         }
     }
 
-    async fn round(&self, state: &State, failed_holds: &mut u32) -> Attempt {
+    async fn round(&self, state: &State, misses: &mut Misses) -> Attempt {
         if !self.read(|ledger| ledger.has_chain() || ledger.is_active(state, self.now())) {
             return Ok(());
         }
@@ -67,19 +78,20 @@ impl Session<'_> {
         if !wants_cut {
             return Ok(());
         }
-        let (limit, (node, took)) = (self.agent.settings().hold_timeout(), survey.slowest);
+        let (limit, (node, took)) = (misses.hold_limit(self.agent.settings().hold_timeout()), survey.slowest);
         if took > limit / 2 {
+            misses.slow_surveys = misses.slow_surveys.saturating_add(1);
             return Err(format!(
-                "node {node} took {} ms to respond, which is too slow for a pause of at most {} ms; if that is normal, \
-                 raise backup.holdTimeout",
+                "node {node} took {} ms to respond, which is too slow for a pause of at most {} ms; check its load, \
+                 its network and bristlecone.backupHoldTimeout",
                 took.as_millis(),
                 limit.as_millis()
             ));
         }
         let meta_changes = self.meta_changes();
         let held = self.hold_all(&survey, limit).await;
-        *failed_holds = if held.is_ok() { 0 } else { failed_holds.saturating_add(1) };
-        let (time, groups) = held?;
+        let (time, groups) = held.inspect_err(|_| misses.failed_holds = misses.failed_holds.saturating_add(1))?;
+        *misses = Misses::default();
         self.update(|ledger| ledger.add_cut(Cut { time, groups, run, is_repeat: false }, meta_changes));
         Ok(())
     }
@@ -93,7 +105,10 @@ impl Session<'_> {
                 return;
             }
             if survey.unshipped_bytes_per_node(&view) > bytes_max {
-                ledger.break_chain(state, &format!("the unstored log exceeded backup.maxUnshippedBytes ({bytes_max})"));
+                ledger.break_chain(
+                    state,
+                    &format!("the unstored log exceeded bristlecone.backupMaxUnshippedBytes ({bytes_max})"),
+                );
             } else if !ledger.progress().shipped.keys().eq(positions.keys()) {
                 ledger.break_chain(state, "the shards have changed");
             } else if !is_continuous(state) && ledger.is_log_useless(state, survey.unshipped_bytes(), now) {
@@ -158,5 +173,27 @@ impl Session<'_> {
             return Err("a replica was removed during the hold".to_string());
         }
         Ok((time, positions))
+    }
+}
+
+impl Misses {
+    /// Returns how long the next attempt may hold the groups.
+    fn hold_limit(&self, limit_max: Duration) -> Duration {
+        let doublings = self.slow_surveys.saturating_add(self.failed_holds).min(16);
+        limit_max.min(FIRST_HOLD_LIMIT * (1 << doublings))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_miss_doubles_the_hold_up_to_its_limit() {
+        let limit_ms = |slow_surveys, failed_holds, max_ms| {
+            Misses { slow_surveys, failed_holds }.hold_limit(Duration::from_millis(max_ms)).as_millis()
+        };
+        assert_eq!([limit_ms(0, 0, 1_000), limit_ms(1, 0, 1_000), limit_ms(1, 2, 1_000)], [100, 200, 800]);
+        assert_eq!([limit_ms(u32::MAX, 1, 1_000), limit_ms(0, 0, 10)], [1_000, 10]);
     }
 }
