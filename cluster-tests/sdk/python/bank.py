@@ -13,8 +13,9 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from temporalio import workflow
-from temporalio.client import Client, WorkflowUpdateStage
-from temporalio.service import RPCError
+from temporalio.client import Client, WorkflowHandle, WorkflowUpdateRPCTimeoutOrCancelledError, WorkflowUpdateStage
+from temporalio.common import WorkflowIDConflictPolicy
+from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 QUEUE = "bank"
@@ -103,9 +104,18 @@ async def retry(call):
     while True:
         try:
             return await call()
-        except RPCError as error:
+        except (RPCError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
             print(f"retrying after: {error}", file=sys.stderr)
             await asyncio.sleep(PAUSE_SECONDS)
+
+
+async def close(account: WorkflowHandle) -> None:
+    try:
+        await account.signal(Account.close)
+    except RPCError as error:
+        # A retry finds the account closed.
+        if error.status != RPCStatusCode.NOT_FOUND:
+            raise
 
 
 class Bank:
@@ -118,8 +128,10 @@ class Bank:
 
     async def open(self) -> None:
         """Opens the accounts, and starts sending payments."""
+        policy = WorkflowIDConflictPolicy.USE_EXISTING
+        options = {"task_queue": QUEUE, "task_timeout": TASK_TIMEOUT, "id_conflict_policy": policy}
         for account in self.accounts:
-            await self.client.start_workflow(Account.run, id=account, task_queue=QUEUE, task_timeout=TASK_TIMEOUT)
+            await retry(lambda a=account: self.client.start_workflow(Account.run, id=a, **options))
         self.senders = [asyncio.create_task(self.send()) for _ in range(SENDERS)]
 
     async def send(self) -> None:
@@ -153,7 +165,7 @@ class Bank:
         """Closes the accounts, and checks them against a restore point that was complete at `point_seen`."""
         accounts = [self.client.get_workflow_handle(account) for account in self.accounts]
         await asyncio.gather(*(retry(lambda a=a: a.execute_update(Account.freeze, id="freeze")) for a in accounts))
-        await asyncio.gather(*(account.signal(Account.close) for account in accounts))
+        await asyncio.gather(*(retry(lambda a=a: close(a)) for a in accounts))
         statements = [Statement(**await retry(account.result)) for account in accounts]
 
         debits = sorted(id for statement in statements for id in statement.debits)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 from temporalio.service import RPCError
+from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import Worker
 
 import activities
@@ -87,6 +88,18 @@ async def worker(worker_client, name):
     """A worker on node 3 that polls the task queue `name`."""
     async with make_worker(worker_client, name) as worker:
         yield worker
+
+
+async def start_dev_server(**options):
+    """Starts a development server. The SDK waits only 5 s for it, which a stall can exceed, so this tries again."""
+    start = functools.partial(WorkflowEnvironment.start_local, dev_server_existing_path=PROGRAM, **options)
+    for _ in range(2):
+        try:
+            return await start()
+        except RuntimeError as error:
+            if "did not start within" not in str(error):
+                raise
+    return await start()
 
 
 def cluster(*command):

@@ -9,11 +9,10 @@ import pytest
 from temporalio.client import WorkflowHistory
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import Replayer
 
 import workflows
-from conftest import PROGRAM, make_worker, rpc_error, until
+from conftest import PROGRAM, make_worker, rpc_error, start_dev_server, until
 from test_examples import output_of, running
 
 SETTINGS = [
@@ -60,10 +59,7 @@ async def test_archived_workflows_are_shown_listed_exported_and_replayed(name, t
         pytest.skip("the temporal CLI is missing: install it, or micromamba")
     uri = (tmp_path / "archive").as_uri()
     flags = ["--archival-uri", uri, *(f"--dynamic-config-value={setting}" for setting in SETTINGS)]
-    server = WorkflowEnvironment.start_local(
-        dev_server_existing_path=PROGRAM, dev_server_extra_args=flags, search_attributes=[CUSTOMER]
-    )
-    async with await server as env:
+    async with await start_dev_server(dev_server_extra_args=flags, search_attributes=[CUSTOMER]) as env:
 
         def temporal(command, *more):
             return run("temporal", *command.split(), *more, "--address", env.client.service_client.config.target_host)

@@ -6,10 +6,9 @@ from datetime import timedelta
 import pytest
 from temporalio import activity, workflow
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import Worker
 
-from conftest import PROGRAM, make_worker
+from conftest import make_worker, start_dev_server
 from test_updates import completed_tasks, reset
 from workflows import Account
 
@@ -28,21 +27,17 @@ class TwoLargePayloads:
         return sum(len(text) for text in await asyncio.gather(*calls))
 
 
-async def start_server():
-    return await WorkflowEnvironment.start_local(dev_server_existing_path=PROGRAM)
-
-
 async def test_accepts_requests_near_the_size_limits(name):
     # Close to both the blob size limit (2 MiB) and the request size limit (4 MiB).
     length = 1_900_000
-    async with await start_server() as env:
+    async with await start_dev_server() as env:
         async with Worker(env.client, task_queue=name, workflows=[TwoLargePayloads], activities=[echo]):
             total = await env.client.execute_workflow(TwoLargePayloads.run, length, id=name, task_queue=name)
     assert total == 2 * length
 
 
 async def test_rejects_reset_of_a_history_too_large_to_copy(name):
-    async with await start_server() as env, make_worker(env.client, name):
+    async with await start_dev_server() as env, make_worker(env.client, name):
         handle = await env.client.start_workflow(Account.run, id=name, task_queue=name)
         for _ in range(9):
             await handle.signal(Account.note, "x" * 1_900_000)

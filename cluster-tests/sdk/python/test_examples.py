@@ -8,9 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from temporalio.testing import WorkflowEnvironment
 
-from conftest import NODES, PROGRAM, cluster, until
+from conftest import NODES, PROGRAM, cluster, start_dev_server, until
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
 
@@ -39,7 +38,7 @@ async def cli_example(script):
     """Runs a script of `temporal` commands against a new development server. Yields a client and the output."""
     if not shutil.which("temporal"):
         pytest.skip("the temporal CLI is missing: install it, or micromamba")
-    async with await WorkflowEnvironment.start_local(dev_server_existing_path=PROGRAM) as server:
+    async with await start_dev_server() as server:
         env = os.environ | {"TEMPORAL_ADDRESS": server.client.service_client.config.target_host}
         async with running("sh", "-e", EXAMPLES / script, env=env) as shell:
             yield server.client, await output_of(shell)

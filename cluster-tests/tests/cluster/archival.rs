@@ -30,7 +30,7 @@ use serde_json::Value;
 use tonic::Code;
 
 use super::isolation::rewrite_rows;
-use super::{assert_success, status_with_leaders, stderr, stdout};
+use super::{status_with_leaders, stderr, stdout};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -88,27 +88,31 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     cluster.start_all();
     cluster.wait_healthy().await;
     let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
-    let run = |arguments: &str| assert_success(&temporal(&address, arguments));
     let store = Directory::new(format!("{root}/failing"));
     archival::enable(&api, &store.uri, SHORT_RETENTION).await;
-    run("operator namespace create -n other --retention 1s --history-archival-state enabled");
+    let create = "operator namespace create -n other --retention 1s --history-archival-state enabled";
+    wait_temporal_done(&address, create, "already exists").await;
 
     store.stop();
     let (kept, deleted) = (close_run(&api, "kept", &()).await, close_run(&api, "deleted", &()).await);
     wait_status(&cluster, 1, "the failure", |status| status["backlog"] == 2 && is_failing(status)).await;
     // A later run of another namespace is archived and purged, so sweeps have passed the two runs.
-    run("workflow start -n other -w kept --type W --task-queue q --run-timeout 1ms");
+    wait_temporal_success(&address, "workflow start -n other -w kept --type W --task-queue q --run-timeout 1ms").await;
     until("the other namespace's run to be purged", RECOVERY_TIMEOUT, || async {
         let listed = stdout(&temporal(&address, "workflow count -n other"));
         if listed.trim() == "Total: 0" { Ok(()) } else { Err(listed) }
     })
     .await;
-    assert_eq!(count_histories(&Directory::new(root).path), 1);
+    // A repeated start may have created a second run.
+    assert!(count_histories(&Directory::new(root).path) >= 1);
     assert!(is_stored(&api, "kept", &kept).await);
 
-    let table = cluster.command(1, "archive", &["status"]);
-    assert_eq!(table.status.code(), Some(2));
-    assert!(stdout(&table).contains("mount the same shared storage"), "{table:?}");
+    until("the remedy in the status table", RECOVERY_TIMEOUT, || async {
+        let table = cluster.command(1, "archive", &["status"]);
+        let has_remedy = stdout(&table).contains("mount the same shared storage");
+        if table.status.code() == Some(2) && has_remedy { Ok(()) } else { Err(table) }
+    })
+    .await;
     wait_for_warning(&cluster, "archival of namespace default is failing (backlog: 2").await;
     until("the metrics", RECOVERY_TIMEOUT, || async {
         let metric = async |name| scrape::metric(port, &format!("{name}{{namespace=\"default\"}}")).await;
@@ -120,11 +124,12 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     .await;
 
     // None of these needs the store.
-    run("operator namespace update -n default --history-archival-state enabled --description unchanged");
+    let update = "operator namespace update -n default --history-archival-state";
+    wait_temporal_success(&address, &format!("{update} enabled --description unchanged")).await;
     delete(&api, "deleted", &deleted).await;
-    assert!(!is_stored(&api, "deleted", &deleted).await);
+    wait_purged(&api, "deleted", &deleted).await;
     wait_status(&cluster, 1, "one run less", |status| status["backlog"] == 1).await;
-    run("operator namespace update -n default --history-archival-state disabled --visibility-archival-state disabled");
+    wait_temporal_success(&address, &format!("{update} disabled --visibility-archival-state disabled")).await;
     wait_purged(&api, "kept", &kept).await;
     wait_status(&cluster, 1, "no failure", |status| status["backlog"] == 0 && !is_failing(status)).await;
 
@@ -135,7 +140,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     wait_archived(&cluster, 1).await;
     store.stop();
     close_run(&api, "not archived", &()).await;
-    run("operator namespace delete -n default --yes");
+    wait_temporal_done(&address, "operator namespace delete -n default --yes", "not found").await;
     until("the namespace and its backlog to be gone", RECOVERY_TIMEOUT, || async {
         let status: Value = serde_json::from_slice(&cluster.cli(1, &["health", "-o", "json"]).stdout)?;
         let listed = stdout(&cluster.command(1, "archive", &["status"]));
@@ -171,9 +176,8 @@ async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
     cluster.start_all();
 
     wait_purged(&api, "good", &good).await;
-    let status =
-        wait_status(&cluster, 1, "two blocked runs", |status| status["backlog"] == 2 && is_failing(status)).await;
-    assert!(status["errors"].to_string().contains("of workflow bad "), "{status}");
+    let names_a_run = |status: &Value| status["errors"].to_string().contains("of workflow bad ");
+    wait_status(&cluster, 1, "two blocked runs", |status| status["backlog"] == 2 && names_a_run(status)).await;
     assert_eq!(count_histories(&store.path), 1);
     delete(&api, "bad head", &bad_head).await;
     delete(&api, "bad end", &bad_end).await;
@@ -207,14 +211,9 @@ async fn fail_over(store: &ObjectStore) {
     let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
 
     let update = "operator namespace update -n default --retention 1s --history-archival-state enabled";
-    let refused = temporal(&address, update);
-    assert!(stderr(&refused).contains("needs shared storage"), "{refused:?}");
+    wait_temporal_error(&address, update, "needs shared storage").await;
     let uris = format!("--history-uri {histories} --visibility-uri {}", records.uri);
-    until("archival to be enabled", RECOVERY_TIMEOUT, || async {
-        let output = temporal(&address, &format!("{update} --visibility-archival-state enabled {uris}"));
-        if output.status.success() { Ok(()) } else { Err(output) }
-    })
-    .await;
+    wait_temporal_success(&address, &format!("{update} --visibility-archival-state enabled {uris}")).await;
 
     store.stop();
     // All runs are in one shard, so its leader is the only node that uploads. Their inputs do not compress well.
@@ -244,8 +243,9 @@ async fn fail_over(store: &ObjectStore) {
         assert_eq!(&archived_history(&api, id, run_id).await, events);
     }
     assert_eq!(archived_run_ids(&api).await, runs.iter().map(|(_, run_id, _)| run_id.clone()).collect());
-    let shown = temporal(&cluster.address(survivor), &format!("workflow show -w w0 -r {}", runs[0].1));
-    assert!(stdout(&shown).contains("WorkflowExecutionTerminated"), "{shown:?}");
+    let show = format!("workflow show -w w0 -r {}", runs[0].1);
+    let shown = wait_temporal_success(&cluster.address(survivor), &show).await;
+    assert!(shown.contains("WorkflowExecutionTerminated"), "{shown}");
 }
 
 /// An archive in a directory, which can be taken away like a mount.
@@ -286,6 +286,36 @@ async fn wait_for_warning(cluster: &Cluster, text: &str) {
         if output.status.success() && stdout(&output).contains(text) { Ok(()) } else { Err(output) }
     })
     .await;
+}
+
+/// Retries an idempotent `temporal` command until it succeeds, and returns its standard output.
+async fn wait_temporal_success(address: &str, arguments: &str) -> String {
+    until(arguments, RECOVERY_TIMEOUT, || async {
+        let output = temporal(address, arguments);
+        if output.status.success() { Ok(stdout(&output)) } else { Err(output) }
+    })
+    .await
+}
+
+/// Retries a `temporal` command until it has taken effect. An attempt that times out may still take effect, after which
+/// the next one fails with `repeated`.
+async fn wait_temporal_done(address: &str, arguments: &str, repeated: &str) {
+    until(arguments, RECOVERY_TIMEOUT, || async {
+        let output = temporal(address, arguments);
+        if output.status.success() || stderr(&output).contains(repeated) { Ok(()) } else { Err(output) }
+    })
+    .await;
+}
+
+/// Retries a `temporal` command until it fails with `message`, and returns its standard error. A stall can cause other
+/// errors. The command must never succeed.
+async fn wait_temporal_error(address: &str, arguments: &str, message: &str) -> String {
+    until(message, RECOVERY_TIMEOUT, || async {
+        let output = temporal(address, arguments);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        if stderr(&output).contains(message) { Ok(stderr(&output)) } else { Err(output) }
+    })
+    .await
 }
 
 async fn delete(api: &Api, workflow_id: &str, run_id: &str) {

@@ -170,10 +170,14 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     let status = wait_status(&cluster, "the end of the gap", |status| status["last_gap"]["until"].is_string()).await;
     assert!(status["last_gap"]["reason"].to_string().contains("bristlecone.backupMaxUnshippedBytes"), "{status:#}");
     assert!(backups.verify_all() >= 2);
-    for name in ["backup_gaps", "backup_points", "backup_pause_seconds_count"] {
-        assert!(scrape::metric(port, name).await.is_some_and(|count| count >= 1.0), "{name}");
-    }
-    assert!(scrape::metric(port, "backup_point_age_seconds").await.is_some());
+    until("the metrics", RECOVERY_TIMEOUT, || async {
+        for name in ["backup_gaps", "backup_points", "backup_pause_seconds_count"] {
+            ensure!(scrape::metric(port, name).await >= Some(1.0), "{name}");
+        }
+        ensure!(scrape::metric(port, "backup_point_age_seconds").await.is_some());
+        Ok(())
+    })
+    .await;
 
     // The cluster starts to encrypt by itself, with a new base.
     let backups = backups.encrypted(cluster.node(1).dir.with_file_name("key"));

@@ -79,7 +79,7 @@ async fn damage_is_found_and_repaired_under_load() {
     // Comparisons ran throughout, under load and across restarts, and raised no false alarm.
     assert_eq!([1, 2, 3].map(|number| cluster.node(number).log().matches(DAMAGED).count()), [0, 1, 2]);
     assert!(cluster.running_nodes().all(|node| !node.log().contains("no majority agrees")));
-    let members = cluster.status().await.expect("the status").members;
+    let members = until("the status", RECOVERY_TIMEOUT, || cluster.status()).await.members;
     assert_eq!(members.len(), 3, "a node got a new id");
 }
 
@@ -99,9 +99,10 @@ async fn repair_is_reported_and_survives_a_kill() {
     .await;
 
     cluster.node(3).stop().await;
-    let (code, groups) = until("a check without node 3", RECOVERY_TIMEOUT, || async { check(&cluster) }).await;
+    let (code, groups) = until("a check without node 3", RECOVERY_TIMEOUT, || async { check(&cluster, &[]) }).await;
     assert!(code == 2 && groups.iter().all(|group| group["result"] == "incomplete"), "{groups:?}");
     remove_history_row(cluster.node(3));
+    let first_shard = groups[1]["group"].to_string();
     cluster.node(3).start().expect("spawn the server");
     cluster.wait_healthy().await;
     // Hold the repair up: the other nodes cannot export a snapshot while a file is in place of their staging directory.
@@ -110,7 +111,8 @@ async fn repair_is_reported_and_survives_a_kill() {
         fs::remove_dir_all(dir).and_then(|()| fs::write(dir, "")).expect("writable");
     }
     until("the check to find the difference", RECOVERY_TIMEOUT, || async {
-        let (code, groups) = check(&cluster)?;
+        // The difference is reported only once, and the repair's elections could fail the check of a later shard.
+        let (code, groups) = check(&cluster, &["--group", &first_shard])?;
         let found = |group: &Value| group["result"] == "repairing" && group["diverged"] == json!([id]);
         ensure!(code == 2 && groups.iter().any(found), "{groups:?}");
         Ok(())
@@ -128,9 +130,13 @@ async fn repair_is_reported_and_survives_a_kill() {
     wait_repaired(&mut cluster, 3, 1).await;
     assert!(!cluster.node(3).data_dir().join("state/replacement").exists());
     wait_cli_success(&cluster, 1, &["check"]).await;
-    let health = stdout(&wait_cli_success(&cluster, 1, &["health"]).await);
-    assert!(health.contains("(n3) in the last 24 hours: 1"), "{health}");
-    assert_eq!(scrape::metric(port, "repairs_recent").await, Some(1.0));
+    wait_cli_success(&cluster, 1, &["health"]).await;
+    wait_health_mentions(&cluster, "(n3) in the last 24 hours: 1").await;
+    until("the metric", RECOVERY_TIMEOUT, || async {
+        let repairs = scrape::metric(port, "repairs_recent").await;
+        if repairs == Some(1.0) { Ok(()) } else { Err(repairs) }
+    })
+    .await;
     assert_histories(&cluster, &histories).await;
     cluster.assert_equal_replicas().await;
 }
@@ -172,13 +178,12 @@ async fn nothing_is_repaired_without_a_majority_or_another_replica() {
     });
     cluster.node(2).start().expect("spawn the server");
     until("a dispute", RECOVERY_TIMEOUT, || async {
-        let (code, groups) = check(&cluster)?;
+        let (code, groups) = check(&cluster, &[])?;
         ensure!(code == 2 && groups[0]["result"] == "disputed", "{groups:?}");
         Ok(())
     })
     .await;
-    let health = stdout(&cluster.cli(1, &["health"]));
-    assert!(health.contains("the metadata group: the rows of the replicas differ"), "{health}");
+    wait_health_mentions(&cluster, "the metadata group: the rows of the replicas differ").await;
     assert!(cluster.running_nodes().all(|node| !node.log().contains(DAMAGED)));
 
     // A sparse file makes the store look larger than the disk.
@@ -188,11 +193,7 @@ async fn nothing_is_repaired_without_a_majority_or_another_replica() {
     let huge = node.data_dir().join("state/999999.blob");
     File::create(&huge).and_then(|file| file.set_len(15 << 40)).expect("writable");
     node.start().expect("spawn the server");
-    until("the wait for disk space", RECOVERY_TIMEOUT, || async {
-        let health = stdout(&cluster.cli(1, &["health"]));
-        if health.contains("MiB more free disk space") { Ok(()) } else { Err(health) }
-    })
-    .await;
+    wait_health_mentions(&cluster, "MiB more free disk space").await;
     // Unlike a removal, this cannot make the node's listing of its files fail.
     File::create(&huge).expect("writable");
     let node = cluster.node(2);
@@ -261,9 +262,18 @@ async fn wait_reported_as_waiting(cluster: &Cluster, metrics_port: u16) {
     .await;
 }
 
-/// Runs `cluster check` on node 1, and returns its exit code and the result for each group.
-fn check(cluster: &Cluster) -> anyhow::Result<(i32, Vec<Value>)> {
-    let output = cluster.cli(1, &["check", "--output", "json"]);
+/// Waits until the output of `cluster health` on node 1 contains `text`.
+async fn wait_health_mentions(cluster: &Cluster, text: &str) {
+    until(text, RECOVERY_TIMEOUT, || async {
+        let health = stdout(&cluster.cli(1, &["health"]));
+        if health.contains(text) { Ok(()) } else { Err(health) }
+    })
+    .await;
+}
+
+/// Runs `cluster check` with `flags` on node 1, and returns its exit code and the result for each group.
+fn check(cluster: &Cluster, flags: &[&str]) -> anyhow::Result<(i32, Vec<Value>)> {
+    let output = cluster.cli(1, &[&["check", "--output", "json"], flags].concat());
     ensure!(!output.stdout.is_empty(), "{output:?}");
     Ok((output.status.code().unwrap_or(-1), serde_json::from_slice(&output.stdout)?))
 }
@@ -281,7 +291,7 @@ fn open_tables(node: &Node) -> Vec<(PathBuf, File)> {
     open.filter(|(_, file)| file.metadata().is_ok_and(|file| file.len() > FLIPPED_BYTE)).collect()
 }
 
-/// Removes a batch of history events from a stopped node's store.
+/// Removes the first batch of history events, which belongs to the first shard, from a stopped node's store.
 fn remove_history_row(node: &Node) {
     alter_store(node, |store, batch| {
         let remove = &mut |key: &[u8], _: &[u8]| match Key::parse(key) {

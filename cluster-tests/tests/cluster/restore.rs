@@ -58,7 +58,8 @@ async fn one_node_is_restored_to_three_that_must_agree_on_the_point() {
 
     // Node 1 restored all shards, and has deleted the one that it did not get.
     let status = until("the status", RECOVERY_TIMEOUT, || cluster.status()).await;
-    let foreign = status.shards.iter().find(|shard| !shard.replicas.contains(&1)).expect("two of three replicas");
+    let id = cluster.id_in_status(&status, 1);
+    let foreign = status.shards.iter().find(|shard| !shard.replicas.contains(&id)).expect("two of three replicas");
     cluster.kill_all();
     let store = RocksStore::open_read_only(&cluster.node(1).data_dir().join("state"), RocksOptions::small());
     let slots = keys::slot_range(foreign.first_slot as u16, foreign.end_slot as u16);
@@ -78,7 +79,9 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     start_workflows(&Api::new(&source.addresses())).await;
     until("an API key", RECOVERY_TIMEOUT, || async {
         let output = source.command(1, "auth", &["key", "create", "kept", "--role", "read", "--cluster"]);
-        if output.status.success() { Ok(()) } else { Err(output) }
+        // An attempt that times out may still take effect.
+        let is_listed = || stdout(&source.command(1, "auth", &["key", "list"])).contains("kept");
+        if output.status.success() || is_listed() { Ok(()) } else { Err(output) }
     })
     .await;
     back_up(&source, &uri).await;

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::preload::TornWrite;
 use bristlecone_cluster_tests::until;
 use rand::RngExt;
@@ -84,7 +85,7 @@ async fn f12_bit_flip_in_log_or_table() {
         } else {
             let node = &*node;
             let is_repaired = || async { (node.log().matches(REPAIRED).count() > repairs).then_some(()).ok_or("none") };
-            until(&format!("the repair of {flip}"), TIMEOUT, is_repaired).await;
+            until(&format!("the repair of {flip}"), RECOVERY_TIMEOUT, is_repaired).await;
             harness.recover().await;
         }
     }

@@ -3,14 +3,14 @@
 use std::process::Stdio;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::archival::{self, temporal};
+use bristlecone_cluster_tests::archival;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState::{self, Disabled, Enabled};
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, RegisterNamespaceRequest};
 
-use super::{DAY, Directory, call, wait_for_warning};
-use crate::{assert_error, assert_success, stderr, wait_cli_success};
+use super::{DAY, Directory, call, wait_for_warning, wait_temporal_done, wait_temporal_error, wait_temporal_success};
+use crate::{assert_error, wait_cli_success};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
@@ -33,15 +33,15 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     cluster.wait_healthy().await;
     wait_for_warning(&cluster, "cannot use its --archival-uri").await;
     let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
-    let update = |arguments: &str| temporal(&address, &format!("operator namespace update -n default {arguments}"));
-    assert_error(&update("--history-archival-state enabled"), "archival needs feature level 1");
-    assert_success(&update("--history-archival-state disabled"));
+    let update = |arguments: &str| format!("operator namespace update -n default {arguments}");
+    wait_temporal_error(&address, &update("--history-archival-state enabled"), "archival needs feature level 1").await;
+    wait_temporal_success(&address, &update("--history-archival-state disabled")).await;
 
     cluster.node(1).stop().await;
     cluster.node(1).flags.retain(|flag| !["--feature-level-max", "0"].contains(&flag.as_str()));
     cluster.start_all();
     wait_cli_success(&cluster, 1, &["upgrade", "finalize"]).await;
-    assert_error(&update("--history-archival-state enabled"), "cannot use the archival URI");
+    wait_temporal_error(&address, &update("--history-archival-state enabled"), "cannot use the archival URI").await;
     std::fs::remove_file(&root.path).expect("remove the file");
     let in_other_archive = format!("{default}/{}", api.namespace_id().await.expect("the namespace"));
     for (uri, message) in [
@@ -52,21 +52,22 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
         (&in_other_archive, "another namespace's archive"),
         (&in_data_dir, "inside the data directory"),
     ] {
-        let output = update(&format!("--history-uri {uri}"));
-        assert_error(&output, message);
-        assert!(!stderr(&output).contains("hunter2"));
+        let error = wait_temporal_error(&address, &update(&format!("--history-uri {uri}")), message).await;
+        assert!(!error.contains("hunter2"));
     }
     assert_eq!(settings(&api, "default").await, [(Disabled, String::new()), (Disabled, String::new())]);
 
     let own = format!("{node_dir}/own");
-    assert_success(&update(&format!("--history-archival-state enabled --visibility-uri {own}")));
+    wait_temporal_success(&address, &update(&format!("--history-archival-state enabled --visibility-uri {own}"))).await;
     assert_eq!(settings(&api, "default").await, [(Enabled, default.clone()), (Disabled, own.clone())]);
-    assert_error(&update(&format!("--history-uri {own}")), "Cannot update existing archival URI");
-    assert_success(&update("--history-archival-state disabled --visibility-archival-state enabled"));
+    wait_temporal_error(&address, &update(&format!("--history-uri {own}")), "Cannot update existing archival URI")
+        .await;
+    let switch = update("--history-archival-state disabled --visibility-archival-state enabled");
+    wait_temporal_success(&address, &switch).await;
     assert_eq!(settings(&api, "default").await, [(Disabled, default.clone()), (Enabled, own)]);
 
     // The CLI always sets a state, so only other clients get the cluster's default.
-    assert_success(&temporal(&address, "operator namespace create -n by-cli"));
+    wait_temporal_done(&address, "operator namespace create -n by-cli", "already exists").await;
     assert_eq!(settings(&api, "by-cli").await, [(Disabled, String::new()), (Disabled, String::new())]);
     let register = RegisterNamespaceRequest {
         namespace: "by-api".into(),

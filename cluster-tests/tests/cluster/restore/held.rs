@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, leader_of};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape::{get, metric};
 use bristlecone_cluster_tests::{Cluster, archival, until};
@@ -93,6 +93,16 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     cluster.add();
     cluster.wait_healthy().await;
     assert!(cluster.node(late).log().contains("discarding this node's restored rows"));
+    // The metadata group needs its new voters too.
+    until("three voters in the metadata group", RECOVERY_TIMEOUT, || async {
+        let status = cluster.status().await?;
+        ensure!(
+            leader_of(&status, META_GROUP)
+                .is_some_and(|(_, group)| group.voters.len() == 3 && group.joint_configs.is_empty())
+        );
+        Ok(())
+    })
+    .await;
     cluster.node(1).kill();
     let api = Api::new(&[cluster.address(2), cluster.address(3)]);
     assert_eq!(api.count("TaskQueue = 'backlog'").await.expect("counted"), WORKFLOWS - 2);
