@@ -1,7 +1,8 @@
 //! Test harness that runs real server processes and SDK workers, and injects faults into them.
 //!
 //! Start with [`Cluster`]. [`api`] and [`worker`] call it; [`load`], [`probe`] and [`flood`] generate verified load;
-//! [`network`], [`disk`], [`limits`], [`preload`] and [`relay`] inject faults. [`ObjectStore`] holds archives and backups.
+//! [`network`], [`disk`], [`limits`], [`preload`] and [`relay`] inject faults.
+//! [`ObjectStore`] holds archives and backups.
 //!
 //! # Contract
 //! Tests wait for conditions with a timeout ([`until`]) instead of sleeping. Dropping a cluster kills its processes

@@ -86,13 +86,13 @@ fn known_seed(bug: Bug) -> u64 {
         Bug::CopyAdmitted | Bug::LostTailAccepted | Bug::SnapshotCutShort => 3,
         Bug::RunOwnerUnchecked | Bug::StepNotMeasured => 4,
         Bug::DedupOff => 5,
-        Bug::OutboxForgotten | Bug::StaleMetadataFinal | Bug::HoleApplied => 6,
-        Bug::BrokerKept => 7,
+        Bug::OutboxForgotten | Bug::StaleMetadataFinal => 6,
         Bug::OfferedOnce => 8,
+        Bug::HoleApplied | Bug::BrokerKept => 9,
         Bug::TermResumed => 10,
         Bug::PollsNotWithdrawn => 11,
+        Bug::RetriedAsNew => 12,
         Bug::ShortPages => 16,
-        Bug::RetriedAsNew => 21,
         _ => 1,
     }
 }

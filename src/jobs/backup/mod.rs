@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! The meta group's leader coordinates, and each group's leader uploads its own data (`routing/backup`). These loops
-//! share a [`Ledger`], and none of them waits for another's calls. So a slow store never lengthens a hold.
+//! share a `Ledger`, and none of them waits for another's calls. So a slow store never lengthens a hold.
 //!
 //! | Loop | Work |
 //! | --- | --- |
