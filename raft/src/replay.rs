@@ -34,7 +34,7 @@ pub enum ReplayError {
     Unreadable {
         /// The index after the last applied one.
         index: u64,
-        /// What is wrong with the entry.
+        /// The defect of the entry.
         reason: String,
     },
 }

@@ -56,7 +56,7 @@ pub enum Error {
     Corrupt {
         /// The object's key, relative to the archive's URI.
         key: String,
-        /// What is wrong with it.
+        /// A description of the defect.
         reason: String,
     },
     /// An intact object has a format that this version does not know.

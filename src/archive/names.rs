@@ -24,7 +24,7 @@ pub(super) const DAY: i64 = 24 * HOUR;
 pub(super) const HISTORY: &str = "history";
 pub(super) const LISTED: &str = "listed";
 
-/// What the key of a records object says about it.
+/// The parsed key of a records object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RecordsName {
     pub key: String,

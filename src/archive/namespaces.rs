@@ -15,7 +15,7 @@ use crate::blob::Store;
 const VERSIONS_LISTED_MAX: usize = 100_000;
 const VERSIONS_READ_MAX: usize = 100;
 
-/// What an archive says about its namespace.
+/// An archive's description of its namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Description {
     /// The namespace's name. Empty if no object that holds it can be read.

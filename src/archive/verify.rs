@@ -11,7 +11,7 @@ use super::records::RecordsObject;
 use super::{Archive, Batch, Error, History, HistoryLocation, REQUESTS_MAX, Result, Run, unless_missing};
 use crate::blob::Object;
 
-/// What an intact object holds.
+/// The contents of an intact object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verified {
     /// 1 for a history, otherwise 0.

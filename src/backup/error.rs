@@ -16,7 +16,7 @@ pub enum Error {
     Corrupt {
         /// The corrupt object.
         object: String,
-        /// What is wrong with it.
+        /// A description of the defect.
         reason: String,
     },
     /// Something that a point needs is not in the store. Use a point that does not need it.
@@ -30,7 +30,7 @@ pub enum Error {
     Unsupported {
         /// The object that cannot be read.
         object: String,
-        /// What this version does not understand.
+        /// The part that this version does not understand.
         reason: String,
     },
     /// No cluster or point matches the request. The message says what exists.

@@ -26,7 +26,7 @@ pub(super) const MANIFEST_SUFFIX: &str = ".manifest";
 
 const ID_TIME: &str = "%Y%m%d-%H%M%S%.3f";
 
-/// What the name of a point says about it. Listing points therefore needs no key, and reads no object.
+/// The parsed name of a point. Listing points therefore needs no key, and reads no object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PointRef {
     /// Such as `20260314-092653.589-1a2b3c`: the time in UTC, and a random suffix. Ids sort by time.

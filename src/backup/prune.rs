@@ -27,7 +27,7 @@ use crate::blob::Object;
 const ABANDONED_AFTER: UnixNanos = 3_600 * 1_000_000_000;
 const CONCURRENT_DELETES: usize = 16;
 
-/// What to prune.
+/// The options of a prune.
 #[derive(Debug, Clone, Copy)]
 pub struct PruneOptions {
     /// The current time.
@@ -38,7 +38,7 @@ pub struct PruneOptions {
     pub dry_run: bool,
 }
 
-/// What was deleted, or would be in a dry run.
+/// The objects that were deleted, or would be in a dry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pruned {
     /// The number of points.

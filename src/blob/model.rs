@@ -27,13 +27,13 @@ pub struct ModelBlobs {
 /// One request to the model. A [`super::Store`] makes up to three for a call that fails.
 #[derive(Debug, Clone, Copy)]
 pub struct Call<'a> {
-    /// What is requested.
+    /// The requested operation.
     pub operation: Operation,
     /// The object's name, or the prefix that is listed.
     pub name: &'a str,
 }
 
-/// What goes wrong with a request.
+/// A fault that is injected into a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// It has no effect, and fails with `Unavailable`.

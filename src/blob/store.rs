@@ -66,7 +66,7 @@ pub struct Store {
     backend: Arc<dyn Backend>,
     /// The backend's path of the URI that was opened. Empty, or ends with `/`.
     root: String,
-    /// What [`Store::child`] has appended. Empty, or ends with `/`. It is validated together with each key.
+    /// The path that [`Store::child`] has appended. Empty, or ends with `/`. It is validated with each key.
     dir: String,
     turns: Arc<Semaphore>,
 }

@@ -32,7 +32,7 @@ use super::report::{GroupReport, Source};
 /// The size of one read from a log.
 const READ_BYTES: usize = 4 << 20;
 
-/// What has been recovered so far.
+/// The progress of the recovery.
 #[derive(Debug, Default)]
 pub(super) struct Recovered {
     pub rows: Overlay,

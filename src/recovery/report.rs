@@ -24,7 +24,7 @@ pub struct Report {
     pub warnings: Vec<String>,
     /// The newest restore point that the surviving metadata knows of.
     pub backup: Option<KnownBackup>,
-    /// What was done about shards that are from different moments.
+    /// The repairs that were made because shards are from different moments.
     pub repairs: Repairs,
 }
 
@@ -91,7 +91,7 @@ pub struct Repairs {
 /// A workflow whose state does not match that of another.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
-    /// What is wrong.
+    /// A description of the problem.
     pub problem: Problem,
     /// The name of the workflow's namespace.
     pub namespace: String,

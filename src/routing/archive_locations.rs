@@ -45,7 +45,7 @@ pub struct ArchivalOptions {
     pub allowed: Vec<BlobUri>,
     /// Whether namespaces may use any directory. For development.
     pub allows_any_directory: bool,
-    /// What a namespace archives if its registration does not say.
+    /// The parts that a namespace archives if its registration sets no state.
     pub default_parts: ArchiveParts,
 }
 

@@ -46,7 +46,7 @@ pub struct PeerHandler {
     startup_notices: Arc<Mutex<Vec<(u64, notice::Kind)>>>,
 }
 
-/// What a node serves instead of its groups and its service while it repairs its state store.
+/// The handler that replaces a node's groups and its service while it repairs its state store.
 #[derive(Debug)]
 struct Repairing {
     rebuild: Rebuild,

@@ -79,7 +79,7 @@ pub struct Sweeper {
     dynamic: Arc<DynamicConfig>,
 }
 
-/// What a sweep needs to know about a namespace.
+/// The settings of a namespace that a sweep needs.
 #[derive(Debug, Clone, Copy)]
 struct Policy {
     /// In nanoseconds; 0 means unlimited.

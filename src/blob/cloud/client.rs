@@ -19,7 +19,7 @@ use super::http::Connector;
 use super::settings::Settings;
 use crate::blob::{Error, Scheme};
 
-/// What the clients of all three clouds implement.
+/// The common interface of the three clouds' clients.
 pub(super) trait Bucket: ObjectStore + PaginatedListStore {}
 
 impl<T: ObjectStore + PaginatedListStore> Bucket for T {}

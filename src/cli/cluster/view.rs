@@ -79,9 +79,9 @@ pub(super) struct NodeView {
     pub(super) unready_reason: String,
     /// Why the node is shedding load. Empty if it is not.
     pub(super) shedding: String,
-    /// What the repair of the node's state store is doing. Empty if there is none.
+    /// The progress of the repair of the node's state store. Empty if there is none.
     pub(super) repair_progress: String,
-    /// What caused the current or latest repair.
+    /// The cause of the current or latest repair.
     pub(super) repair_reason: String,
     /// The number of repairs that completed in the last 24 hours.
     pub(super) recent_repairs: u32,

@@ -30,7 +30,7 @@ pub(super) struct DueRun {
     pub closed: Option<Closed>,
 }
 
-/// What the archiver needs to know about a closed run before it reads its history.
+/// The state of a closed run that the archiver needs before it reads the history.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Closed {
     pub close_time: UnixNanos,

@@ -33,7 +33,7 @@ const REPORTS_MAX: usize = 64;
 const RECORDS_BYTES: usize = 512 << 10;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What became of a round's runs.
+/// The outcome of a round for its runs.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
     /// The number of runs that are no longer due.

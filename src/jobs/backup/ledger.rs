@@ -105,7 +105,7 @@ impl Ledger {
     }
 }
 
-/// What to do next.
+/// Decisions about the next step.
 impl Ledger {
     pub fn has_chain(&self) -> bool {
         !self.progress.shipped.is_empty()

@@ -16,7 +16,7 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The position of each group, by group id.
 pub(super) type Positions = BTreeMap<u64, GroupPosition>;
 
-/// What the leaders of all groups reported.
+/// The reports of the leaders of all groups.
 #[derive(Debug)]
 pub(super) struct Survey {
     /// By group id: the leader, and its report.

@@ -55,11 +55,11 @@ const ONLY_COPY_ADVICE: &str = "keep this directory, which has the only copy. Re
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the node must restart to repair its state store: {reason}")]
 pub struct Restart {
-    /// What caused the repair.
+    /// The cause of the repair.
     pub reason: String,
 }
 
-/// What a node needs to repair its store.
+/// The files and the record with which a node repairs its store.
 #[derive(Debug, Clone)]
 pub(super) struct Repairable {
     files: Arc<dyn StoreFiles>,

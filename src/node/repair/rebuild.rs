@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A group whose local rows pass their checksums and are not known to differ is copied from the old store. That needs
-//! no peer, and keeps the replicas independent: fetching it could duplicate a fault that nobody has noticed yet, and
+//! no peer, and keeps the replicas independent: fetching it could duplicate a fault that is still undetected, and
 //! make it the majority. The other groups are fetched from any replica that is not known to be wrong. The node waits
 //! without a time limit for such a replica and for disk space, and says so. It gives up, with its old store unchanged,
 //! only if no other replica exists or it has been repaired too often.

@@ -54,7 +54,7 @@ pub struct Target<'a> {
     pub tasks: &'a Tasks,
 }
 
-/// What to restore of a point.
+/// The options of a restore.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Options {
     /// Restores only one first member's shards, instead of all.
@@ -74,7 +74,7 @@ pub struct Share {
     pub replication_factor: usize,
 }
 
-/// What a data directory holds that a restore must not replace.
+/// Contents of a data directory that a restore must not replace.
 #[derive(Debug, Clone)]
 pub enum Occupant {
     /// A node of the cluster with this id.

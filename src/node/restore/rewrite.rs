@@ -14,7 +14,7 @@ use prost::Message;
 /// The changes of a scan are written whenever they reach this size.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// What the restored metadata holds.
+/// A summary of the restored metadata.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Namespaces that are not deleted.

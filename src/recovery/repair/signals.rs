@@ -34,7 +34,7 @@ const INBOXES_MAX: usize = 1_024;
 /// Inboxes by namespace id and workflow id; `None` if the workflow is not open. Many senders may share one target.
 pub(super) type Inboxes = BTreeMap<(String, String), Option<Inbox>>;
 
-/// What an open workflow has received from other workflows.
+/// The messages that an open workflow has received from other workflows.
 pub(super) struct Inbox {
     /// A message that was initiated before this time may have gone to a run that was not searched.
     since: UnixNanos,

@@ -29,7 +29,7 @@ pub struct Transfer {
     pub amount: u64,
 }
 
-/// What the history of an account or of a transfer's child says.
+/// A summary of the history of an account or of a transfer's child.
 #[derive(Debug, Default)]
 pub struct Books {
     /// The transfers that clients requested from this account.
