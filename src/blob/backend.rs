@@ -1,4 +1,4 @@
-//! What each kind of store implements. [`super::Store`] adds validation, limits, timeouts, retries and metrics.
+//! The interface of each kind of store. [`super::Store`] adds validation, limits, timeouts, retries and metrics.
 
 use std::fmt::Debug;
 use std::ops::Range;

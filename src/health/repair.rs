@@ -1,4 +1,4 @@
-//! What a node knows about its own repairs, and about replicas that differ.
+//! The status of a node's repairs, and of the replicas that it found to differ.
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! An entity is consistent in itself, including its outbox, so a message that is still in an outbox needs no repair.
-//! What can hang is an entity that waits for a message which its sender considers delivered, or will never send.
+//! An entity can hang if it waits for a message that its sender considers delivered, or will never send.
 //!
 //! | Lost | Repair | Module |
 //! | --- | --- | --- |

@@ -1,4 +1,4 @@
-//! What a recovery uses, repairs and may lose. `cluster recover --output json` prints these types.
+//! The report of a recovery's sources, repairs and possible losses. `cluster recover --output json` prints these types.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

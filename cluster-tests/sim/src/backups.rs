@@ -1,4 +1,4 @@
-//! What an operator does with backups: schedules them, and restores one into a new cluster after a disaster.
+//! Schedules backups, and restores one into a new cluster after a disaster, as an operator would.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ pub async fn restore_cluster(world: &World, repository: &Repository, point: &Poi
         *machine.role.lock() = Some(Role::JoinOrBootstrap { seeds, expect: 3, shards, replication_factor: 3 });
     }
     for machine in &machines {
-        // What the command has written must survive a loss of power.
+        // The restored files must survive a loss of power.
         machine.crash(true);
         world.start(machine);
     }

@@ -1,4 +1,4 @@
-//! What reading and verifying do with objects that are missing, corrupt, foreign, late or duplicated.
+//! Tests of reading and verifying objects that are missing, corrupt, foreign, late or duplicated.
 
 use super::*;
 use crate::blob::Fault;

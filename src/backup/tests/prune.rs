@@ -1,4 +1,4 @@
-//! What pruning deletes, and what it must never delete.
+//! Pruning deletes expired objects, and never one that a kept point needs.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What the commands that read backups without a cluster share: their flags, and their progress bar.
+//! The flags and the progress bar of the commands that read backups without a cluster.
 
 use std::path::PathBuf;
 use std::sync::Arc;

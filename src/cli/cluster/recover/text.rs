@@ -1,4 +1,4 @@
-//! What `cluster recover` tells the operator: the state of each shard, advice, and the commands to run next.
+//! The output of `cluster recover`: the state of each shard, advice, and the commands to run next.
 
 use std::fmt::Display;
 
