@@ -11,7 +11,7 @@ use protox::Compiler;
 use protox::file::{ChainFileResolver, DescriptorSetFileResolver, GoogleFileResolver, IncludeFileResolver};
 use tonic_prost_build::Config;
 
-const OWN_FILES: [&str; 7] = [
+const OWN_FILES: &[&str] = &[
     "bristlecone/record.proto",
     "bristlecone/archive.proto",
     "bristlecone/backup.proto",
@@ -22,7 +22,7 @@ const OWN_FILES: [&str; 7] = [
 ];
 
 /// Large fields of messages that are handed from task to task: as a box they are moved for next to nothing.
-const BOXED: [&str; 28] = [
+const BOXED: &[&str] = &[
     ".bristlecone.entity.v1.Input.kind.start",
     ".bristlecone.entity.v1.Input.kind.signal_with_start",
     ".bristlecone.entity.v1.Input.kind.start_child",
@@ -80,7 +80,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.extern_path(".temporal.api", "crate::temporal::api");
     config.extern_path(".bristlecone.raft.v1", "crate::raft");
     config.skip_debug(SECRET);
-    for path in BOXED {
+    for &path in BOXED {
         config.boxed(path);
     }
     tonic_prost_build::configure().compile_fds_with_config(own, config)?;

@@ -20,6 +20,7 @@
 //! | [`blob`] | Object stores |
 //! | [`backup`] | The format of backups |
 //! | [`archive`] | The format of archives |
+//! | [`nexus`] | The Nexus protocol over HTTP |
 //! | [`metadata`] | Members, namespaces and the shard map |
 //! | [`loader`] | Reads entities from the state store |
 //! | [`visibility`] | The visibility index and searches over it |
@@ -29,6 +30,7 @@
 //! | [`auth`] | Authentication, authorization and the audit log |
 //! | [`frontend`] | Admission, and one handler per RPC |
 //! | [`grpc`] | The gRPC server |
+//! | [`mod@http`] | The HTTP server: the JSON API and the Nexus routes |
 //! | [`jobs`] | Batch operations and namespace deletion |
 //! | [`node`] | Startup, reconciliation, metrics and shutdown |
 //! | [`recovery`] | Turns the disks that survive a lost quorum into a backup |
@@ -51,6 +53,7 @@ pub mod config;
 pub mod frontend;
 pub mod grpc;
 pub mod health;
+pub mod http;
 pub mod in_flight;
 pub mod jobs;
 pub mod listen;
@@ -58,6 +61,7 @@ pub mod loader;
 pub mod matching;
 pub mod memory;
 pub mod metadata;
+pub mod nexus;
 pub mod node;
 pub mod process;
 pub mod proto_json;

@@ -14,7 +14,7 @@ use tonic_prost_build::Config;
 /// Packages of the descriptor set that this project serves or sends; the rest (the SDKs' own
 /// packages, the cloud API) is left out of the generated code and of reflection.
 const PACKAGES: [&str; 5] = ["temporal.api.", "google.api", "google.rpc", "google.protobuf", "nexusannotations."];
-const LEFT_OUT: [&str; 2] = ["temporal.api.cloud.", "temporal.api.testservice."];
+const LEFT_OUT: [&str; 1] = ["temporal.api.cloud."];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);

@@ -22,6 +22,16 @@ pub enum Feature {
     Backups,
     /// Comparing the rows of replicas, and repairing a state store from other replicas.
     SelfRepair,
+    /// Worker deployments in the metadata, and tasks that are keyed and routed by deployment version.
+    WorkerDeployments,
+    /// Nexus operations of workflows, standalone Nexus operations, and the dispatch of Nexus tasks.
+    Nexus,
+    /// The delivery of completion callbacks.
+    Callbacks,
+    /// Runs whose clock skips ahead while they only wait for timers.
+    TimeSkipping,
+    /// Limits on the running activity attempts of a task queue.
+    ConcurrencyLimits,
 }
 
 impl Feature {
@@ -33,7 +43,12 @@ impl Feature {
             | Self::Archival
             | Self::Restore
             | Self::PeerCredentials
-            | Self::SelfRepair => 1,
+            | Self::SelfRepair
+            | Self::WorkerDeployments
+            | Self::Nexus
+            | Self::Callbacks
+            | Self::TimeSkipping
+            | Self::ConcurrencyLimits => 1,
         }
     }
 }

@@ -1,0 +1,1 @@
+//! The HTTP server: the JSON API, its OpenAPI document, and the Nexus routes.

@@ -1,0 +1,1 @@
+//! The Nexus protocol over HTTP: payloads, failures, links and completion tokens.
