@@ -277,7 +277,14 @@ impl Cluster {
             }
             let (least, most) = (leads.iter().min().copied().unwrap_or(0), leads.iter().max().copied().unwrap_or(0));
             ensure!(most - least <= 1, "leaders are unbalanced: {leads:?}");
-            ensure!(leader_of(&status, META_GROUP).is_some(), "the metadata group has no leader");
+            let (_, meta) =
+                leader_of(&status, META_GROUP).ok_or_else(|| anyhow!("the metadata group has no leader"))?;
+            let live = meta.voters.iter().filter(|voter| status.nodes.contains_key(voter)).count();
+            ensure!(live >= wanted, "the metadata group has {live} of {wanted} voters");
+            let is_member = |voter: &u64| {
+                status.members.iter().any(|member| member.node_id == *voter && member.state() != State::Removed)
+            };
+            ensure!(meta.voters.iter().all(is_member), "the metadata group still has a removed voter");
         }
         Ok(())
     }

@@ -382,9 +382,9 @@ async fn reconcile_members(
     let ready = |node: &&u64| live.contains(*node) && is_caught_up(&status, **node);
     let promotable = voters.iter().filter(|node| !current.contains(node) && members.contains_key(node)).find(ready);
     if let Some(promoted) = promotable {
-        let mut next = current.clone();
-        next.insert(*promoted);
-        tracing::info!(group = group.id(), peer = promoted, "promoting a learner to voter");
+        let is_replaced = |node: &u64| !live.contains(node) && (!wanted.contains(node) || is_removed(view, *node));
+        let next = voters_after_promotion(&current, *promoted, is_replaced);
+        tracing::info!(group = group.id(), peer = promoted, voters = ?next, "promoting a learner to voter");
         group.change_voters(next).await.map_err(|error| error.to_string())?;
         return Ok(true);
     }
@@ -393,7 +393,7 @@ async fn reconcile_members(
     // The remaining voters need a live majority, or the group could not even commit a reversal of the change.
     let has_live_quorum = |left: &BTreeSet<u64>| left.intersection(live).count() > left.len() / 2;
     let surplus = members.keys().find(|node| {
-        let gone = view.member(**node).is_none_or(|member| member.state() == State::Removed);
+        let gone = is_removed(view, **node);
         let left: BTreeSet<u64> = current.iter().copied().filter(|voter| voter != *node).collect();
         !wanted.contains(node) && **node != ctx.me && (complete || gone) && has_live_quorum(&left)
     });
@@ -408,6 +408,19 @@ async fn reconcile_members(
         return Ok(true);
     }
     Ok(false)
+}
+
+/// Returns `current` with `promoted` added, and without the first voter that it replaces.
+///
+/// Both happen in one joint change. If the dead voter stayed until a later change, a group of three would have four
+/// voters with one of them down in between, and the next failure would cost it its quorum.
+fn voters_after_promotion(current: &BTreeSet<u64>, promoted: u64, is_replaced: impl Fn(&u64) -> bool) -> BTreeSet<u64> {
+    let replaced = current.iter().copied().find(is_replaced);
+    current.iter().copied().filter(|voter| Some(*voter) != replaced).chain([promoted]).collect()
+}
+
+fn is_removed(view: &MetaView, node: u64) -> bool {
+    view.member(node).is_none_or(|member| member.state() == State::Removed)
 }
 
 /// Returns the eligible voter with the most up-to-date log.
@@ -573,4 +586,24 @@ pub(super) fn successor(ctx: &ReconcilerContext, view: &MetaView, group: &Group)
     // Fall back to a node that declines leadership: that is better than leaving the group without a leader.
     let keeps = next_leader(&status, |node| stays(node) && accepts_leadership(ctx, &live, *node));
     keeps.or_else(|| next_leader(&status, stays))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::quorum::Redundancy;
+
+    #[test]
+    fn a_group_survives_the_loss_of_a_replacement_while_promoting_it() {
+        let next = voters_after_promotion(&[1, 2, 3].into(), 4, |node| *node == 2);
+        assert_eq!(next, [1, 3, 4].into());
+        let joint = Redundancy::of_voters(&[&[1, 2, 3], &Vec::from_iter(next)], |node| [1, 3].contains(&node));
+        assert!(joint.has_quorum());
+    }
+
+    #[test]
+    fn a_promotion_replaces_at_most_one_voter() {
+        assert_eq!(voters_after_promotion(&[1, 2, 3].into(), 4, |_| false), [1, 2, 3, 4].into());
+        assert_eq!(voters_after_promotion(&[1, 2, 3, 4, 5].into(), 6, |node| *node > 3), [1, 2, 3, 5, 6].into());
+    }
 }

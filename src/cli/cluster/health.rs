@@ -154,6 +154,13 @@ fn group_problems(view: &ClusterView, group: &GroupView) -> Vec<String> {
     if !group.problem.is_empty() {
         problems.push(format!("{name} cannot commit: {}", group.problem));
     }
+    // The dead voter still counts towards the majority, so the group tolerates one failure less than it seems to.
+    if !group.under_replicated && !group.quorum_lost {
+        let is_removed = |node: &&u64| view.current_members().all(|member| member.id != **node);
+        for node in group.missing_voters.iter().filter(is_removed) {
+            problems.push(format!("{name} is still replacing its voter on {}", view.node_label(*node)));
+        }
+    }
     if group.disputed {
         problems
             .push(format!("{name}: the rows of the replicas differ, and no majority agrees; see docs/self-repair.md"));
@@ -246,6 +253,13 @@ pub(super) mod tests {
                 "shard 2 has no leader"
             ]
         );
+    }
+
+    #[test]
+    fn a_removed_node_that_is_still_a_voter_is_a_problem() {
+        let mut status = three_nodes();
+        status.nodes.values_mut().for_each(|reply| reply.groups[1].voters.push(4));
+        assert_eq!(problems_of(status), ["shard 2 is still replacing its voter on node 4"]);
     }
 
     #[test]
