@@ -188,24 +188,19 @@ build_previous_bristlecone() {
   export BRISTLECONE_PREVIOUS_BIN=$dir/bristlecone
 }
 
-# Lists the name and path of each test binary, one per line. Written by build_test_programs.
+# Lists the name and path of each test binary, one per line. Written by build_tests.
 test_programs=$target/test-programs
 
-# Builds all tests, then the optimized binaries that they run. Always builds the whole workspace, because selecting
+# Builds all tests, and the optimized binaries that they run. Always builds the whole workspace, because selecting
 # packages changes the features of dependencies and recompiles them.
 build_tests() {
-  build_test_programs
-  build_debug_programs
-}
-
-build_test_programs() {
-  (cd "$root" && cargo test --workspace --tests --no-run --message-format json-render-diagnostics) |
-    sed -nE 's|.*"profile":\{[^}]*"test":true.*"executable":"([^"]*/([^/"]*)-[0-9a-f]+)".*|\2 \1|p' >"$test_programs.new"
+  (
+    cd "$root" || exit
+    export BRISTLECONE_RUSTC_WRAPPER=${RUSTC_WRAPPER:-} RUSTC_WRAPPER=$root/scripts/rustc-wrapper
+    cargo build --workspace --bins --tests --message-format json-render-diagnostics
+  ) | sed -nE 's|.*"profile":\{[^}]*"test":true.*"executable":"([^"]*/([^/"]*)-[0-9a-f]+)".*|\2 \1|p' >"$test_programs.new"
   mv "$test_programs.new" "$test_programs"
 }
-
-# Must follow build_test_programs, which leaves unoptimized programs at the same paths.
-build_debug_programs() { (cd "$root" && cargo build --workspace --bins); }
 
 test_program() {
   sed -n "s/^$1 //p" "$test_programs" | grep . || die "there is no test program $1"
