@@ -51,6 +51,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         }
         meta_call::Kind::PeerCredentials(change) => peer_credentials::change(view, &mut rows, change, now)?,
         meta_call::Kind::Backup(change) => reply.backup_run = backup::change(view, &mut rows, *change, now)?,
+        meta_call::Kind::Deployment(_) => return Err(reply::not_understood("deployment change")),
         meta_call::Kind::CreateRule(create) => {
             reply.namespace = Some(rules::create(view, &mut rows, create, now)?);
         }

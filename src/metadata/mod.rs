@@ -9,6 +9,7 @@ pub mod api_keys;
 pub mod backup;
 pub mod decide;
 mod deletions;
+pub mod deployments;
 pub mod endpoints;
 pub mod feature_level;
 pub mod peer_credentials;
@@ -18,6 +19,7 @@ mod service;
 mod size;
 mod view;
 
+pub use deployments::QueueRouting;
 pub use service::{META_GROUP, Meta, MetaActor, MetaObserver};
 pub use view::{MetaView, NamespaceEntry, QueueConfigs};
 

@@ -20,6 +20,7 @@ use bristlecone_storage::state::keys::{self, Key, META_SLOT, SLOTS, Slot};
 use bristlecone_storage::state::{Batch, Direction, Op, Read};
 use prost::Message;
 
+use super::deployments::Deployments;
 use super::{DELETED_INFIX, rules};
 
 /// A snapshot of the cluster metadata.
@@ -39,6 +40,7 @@ pub struct MetaView {
     namespace_ids: BTreeMap<String, String>,
     node_requests: BTreeMap<String, u64>,
     api_keys: Arc<BTreeMap<String, Arc<record::ApiKey>>>,
+    pub(super) deployments: Deployments,
     queue_configs: QueueConfigs,
     endpoints: Endpoints,
 }
@@ -219,6 +221,12 @@ impl MetaView {
                 let node = value.try_into().map(u64::from_be_bytes).context("node id")?;
                 self.node_requests.insert(request.into_owned(), node);
             }
+            Key::Deployment { namespace, name } => {
+                self.deployments.set_deployment(&namespace.to_string(), &name, Some(value))?;
+            }
+            Key::DeploymentVersion { namespace, name, build } => {
+                self.deployments.set_version(&namespace.to_string(), &name, &build, Some(value))?;
+            }
             Key::ApiKey { id } => {
                 Arc::make_mut(&mut self.api_keys).insert(id.into_owned(), Arc::new(record::ApiKey::decode(value)?));
             }
@@ -249,6 +257,12 @@ impl MetaView {
             }
             Key::NodeRequest { request } => {
                 self.node_requests.remove(request.as_ref());
+            }
+            Key::Deployment { namespace, name } => {
+                self.deployments.set_deployment(&namespace.to_string(), &name, None)?
+            }
+            Key::DeploymentVersion { namespace, name, build } => {
+                self.deployments.set_version(&namespace.to_string(), &name, &build, None)?;
             }
             Key::ApiKey { id } => {
                 Arc::make_mut(&mut self.api_keys).remove(id.as_ref());

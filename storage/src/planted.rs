@@ -41,6 +41,10 @@ pub enum Bug {
     NameFreedEarly,
     /// A new leader processes requests although its metadata is older than the shard's last fence.
     FenceForgotten,
+    /// A deployment's routing is reported as propagated while a shard's leader may still use the previous one.
+    RoutingNotFenced,
+    /// A version is reported as drained after a single count, which is not atomic across shards.
+    DrainedAtFirstCount,
     /// A shard uses the binary's highest feature level instead of the cluster's.
     LevelUsedEarly,
     /// Finalizing an upgrade trusts the feature levels that an absent member last reported.
@@ -128,6 +132,8 @@ impl Bug {
         Self::FailedUploadIgnored,
         Self::NameFreedEarly,
         Self::FenceForgotten,
+        Self::RoutingNotFenced,
+        Self::DrainedAtFirstCount,
         Self::LevelUsedEarly,
         Self::AbsentMemberTrusted,
         Self::DedupOff,

@@ -51,6 +51,7 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
                     changes.put_row(META_SLOT, &row, &without_archive(namespace));
                 }
             }
+            Key::Deployment { .. } | Key::DeploymentVersion { .. } => {}
             Key::ApiKey { .. } => summary.api_keys += usize::from(ApiKey::decode(value)?.revoked.is_none()),
             Key::NamespaceName { .. } | Key::NexusEndpoint { .. } | Key::QueueConfig { .. } => {}
             Key::Member { .. }

@@ -104,6 +104,10 @@ tagged! {
         0x69 => Backup,
         /// A stored chunk of the base that is being uploaded (`backup.Chunk`).
         0x6A => BackupChunk { group: u64, number: u64 },
+        /// A worker deployment (`Deployment`).
+        0x6B => Deployment { namespace: Id<'a>, name: Text<'a> },
+        /// A version of a worker deployment (`DeploymentVersion`).
+        0x6C => DeploymentVersion { namespace: Id<'a>, name: Text<'a>, build: Text<'a> },
 
         /// Operator settings for a task queue (`temporal.api.taskqueue.v1.TaskQueueConfig`). `kind` is a
         /// `node.TaskKind`. The tag is taken from the end of the meta group's range, 0x60 to 0x6F.

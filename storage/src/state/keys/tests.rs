@@ -141,6 +141,8 @@ fn key() -> impl Strategy<Value = Key<'static>> {
         Just(Key::PeerCredentials),
         Just(Key::Backup),
         (0u64..3, any::<u64>()).prop_map(|(group, number)| Key::BackupChunk { group, number }),
+        (id(), text()).prop_map(|(namespace, name)| Key::Deployment { namespace, name }),
+        (id(), text(), text()).prop_map(|(namespace, name, build)| Key::DeploymentVersion { namespace, name, build }),
         (id(), any::<u8>(), text()).prop_map(|(namespace, kind, queue)| Key::QueueConfig { namespace, kind, queue }),
         (0u64..3, any::<bool>()).prop_map(|(group, state)| Key::Group {
             group,
@@ -154,9 +156,9 @@ fn slot() -> impl Strategy<Value = Slot> {
     prop_oneof![0u16..3, Just(255), Just(256), Just(SLOTS - 1), Just(META_SLOT), Just(GROUP_SLOT), Just(NODE_SLOT)]
 }
 
-const TABLES: [u8; 27] = [
+const TABLES: [u8; 29] = [
     0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x30, 0x31, 0x32, 0x40, 0x60, 0x61, 0x62, 0x63, 0x64, 0x65,
-    0x66, 0x67, 0x68, 0x69, 0x6A, 0x6F, 0x70, 0x78,
+    0x66, 0x67, 0x68, 0x69, 0x6A, 0x6B, 0x6C, 0x6F, 0x70, 0x78,
 ];
 
 proptest! {

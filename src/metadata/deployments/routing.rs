@@ -1,0 +1,98 @@
+//! Derives the versions that receive a task queue's tasks from the deployments that the queue belongs to.
+//!
+//! # Contract
+//! A deployment's current or ramping version applies to a queue only if its workers have polled that queue. If those of
+//! several deployments apply, the one that was set last wins, which is how a queue moves between deployments. The
+//! current and the ramping version are chosen independently.
+
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::temporal::api::deployment::v1::{RoutingConfig, WorkerDeploymentVersion};
+use prost_types::Timestamp;
+
+use super::index::DeploymentEntry;
+
+/// Where a task queue sends the tasks that are not pinned to a version. `None` stands for unversioned workers.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct QueueRouting {
+    /// The version that receives the tasks outside the ramp.
+    pub current: Option<WorkerDeploymentVersion>,
+    /// The routing revision of the deployment that `current` comes from, or 0.
+    pub current_revision: i64,
+    /// When `current` was set.
+    pub current_changed_time: Option<Timestamp>,
+    /// The version that receives the tasks inside the ramp.
+    pub ramping: Option<WorkerDeploymentVersion>,
+    /// The share of workflow ids inside the ramp, from 0 to 100.
+    pub ramp_percentage: f32,
+    /// The routing revision of the deployment that `ramping` comes from, or 0.
+    pub ramping_revision: i64,
+    /// When `ramping` or its percentage was set.
+    pub ramping_changed_time: Option<Timestamp>,
+}
+
+impl QueueRouting {
+    /// Returns the version that receives the tasks of a workflow id.
+    pub fn target(&self, workflow_id: &str) -> Option<&WorkerDeploymentVersion> {
+        self.target_and_revision(workflow_id).0
+    }
+
+    /// Returns [`QueueRouting::target`] and the routing revision that chose it.
+    pub fn target_and_revision(&self, workflow_id: &str) -> (Option<&WorkerDeploymentVersion>, i64) {
+        if self.ramp_percentage > 0.0 && ramp_threshold(workflow_id) <= f64::from(self.ramp_percentage) {
+            (self.ramping.as_ref(), self.ramping_revision)
+        } else {
+            (self.current.as_ref(), self.current_revision)
+        }
+    }
+
+    /// Returns whether there is a ramp, which may be at 0 % or lead to unversioned workers.
+    pub fn is_ramping(&self) -> bool {
+        self.ramping.is_some() || self.ramp_percentage > 0.0
+    }
+
+    /// Derives the routing of a queue from the deployments that have a version with that queue.
+    pub(super) fn derive(deployments: &[&DeploymentEntry], kind: TaskKind, queue: &str) -> Self {
+        let current = latest(deployments, |entry, config| {
+            let version = config.current_deployment_version.as_ref();
+            let applies = version.is_none_or(|version| entry.has_queue(&version.build_id, kind, queue));
+            applies.then_some((version.is_some(), nanos(config.current_version_changed_time.as_ref()?)))
+        });
+        let ramping = latest(deployments, |entry, config| {
+            let version = config.ramping_deployment_version.as_ref();
+            // A ramp to unversioned workers applies to the queues of the current version.
+            let is_ramping = config.ramping_version_percentage > 0.0;
+            let source = version.or(config.current_deployment_version.as_ref().filter(|_| is_ramping));
+            let applies = source.map_or(!is_ramping, |source| entry.has_queue(&source.build_id, kind, queue));
+            applies.then_some((version.is_some(), nanos(config.ramping_version_percentage_changed_time.as_ref()?)))
+        });
+        Self {
+            current: current.and_then(|config| config.current_deployment_version.clone()),
+            current_revision: current.map_or(0, |config| config.revision_number),
+            current_changed_time: current.and_then(|config| config.current_version_changed_time),
+            ramping: ramping.and_then(|config| config.ramping_deployment_version.clone()),
+            ramp_percentage: ramping.map_or(0.0, |config| config.ramping_version_percentage),
+            ramping_revision: ramping.map_or(0, |config| config.revision_number),
+            ramping_changed_time: ramping.and_then(|config| config.ramping_version_percentage_changed_time),
+        }
+    }
+}
+
+/// Returns the routing with the highest rank: whether it names a version, and then its change time. One without a rank
+/// does not apply to the queue.
+fn latest<'a>(
+    deployments: &[&'a DeploymentEntry],
+    rank: impl Fn(&DeploymentEntry, &RoutingConfig) -> Option<(bool, i64)>,
+) -> Option<&'a RoutingConfig> {
+    let ranked = deployments.iter().copied().filter_map(|entry| {
+        let config = entry.record.routing.as_ref()?;
+        Some((rank(entry, config)?, config))
+    });
+    ranked.max_by_key(|(rank, _)| *rank).map(|(_, config)| config)
+}
+
+/// Returns the percentage, below 100, from which a ramp includes a workflow id. Temporal uses the same hash, so a
+/// workflow that moves between the two servers stays on its side of the ramp.
+fn ramp_threshold(workflow_id: &str) -> f64 {
+    100.0 * (f64::from(farmhash::fingerprint32(workflow_id.as_bytes())) / (f64::from(u32::MAX) + 1.0))
+}
