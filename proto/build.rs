@@ -34,6 +34,7 @@ const BOXED: &[&str] = &[
     ".bristlecone.entity.v1.Reply.kind.schedule",
     ".bristlecone.entity.v1.CompleteWorkflowTask.request",
     ".bristlecone.entity.v1.FailWorkflowTask.request",
+    ".bristlecone.entity.v1.Origin.principal",
     ".bristlecone.entity.v1.OutboxReply.reply",
     ".bristlecone.entity.v1.ChildClosed.close_event",
     ".bristlecone.entity.v1.Reply.kind.start",

@@ -28,6 +28,7 @@
 //! | [`shard`] | Runs entities and commits their changes |
 //! | [`routing`] | Sends each call to the node that can serve it |
 //! | [`auth`] | Authentication, authorization and the audit log |
+//! | [`connection`] | The connections of the API and HTTP ports |
 //! | [`frontend`] | Admission, and one handler per RPC |
 //! | [`grpc`] | The gRPC server |
 //! | [`mod@http`] | The HTTP server: the JSON API and the Nexus routes |
@@ -50,6 +51,7 @@ pub mod bench;
 pub mod blob;
 pub mod cli;
 pub mod config;
+pub mod connection;
 pub mod frontend;
 pub mod grpc;
 pub mod health;

@@ -213,6 +213,13 @@ impl Cluster {
         self.nodes[number - 1].location.api.clone()
     }
 
+    /// Returns the `host:port` of a node's HTTP port.
+    pub fn http_address(&self, number: usize) -> String {
+        let node = &self.nodes[number - 1];
+        let host = node.location.api.rsplit_once(':').map_or("", |(host, _)| host);
+        format!("{host}:{}", node.http_port)
+    }
+
     /// Returns the API addresses of all nodes except forgotten ones.
     pub fn addresses(&self) -> Vec<String> {
         self.numbers().into_iter().map(|number| self.address(number)).collect()

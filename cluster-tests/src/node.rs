@@ -58,6 +58,8 @@ pub enum StartMode {
 pub struct Node {
     /// Addresses to use on the next start.
     pub location: Location,
+    /// The value of `--http-port`, which another [`Node::binary`] does not get.
+    pub http_port: u16,
     /// The value of `--node-name`.
     pub name: String,
     /// Directory that holds the log and, by default, the data directory.
@@ -82,6 +84,7 @@ impl Node {
         let data_dir = dir.join("data");
         Self {
             location,
+            http_port: free_port(),
             name,
             dir,
             data_dir,
@@ -190,6 +193,9 @@ impl Node {
             "--internal-listen",
             &self.location.internal,
         ]);
+        if self.binary.is_none() {
+            command.arg(format!("--http-port={}", self.http_port));
+        }
         match &self.start_mode {
             StartMode::Bootstrap => drop(command.arg("--bootstrap")),
             StartMode::Join { seeds } => drop(command.args(["--join", &seeds.join(",")])),

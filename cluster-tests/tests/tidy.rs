@@ -71,6 +71,7 @@ const LAYERS: &[&str] = &[
     "shard",
     "routing",
     "auth",
+    "connection",
     "frontend",
     "grpc",
     "http",

@@ -32,6 +32,8 @@ pub enum Feature {
     TimeSkipping,
     /// Limits on the running activity attempts of a task queue.
     ConcurrencyLimits,
+    /// Workflow task completions that arrive in several pages.
+    CompletionPages,
 }
 
 impl Feature {
@@ -45,6 +47,7 @@ impl Feature {
             | Self::PeerCredentials
             | Self::SelfRepair
             | Self::WorkerDeployments
+            | Self::CompletionPages
             | Self::Nexus
             | Self::Callbacks
             | Self::TimeSkipping

@@ -34,7 +34,7 @@ pub(super) struct Args {
     /// Port for the gRPC API.
     #[arg(long, short, default_value_t = 7233)]
     port: u16,
-    /// Ignored: the HTTP API is not supported yet.
+    /// Port for the JSON API and the Nexus routes. Port 0 selects a free port [default: disabled].
     #[arg(long, value_name = "PORT")]
     http_port: Option<u16>,
     /// HTTP port for Prometheus metrics (/metrics) and the liveness and readiness probes (/healthz, /readyz).
@@ -105,18 +105,18 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let signals = Signals::install(&runtime)?;
     logging::init(&args.log_level, args.log_format)?;
     let headless = args.headless || args.ui_port.is_none();
-    let (log_config, http_port) = (args.log_config, args.http_port);
+    let log_config = args.log_config;
     let config = config(args)?;
-    if !headless || http_port.is_some() {
-        stdio::report("ignoring --ui-port and --http-port: the web UI and the HTTP API are not supported yet");
+    if !headless {
+        stdio::report("ignoring --ui-port: the web UI is not supported yet");
     }
     if log_config {
         print(&format!("{config:#?}\n"));
     }
     let scheme = if config.tls.is_some() && !config.metrics_insecure { "https" } else { "http" };
     let metrics = config.metrics_listen.map(|address| format!("{scheme}://{address}"));
-    let data_dir = config.data_dir.clone();
-    let greet = move |info: &ServerInfo| print(&banner(info, metrics, data_dir.as_deref()));
+    let (data_dir, has_tls) = (config.data_dir.clone(), config.tls.is_some());
+    let greet = move |info: &ServerInfo| print(&banner(info, has_tls, metrics, data_dir.as_deref()));
     serve::finish(runtime, serve::node(config, &signals, greet))
 }
 
@@ -147,6 +147,7 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         role,
         namespaces,
         search_attributes: args.search_attribute,
+        http_listen: args.http_port.map(|port| SocketAddr::new(args.ip, port)),
         metrics_listen: args.metrics_port.map(|port| SocketAddr::new(args.ip, port)),
         metrics_insecure: args.metrics_insecure,
         tls: args.tls.into_options()?,
@@ -164,10 +165,12 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     Ok(config)
 }
 
-fn banner(info: &ServerInfo, metrics: Option<String>, data_dir: Option<&Path>) -> String {
+fn banner(info: &ServerInfo, has_tls: bool, metrics: Option<String>, data_dir: Option<&Path>) -> String {
     let data = data_dir.map_or("in memory (use -f DIR to persist it)".to_string(), |dir| dir.display().to_string());
     let metrics = metrics.map_or(String::new(), |url| format!("Metrics:  {url}/metrics\n"));
-    format!("Bristlecone {}\n\nServer:   {}\n{metrics}Data:     {data}\n", crate::node::VERSION, info.api_address)
+    let scheme = if has_tls { "https" } else { "http" };
+    let http = info.http_address.map_or(String::new(), |address| format!("HTTP:     {scheme}://{address}\n"));
+    format!("Bristlecone {}\n\nServer:   {}\n{http}{metrics}Data:     {data}\n", crate::node::VERSION, info.api_address)
 }
 
 fn host(text: &str) -> Result<IpAddr, String> {

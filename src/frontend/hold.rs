@@ -10,7 +10,7 @@ use std::time::Duration;
 use bristlecone_machine::reply::{code, plain};
 use tokio::time::{Instant, timeout};
 
-use super::rpcs::Rpc;
+use super::rpcs::{Rpc, WhileHeld};
 use super::{Call, Frontend, Result};
 use crate::auth::Requirement;
 
@@ -18,45 +18,9 @@ use crate::auth::Requirement;
 /// after the resume, before its activity times out, whereas a worker that backs off would be too late.
 const WORKER_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The RPCs that need the write role in a namespace, and that a held cluster accepts.
-const ACCEPTED_WRITES: &[&str] = &[
-    "PollWorkflowTaskQueue",
-    "PollActivityTaskQueue",
-    "PollNexusTaskQueue",
-    "RespondQueryTaskCompleted",
-    "RecordWorkerHeartbeat",
-    "ShutdownWorker",
-    "ResetStickyTaskQueue",
-    "TerminateWorkflowExecution",
-    "RequestCancelWorkflowExecution",
-    "DeleteWorkflowExecution",
-    "ResetWorkflowExecution",
-    "PauseWorkflowExecution",
-    "UnpauseWorkflowExecution",
-    "UpdateWorkflowExecutionOptions",
-    "PauseActivity",
-    "UnpauseActivity",
-    "ResetActivity",
-    "UpdateActivityOptions",
-    "TerminateActivityExecution",
-    "RequestCancelActivityExecution",
-    "DeleteActivityExecution",
-    "PauseActivityExecution",
-    "UnpauseActivityExecution",
-    "ResetActivityExecution",
-    "UpdateActivityExecutionOptions",
-    "UpdateSchedule",
-    "PatchSchedule",
-    "DeleteSchedule",
-    "StopBatchOperation",
-    "CreateWorkflowRule",
-    "DeleteWorkflowRule",
-    "UpdateTaskQueueConfig",
-];
-
 /// Returns whether a call of `rpc` must pass [`check`].
 pub(super) fn applies(frontend: &Frontend, rpc: &Rpc) -> bool {
-    rpc.requirement == Requirement::NamespaceWrite && frontend.meta().is_held() && !ACCEPTED_WRITES.contains(&rpc.name)
+    rpc.requirement == Requirement::NamespaceWrite && rpc.while_held != WhileHeld::Accepted && frontend.meta().is_held()
 }
 
 /// Confirms that the cluster is still held, and then rejects the call.
@@ -65,7 +29,7 @@ pub(super) fn applies(frontend: &Frontend, rpc: &Rpc) -> bool {
 /// `UNAVAILABLE`, which SDKs retry. The `temporal` CLI gets `FAILED_PRECONDITION`, so that it shows the message.
 pub(super) async fn check(frontend: &Frontend, rpc: &Rpc, call: &Call, is_cli: bool) -> Result<()> {
     frontend.metadata().catch_up().await?;
-    if !is_cli && (rpc.name.starts_with("Respond") || rpc.name.starts_with("Record")) {
+    if !is_cli && rpc.while_held == WhileHeld::Waits {
         let left = call.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let wait = left.map_or(WORKER_WAIT_MAX, |left| WORKER_WAIT_MAX.min(left / 2));
         let mut view = frontend.metadata().watch();
@@ -76,20 +40,4 @@ pub(super) async fn check(frontend: &Frontend, rpc: &Rpc, call: &Call, is_cli: b
     }
     let code = if is_cli { code::FAILED_PRECONDITION } else { code::UNAVAILABLE };
     Err(plain(code, "the cluster was restored from a backup, and is held until `bristlecone cluster resume`"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::frontend::rpcs::RPCS;
-
-    #[test]
-    fn every_accepted_write_is_an_rpc_that_needs_the_write_role() {
-        for name in ACCEPTED_WRITES {
-            assert!(
-                RPCS.iter().any(|rpc| rpc.name == *name && rpc.requirement == Requirement::NamespaceWrite),
-                "{name}"
-            );
-        }
-    }
 }

@@ -74,6 +74,7 @@ impl Frontend {
             deployment: polled.deployment,
             worker_instance_key: polled.worker_instance_key,
             tasks_per_second_max: polled.tasks_per_second_max,
+            ..Poll::default()
         };
         check_worker_names(poll.encoded_len(), limits)?;
         let until = latest.min(call.started + longest);

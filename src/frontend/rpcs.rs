@@ -50,6 +50,7 @@ pub(crate) struct Rpc {
     pub status: RpcStatus,
     /// The requirement for its callers.
     pub requirement: Requirement,
+    pub(super) while_held: WhileHeld,
     pub(super) action: Action,
 }
 
@@ -58,6 +59,17 @@ impl Rpc {
     pub fn method(&self) -> Method {
         Method { service: self.service, name: self.name, requirement: self.requirement }
     }
+}
+
+/// How a held cluster treats an RPC that needs the write role in a namespace; see `hold.rs`. It serves all others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhileHeld {
+    /// The default, for the work of applications.
+    Rejected,
+    /// A worker's result or heartbeat, which waits briefly for the hold to end before it is rejected.
+    Waits,
+    /// A poll, or a change with which an operator prepares the cluster.
+    Accepted,
 }
 
 /// What the server does with a call of an RPC.
@@ -171,6 +183,13 @@ mod tests {
             RPCS.iter().map(|rpc| (rpc.service.to_owned(), rpc.name.to_owned())).collect();
         assert_eq!(declared.len(), RPCS.len(), "an RPC is declared twice");
         assert_eq!(declared.symmetric_difference(&api).collect::<Vec<_>>(), Vec::<&(String, String)>::new());
+    }
+
+    #[test]
+    fn only_namespace_writes_have_a_held_column() {
+        for rpc in RPCS.iter().filter(|rpc| rpc.while_held != WhileHeld::Rejected) {
+            assert_eq!(rpc.requirement, Requirement::NamespaceWrite, "{}", rpc.name);
+        }
     }
 
     /// A handler gets a task token's namespace from the token, and an RPC without a handler from the first field.

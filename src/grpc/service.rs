@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use http_body_util::{BodyStream, Full, StreamBody};
+use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -20,14 +20,14 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tonic_reflection::server::Builder;
 use tower::ServiceExt;
 
-use super::connections::{Client, Running, until_sent};
-use super::upload::Uploads;
-use super::{access, codec, headers, status};
+use super::{access, codec, headers, status, upload};
 use crate::auth::{Caller, Origin};
+use crate::connection::{self, Client, Options, Pools, Running, STREAMS_MAX, Unsent, Uploads};
 use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
 use crate::frontend::rpcs::{OPERATOR_SERVICE, RPCS, WORKFLOW_SERVICE};
 use crate::frontend::{Call, CallMetadata, Frontend, errors};
 use crate::memory::{Account, Charge, Exhausted, Priority, Tenant};
+use crate::tls::{Listener, Port};
 
 /// Service names that health checks may ask about. The empty name means the whole node.
 pub(super) const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
@@ -70,6 +70,21 @@ impl ApiService {
         &self.frontend
     }
 
+    /// Returns the request bodies that the node is receiving.
+    pub(crate) fn uploads(&self) -> &Arc<Uploads> {
+        &self.uploads
+    }
+
+    /// Serves the API port until `shutdown` completes and its connections are closed.
+    pub async fn listen(&self, listener: Listener, pools: Pools, shutdown: impl Future<Output = ()>) {
+        let dynamic = Arc::clone(self.frontend.dynamic());
+        let options = Options { port: Port::Api, pools, streams_max: STREAMS_MAX, dynamic };
+        tokio::select! {
+            () = connection::serve(listener, self.clone(), options, self.frontend.tasks(), shutdown) => {}
+            () = self.follow_readiness(self.frontend.health().watch_ready()) => {}
+        }
+    }
+
     /// Sets the status that health checks return.
     pub async fn set_serving(&self, serving: bool) {
         let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
@@ -79,7 +94,7 @@ impl ApiService {
     }
 
     /// Keeps the health status in sync with the node's readiness. Never returns.
-    pub(super) async fn follow_readiness(&self, mut ready: watch::Receiver<bool>) {
+    async fn follow_readiness(&self, mut ready: watch::Receiver<bool>) {
         loop {
             let serving = *ready.borrow_and_update() && !self.frontend.is_draining();
             self.set_serving(serving).await;
@@ -90,6 +105,11 @@ impl ApiService {
     }
 
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
+        let is_reserved = request.extensions().get::<Client>().is_some_and(Client::is_reserved);
+        if is_reserved && request.uri().path().starts_with("/temporal.") {
+            let message = "this node has reached its connection limit; retry on another";
+            return tonic::Status::unavailable(message).into_http();
+        }
         let Some(endpoint) = self.endpoints.get(request.uri().path()) else {
             let serve = |request| self.serve_other_in_time(request);
             return Box::pin(access::guarded(self.frontend.guard(), request, serve)).await;
@@ -135,7 +155,7 @@ impl ApiService {
         let client = request.extensions().get::<Client>().cloned();
         let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
         *received.body_mut() =
-            Body::new(Full::new(self.uploads.receive(connection, request.into_body(), bytes_max).await?));
+            Body::new(Full::new(upload::receive(&self.uploads, connection, request.into_body(), bytes_max).await?));
         Ok((received, client.map(|client| client.begin_call(is_guest))))
     }
 
@@ -211,7 +231,17 @@ impl std::fmt::Debug for ApiService {
     }
 }
 
-fn request_bytes_max(is_guest: bool) -> usize {
+/// Keeps `charge` and `running` alive until the response is written.
+fn until_sent(response: http::Response<Body>, charge: Charge, running: Option<Running>) -> http::Response<Body> {
+    if http_body::Body::is_end_stream(response.body()) {
+        return response;
+    }
+    let unsent = Unsent::new(charge, running);
+    response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(|data| unsent.tie(data)))))
+}
+
+/// Returns the maximum size in bytes of a request to Temporal's API.
+pub(crate) fn request_bytes_max(is_guest: bool) -> usize {
     if is_guest { GUEST_REQUEST_BYTES_MAX } else { codec::REQUEST_BYTES_MAX }
 }
 
@@ -253,7 +283,7 @@ mod tests {
         let account = Budget::new(Plan::development()).responses.clone();
         let (pool, mut unread) = (Pool::new("test", 32), Vec::new());
         for _ in 0..32 {
-            let client = Client::new(pool.admit().await.expect("not full").usage().clone());
+            let client = Client::new(pool.admit().await.expect("not full").usage().clone(), false);
             let call = || {
                 let running = client.clone().begin_call(true);
                 charge_response(&account, client.tenant(), Some(&running)).ok().map(|charge| (charge, running))

@@ -21,19 +21,14 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
-use super::serve::serve_with;
 use super::service::{HEALTH_NAMES, OTHER_REQUEST_BYTES_MAX};
 use super::{access, admin};
 use crate::auth::Guard;
-use crate::config::{DynamicConfig, Settings};
+use crate::connection::{self, Options};
 use crate::health::Health;
 use crate::listen::host_of;
 use crate::tls::Listener;
 
-/// Maximum concurrent connections. Idle ones are evicted to admit others.
-const CONNECTIONS_MAX: usize = 48;
-/// Maximum concurrent calls per connection. Health checks need no credentials, and no memory budget applies here.
-const STREAMS_MAX: u32 = 32;
 const JOIN_NODE_PATH: &str = "/bristlecone.admin.v1.AdminService/JoinNode";
 const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
 
@@ -61,7 +56,13 @@ pub struct Unjoined {
 }
 
 /// Serves on `listener` until `shutdown` completes, and then sends GOAWAY, so that clients reconnect.
-pub async fn serve(listener: Listener, node: Unjoined, tasks: &Tasks, shutdown: impl Future<Output = ()>) {
+pub(crate) async fn serve(
+    listener: Listener,
+    node: Unjoined,
+    options: Options,
+    tasks: &Tasks,
+    shutdown: impl Future<Output = ()>,
+) {
     let reporter = HealthReporter::new();
     for name in HEALTH_NAMES {
         reporter.set_service_status(name, ServingStatus::NotServing).await;
@@ -75,12 +76,12 @@ pub async fn serve(listener: Listener, node: Unjoined, tasks: &Tasks, shutdown: 
         JOIN_NODE_PATH => node.clone().serve_join_node(request).boxed(),
         _ => ready(Ok(Status::unavailable(node.reason()).into_http())).boxed(),
     });
-    let dynamic = Arc::new(DynamicConfig::fixed(Settings::default()));
-    serve_with(listener, service, CONNECTIONS_MAX, STREAMS_MAX, dynamic, tasks, shutdown).await;
+    connection::serve(listener, service, options, tasks, shutdown).await;
 }
 
 impl Unjoined {
-    fn reason(&self) -> String {
+    /// Returns why the node does not serve calls yet.
+    pub(crate) fn reason(&self) -> String {
         self.health.unready_reason().unwrap_or_else(|| "the node has just started; retry".to_string())
     }
 
@@ -149,11 +150,11 @@ mod tests {
             node.seed.send_replace(Seed::Wanted);
             assert_eq!(join("nowhere").await, Some(Code::InvalidArgument));
             assert_eq!((join("a:1").await, join("[::1]:2").await), (None, None));
-            assert_eq!(announced_streams_max(address).await, Some(STREAMS_MAX));
+            assert_eq!(announced_streams_max(address).await, Some(Options::while_starting().streams_max));
         };
         let tasks = Tasks::threaded();
         tokio::select! {
-            () = serve(listener, node.clone(), &tasks, std::future::pending()) => panic!("the server ended"),
+            () = serve(listener, node.clone(), Options::while_starting(), &tasks, std::future::pending()) => panic!("the server ended"),
             () = caller => {}
         }
         assert_eq!(*node.seed.borrow(), Seed::Given("[::1]:2".to_string()));

@@ -1,1 +1,12 @@
-//! The HTTP server: the JSON API, its OpenAPI document, and the Nexus routes.
+//! The HTTP server: Temporal's JSON API, its OpenAPI document, and the Nexus routes.
+//!
+//! # Contract
+//! The HTTP port shares its connection limits, time limits, TLS settings and graceful shutdown with the API port (see
+//! [`crate::connection`]). A call of the JSON API then takes the same admission path as a gRPC call.
+
+mod nexus;
+mod service;
+mod transfer;
+
+pub use service::HttpService;
+pub(crate) use service::serve_unjoined;

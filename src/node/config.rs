@@ -30,9 +30,13 @@ pub struct NodeConfig {
     pub node_name: String,
     /// Listen address of the gRPC API.
     pub listen: SocketAddr,
+    /// Listen address of the JSON API and the Nexus routes, on the host of `listen`; `None` disables them.
+    pub http_listen: Option<SocketAddr>,
+    /// Whether the node starts without its HTTP port if that cannot be bound.
+    pub is_http_optional: bool,
     /// Listen address for other nodes.
     pub internal_listen: SocketAddr,
-    /// TLS for the API and metrics ports; `None` serves them in plaintext.
+    /// TLS for the API, HTTP and metrics ports; `None` serves them in plaintext.
     pub tls: Option<TlsOptions>,
     /// TLS between nodes. With `None`, a node that has used the built-in CA keeps using it, and others use plaintext.
     pub peer_tls: Option<PeerTlsOptions>,
@@ -138,6 +142,8 @@ impl NodeConfig {
             data_dir: None,
             node_name: "dev".to_string(),
             listen,
+            http_listen: None,
+            is_http_optional: false,
             internal_listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             tls: None,
             peer_tls: None,

@@ -82,6 +82,7 @@ pub struct Node {
     cluster_id: String,
     fatal: mpsc::UnboundedReceiver<String>,
     api_address: String,
+    http_address: Option<SocketAddr>,
     metrics_address: Option<SocketAddr>,
     service: ApiService,
     running: stop::Running,
@@ -361,7 +362,8 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         reason = failure(&mut fatal, &env) => anyhow::bail!(reason),
         founded = bootstrap::finish_founding(&ports, meta, &levels, &identity) => founded?,
     }
-    let (api, collector) = ports.finish_startup();
+    let (api, http, collector) = ports.finish_startup();
+    let http_address = http.as_ref().and_then(|http| http.socket.local_addr().ok());
     let metrics_address = collector.as_ref().and_then(|collector| collector.address);
     // An application may record the metrics itself, without a metrics port.
     if let Some(collector) = collector.or_else(|| config.is_embedded.then(metrics::Collector::default)) {
@@ -396,7 +398,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     let (listening, listener) = oneshot::channel();
     if let Some(api) = api {
         env.tasks.spawn(async move {
-            grpc::serve(api, api_service, stopped).await;
+            ports::serve(api, http, api_service, stopped).await;
             drop(listening);
         });
     }
@@ -407,6 +409,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         cluster_id: identity.cluster_id,
         fatal,
         api_address,
+        http_address,
         metrics_address,
         service,
         running: stop::Running { listener, batch_workers },
@@ -503,6 +506,11 @@ impl Node {
     /// Returns the advertised address (`host:port`) of the gRPC API.
     pub fn api_address(&self) -> &str {
         &self.api_address
+    }
+
+    /// Returns the address of the HTTP port, if the node has one.
+    pub fn http_address(&self) -> Option<SocketAddr> {
+        self.http_address
     }
 
     /// Returns the address of the metrics port, if the node has one.

@@ -1,8 +1,8 @@
-//! The metrics and API ports during startup.
+//! The metrics, API and HTTP ports during startup.
 //!
 //! # Contract
-//! Both ports are bound before anything slow happens. The metrics port is served from then on, and `/readyz` says what
-//! startup is doing. On the API port, `grpc::unjoined` gives the same reason once the node has to wait for others or
+//! All ports are bound before anything slow happens. The metrics port is served from then on, and `/readyz` says what
+//! startup is doing. The API and HTTP ports give the same reason once the node has to wait for others or
 //! [`QUIET_TIME`] has passed. Before that, connections queue in the kernel, so a quick start rejects no client.
 
 use std::net::SocketAddr;
@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bristlecone_storage::runtime::{SystemClock, Tasks};
+use futures::FutureExt;
+use futures::future::OptionFuture;
 use socket2::SockRef;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot, watch};
@@ -20,8 +22,11 @@ use super::guard::{new_guard, start_builtin_mapper};
 use super::metrics::{self, Collector};
 use super::{NodeConfig, advertised};
 use crate::auth::{BuiltinClaimMapper, ClaimMapper, Guard};
+use crate::connection::{Options, Pools};
+use crate::grpc::ApiService;
 use crate::grpc::unjoined::{self, Seed, Unjoined};
 use crate::health::Health;
+use crate::http::HttpService;
 use crate::tls::{Listener, ServerTls};
 
 /// The longest that a starting node leaves API connections unanswered.
@@ -31,13 +36,14 @@ const QUIET_TIME: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Ports {
     pub health: Arc<Health>,
-    /// Checks the calls on both ports, during and after startup.
+    /// Checks the calls on all ports, during and after startup.
     pub guard: Arc<Guard>,
     /// The guard's claim mapper, if it is the built-in one. It needs the metadata once the node has joined.
     pub builtin_mapper: Option<Arc<BuiltinClaimMapper>>,
     /// The advertised address of the API.
     pub api_address: String,
     api: Option<Listener>,
+    http: Option<Listener>,
     collector: Option<Collector>,
     seed: watch::Sender<Seed>,
     /// Ends the quiet time.
@@ -47,7 +53,7 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Binds and serves the metrics port if one is configured, and the API port if `has_api_port` is set.
+    /// Binds and serves the metrics port if one is configured, and the API and HTTP ports if `has_api_port` is set.
     ///
     /// # Errors
     /// A port is in use, a TLS or authentication file is invalid, or the audit log cannot be opened.
@@ -71,19 +77,29 @@ impl Ports {
             }
             None => None,
         };
-        let api = if has_api_port { Some(bind(config.listen, tls).await?) } else { None };
+        let api = if has_api_port { Some(bind(config.listen, tls.clone()).await?) } else { None };
+        let http = if has_api_port { bind_http(config, tls).await? } else { None };
         let listens = api.as_ref().map_or(Ok(config.listen), |api| api.socket.local_addr())?;
         let (seed, waiting) = (watch::Sender::default(), Arc::new(Notify::new()));
         let (starting, started) = oneshot::channel();
         if let Some(api) = &api {
-            // Both servers use the same socket, so the port stays open when the real one takes over.
-            let socket = TcpListener::from_std(SockRef::from(&api.socket).try_clone()?.into())?;
-            let listener = Listener { socket, tls: api.tls.clone() };
+            let listeners = (share(api)?, http.as_ref().map(share).transpose()?);
             let node = Unjoined { health: Arc::clone(&health), guard: Arc::clone(&guard), seed: seed.clone() };
-            tasks.spawn(serve_unjoined(listener, node, Arc::clone(&waiting), started, tasks.clone()));
+            tasks.spawn(serve_unjoined(listeners, node, Arc::clone(&waiting), started, tasks.clone()));
         }
         let api_address = advertised(&config.advertise, &listens.to_string());
-        Ok(Self { health, guard, builtin_mapper, api_address, api, collector, seed, waiting, _starting: starting })
+        Ok(Self {
+            health,
+            guard,
+            builtin_mapper,
+            api_address,
+            api,
+            http,
+            collector,
+            seed,
+            waiting,
+            _starting: starting,
+        })
     }
 
     /// Reports a step of startup that needs no other node.
@@ -124,10 +140,23 @@ impl Ports {
         }
     }
 
-    /// Stops serving the API port, and returns its listener and the metrics collector for the running node.
-    pub fn finish_startup(self) -> (Option<Listener>, Option<Collector>) {
-        (self.api, self.collector)
+    /// Stops serving the API and HTTP ports, and returns their listeners and the metrics collector for the running node.
+    pub fn finish_startup(self) -> (Option<Listener>, Option<Listener>, Option<Collector>) {
+        (self.api, self.http, self.collector)
     }
+}
+
+/// Serves the ports of a running node, until `stopped` completes and all their connections are closed.
+pub(super) async fn serve(
+    api: Listener,
+    http: Option<Listener>,
+    service: ApiService,
+    stopped: impl Future<Output = ()>,
+) {
+    let pools = Pools::within_budget(&service.frontend().memory().plan, api.tls.is_some());
+    let stopped = stopped.shared();
+    let http = http.map(|http| HttpService::new(&service).listen(http, pools.clone(), stopped.clone()));
+    tokio::join!(service.listen(api, pools, stopped), OptionFuture::from(http));
 }
 
 async fn bind(address: SocketAddr, tls: Option<ServerTls>) -> anyhow::Result<Listener> {
@@ -135,17 +164,39 @@ async fn bind(address: SocketAddr, tls: Option<ServerTls>) -> anyhow::Result<Lis
     Ok(Listener { socket, tls })
 }
 
+/// Binds the HTTP port, if one is configured. The default port may be taken, for example by another node on this host.
+async fn bind_http(config: &NodeConfig, tls: Option<ServerTls>) -> anyhow::Result<Option<Listener>> {
+    let Some(address) = config.http_listen else { return Ok(None) };
+    match bind(address, tls).await {
+        Err(error) if config.is_http_optional => {
+            tracing::warn!("not serving the HTTP API: {error:#}; choose another port with --http-port");
+            Ok(None)
+        }
+        bound => bound.map(Some),
+    }
+}
+
+/// Returns a second listener on the same socket, so that the port stays open when the real server takes over.
+fn share(listener: &Listener) -> std::io::Result<Listener> {
+    let socket = TcpListener::from_std(SockRef::from(&listener.socket).try_clone()?.into())?;
+    Ok(Listener { socket, tls: listener.tls.clone() })
+}
+
 async fn serve_unjoined(
-    listener: Listener,
+    (api, http): (Listener, Option<Listener>),
     node: Unjoined,
     waiting: Arc<Notify>,
-    mut started: oneshot::Receiver<()>,
+    started: oneshot::Receiver<()>,
     tasks: Tasks,
 ) {
+    let started = started.map(drop).shared();
     tokio::select! {
         biased;
-        _ = &mut started => return,
+        () = started.clone() => return,
         _ = timeout(QUIET_TIME, waiting.notified()) => {}
     }
-    unjoined::serve(listener, node, &tasks, async { drop(started.await) }).await;
+    let options = Options::while_starting();
+    let http =
+        http.map(|http| crate::http::serve_unjoined(http, node.clone(), options.clone(), &tasks, started.clone()));
+    tokio::join!(unjoined::serve(api, node, options, &tasks, started), OptionFuture::from(http));
 }

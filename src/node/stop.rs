@@ -43,7 +43,7 @@ const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 /// The work that a shutdown waits for, in addition to the task queues.
 #[derive(Debug)]
 pub(super) struct Running {
-    /// Closed when the API listener has closed its last connection.
+    /// Closed when the API and HTTP ports have closed their last connection.
     pub listener: oneshot::Receiver<()>,
     /// The operations of batch jobs that are in flight.
     pub batch_workers: InFlight,

@@ -99,6 +99,11 @@ impl ServerBuilder {
         self.with(|settings| settings.internal_advertise = Some(address.to_string()))
     }
 
+    /// Serves the JSON API and the Nexus routes on this port of the API's host. Port 0 selects a free port.
+    pub fn http_port(self, port: u16) -> Self {
+        self.with(|settings| settings.http_port = Some(port))
+    }
+
     /// Serves probes and metrics on this port of the API's host. Installs a process-wide metrics recorder, unless the
     /// application has already installed its own; then only the probes are served.
     pub fn metrics_port(self, port: u16) -> Self {
@@ -138,7 +143,7 @@ impl ServerBuilder {
         self
     }
 
-    /// Serves TLS on the API and metrics ports.
+    /// Serves TLS on the API, HTTP and metrics ports.
     pub fn tls(self, options: TlsOptions) -> Self {
         self.with(|settings| {
             (settings.tls_cert, settings.tls_key) = (Some(options.cert), Some(options.key));

@@ -66,6 +66,8 @@ pub struct ServerInfo {
     pub api_address: String,
     /// The advertised `host:port` for other nodes, which they pass to [`ServerBuilder::join`].
     pub internal_address: String,
+    /// Where the JSON API and the Nexus routes are served, if they are.
+    pub http_address: Option<SocketAddr>,
     /// Where metrics and probes are served, if they are.
     pub metrics_address: Option<SocketAddr>,
 }

@@ -26,6 +26,8 @@ use crate::node::config::REPLACE_AFTER_DEFAULT;
 use crate::node::{NodeConfig, PeerTlsOptions, Role};
 use crate::tls::{ClientAuth, TlsOptions, TlsVersion};
 
+const API_PORT_DEFAULT: u16 = 7233;
+const HTTP_PORT_DEFAULT: u16 = 7243;
 const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
 const LOG_LEVEL_DEFAULT: &str = "info";
 /// Cap on the store's memory if neither the operator nor a cgroup sets a limit, because the machine may be shared.
@@ -87,6 +89,20 @@ pub(crate) struct Settings {
     /// replicas yet.
     #[arg(long, env = "BRISTLECONE_LOCALITY", value_delimiter = ',', value_name = "KEY=VALUE,...")]
     locality: Option<Vec<String>>,
+    /// Port on the --listen host for the JSON API and the Nexus routes [default: 7243 if it is free and the API's port is
+    /// 7233, otherwise disabled].
+    #[arg(long, env = "BRISTLECONE_HTTP_PORT", value_name = "PORT")]
+    pub(super) http_port: Option<u16>,
+    /// Do not open the default HTTP port [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_NO_HTTP",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
+    no_http: Option<bool>,
     /// HTTP port on the --listen host for Prometheus metrics (/metrics) and the liveness and readiness probes
     /// (/healthz, /readyz) [default: disabled].
     #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
@@ -170,7 +186,7 @@ pub(crate) struct Settings {
     /// Directory with server.crt, server.key and optionally client-ca.crt. It replaces the flags for those files.
     #[arg(long, env = "BRISTLECONE_TLS_DIR", value_name = "DIR")]
     pub(super) tls_dir: Option<PathBuf>,
-    /// PEM file with the certificate for the API and metrics ports, followed by any intermediate certificates.
+    /// PEM file with the certificate for the API, HTTP and metrics ports, followed by any intermediate certificates.
     /// Reloaded when it changes [default: no TLS].
     #[arg(long, env = "BRISTLECONE_TLS_CERT", value_name = "FILE")]
     pub(super) tls_cert: Option<PathBuf>,
@@ -250,6 +266,8 @@ impl Settings {
             join: self.join.or(other.join),
             replace_after: self.replace_after.or(other.replace_after),
             locality: self.locality.or(other.locality),
+            http_port: self.http_port.or(other.http_port),
+            no_http: self.no_http.or(other.no_http),
             metrics_port: self.metrics_port.or(other.metrics_port),
             auth_config: self.auth_config.or(other.auth_config),
             admin_key_file: self.admin_key_file.or(other.admin_key_file),
@@ -298,7 +316,7 @@ impl Settings {
         self.audit_log.as_deref().filter(|path| !path.parent().is_some_and(is_pending))
     }
 
-    /// Returns the TLS settings of the API and metrics ports, without reading their files.
+    /// Returns the TLS settings of the API, HTTP and metrics ports, without reading their files.
     ///
     /// # Errors
     /// The settings are incomplete or conflict.
@@ -351,6 +369,7 @@ impl Settings {
             listen != internal_listen || listen.port() == 0,
             "--listen and --internal-listen are the same address: {listen}"
         );
+        let http_listen = self.http_listen(listen)?;
         let tls = self.tls_options()?;
         let role = self.role()?;
         let peer_tls = self.peer_tls_options()?;
@@ -380,6 +399,8 @@ impl Settings {
             advertise: advertised_address("--advertise", self.advertise, listen)?,
             internal_advertise: advertised_address("--internal-advertise", internal_advertise, internal_listen)?,
             listen,
+            http_listen,
+            is_http_optional: self.http_port.is_none(),
             internal_listen,
             tls,
             peer_tls,
@@ -410,6 +431,14 @@ impl Settings {
             is_development: false,
             is_embedded: false,
         })
+    }
+
+    /// The default port applies only next to the API's default port, because several nodes may share this host.
+    fn http_listen(&self, api: SocketAddr) -> anyhow::Result<Option<SocketAddr>> {
+        let is_off = self.no_http.unwrap_or(false);
+        ensure!(!(is_off && self.http_port.is_some()), "--no-http and --http-port cannot be used together");
+        let default = (!is_off && api.port() == API_PORT_DEFAULT).then_some(HTTP_PORT_DEFAULT);
+        Ok(self.http_port.or(default).map(|port| SocketAddr::new(api.ip(), port)))
     }
 
     fn role(&self) -> anyhow::Result<Role> {

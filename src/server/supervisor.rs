@@ -141,6 +141,7 @@ fn keep_ports(config: &mut NodeConfig, info: &ServerInfo) {
     };
     keep(&mut config.listen, &info.api_address);
     keep(&mut config.internal_listen, &info.internal_address);
+    config.http_listen = info.http_address.or(config.http_listen);
     config.metrics_listen = info.metrics_address.or(config.metrics_listen);
 }
 
@@ -156,6 +157,7 @@ impl Running {
             cluster_id: node.cluster_id().to_string(),
             api_address: node.api_address().to_string(),
             internal_address: node.internal_address().to_string(),
+            http_address: node.http_address(),
             metrics_address: node.metrics_address(),
         };
         let (dynamic, guard) = (Arc::clone(node.dynamic()), Arc::downgrade(node.guard()));

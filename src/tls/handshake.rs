@@ -1,4 +1,4 @@
-//! The server's side of the TLS handshake on the API and metrics ports.
+//! The server's side of the TLS handshake on the API, HTTP and metrics ports.
 //!
 //! # Contract
 //! - A handshake holds a slot in its port's connection pool, from which it can be evicted, and ends within 5 seconds.
@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::{HANDSHAKE_RECORD, ServerTls, Stream, VerifiedClient, rustls_error};
+use super::{ALPN_HTTP2, HANDSHAKE_RECORD, ServerTls, Stream, VerifiedClient, rustls_error};
 use crate::listen::{Slot, State};
 
 const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
@@ -44,6 +44,8 @@ const HTTPS_REQUIRED: &[u8] =
 pub enum Port {
     /// The gRPC API.
     Api,
+    /// The JSON API and the Nexus routes.
+    Http,
     /// Metrics and probes.
     Metrics,
 }
@@ -54,6 +56,8 @@ pub struct Accepted {
     pub stream: Stream,
     /// Set if the client presented a certificate.
     pub client: Option<VerifiedClient>,
+    /// Whether the handshake selected HTTP/2.
+    pub is_http2: bool,
 }
 
 /// Limits the CPU time and the log lines of one port's handshakes.
@@ -79,12 +83,12 @@ struct Failure {
 pub async fn accept(tls: Option<&ServerTls>, port: Port, mut socket: TcpStream, slot: &Slot) -> Option<Accepted> {
     // Send small responses without delay. The socket still works if this fails.
     let _ = socket.set_nodelay(true);
-    let Some(tls) = tls else { return Some(Accepted { stream: Box::new(socket), client: None }) };
+    let Some(tls) = tls else { return Some(Accepted { stream: Box::new(socket), client: None, is_http2: false }) };
     let peer = socket.peer_addr().ok()?;
     let attempt = async {
         let mut first = [0];
         socket.peek(&mut first).await.ok().filter(|bytes| *bytes > 0)?;
-        if first != [HANDSHAKE_RECORD] && port == Port::Metrics {
+        if first != [HANDSHAKE_RECORD] && port != Port::Api {
             drop(socket.write_all(HTTPS_REQUIRED).await);
             return Some(Err((Some(Failure::plaintext()), Some(socket))));
         }
@@ -100,7 +104,8 @@ pub async fn accept(tls: Option<&ServerTls>, port: Port, mut socket: TcpStream, 
                 Some(chain) => Some(VerifiedClient::new(chain, tls.client_cas()?)?),
                 None => None,
             };
-            return Some(Accepted { stream: Box::new(stream), client });
+            let is_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
+            return Some(Accepted { stream: Box::new(stream), client, is_http2 });
         }
         Ok(Some(Err((failure, socket)))) => {
             tls.gate(port).report(port, peer, &failure?);
@@ -140,6 +145,7 @@ impl Port {
     fn label(self) -> &'static str {
         match self {
             Self::Api => "api",
+            Self::Http => "http",
             Self::Metrics => "metrics",
         }
     }

@@ -1,4 +1,4 @@
-//! The certificate and client CAs of the API and metrics ports: loading, reloading and expiry.
+//! The certificate and client CAs of the API, HTTP and metrics ports: loading, reloading and expiry.
 //!
 //! # Contract
 //! - The certificate and the client CAs are reloaded independently, so a broken certificate never delays the removal of
@@ -95,7 +95,7 @@ impl ServerTls {
 
     pub(super) fn gate(&self, port: Port) -> &Gate {
         match port {
-            Port::Api => &self.0.api_gate,
+            Port::Api | Port::Http => &self.0.api_gate,
             Port::Metrics => &self.0.metrics_gate,
         }
     }
@@ -114,7 +114,7 @@ impl ServerTls {
         };
         let verifier = match (client_cas.as_ref().map(Reloadable::current), options.client_auth, port) {
             (None, ..) => WebPkiClientVerifier::no_client_auth(),
-            (Some(cas), ClientAuth::Required, Port::Api) => Arc::clone(&cas.required),
+            (Some(cas), ClientAuth::Required, Port::Api | Port::Http) => Arc::clone(&cas.required),
             // Probes cannot present a certificate.
             (Some(cas), ClientAuth::Optional, _) | (Some(cas), _, Port::Metrics) => Arc::clone(&cas.optional),
         };
@@ -122,6 +122,7 @@ impl ServerTls {
         let mut config = builder?.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
         config.alpn_protocols = match port {
             Port::Api => vec![ALPN_HTTP2.to_vec()],
+            Port::Http => vec![ALPN_HTTP2.to_vec(), b"http/1.1".to_vec()],
             Port::Metrics => vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()],
         };
         config.session_storage = Arc::new(NoServerSessionStorage {});

@@ -10,6 +10,7 @@
 //! | `target` | A function of [`targets`], if the request has a task token, a namespace id or ids to audit. |
 //! | `scope` | `Namespace` if the request names an existing namespace, otherwise `Cluster`. |
 //! | `quota`, `priority`, `metadata`, `long_poll` | How calls are admitted; see [`Policy`]. |
+//! | `held` | Optional: how a held cluster treats a call that needs `NamespaceWrite`; see [`WhileHeld`]. |
 //!
 //! An RPC under `disabled` has no handler and returns the rejection from the named function of [`disabled`]. An RPC
 //! under `unimplemented` returns `UNIMPLEMENTED`. Both declare a permission too, which is checked first. A test checks
@@ -19,8 +20,8 @@ use bristlecone_proto::temporal::api::operatorservice::v1::*;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 
 use super::{
-    Action, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, RpcStatus, WORKFLOW_SERVICE, disabled,
-    targets,
+    Action, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, RpcStatus, WORKFLOW_SERVICE,
+    WhileHeld, disabled, targets,
 };
 use crate::auth::Requirement;
 use crate::frontend::authorization::Target;
@@ -38,7 +39,7 @@ macro_rules! rpcs {
                 handler: $handler:ident, status: $status:ident $(($missing:literal))?,
                 permission: $permission:ident, $(target: $target:ident $(($field:ident))?,)?
                 scope: $scope:ident, quota: $quota:ident $(($level:literal))?, priority: $priority:ident,
-                metadata: $metadata:ident, long_poll: $long_poll:ident,
+                metadata: $metadata:ident, long_poll: $long_poll:ident, $(held: $held:ident,)?
             }
         )*}
         disabled { $($disabled:ident: $disabled_permission:ident, $rejection:ident;)* }
@@ -51,6 +52,7 @@ macro_rules! rpcs {
                 name: stringify!($name),
                 status: RpcStatus::$status $(($missing))?,
                 requirement: Requirement::$permission,
+                while_held: rpcs!(@held $($held)?),
                 action: Action::Handle(
                     Policy {
                         quota: Quota::$quota $(($level))?,
@@ -66,6 +68,7 @@ macro_rules! rpcs {
                 name: stringify!($disabled),
                 status: RpcStatus::Off,
                 requirement: Requirement::$disabled_permission,
+                while_held: WhileHeld::Rejected,
                 action: Action::Reject(disabled::$rejection),
             },)*
             $(Rpc {
@@ -73,6 +76,7 @@ macro_rules! rpcs {
                 name: stringify!($unimplemented),
                 status: RpcStatus::Unimplemented,
                 requirement: Requirement::$unimplemented_permission,
+                while_held: WhileHeld::Rejected,
                 action: Action::Reject(errors::unimplemented),
             },)*
         )*];
@@ -97,6 +101,8 @@ macro_rules! rpcs {
     };
     (@namespace Namespace $request:expr) => { Some($request.namespace.as_str()) };
     (@namespace Cluster $request:expr) => { None };
+    (@held) => { WhileHeld::Rejected };
+    (@held $held:ident) => { WhileHeld::$held };
     (@target) => { Target::default() };
     (@target $target:expr) => { $target };
     (@authorized NamespaceRead $request:expr) => { Some($request.namespace.as_str()) };
@@ -178,18 +184,21 @@ rpcs! {
             handler: request_cancel_workflow_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         TerminateWorkflowExecution {
             types: TerminateWorkflowExecutionRequest => TerminateWorkflowExecutionResponse,
             handler: terminate_workflow_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         DeleteWorkflowExecution {
             types: DeleteWorkflowExecutionRequest => DeleteWorkflowExecutionResponse,
             handler: delete_workflow_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         DescribeWorkflowExecution {
             types: DescribeWorkflowExecutionRequest => DescribeWorkflowExecutionResponse,
@@ -214,102 +223,119 @@ rpcs! {
             handler: poll_workflow_task_queue, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Poll, metadata: Cached, long_poll: Task,
+            held: Accepted,
         }
         RespondWorkflowTaskCompleted {
             types: RespondWorkflowTaskCompletedRequest => RespondWorkflowTaskCompletedResponse,
             handler: respond_workflow_task_completed, status: Partly("no Nexus operations"),
             permission: NamespaceWrite, target: commands,
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         RespondWorkflowTaskFailed {
             types: RespondWorkflowTaskFailedRequest => RespondWorkflowTaskFailedResponse,
             handler: respond_workflow_task_failed, status: Served,
             permission: NamespaceWrite, target: workflow_task(task_token),
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         PollActivityTaskQueue {
             types: PollActivityTaskQueueRequest => PollActivityTaskQueueResponse,
             handler: poll_activity_task_queue, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Poll, metadata: Cached, long_poll: Task,
+            held: Accepted,
         }
         RecordActivityTaskHeartbeat {
             types: RecordActivityTaskHeartbeatRequest => RecordActivityTaskHeartbeatResponse,
             handler: record_activity_task_heartbeat, status: Served,
             permission: NamespaceWrite, target: activity_task(task_token),
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         RecordActivityTaskHeartbeatById {
             types: RecordActivityTaskHeartbeatByIdRequest => RecordActivityTaskHeartbeatByIdResponse,
             handler: record_activity_task_heartbeat_by_id, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         RespondActivityTaskCompleted {
             types: RespondActivityTaskCompletedRequest => RespondActivityTaskCompletedResponse,
             handler: respond_activity_task_completed, status: Served,
             permission: NamespaceWrite, target: activity_task(task_token),
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         RespondActivityTaskCompletedById {
             types: RespondActivityTaskCompletedByIdRequest => RespondActivityTaskCompletedByIdResponse,
             handler: respond_activity_task_completed_by_id, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         RespondActivityTaskFailed {
             types: RespondActivityTaskFailedRequest => RespondActivityTaskFailedResponse,
             handler: respond_activity_task_failed, status: Served,
             permission: NamespaceWrite, target: activity_task(task_token),
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         RespondActivityTaskFailedById {
             types: RespondActivityTaskFailedByIdRequest => RespondActivityTaskFailedByIdResponse,
             handler: respond_activity_task_failed_by_id, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         RespondActivityTaskCanceled {
             types: RespondActivityTaskCanceledRequest => RespondActivityTaskCanceledResponse,
             handler: respond_activity_task_canceled, status: Served,
             permission: NamespaceWrite, target: activity_task(task_token),
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         RespondActivityTaskCanceledById {
             types: RespondActivityTaskCanceledByIdRequest => RespondActivityTaskCanceledByIdResponse,
             handler: respond_activity_task_canceled_by_id, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Waits,
         }
         PauseActivity {
             types: PauseActivityRequest => PauseActivityResponse,
             handler: pause_activity, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         UnpauseActivity {
             types: UnpauseActivityRequest => UnpauseActivityResponse,
             handler: unpause_activity, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         ResetActivity {
             types: ResetActivityRequest => ResetActivityResponse,
             handler: reset_activity, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         UpdateActivityOptions {
             types: UpdateActivityOptionsRequest => UpdateActivityOptionsResponse,
             handler: update_activity_options, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         CreateWorkflowRule {
             types: CreateWorkflowRuleRequest => CreateWorkflowRuleResponse,
             handler: create_workflow_rule, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
         }
         DescribeWorkflowRule {
             types: DescribeWorkflowRuleRequest => DescribeWorkflowRuleResponse,
@@ -322,6 +348,7 @@ rpcs! {
             handler: delete_workflow_rule, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
+            held: Accepted,
         }
         ListWorkflowRules {
             types: ListWorkflowRulesRequest => ListWorkflowRulesResponse,
@@ -334,18 +361,21 @@ rpcs! {
             handler: pause_workflow_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         UnpauseWorkflowExecution {
             types: UnpauseWorkflowExecutionRequest => UnpauseWorkflowExecutionResponse,
             handler: unpause_workflow_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         UpdateWorkflowExecutionOptions {
             types: UpdateWorkflowExecutionOptionsRequest => UpdateWorkflowExecutionOptionsResponse,
             handler: update_workflow_execution_options, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         StartActivityExecution {
             types: StartActivityExecutionRequest => StartActivityExecutionResponse,
@@ -382,42 +412,49 @@ rpcs! {
             handler: request_cancel_activity_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         TerminateActivityExecution {
             types: TerminateActivityExecutionRequest => TerminateActivityExecutionResponse,
             handler: terminate_activity_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         DeleteActivityExecution {
             types: DeleteActivityExecutionRequest => DeleteActivityExecutionResponse,
             handler: delete_activity_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         PauseActivityExecution {
             types: PauseActivityExecutionRequest => PauseActivityExecutionResponse,
             handler: pause_activity_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         UnpauseActivityExecution {
             types: UnpauseActivityExecutionRequest => UnpauseActivityExecutionResponse,
             handler: unpause_activity_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         ResetActivityExecution {
             types: ResetActivityExecutionRequest => ResetActivityExecutionResponse,
             handler: reset_activity_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         UpdateActivityExecutionOptions {
             types: UpdateActivityExecutionOptionsRequest => UpdateActivityExecutionOptionsResponse,
             handler: update_activity_execution_options, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         UpdateWorkflowExecution {
             types: UpdateWorkflowExecutionRequest => UpdateWorkflowExecutionResponse,
@@ -442,6 +479,7 @@ rpcs! {
             handler: reset_workflow_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         QueryWorkflow {
             types: QueryWorkflowRequest => QueryWorkflowResponse,
@@ -454,30 +492,35 @@ rpcs! {
             handler: respond_query_task_completed, status: Served,
             permission: NamespaceWrite, target: query_task(task_token),
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         ResetStickyTaskQueue {
             types: ResetStickyTaskQueueRequest => ResetStickyTaskQueueResponse,
             handler: reset_sticky_task_queue, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         PollNexusTaskQueue {
             types: PollNexusTaskQueueRequest => PollNexusTaskQueueResponse,
             handler: poll_nexus_task_queue, status: Partly("always empty: there are no Nexus tasks"),
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Poll, metadata: Cached, long_poll: Task,
+            held: Accepted,
         }
         ShutdownWorker {
             types: ShutdownWorkerRequest => ShutdownWorkerResponse,
             handler: shutdown_worker, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         RecordWorkerHeartbeat {
             types: RecordWorkerHeartbeatRequest => RecordWorkerHeartbeatResponse,
             handler: record_worker_heartbeat, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         ListWorkers {
             types: ListWorkersRequest => ListWorkersResponse,
@@ -544,6 +587,7 @@ rpcs! {
             handler: stop_batch_operation, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         DescribeBatchOperation {
             types: DescribeBatchOperationRequest => DescribeBatchOperationResponse,
@@ -568,6 +612,7 @@ rpcs! {
             handler: update_task_queue_config, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Metadata, priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         ListTaskQueuePartitions {
             types: ListTaskQueuePartitionsRequest => ListTaskQueuePartitionsResponse,
@@ -592,12 +637,14 @@ rpcs! {
             handler: update_schedule, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         PatchSchedule {
             types: PatchScheduleRequest => PatchScheduleResponse,
             handler: patch_schedule, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         ListScheduleMatchingTimes {
             types: ListScheduleMatchingTimesRequest => ListScheduleMatchingTimesResponse,
@@ -610,6 +657,7 @@ rpcs! {
             handler: delete_schedule, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Accepted,
         }
         ListSchedules {
             types: ListSchedulesRequest => ListSchedulesResponse,

@@ -48,7 +48,7 @@ pub(super) async fn accept_all(listener: Listener, routes: Router, tasks: Tasks)
 
 async fn serve_connection(stream: TcpStream, tls: Option<&ServerTls>, routes: Router, slot: &Slot) {
     let remote = stream.peer_addr().ok().map(RemoteAddress);
-    let Some(Accepted { stream, client }) = tls::accept(tls, Port::Metrics, stream, slot).await else { return };
+    let Some(Accepted { stream, client, .. }) = tls::accept(tls, Port::Metrics, stream, slot).await else { return };
     let service = hyper::service::service_fn(|mut request: http::Request<hyper::body::Incoming>| {
         if let Some(remote) = remote {
             request.extensions_mut().insert(remote);

@@ -13,12 +13,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, timeout_at};
-use tonic::body::Body;
-use tonic::codegen::Body as _;
 
 use crate::listen::{State, Usage};
 use crate::memory::{Charge, Tenant};
@@ -35,11 +32,12 @@ const FRAME_HEADER_BYTES: usize = 9;
 
 /// A handle to a connection's state, stored in the extensions of each of its requests.
 #[derive(Debug, Clone)]
-pub(super) struct Client(Arc<Shared>);
+pub(crate) struct Client(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     usage: Usage,
+    is_reserved: bool,
     activity: Mutex<Activity>,
 }
 
@@ -60,6 +58,7 @@ struct Activity {
 /// The inputs to a connection's timers.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ConnectionState {
+    /// Whether the HTTP/2 settings or the headers of a request have arrived.
     pub has_handshake: bool,
     /// Requests whose headers have arrived and whose response is not ready yet.
     pub requests: usize,
@@ -80,7 +79,7 @@ pub(super) struct Pending {
 
 /// A guard that counts a call from the arrival of its whole request until its response is written.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(crate) struct Running {
     client: Client,
     call: u64,
     /// Whether this is an anonymous call of an open method.
@@ -89,17 +88,29 @@ pub(super) struct Running {
     pub began_alone: bool,
 }
 
+/// Keeps a response charged, and its call running, until its last byte is written.
+#[derive(Debug, Clone)]
+pub(crate) struct Unsent {
+    _held: Arc<(Charge, Option<Running>)>,
+}
+
 impl Client {
-    pub fn new(usage: Usage) -> Self {
-        Self(Arc::new(Shared { usage, activity: Mutex::default() }))
+    pub fn new(usage: Usage, is_reserved: bool) -> Self {
+        Self(Arc::new(Shared { usage, is_reserved, activity: Mutex::default() }))
+    }
+
+    /// Returns whether the connection was accepted above the limit, for health checks and operators only.
+    pub fn is_reserved(&self) -> bool {
+        self.0.is_reserved
     }
 
     pub fn tenant(&self) -> Tenant {
         Tenant::numbered(self.0.usage.id())
     }
 
-    pub fn begin_request(&self, is_admin: bool) -> Pending {
+    pub(super) fn begin_request(&self, is_admin: bool) -> Pending {
         let progress = &mut self.0.activity.lock().progress;
+        progress.has_handshake = true;
         progress.requests += 1;
         progress.admin_requests += usize::from(is_admin);
         Pending { client: self.clone(), is_admin }
@@ -120,7 +131,7 @@ impl Client {
         Running { client: self, call, is_guest, began_alone }
     }
 
-    pub fn progress(&self) -> ConnectionState {
+    pub(super) fn progress(&self) -> ConnectionState {
         let activity = self.0.activity.lock();
         ConnectionState { unread_since: activity.running.values().flatten().min().copied(), ..activity.progress }
     }
@@ -130,7 +141,7 @@ impl Client {
         self.0.activity.lock().polls_end
     }
 
-    pub fn set_polls_end(&self, at: Instant) {
+    pub(super) fn set_polls_end(&self, at: Instant) {
         self.0.activity.lock().polls_end = Some(at);
     }
 }
@@ -160,39 +171,37 @@ impl Drop for Running {
     }
 }
 
-/// Keeps `charge` alive until HTTP/2 drops the response's bytes, which it retains even after it has consumed the body.
-/// If `running` is set, the client has a limited time to read the response.
-pub(super) fn until_sent(
-    response: http::Response<Body>,
-    charge: Charge,
-    running: Option<Running>,
-) -> http::Response<Body> {
-    struct Unsent {
-        data: Bytes,
-        _held: Arc<(Charge, Option<Running>)>,
-    }
-
-    impl AsRef<[u8]> for Unsent {
-        fn as_ref(&self) -> &[u8] {
-            &self.data
+impl Unsent {
+    /// Marks a response as ready. If `running` is set, the client has a limited time to read it.
+    pub fn new(charge: Charge, running: Option<Running>) -> Self {
+        if let Some(Running { client, call, .. }) = &running {
+            client.0.activity.lock().running.insert(*call, Some(Instant::now()));
         }
+        Self { _held: Arc::new((charge, running)) }
     }
 
-    if response.body().is_end_stream() {
-        return response;
+    /// Returns `data`, which now keeps the response charged. The HTTP library retains the bytes until it has written
+    /// them, even after it has consumed the body.
+    pub fn tie(&self, data: Bytes) -> Bytes {
+        struct Tied {
+            data: Bytes,
+            _unsent: Unsent,
+        }
+
+        impl AsRef<[u8]> for Tied {
+            fn as_ref(&self) -> &[u8] {
+                &self.data
+            }
+        }
+
+        Bytes::from_owner(Tied { data, _unsent: self.clone() })
     }
-    if let Some(Running { client, call, .. }) = &running {
-        client.0.activity.lock().running.insert(*call, Some(Instant::now()));
-    }
-    let held = Arc::new((charge, running));
-    let tie = move |data| Bytes::from_owner(Unsent { data, _held: Arc::clone(&held) });
-    response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&tie))))
 }
 
 /// An accepted socket.
 pub(super) struct Socket {
     stream: Stream,
-    /// `None` once the handshake is complete.
+    /// `None` for HTTP/1, and once the handshake is complete.
     handshake: Option<Handshake>,
     read_since_yield: usize,
 }
@@ -205,8 +214,9 @@ struct Handshake {
 }
 
 impl Socket {
-    pub fn new(stream: Stream, client: Client) -> Self {
-        Self { stream, handshake: Some(Handshake { client, head: Vec::new(), received: 0 }), read_since_yield: 0 }
+    pub fn new(stream: Stream, client: &Client, is_http2: bool) -> Self {
+        let handshake = is_http2.then(|| Handshake { client: client.clone(), head: Vec::new(), received: 0 });
+        Self { stream, handshake, read_since_yield: 0 }
     }
 
     /// Discards input until the client closes its side, the client stops sending, or `deadline` passes. If the socket
@@ -278,8 +288,6 @@ impl AsyncWrite for Socket {
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::Full;
-
     use super::*;
     use crate::listen::Pool;
     use crate::memory::{Budget, Plan};
@@ -288,13 +296,10 @@ mod tests {
     async fn an_unread_response_stays_charged_and_keeps_its_connection_busy() {
         let pool = Pool::new("test", 1);
         let slot = pool.admit().await.expect("empty");
-        let client = Client::new(slot.usage().clone());
+        let client = Client::new(slot.usage().clone(), false);
         let account = Budget::new(Plan::development()).responses.clone();
-        let response = http::Response::new(Body::new(Full::new(Bytes::from_static(b"response"))));
         let running = client.clone().begin_call(false);
-        let mut body = until_sent(response, account.charge(Tenant::NONE, 8), Some(running)).into_body();
-        let queued = body.frame().await;
-        drop(body);
+        let queued = Unsent::new(account.charge(Tenant::NONE, 8), Some(running)).tie(Bytes::from_static(b"response"));
         assert_eq!(account.used(), 8);
         assert!(client.progress().unread_since.is_some());
         assert!(pool.admit().await.is_none());
@@ -307,7 +312,7 @@ mod tests {
     async fn an_anonymous_call_does_not_protect_its_connection_from_eviction() {
         let pool = Pool::new("test", 1);
         let slot = pool.admit().await.expect("empty");
-        let client = Client::new(slot.usage().clone());
+        let client = Client::new(slot.usage().clone(), false);
         let _guest = client.clone().begin_call(true);
         let authenticated = client.begin_call(false);
         assert!(pool.admit().await.is_none());
@@ -322,7 +327,7 @@ mod tests {
         let slot = Pool::new("test", 1).admit().await.expect("empty");
         let bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x06\x04\0\0\0\0\0\0\x02\0\0\0\0";
         for size in 1..=bytes.len() {
-            let client = Client::new(slot.usage().clone());
+            let client = Client::new(slot.usage().clone(), false);
             let mut handshake = Handshake { client: client.clone(), head: Vec::new(), received: 0 };
             let last = bytes.chunks(size).position(|chunk| handshake.advance(chunk));
             assert_eq!(last, Some(bytes.len().div_ceil(size) - 1));

@@ -1,13 +1,15 @@
-//! Decides when a connection to the API port gets a GOAWAY and when it is closed. Performs no I/O.
+//! Decides when a connection gets a GOAWAY and when it is closed. Performs no I/O.
+//!
+//! HTTP/1 has no GOAWAY. Such a connection is closed after its current response instead.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::connections::ConnectionState;
+use super::client::ConnectionState;
 use crate::config::ConnectionSettings;
 
-/// Time for the client's preface and SETTINGS frame to arrive.
+/// Time for the client's preface and SETTINGS frame to arrive, or its first request headers in HTTP/1.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
 /// Time that a client has to read one response.
 const UNREAD_TIME_MAX: Duration = Duration::from_secs(30);

@@ -1,8 +1,9 @@
-//! The listener of the API port.
+//! Accepts the connections of a port, and serves HTTP on each.
 //!
 //! # Contract
 //! - The memory budget and the file descriptor budget limit the number of connections. When every connection is busy, a
-//!   few more are accepted for health checks and operators. API calls on these extra connections get `UNAVAILABLE`.
+//!   few more are accepted on the API port, for health checks and operators.
+//! - The API port speaks HTTP/2. The HTTP port speaks HTTP/1.1, unless the TLS handshake selects HTTP/2.
 //! - Clients may ping at any rate, with or without calls in flight. A connection that does not acknowledge the server's
 //!   pings is closed. The other time limits are in `lifetime.rs`.
 //! - A connection is closed when its client certificate expires, or the CA of that certificate is removed.
@@ -16,27 +17,32 @@ use std::time::Duration;
 
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
-use futures::future::OptionFuture;
+use futures::future::{Either, OptionFuture};
 use hyper::body::Incoming;
-use hyper::server::conn::http2;
+use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::Status;
 use tonic::body::Body;
 
-use super::ApiService;
-use super::connections::{Client, Socket};
+use super::client::{Client, Socket};
 use super::lifetime::{DRAIN_TIME_MIN, Lifetime, Step, drain_time, limit};
 use crate::auth::RemoteAddress;
-use crate::config::{ConnectionSettings, DynamicConfig};
+use crate::config::{ConnectionSettings, DynamicConfig, Settings};
 use crate::listen::{FileBudget, Pool, Slot};
+use crate::memory::Plan;
 use crate::tls::{self, Accepted, Listener, Port, ServerTls, VerifiedClient};
 
 /// Maximum concurrent calls per connection. A worker uses one connection, with a call for each poller and each running
 /// activity.
-const STREAMS_MAX: u32 = 4_096;
+pub(crate) const STREAMS_MAX: u32 = 4_096;
+/// Maximum connections of a starting node, and calls on each. Health checks need no credentials, and no memory budget
+/// applies yet.
+const STARTING_CONNECTIONS_MAX: usize = 48;
+const STARTING_STREAMS_MAX: u32 = 32;
+/// The start of the paths of the admin service.
+const ADMIN_PATH_PREFIX: &str = "/bristlecone.";
 /// HTTP/2 flow control windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
@@ -48,20 +54,25 @@ const RESERVED_AGE_MS: i64 = 2_000;
 /// Maximum number of connections that a stopping node still accepts from the kernel's queue.
 const LAST_ACCEPTS_MAX: usize = 128;
 
-/// Serves the API until `shutdown` completes, then closes the port and sends GOAWAY. Returns when all connections are
-/// closed, which takes at most `frontend.shutdownDrainDuration` (default 10 s). The caller must end long polls first.
-pub async fn serve(listener: Listener, service: ApiService, shutdown: impl Future<Output = ()>) {
-    let frontend = service.frontend().clone();
-    let limit = FileBudget::current().api.min(frontend.memory().plan.connections_max(listener.tls.is_some()));
-    let dynamic = Arc::clone(frontend.dynamic());
-    tokio::select! {
-        () = serve_with(listener, service.clone(), limit, STREAMS_MAX, dynamic, frontend.tasks(), shutdown) => {}
-        () = service.follow_readiness(frontend.health().watch_ready()) => {}
-    }
+/// The connections of a node's API port and HTTP port. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Pools {
+    regular: Pool,
+    reserved: Pool,
 }
 
-/// A gRPC service that can be served on the API port.
-pub(super) trait GrpcService:
+/// How a port is served.
+#[derive(Debug, Clone)]
+pub(crate) struct Options {
+    pub port: Port,
+    pub pools: Pools,
+    /// Maximum concurrent calls per HTTP/2 connection.
+    pub streams_max: u32,
+    pub dynamic: Arc<DynamicConfig>,
+}
+
+/// A service that is always ready, and can be served on a port.
+pub(crate) trait Service:
     tower::Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send + 'static>
     + Clone
     + Send
@@ -70,7 +81,7 @@ pub(super) trait GrpcService:
 {
 }
 
-impl<S> GrpcService for S where
+impl<S> Service for S where
     S: tower::Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send + 'static>
         + Clone
         + Send
@@ -79,40 +90,61 @@ impl<S> GrpcService for S where
 {
 }
 
-/// Like [`serve`], for any service that is always ready, with at most `connections_max` connections of
-/// `streams_max` concurrent calls each.
-pub(super) async fn serve_with<S: GrpcService>(
+impl Pools {
+    /// Creates pools with as many connections as the memory budget and the file descriptor budget allow.
+    pub fn within_budget(memory: &Plan, has_tls: bool) -> Self {
+        Self::new(FileBudget::current().api.min(memory.connections_max(has_tls)))
+    }
+
+    fn new(connections_max: usize) -> Self {
+        Self {
+            regular: Pool::new("api", connections_max.saturating_sub(RESERVED_CONNECTIONS)),
+            reserved: Pool::new("api_reserved", RESERVED_CONNECTIONS),
+        }
+    }
+
+    /// Returns a slot, and whether it is a reserved one.
+    async fn admit(&self, port: Port) -> Option<(Slot, bool)> {
+        if let Some(slot) = self.regular.admit().await {
+            return Some((slot, false));
+        }
+        metrics::counter!("service_connections_refused").increment(1);
+        if port == Port::Api { Some((self.reserved.admit().await?, true)) } else { None }
+    }
+}
+
+impl Options {
+    /// Returns the options for the API port of a node that has not finished starting.
+    pub fn while_starting() -> Self {
+        Self {
+            port: Port::Api,
+            pools: Pools::new(STARTING_CONNECTIONS_MAX),
+            streams_max: STARTING_STREAMS_MAX,
+            dynamic: Arc::new(DynamicConfig::fixed(Settings::default())),
+        }
+    }
+}
+
+/// Serves a port until `shutdown` completes, then closes it and sends GOAWAY. Returns when all connections are closed,
+/// which takes at most `frontend.shutdownDrainDuration` (default 10 s). The caller must end long polls first.
+pub(crate) async fn serve<S: Service>(
     listener: Listener,
     service: S,
-    connections_max: usize,
-    streams_max: u32,
-    dynamic: Arc<DynamicConfig>,
+    options: Options,
     tasks: &Tasks,
     shutdown: impl Future<Output = ()>,
 ) {
     let Listener { socket: listener, tls } = listener;
-    let regular = Pool::new("api", connections_max.saturating_sub(RESERVED_CONNECTIONS));
-    let reserved = Pool::new("api_reserved", RESERVED_CONNECTIONS);
     // Each connection holds a receiver.
     let stopping = watch::Sender::new(None);
     let admit = async |stream: TcpStream| {
-        let (slot, is_reserved) = match regular.admit().await {
-            Some(slot) => (Some(slot), false),
-            None => {
-                metrics::counter!("service_connections_refused").increment(1);
-                (reserved.admit().await, true)
-            }
-        };
-        if let Some(slot) = slot {
-            let (service, dynamic) = (service.clone(), Arc::clone(&dynamic));
-            let remote = stream.peer_addr().ok().map(RemoteAddress);
+        if let Some((slot, is_reserved)) = options.pools.admit(options.port).await {
             let connection = Connection {
-                service,
-                dynamic,
+                service: service.clone(),
+                options: options.clone(),
                 tls: tls.clone(),
-                remote,
+                remote: stream.peer_addr().ok().map(RemoteAddress),
                 is_reserved,
-                streams_max,
                 stopping: stopping.subscribe(),
             };
             tasks.spawn_request(connection.run(stream, slot));
@@ -122,7 +154,7 @@ pub(super) async fn serve_with<S: GrpcService>(
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => admit(stream).await,
-                Err(error) => regular.accept_failed(&error).await,
+                Err(error) => options.pools.regular.accept_failed(&error).await,
             }
         }
     };
@@ -145,16 +177,15 @@ pub(super) async fn serve_with<S: GrpcService>(
 /// The state of the task that serves one connection.
 struct Connection<S> {
     service: S,
-    dynamic: Arc<DynamicConfig>,
+    options: Options,
     tls: Option<ServerTls>,
     remote: Option<RemoteAddress>,
     is_reserved: bool,
-    streams_max: u32,
     /// When the listener stopped.
     stopping: watch::Receiver<Option<Instant>>,
 }
 
-impl<S: GrpcService> Connection<S> {
+impl<S: Service> Connection<S> {
     async fn run(mut self, stream: TcpStream, slot: Slot) {
         if slot.run(self.serve(stream, &slot)).await.is_none() {
             metrics::counter!("memory_budget_evictions", "account" => "connections").increment(1);
@@ -162,10 +193,11 @@ impl<S: GrpcService> Connection<S> {
     }
 
     async fn serve(&mut self, stream: TcpStream, slot: &Slot) {
-        let Some(Accepted { stream, client: verified }) = self.handshake(stream, slot).await else { return };
-        let client = Client::new(slot.usage().clone());
-        let mut socket = Socket::new(stream, client.clone());
-        if self.serve_calls(&mut socket, &client, verified, slot).await {
+        let Some(Accepted { stream, client: verified, is_http2 }) = self.handshake(stream, slot).await else { return };
+        let is_http2 = is_http2 || self.options.port == Port::Api;
+        let client = Client::new(slot.usage().clone(), self.is_reserved);
+        let mut socket = Socket::new(stream, &client, is_http2);
+        if self.serve_calls(&mut socket, is_http2, &client, verified, slot).await {
             let since = self.stopping.borrow().unwrap_or_else(Instant::now);
             socket.linger(since + drain_time(&self.settings())).await;
         }
@@ -182,20 +214,21 @@ impl<S: GrpcService> Connection<S> {
         tokio::select! {
             biased;
             // Boxed, so that an established connection does not keep the memory of its handshake.
-            accepted = Box::pin(tls::accept(self.tls.as_ref(), Port::Api, stream, slot)) => accepted,
+            accepted = Box::pin(tls::accept(self.tls.as_ref(), self.options.port, stream, slot)) => accepted,
             () = stopped => None,
         }
     }
 
-    /// Serves HTTP/2 until the connection ends. Returns whether it ended gracefully.
+    /// Serves requests until the connection ends. Returns whether it ended gracefully.
     async fn serve_calls(
         &mut self,
         socket: &mut Socket,
+        is_http2: bool,
         client: &Client,
         mut verified: Option<VerifiedClient>,
         slot: &Slot,
     ) -> bool {
-        let (service, caller, is_reserved) = (self.service.clone(), client.clone(), self.is_reserved);
+        let (service, caller) = (self.service.clone(), client.clone());
         let certificate = verified.as_ref().map(|verified| Arc::clone(verified.certificate()));
         let remote = self.remote;
         let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
@@ -205,10 +238,14 @@ impl<S: GrpcService> Connection<S> {
             if let Some(certificate) = &certificate {
                 request.extensions_mut().insert(Arc::clone(certificate));
             }
-            call(service.clone(), &caller, is_reserved, request)
+            call(service.clone(), &caller, request)
         });
-        let builder = builder(&self.settings(), self.streams_max);
-        let mut http = pin!(builder.serve_connection(TokioIo::new(socket), service));
+        let socket = TokioIo::new(socket);
+        let mut http = pin!(if is_http2 {
+            Either::Right(http2_builder(&self.settings(), self.options.streams_max).serve_connection(socket, service))
+        } else {
+            Either::Left(http1_builder().serve_connection(socket, service))
+        });
         let mut lifetime = Lifetime::new(Instant::now(), rand::random_range(0.9..=1.1));
         loop {
             let (settings, stopping) = (self.settings(), *self.stopping.borrow_and_update());
@@ -234,7 +271,10 @@ impl<S: GrpcService> Connection<S> {
                 }
                 Step::GoAway(reason) => {
                     metrics::counter!("listener_goaways", "reason" => reason).increment(1);
-                    http.as_mut().graceful_shutdown();
+                    match http.as_mut().as_pin_mut() {
+                        Either::Left(http1) => http1.graceful_shutdown(),
+                        Either::Right(http2) => http2.graceful_shutdown(),
+                    }
                 }
                 Step::Close(reason) => {
                     slot.count_closed(reason);
@@ -254,33 +294,38 @@ impl<S: GrpcService> Connection<S> {
     }
 
     fn settings(&self) -> ConnectionSettings {
-        let settings = self.dynamic.global().frontend.connections;
+        let settings = self.options.dynamic.global().frontend.connections;
         if self.is_reserved { ConnectionSettings { age_ms: RESERVED_AGE_MS, ..settings } } else { settings }
     }
 }
 
-fn call<S: GrpcService>(
+fn call<S: Service>(
     mut service: S,
     client: &Client,
-    is_reserved: bool,
     request: http::Request<Incoming>,
 ) -> impl Future<Output = Result<http::Response<Body>, Infallible>> + Send + use<S> {
-    let path = request.uri().path();
-    let pending = client.begin_request(path.starts_with("/bristlecone."));
-    let is_rejected = is_reserved && path.starts_with("/temporal.");
+    let pending = client.begin_request(request.uri().path().starts_with(ADMIN_PATH_PREFIX));
     let mut request = request.map(Body::new);
     request.extensions_mut().insert(client.clone());
-    let response = (!is_rejected).then(|| service.call(request));
+    let response = service.call(request);
     async move {
         let _pending = pending;
-        match response {
-            Some(response) => response.await,
-            None => Ok(Status::unavailable("this node has reached its connection limit; retry on another").into_http()),
-        }
+        response.await
     }
 }
 
-fn builder(settings: &ConnectionSettings, streams_max: u32) -> http2::Builder<TokioExecutor> {
+fn http1_builder() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .max_buf_size(HEADER_LIST_BYTES_MAX as usize)
+        // `Lifetime` limits the wait for headers.
+        .header_read_timeout(None)
+        // Queue a response instead of copying it, so that it stays charged until it is written.
+        .writev(true);
+    builder
+}
+
+fn http2_builder(settings: &ConnectionSettings, streams_max: u32) -> http2::Builder<TokioExecutor> {
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
