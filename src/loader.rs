@@ -204,6 +204,10 @@ pub(crate) fn entity_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError>
             key: ReceiptKey { namespace_id: namespace.to_string(), workflow_id: workflow.into_owned(), sequence },
             receipt: Some(record::Receipt::decode(value)?.into()),
         },
+        EntityRow::DueCallback { run, number } => {
+            let callback = Some(record::Callback::decode(value)?.into());
+            Row::DueCallback { run_id: run.to_string(), number, callback }
+        }
         EntityRow::Schedule => Row::Schedule(Some(record::Schedule::decode(value)?.into())),
         EntityRow::ScheduleHead => Row::ScheduleHead(Some(record::ScheduleHead::decode(value)?.into())),
         EntityRow::ScheduleResult => Row::ScheduleResult(Some(record::ScheduleResult::decode(value)?.into())),
@@ -239,6 +243,9 @@ fn run_row(run_id: &str, row: RunRow<'_>, value: Bytes) -> Result<Row, DecodeErr
         }
         RunRow::SignalRequest { request } => {
             Row::SignalRequest { run_id, request_id: request.into_owned(), seen: true }
+        }
+        RunRow::Callback { number } => {
+            Row::Callback { run_id, number, callback: Some(record::Callback::decode(value)?.into()) }
         }
         RunRow::Update { update } => {
             Row::Update { run_id, update_id: update.into_owned(), update: Some(record::Update::decode(value)?.into()) }

@@ -107,6 +107,8 @@ fn classify(key: &Key<'_>) -> (&'static str, Vec<String>) {
         Key::Outbox { namespace, .. } => ("outbox", vec![namespace.to_string()]),
         Key::Quarantine { namespace, .. } => ("quarantined", vec![namespace.to_string()]),
         Key::ArchiveDue { namespace, .. } => ("due for archival", vec![namespace.to_string()]),
+        Key::Call { namespace, .. } => ("outbound calls", vec![namespace.to_string()]),
+        Key::CallbackResult { namespace, .. } => ("callback results", vec![namespace.to_string()]),
         Key::Visibility { namespace, .. } => ("visibility", vec![namespace.to_string()]),
         Key::Index { namespace, .. } => ("indexes", vec![namespace.to_string()]),
         Key::RunCount { namespace, .. } => ("run counts", vec![namespace.to_string()]),

@@ -4,3 +4,4 @@ pub mod archival;
 pub mod backup;
 pub mod batch;
 pub mod namespace_deletion;
+pub mod outbound;

@@ -93,6 +93,7 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         | Kind::Wake(_)
         | Kind::Release(_)
         | Kind::Archived(_)
+        | Kind::CallbackAttempted(_)
         | Kind::PurgeRun(_)
         | Kind::Delete(_)
         | Kind::PurgeEntity(_) => decide_common(draft, input),

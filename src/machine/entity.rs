@@ -5,6 +5,7 @@
 
 pub(crate) mod archival;
 pub(crate) mod batch;
+pub mod calls;
 pub(crate) mod check;
 pub(crate) mod deadline;
 pub(crate) mod delete;
@@ -52,6 +53,8 @@ pub struct Entity {
     pub sends: Rows<u64, Send>,
     /// Stored replies to messages from other entities, used to deduplicate redeliveries.
     pub receipts: Rows<ReceiptKey, record::Receipt>,
+    /// Completion callbacks that are due, by run id and number. They may outlive their runs.
+    pub due_callbacks: Rows<(String, i64), record::Callback>,
     /// The schedule, if this entity is a schedule that currently exists.
     pub schedule: Option<Schedule>,
 }
@@ -115,6 +118,8 @@ pub struct Run {
     pub signal_requests: Rows<String, ()>,
     /// Updates that are recorded in the history, by update id.
     pub updates: Rows<String, record::Update>,
+    /// Completion callbacks that wait for an update or have finished, by number.
+    pub callbacks: Rows<i64, record::Callback>,
     /// Scheduled event ids of the pending activities by activity id; derived from `activities`.
     pub activity_ids: Rows<String, i64>,
     /// Started event ids of the pending timers by timer id; derived from `timers`.
@@ -152,8 +157,8 @@ pub enum DueKind {
 impl Entity {
     /// Creates an entity that has no stored state.
     pub fn new(id: EntityId) -> Self {
-        let runs = BTreeMap::new();
-        Self { id, record: None, runs, sends: Rows::default(), receipts: Rows::default(), schedule: None }
+        let (sends, receipts, due_callbacks) = Default::default();
+        Self { id, record: None, runs: BTreeMap::new(), sends, receipts, due_callbacks, schedule: None }
     }
 
     /// Returns the current run, if it is loaded.
@@ -167,6 +172,7 @@ impl Entity {
     pub fn settle(&mut self) {
         self.sends.settle();
         self.receipts.settle();
+        self.due_callbacks.settle();
         for run in self.runs.values_mut() {
             if run.is_changed() {
                 Arc::make_mut(run).settle();
@@ -226,6 +232,7 @@ impl Run {
             || self.buffered.is_changed()
             || self.signal_requests.is_changed()
             || self.updates.is_changed()
+            || self.callbacks.is_changed()
             || self.activity_ids.is_changed()
             || self.timer_ids.is_changed()
             || self.due.is_changed()
@@ -240,6 +247,7 @@ impl Run {
         self.buffered.settle();
         self.signal_requests.settle();
         self.updates.settle();
+        self.callbacks.settle();
         self.activity_ids.settle();
         self.timer_ids.settle();
         self.due.settle();

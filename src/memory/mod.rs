@@ -64,6 +64,8 @@ pub struct Budget {
     pub deadlines: Account,
     /// Histories and visibility records on their way to an archive, by archival URI.
     pub archival: Account,
+    /// Requests of outbound calls, by namespace and destination.
+    pub outbound: Account,
     history_reads: Semaphore,
     /// In units of [`SEARCH_UNIT_BYTES`].
     searches: Arc<Semaphore>,
@@ -86,6 +88,7 @@ impl Budget {
             brokers: account("brokers", plan.brokers),
             deadlines: account("deadlines", plan.deadlines),
             archival: account("archival", plan.archival),
+            outbound: account("outbound", plan.outbound),
             history_reads: Semaphore::new(plan.history_reads()),
             searches: Arc::new(Semaphore::new(plan.searches() / SEARCH_UNIT_BYTES)),
             plan,
@@ -142,7 +145,8 @@ impl Budget {
             gauge!("memory_budget_capacity_bytes", "account" => name).set(bytes as f64);
         }
         let charged = [&self.uploads, &self.requests, &self.responses, &self.entities, &self.pinned, &self.workers];
-        for account in charged.into_iter().chain([&self.backlogs, &self.brokers, &self.deadlines, &self.archival]) {
+        let background = [&self.backlogs, &self.brokers, &self.deadlines, &self.archival, &self.outbound];
+        for account in charged.into_iter().chain(background) {
             account.publish();
         }
     }

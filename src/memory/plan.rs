@@ -52,6 +52,8 @@ pub struct Plan {
     pub deadlines: usize,
     /// Capacity of [`Budget::archival`](super::Budget::archival).
     pub archival: usize,
+    /// Capacity of [`Budget::outbound`](super::Budget::outbound).
+    pub outbound: usize,
 }
 
 impl Plan {
@@ -88,6 +90,7 @@ impl Plan {
             brokers: share(3).min(256 * MIB),
             deadlines: share(1),
             archival: share(1),
+            outbound: share(1),
         }
     }
 
@@ -134,7 +137,7 @@ mod tests {
             let plan = Plan::of(limit).expect("enough");
             let fixed: usize = plan.fixed_shares().iter().map(|(_, bytes)| bytes).sum();
             let accounts = plan.uploads + plan.requests + plan.responses + plan.entities + plan.pinned + plan.workers;
-            let caches = plan.backlogs + plan.brokers + plan.deadlines + plan.archival;
+            let caches = plan.backlogs + plan.brokers + plan.deadlines + plan.archival + plan.outbound;
             assert!(BASE + fixed + accounts + caches < percent(limit, 92), "{plan:?}");
         }
     }

@@ -33,6 +33,7 @@ impl Priority {
                 | Kind::FailActivity(_)
                 | Kind::CancelActivity(_)
                 | Kind::HeartbeatActivity(_)
+                | Kind::CallbackAttempted(_)
                 | Kind::Terminate(_)
                 | Kind::TerminateStandalone(_)
                 | Kind::Delete(_)

@@ -126,6 +126,7 @@ fn is_idempotent(kind: &input::Kind) -> bool {
         | input::Kind::HeartbeatActivity(_)
         | input::Kind::DropReceipt(_)
         | input::Kind::Archived(_)
+        | input::Kind::CallbackAttempted(_)
         | input::Kind::PurgeRun(_)
         | input::Kind::Release(_)
         | input::Kind::Quarantine(_)

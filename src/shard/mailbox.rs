@@ -454,6 +454,7 @@ fn lane_of(body: &Body) -> Lane {
         | input::Kind::FailActivity(_)
         | input::Kind::CancelActivity(_)
         | input::Kind::HeartbeatActivity(_)
+        | input::Kind::CallbackAttempted(_)
         | input::Kind::StartWorkflowTask(_)
         | input::Kind::StartActivity(_)
         | input::Kind::UndoWorkflowTaskStart(_)

@@ -4,6 +4,7 @@
 //! Most variants of [`Row`] write a single key. `Visibility` also updates the indexes and counters, and `PurgeRun`
 //! deletes all state and history rows of a run.
 
+use bristlecone_machine::entity::calls::CallKey;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Row, Run};
 use bristlecone_proto::entity::EntityId;
@@ -81,6 +82,16 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
             let key = Key::run(run_id, RunRow::Update { update: Text::from(update_id.as_str()) });
             put_or_delete(slot, &key, update.as_deref(), batch);
         }
+        Row::Callback { run_id, number, callback } => {
+            put_or_delete(slot, &Key::run(run_id, RunRow::Callback { number: *number }), callback.as_deref(), batch);
+        }
+        Row::DueCallback { run_id, number, callback } => {
+            put_or_delete(slot, &due_callback_key(id, run_id, *number), callback.as_deref(), batch);
+        }
+        Row::CallbackResult { run_id, number, result } => {
+            put_or_delete(slot, &callback_result_key(id, run_id, *number), result.as_deref(), batch);
+        }
+        Row::Call { key, is_due } => put_or_delete(slot, &call_key(id, key), is_due.then_some(&()), batch),
         Row::History { run_id, first_event_id, events } => {
             return Some(write_history(slot, run_id, *first_event_id, events, batch));
         }
@@ -140,6 +151,7 @@ pub fn purge(slot: Slot, run: &Run, batch: &mut BatchBuilder) {
     rows.extend(run.buffered.iter().map(|(arrival, _)| RunRow::Buffered { arrival: *arrival }));
     rows.extend(run.signal_requests.iter().map(|(id, _)| RunRow::SignalRequest { request: Text::from(id.as_str()) }));
     rows.extend(run.updates.iter().map(|(id, _)| RunRow::Update { update: Text::from(id.as_str()) }));
+    rows.extend(run.callbacks.iter().map(|(number, _)| RunRow::Callback { number: *number }));
     if rows.len() > FEW_ROWS {
         batch.delete_range(&keys::run_rows(slot, &run.id));
     } else {
@@ -168,6 +180,30 @@ pub fn task_key<'a>(namespace_id: &'a str, key: &'a TaskKey) -> Key<'a> {
         run: Id::new(&key.run_id),
         event: key.scheduled_event_id,
     }
+}
+
+/// Returns the storage key of a pending call.
+pub fn call_key<'a>(id: &'a EntityId, key: &'a CallKey) -> Key<'a> {
+    Key::Call {
+        namespace: Id::new(&id.namespace_id),
+        destination: Text::from(key.destination.as_str()),
+        due: key.due,
+        run: Id::new(&key.run_id),
+        kind: key.kind as u8,
+        number: key.number,
+        workflow: Text::from(id.encoded_id.as_str()),
+    }
+}
+
+/// Returns the storage key of a due callback.
+pub fn due_callback_key<'a>(id: &'a EntityId, run_id: &'a str, number: i64) -> Key<'a> {
+    Key::entity(&id.namespace_id, &id.encoded_id, EntityRow::DueCallback { run: Id::new(run_id), number })
+}
+
+/// Returns the storage key of the result that due callbacks deliver.
+pub fn callback_result_key<'a>(id: &'a EntityId, run_id: &'a str, number: i64) -> Key<'a> {
+    let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
+    Key::CallbackResult { namespace, workflow, run: Id::new(run_id), number }
 }
 
 /// Converts a task kind to its wire and storage form.

@@ -71,6 +71,10 @@ pub enum Bug {
     LostMemoryApplied,
     /// A new leader does not load undelivered outbox messages.
     OutboxForgotten,
+    /// A new leader does not look for the outbound calls of earlier epochs.
+    CallsForgotten,
+    /// A callback request that timed out is recorded as delivered.
+    CallbackTimeoutIgnored,
     /// The log purges entries whose effects the state store has not flushed.
     PurgeAboveFlushed,
     /// A workflow task's started event is regenerated when the task completes.
@@ -147,6 +151,8 @@ impl Bug {
         Self::WallClock,
         Self::LostMemoryApplied,
         Self::OutboxForgotten,
+        Self::CallsForgotten,
+        Self::CallbackTimeoutIgnored,
         Self::PurgeAboveFlushed,
         Self::StartedRewritten,
         Self::SyncErrorIgnored,

@@ -111,6 +111,7 @@ fn target_run(kind: &Kind) -> TargetRun<'_> {
         Kind::OutboxReply(r) => TargetRun::Run(&r.run_id),
         Kind::PersistTaskStart(r) => TargetRun::Run(&r.run_id),
         Kind::Archived(r) => TargetRun::Run(&r.run_id),
+        Kind::CallbackAttempted(r) => TargetRun::Run(&r.run_id),
         Kind::PurgeRun(r) => TargetRun::Run(&r.run_id),
         Kind::PurgeEntity(_) => TargetRun::Run(""),
         Kind::PauseWorkflow(r) => TargetRun::Run(&r.run_id),
@@ -161,6 +162,7 @@ struct RunRows {
     buffered: Rows<i64, HistoryEvent>,
     signal_requests: Rows<String, ()>,
     updates: Rows<String, record::Update>,
+    callbacks: Rows<i64, record::Callback>,
 }
 
 impl Loader {
@@ -213,6 +215,12 @@ impl Loader {
             Row::Update { run_id, update_id, update: Some(update) } => {
                 self.part(run_id).updates.load(update_id, update);
             }
+            Row::Callback { run_id, number, callback: Some(callback) } => {
+                self.part(run_id).callbacks.load(number, callback);
+            }
+            Row::DueCallback { run_id, number, callback: Some(callback) } => {
+                self.entity.due_callbacks.load((run_id, number), callback);
+            }
             Row::Send { send: None, .. }
             | Row::Receipt { receipt: None, .. }
             | Row::History { .. }
@@ -224,6 +232,10 @@ impl Loader {
             | Row::Buffered { event: None, .. }
             | Row::SignalRequest { seen: false, .. }
             | Row::Update { update: None, .. }
+            | Row::Callback { callback: None, .. }
+            | Row::DueCallback { callback: None, .. }
+            | Row::CallbackResult { .. }
+            | Row::Call { .. }
             | Row::Task { .. }
             | Row::Deadline { .. }
             | Row::Visibility { .. }
@@ -272,6 +284,7 @@ impl RunRows {
             buffered: self.buffered,
             signal_requests: self.signal_requests,
             updates: self.updates,
+            callbacks: self.callbacks,
             ..run
         };
         for (id, pending) in run.activities.iter() {

@@ -12,6 +12,7 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::entity::ReceiptKey;
+use crate::entity::calls::CallKey;
 use crate::time::UnixNanos;
 
 /// A change to one row. A value of `None` deletes the row.
@@ -111,6 +112,40 @@ pub enum Row {
         update_id: String,
         /// The new value.
         update: Option<Arc<record::Update>>,
+    },
+    /// A completion callback that waits for an update or has finished.
+    Callback {
+        /// The run that owns the row.
+        run_id: String,
+        /// Identifies the callback within the run.
+        number: i64,
+        /// The new value.
+        callback: Option<Arc<record::Callback>>,
+    },
+    /// A completion callback that is due. The row belongs to the entity.
+    DueCallback {
+        /// The run that the callback was attached to.
+        run_id: String,
+        /// Identifies the callback within the run.
+        number: i64,
+        /// The new value.
+        callback: Option<Arc<record::Callback>>,
+    },
+    /// The outcome that due callbacks deliver. It is not part of the in-memory state.
+    CallbackResult {
+        /// The run that the callbacks were attached to.
+        run_id: String,
+        /// The `result` field of the callbacks.
+        number: i64,
+        /// The new value.
+        result: Option<Arc<record::CallbackResult>>,
+    },
+    /// A pending outbound call.
+    Call {
+        /// The call's position in its queue.
+        key: CallKey,
+        /// Whether the row is written or deleted.
+        is_due: bool,
     },
     /// A batch of history events. Batches are never rewritten.
     History {

@@ -68,6 +68,12 @@ tagged! {
         0x24 => Quarantine { namespace: Id<'a>, workflow: Text<'a> },
         /// A closed run that is due for archival, since `due` in Unix nanoseconds. The value is empty.
         0x25 => ArchiveDue { namespace: Id<'a>, due: i64, run: Id<'a>, workflow: Text<'a> },
+        /// A pending outbound call, whose next attempt is `due` in Unix nanoseconds. The value is empty.
+        0x26 => Call {
+            namespace: Id<'a>, destination: Text<'a>, due: i64, run: Id<'a>, kind: u8, number: i64, workflow: Text<'a>,
+        },
+        /// The outcome that due completion callbacks deliver (`CallbackResult`).
+        0x27 => CallbackResult { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, number: i64 },
         /// A run's visibility record (`Visibility`).
         0x30 => Visibility { namespace: Id<'a>, run: Id<'a> },
         /// A visibility index entry. Sorted by attribute and value, then open runs before closed ones, newest first.
@@ -130,6 +136,8 @@ tagged! {
         0x01 => Record,
         /// A `Receipt` for a message from another entity's outbox.
         0x02 => Receipt { namespace: Id<'a>, workflow: Text<'a>, sequence: u64 },
+        /// A completion callback that is due (`Callback`). It may outlive its run.
+        0x03 => DueCallback { run: Id<'a>, number: i64 },
         /// A `Schedule` message.
         0x20 => Schedule,
         /// A `ScheduleHead` message.
@@ -162,6 +170,8 @@ tagged! {
         0x16 => SignalRequest { request: Text<'a> },
         /// A workflow update (`Update`), by update id.
         0x17 => Update { update: Text<'a> },
+        /// A completion callback that waits for an update, or that has finished (`Callback`).
+        0x19 => Callback { number: i64 },
     }
 }
 

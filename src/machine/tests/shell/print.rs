@@ -211,6 +211,25 @@ fn row_lines(row: &Row) -> Vec<String> {
             let id = key.scheduled_event_id;
             vec![format!("{}task {kind} {id} on {}{attempt}{priority}", sign(task.is_some()), key.queue)]
         }
+        Row::Call { key, is_due } => {
+            vec![format!(
+                "{}call {:?} {} to {} at {}",
+                sign(*is_due),
+                key.kind,
+                key.number,
+                key.destination,
+                time(key.due)
+            )]
+        }
+        Row::Callback { number, callback, .. } => match callback {
+            Some(callback) => vec![format!("+callback {number} {:?}", callback.state())],
+            None => vec![format!("-callback {number}")],
+        },
+        Row::DueCallback { number, callback, .. } => vec![format!("{}due callback {number}", sign(callback.is_some()))],
+        Row::CallbackResult { number, result, .. } => match result {
+            Some(result) => vec![format!("+callback result {number} {}", compact(result))],
+            None => vec![format!("-callback result {number}")],
+        },
         Row::Deadline { due, armed } => vec![format!("{}deadline row {}", sign(*armed), time(*due))],
         Row::Send { sequence, send } => match send {
             Some(send) => {

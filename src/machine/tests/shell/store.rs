@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::entity::ReceiptKey;
+use bristlecone_machine::entity::calls::CallKey;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Entity, Row};
 use bristlecone_proto::record;
@@ -27,6 +28,9 @@ enum Key {
     Buffered(i64),
     SignalRequest(String),
     Update(String),
+    Callback(i64),
+    DueCallback(String, i64),
+    CallbackResult(String, i64),
 }
 
 /// Rows by run id and key. Entity-level rows have an empty run id.
@@ -35,6 +39,7 @@ pub struct Store {
     rows: BTreeMap<(String, Key), Row>,
     pub tasks: BTreeMap<TaskKey, record::Task>,
     pub deadlines: BTreeSet<i64>,
+    pub calls: BTreeSet<CallKey>,
     pub visibility: BTreeMap<String, record::Visibility>,
 }
 
@@ -54,6 +59,8 @@ impl Store {
             Row::Task { key, task: None } => assert!(self.tasks.remove(key).is_some(), "no such task: {key:?}"),
             Row::Deadline { due, armed: true } => assert!(self.deadlines.insert(*due), "armed twice: {due}"),
             Row::Deadline { due, armed: false } => assert!(self.deadlines.remove(due), "not armed: {due}"),
+            Row::Call { key, is_due: true } => assert!(self.calls.insert(key.clone()), "due twice: {key:?}"),
+            Row::Call { key, is_due: false } => assert!(self.calls.remove(key), "no such call: {key:?}"),
             Row::Visibility { run_id, before, now } => {
                 let visibility = match now {
                     Some(now) => self.visibility.insert(run_id.clone(), now.clone()),
@@ -153,7 +160,15 @@ fn locate(row: &Row) -> (String, Key, bool) {
         Row::Buffered { run_id, arrival, event } => of(run_id, Key::Buffered(*arrival), event.is_some()),
         Row::Update { run_id, update_id, update } => of(run_id, Key::Update(update_id.clone()), update.is_some()),
         Row::SignalRequest { run_id, request_id, seen } => of(run_id, Key::SignalRequest(request_id.clone()), *seen),
+        Row::Callback { run_id, number, callback } => of(run_id, Key::Callback(*number), callback.is_some()),
+        Row::DueCallback { run_id, number, callback } => {
+            (String::new(), Key::DueCallback(run_id.clone(), *number), callback.is_some())
+        }
+        Row::CallbackResult { run_id, number, result } => {
+            (String::new(), Key::CallbackResult(run_id.clone(), *number), result.is_some())
+        }
         Row::Task { .. }
+        | Row::Call { .. }
         | Row::Deadline { .. }
         | Row::Visibility { .. }
         | Row::ArchiveDue { .. }

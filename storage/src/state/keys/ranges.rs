@@ -103,6 +103,27 @@ pub fn archive_due_from(slot: Slot, namespace_id: &str, due: i64) -> KeyRange {
     namespace.clone().from(&namespace.with(&due))
 }
 
+/// Returns the range of all pending outbound calls in a slot.
+pub fn calls(slot: Slot) -> KeyRange {
+    table(slot, 0x26)
+}
+
+/// Returns the range of a namespace's pending outbound calls.
+pub fn calls_of_namespace(slot: Slot, namespace_id: &str) -> KeyRange {
+    Prefix::new(slot, 0x26).with(&Id::new(namespace_id)).range()
+}
+
+/// Returns the range of a namespace's calls to one destination that are due at or after `due`, earliest first.
+pub fn calls_from(slot: Slot, namespace_id: &str, destination: &str, due: i64) -> KeyRange {
+    let queue = Prefix::new(slot, 0x26).with(&Id::new(namespace_id)).with(&Text::from(destination));
+    queue.clone().from(&queue.with(&due))
+}
+
+/// Returns the range of the results of an entity's due callbacks.
+pub fn callback_results(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange {
+    Prefix::new(slot, 0x27).with(&Id::new(namespace_id)).with(&Text::from(workflow_id)).range()
+}
+
 /// Returns the range of the entity rows of a namespace.
 pub fn entities_of_namespace(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x01).with(&Id::new(namespace_id)).range()

@@ -121,6 +121,11 @@ fn key() -> impl Strategy<Value = Key<'static>> {
             workflow,
             sequence
         }),
+        (id(), text(), number(), id(), 0u8..3, number(), text()).prop_map(
+            |(namespace, destination, due, run, kind, number, workflow)| {
+                Key::Call { namespace, destination, due, run, kind, number, workflow }
+            }
+        ),
         (id(), id()).prop_map(|(namespace, run)| Key::Visibility { namespace, run }),
         index_key(),
         counts.prop_map(|(namespace, division, status, workflow_type)| Key::RunCount {
@@ -156,9 +161,9 @@ fn slot() -> impl Strategy<Value = Slot> {
     prop_oneof![0u16..3, Just(255), Just(256), Just(SLOTS - 1), Just(META_SLOT), Just(GROUP_SLOT), Just(NODE_SLOT)]
 }
 
-const TABLES: [u8; 29] = [
-    0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x30, 0x31, 0x32, 0x40, 0x60, 0x61, 0x62, 0x63, 0x64, 0x65,
-    0x66, 0x67, 0x68, 0x69, 0x6A, 0x6B, 0x6C, 0x6F, 0x70, 0x78,
+const TABLES: [u8; 31] = [
+    0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x30, 0x31, 0x32, 0x40, 0x60, 0x61, 0x62, 0x63,
+    0x64, 0x65, 0x66, 0x67, 0x68, 0x69, 0x6A, 0x6B, 0x6C, 0x6F, 0x70, 0x78,
 ];
 
 proptest! {
