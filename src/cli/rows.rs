@@ -113,6 +113,8 @@ fn classify(key: &Key<'_>) -> (&'static str, Vec<String>) {
         Key::Index { namespace, .. } => ("indexes", vec![namespace.to_string()]),
         Key::RunCount { namespace, .. } => ("run counts", vec![namespace.to_string()]),
         Key::Fence { namespace } => ("fences", vec![namespace.to_string()]),
+        Key::Place { namespace, .. } => ("places", vec![namespace.to_string()]),
+        Key::LimitOwner { namespace, .. } => ("limit owners", vec![namespace.to_string()]),
         Key::Namespace { namespace } => ("namespaces", vec![namespace.to_string()]),
         _ => ("others", Vec::new()),
     }

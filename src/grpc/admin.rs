@@ -90,6 +90,14 @@ admin_rpcs! {
         undelete_namespace(request, deadline), audit [namespace];
     ReleaseWorkflow(ReleaseWorkflowRequest) -> ReleaseWorkflowResponse: ClusterAdmin,
         release_workflow(request, deadline), audit [namespace, workflow_id];
+    SetConcurrencyLimit(SetConcurrencyLimitRequest) -> SetConcurrencyLimitResponse: NamespaceAdmin,
+        set_concurrency_limit(), audit [namespace, task_queue, queue_max, key_default_max, key_max];
+    UnsetConcurrencyLimit(UnsetConcurrencyLimitRequest) -> UnsetConcurrencyLimitResponse: NamespaceAdmin,
+        unset_concurrency_limit(), audit [namespace, task_queue, queue_max, key_default_max, keys, all];
+    DescribeConcurrencyLimit(DescribeConcurrencyLimitRequest) -> DescribeConcurrencyLimitResponse: NamespaceRead,
+        describe_concurrency_limit(), audit [namespace];
+    ListConcurrencyLimits(ListConcurrencyLimitsRequest) -> ListConcurrencyLimitsResponse: NamespaceRead,
+        list_concurrency_limits(), audit [namespace];
 }
 
 /// An argument that a handler can take after the service itself.

@@ -389,7 +389,7 @@ impl Brokers {
             Outcome::Started => queue.throughput(priority, now).dispatched.add(1, now),
             _ if !waits => {}
             // This poll has waited longest, so it goes back to the front.
-            Outcome::Stale | Outcome::NoPollers | Outcome::Unspecified | Outcome::Retry => {
+            Outcome::Stale | Outcome::NoPollers | Outcome::NoPlace | Outcome::Unspecified | Outcome::Retry => {
                 queue.polls.push_front(Waiting { poll, since, until });
             }
         }

@@ -327,6 +327,7 @@ impl Queues {
                     self.send_notice(from, notice::Kind::Subscribe(Subscribe { queue: Some(queue) }));
                 }
             }
+            notice::Kind::CountPlaces(_) | notice::Kind::PlaceReport(_) => {}
             notice::Kind::LeaderHint(_)
             | notice::Kind::WorkerHeartbeats(_)
             | notice::Kind::Clock(_)
@@ -519,6 +520,7 @@ impl Queues {
             poll: Some(matched.poll.clone()),
             backlog_count_hint: matched.backlog_count,
             poller_delta: matched.poller_delta,
+            ticket: None,
         };
         let mut outcome = self.ask(matched.node, claim.clone()).await;
         if outcome == Outcome::Unspecified {

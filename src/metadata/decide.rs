@@ -49,6 +49,9 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::UpdateQueueConfig(update) => {
             reply.queue_config = Some(update_queue_config(view, &mut rows, update, now)?);
         }
+        meta_call::Kind::ChangeConcurrencyLimit(change) => {
+            reply.concurrency_limit = super::concurrency::change(view, &mut rows, change, now)?;
+        }
         meta_call::Kind::PeerCredentials(change) => peer_credentials::change(view, &mut rows, change, now)?,
         meta_call::Kind::Backup(change) => reply.backup_run = backup::change(view, &mut rows, *change, now)?,
         meta_call::Kind::Deployment(_) => return Err(reply::not_understood("deployment change")),
@@ -271,6 +274,7 @@ fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Resul
     }
     rows.delete(&Key::NamespaceName { name: known.record.name.as_str().into() }.encode(META_SLOT));
     rows.delete(&Key::Namespace { namespace: Id::new(id) }.encode(META_SLOT));
+    super::concurrency::remove_namespace(view, rows, id);
     // Delete the namespace's queue configurations too. They would be unreachable, but still count toward the limit.
     for (_, kind, queue) in view.queue_configs().keys().filter(|(namespace, ..)| namespace == id) {
         let (namespace, kind) = (Id::new(id), u8::try_from(*kind).unwrap_or_default());

@@ -7,6 +7,7 @@
 
 pub mod api_keys;
 pub mod backup;
+pub mod concurrency;
 pub mod decide;
 mod deletions;
 pub mod deployments;

@@ -34,6 +34,7 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply) -> Result<(), Rejectio
             ("namespace, with its data, search attributes and rules,", weigh(namespace))
         }
         MetaReply { endpoint: Some(endpoint), .. } => ("Nexus endpoint", weigh(endpoint)),
+        MetaReply { concurrency_limit: Some(limit), .. } => ("concurrency limit", weigh(limit)),
         MetaReply { queue_config: Some(config), .. } => ("task queue configuration", weigh(config)),
         _ => return Ok(()),
     };
@@ -54,5 +55,6 @@ fn total_bytes(view: &MetaView) -> usize {
     let namespaces = view.namespaces().map(|entry| weigh(&entry.record));
     let endpoints = view.endpoints().values().map(|endpoint| weigh(&**endpoint));
     let configs = view.queue_configs().values().map(|config| weigh(&**config));
-    namespaces.chain(endpoints).chain(configs).filter(|bytes| *bytes > ORDINARY_BYTES).sum()
+    let limits = view.concurrency_limits().iter().map(|(.., limit)| weigh(&**limit));
+    namespaces.chain(limits).chain(endpoints).chain(configs).filter(|bytes| *bytes > ORDINARY_BYTES).sum()
 }

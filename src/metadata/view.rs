@@ -20,6 +20,7 @@ use bristlecone_storage::state::keys::{self, Key, META_SLOT, SLOTS, Slot};
 use bristlecone_storage::state::{Batch, Direction, Op, Read};
 use prost::Message;
 
+use super::concurrency::ConcurrencyLimits;
 use super::deployments::Deployments;
 use super::{DELETED_INFIX, rules};
 
@@ -42,6 +43,7 @@ pub struct MetaView {
     api_keys: Arc<BTreeMap<String, Arc<record::ApiKey>>>,
     pub(super) deployments: Deployments,
     queue_configs: QueueConfigs,
+    concurrency_limits: ConcurrencyLimits,
     endpoints: Endpoints,
 }
 
@@ -179,6 +181,11 @@ impl MetaView {
         self.queue_configs.get(&(queue.namespace_id.clone(), queue.kind, queue.name.clone()))
     }
 
+    /// Returns the concurrency limits of all task queues.
+    pub fn concurrency_limits(&self) -> &ConcurrencyLimits {
+        &self.concurrency_limits
+    }
+
     /// Returns the API keys by id, including expired and revoked keys that have not been deleted yet.
     pub fn api_keys(&self) -> &BTreeMap<String, Arc<record::ApiKey>> {
         &self.api_keys
@@ -227,6 +234,10 @@ impl MetaView {
             Key::DeploymentVersion { namespace, name, build } => {
                 self.deployments.set_version(&namespace.to_string(), &name, &build, Some(value))?;
             }
+            Key::ConcurrencyLimit { namespace, queue } => {
+                let limit = record::ConcurrencyLimit::decode(value)?;
+                self.concurrency_limits.put(namespace.to_string(), queue.into_owned(), limit);
+            }
             Key::ApiKey { id } => {
                 Arc::make_mut(&mut self.api_keys).insert(id.into_owned(), Arc::new(record::ApiKey::decode(value)?));
             }
@@ -263,6 +274,9 @@ impl MetaView {
             }
             Key::DeploymentVersion { namespace, name, build } => {
                 self.deployments.set_version(&namespace.to_string(), &name, &build, None)?;
+            }
+            Key::ConcurrencyLimit { namespace, queue } => {
+                self.concurrency_limits.remove(&namespace.to_string(), &queue)
             }
             Key::ApiKey { id } => {
                 Arc::make_mut(&mut self.api_keys).remove(id.as_ref());

@@ -251,6 +251,7 @@ impl PeerService {
             request::Kind::DescribeQueue(describe) => {
                 response::Kind::Queue(self.queues.describe(&describe.queue.unwrap_or_default()))
             }
+            request::Kind::DescribeLimits(_) => response::Kind::Failed(reply::not_understood("request")),
             request::Kind::QueryTaskResult(answer) => self.dispatcher.serve_query_result(answer).await,
             request::Kind::ListWorkers(list) => self.workers.serve_list_workers(&list.namespace_id),
             request::Kind::WorkerShutdown(shut) => {

@@ -183,6 +183,7 @@ impl Claim {
         let poll = Some(self.poll.clone());
         let kind = if self.queue.kind() == node::TaskKind::Activity {
             input::Kind::StartActivity(StartActivity {
+                place: None,
                 run_id: task.run_id.clone(),
                 scheduled_event_id: task.scheduled_event_id,
                 attempt: task.attempt,

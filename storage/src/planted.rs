@@ -95,6 +95,10 @@ pub enum Bug {
     TermResumed,
     /// Polls and tasks keep going to the queue's original broker.
     BrokerKept,
+    /// A new shard leader does not load the running attempts that count towards concurrency limits.
+    PlacesForgotten,
+    /// A broker enforces a concurrency limit before all shards have reported their running attempts.
+    SilentShardUncounted,
     /// Continue-as-new drops the receipts that deduplicate incoming messages.
     ReceiptsLost,
     /// Recovery mistakes a lost log tail for one that was never written.
@@ -163,6 +167,8 @@ impl Bug {
         Self::ShortPages,
         Self::TermResumed,
         Self::BrokerKept,
+        Self::PlacesForgotten,
+        Self::SilentShardUncounted,
         Self::ReceiptsLost,
         Self::LostTailAccepted,
         Self::CopyAdmitted,

@@ -10,6 +10,7 @@ mod backup_status;
 mod check_replicas;
 mod check_visibility;
 mod cluster_status;
+mod concurrency_limits;
 mod create_api_key;
 mod create_join_token;
 mod describe_ca;
@@ -52,6 +53,9 @@ pub(crate) use backup_status::backup_status;
 pub(crate) use check_replicas::check_replicas;
 pub(crate) use check_visibility::check_visibility;
 pub(crate) use cluster_status::cluster_status;
+pub(crate) use concurrency_limits::{
+    describe_concurrency_limit, list_concurrency_limits, set_concurrency_limit, unset_concurrency_limit,
+};
 pub(crate) use create_api_key::create_api_key;
 pub(crate) use create_join_token::create_join_token;
 pub(crate) use describe_ca::describe_ca;

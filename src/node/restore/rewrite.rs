@@ -53,6 +53,7 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
             }
             Key::Deployment { .. } | Key::DeploymentVersion { .. } => {}
             Key::ApiKey { .. } => summary.api_keys += usize::from(ApiKey::decode(value)?.revoked.is_none()),
+            Key::ConcurrencyLimit { .. } => {}
             Key::NamespaceName { .. } | Key::NexusEndpoint { .. } | Key::QueueConfig { .. } => {}
             Key::Member { .. }
             | Key::Shard { .. }

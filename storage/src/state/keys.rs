@@ -74,6 +74,8 @@ tagged! {
         },
         /// The outcome that due completion callbacks deliver (`CallbackResult`).
         0x27 => CallbackResult { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, number: i64 },
+        /// A running activity attempt that counts towards a concurrency limit (`Place`), by scheduled event id.
+        0x28 => Place { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, event: i64 },
         /// A run's visibility record (`Visibility`).
         0x30 => Visibility { namespace: Id<'a>, run: Id<'a> },
         /// A visibility index entry. Sorted by attribute and value, then open runs before closed ones, newest first.
@@ -86,6 +88,8 @@ tagged! {
         0x32 => RunCount { namespace: Id<'a>, division: Option<Text<'a>>, status: u8, workflow_type: Text<'a> },
         /// Marks a namespace as closed to a shard. Stored in the shard's first slot.
         0x40 => Fence { namespace: Id<'a> },
+        /// The broker that enforces a task queue's concurrency limit (`LimitOwner`). Stored in the shard's first slot.
+        0x42 => LimitOwner { namespace: Id<'a>, queue: Text<'a> },
 
         // ------------------------------------------------ META_SLOT
         /// The cluster record (`Cluster`).
@@ -114,6 +118,8 @@ tagged! {
         0x6B => Deployment { namespace: Id<'a>, name: Text<'a> },
         /// A version of a worker deployment (`DeploymentVersion`).
         0x6C => DeploymentVersion { namespace: Id<'a>, name: Text<'a>, build: Text<'a> },
+        /// The concurrency limit of an activity task queue (`ConcurrencyLimit`).
+        0x6D => ConcurrencyLimit { namespace: Id<'a>, queue: Text<'a> },
 
         /// Operator settings for a task queue (`temporal.api.taskqueue.v1.TaskQueueConfig`). `kind` is a
         /// `node.TaskKind`. The tag is taken from the end of the meta group's range, 0x60 to 0x6F.

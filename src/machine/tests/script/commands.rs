@@ -249,6 +249,7 @@ impl Commands {
         let poll = Some(self.poll(line));
         let (key, task) = self.offered(line, TaskKind::Activity);
         input::Kind::StartActivity(StartActivity {
+            place: None,
             run_id: key.run_id,
             scheduled_event_id: key.scheduled_event_id,
             attempt: task.attempt,

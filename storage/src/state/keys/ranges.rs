@@ -87,6 +87,16 @@ pub fn outbox_of(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange 
     Prefix::new(slot, 0x23).with(&Id::new(namespace_id)).with(&Text::from(workflow_id)).range()
 }
 
+/// Returns the range of a slot's running attempts that count towards concurrency limits.
+pub fn places(slot: Slot) -> KeyRange {
+    table(slot, 0x28)
+}
+
+/// Returns the range of the owners of concurrency limits, given the first slot of a shard.
+pub fn limit_owners(slot: Slot) -> KeyRange {
+    table(slot, 0x42)
+}
+
 /// Returns the range of a slot's quarantine index.
 pub fn quarantined(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x24).range()

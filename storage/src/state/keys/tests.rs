@@ -135,6 +135,14 @@ fn key() -> impl Strategy<Value = Key<'static>> {
             workflow_type
         }),
         id().prop_map(|namespace| Key::Fence { namespace }),
+        (id(), text(), id(), number()).prop_map(|(namespace, workflow, run, event)| Key::Place {
+            namespace,
+            workflow,
+            run,
+            event
+        }),
+        (id(), text()).prop_map(|(namespace, queue)| Key::LimitOwner { namespace, queue }),
+        (id(), text()).prop_map(|(namespace, queue)| Key::ConcurrencyLimit { namespace, queue }),
         Just(Key::Cluster),
         any::<u64>().prop_map(|node| Key::Member { node }),
         any::<u64>().prop_map(|group| Key::Shard { group }),
@@ -161,9 +169,9 @@ fn slot() -> impl Strategy<Value = Slot> {
     prop_oneof![0u16..3, Just(255), Just(256), Just(SLOTS - 1), Just(META_SLOT), Just(GROUP_SLOT), Just(NODE_SLOT)]
 }
 
-const TABLES: [u8; 31] = [
-    0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x30, 0x31, 0x32, 0x40, 0x60, 0x61, 0x62, 0x63,
-    0x64, 0x65, 0x66, 0x67, 0x68, 0x69, 0x6A, 0x6B, 0x6C, 0x6F, 0x70, 0x78,
+const TABLES: [u8; 34] = [
+    0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x30, 0x31, 0x32, 0x40, 0x42, 0x60, 0x61,
+    0x62, 0x63, 0x64, 0x65, 0x66, 0x67, 0x68, 0x69, 0x6A, 0x6B, 0x6C, 0x6D, 0x6F, 0x70, 0x78,
 ];
 
 proptest! {
