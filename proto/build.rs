@@ -45,6 +45,7 @@ const BOXED: &[&str] = &[
     ".bristlecone.entity.v1.Input.kind.start_standalone",
     ".bristlecone.entity.v1.Reply.kind.describe_standalone",
     ".bristlecone.record.v1.Head.standalone",
+    ".bristlecone.record.v1.Head.time_skipping",
     ".bristlecone.record.v1.Activity.place",
     ".bristlecone.node.v1.Request.kind.entity",
     ".bristlecone.node.v1.Request.kind.backup",

@@ -243,6 +243,10 @@ keys! {
     "worker.batcherConcurrency": Namespace, number, core.batch_concurrency;
     /// Whether workflows may be paused.
     "frontend.WorkflowPauseEnabled": Namespace, flag, core.pause_enabled;
+    /// Whether workflows may skip time.
+    "frontend.WorkflowTimeSkippingEnabled": Namespace, flag, core.time_skipping_enabled;
+    /// How many times a workflow may skip time, unless its settings have their own limit.
+    "frontend.WorkflowTimeSkippingMaxSkipPerSession": Namespace, number, core.time_skips_default;
     /// Whether activities may be dispatched eagerly.
     "system.enableActivityEagerExecution": Namespace, flag, core.eager_activities;
     /// Long-poll timeout for tasks.

@@ -8,13 +8,13 @@ use bristlecone_proto::Feature;
 use bristlecone_proto::record::Head;
 
 use crate::activity::rules::Rule;
-use crate::time::UnixNanos;
+use crate::time::RealTime;
 
 /// Everything that a step reads besides the entity and the input.
 #[derive(Debug, Clone)]
 pub struct StepContext<'a> {
-    /// The shard's current time, which never moves backwards.
-    pub now: UnixNanos,
+    /// The shard's current time, which never moves backwards. Events and a run's state use `Draft::now` instead.
+    pub now: RealTime,
     /// Fresh random bits for this input. Every id that the step generates is derived from them.
     pub seed: u128,
     /// The limits that apply to the entity's namespace.
@@ -228,6 +228,10 @@ pub struct Limits {
     pub batch_concurrency: u32,
     /// Whether workflows may be paused (`frontend.WorkflowPauseEnabled`).
     pub pause_enabled: bool,
+    /// Whether requests may have time skipping settings (`frontend.WorkflowTimeSkippingEnabled`).
+    pub time_skipping_enabled: bool,
+    /// The limit on skips for settings that name none (`frontend.WorkflowTimeSkippingMaxSkipPerSession`).
+    pub time_skips_default: i64,
     /// Whether commands may signal, cancel and start workflows in other namespaces
     /// (`system.enableCrossNamespaceCommands`).
     pub cross_namespace_commands: bool,
@@ -327,6 +331,8 @@ impl Default for Limits {
             batch_rps: 50,
             batch_concurrency: 5,
             pause_enabled: false,
+            time_skipping_enabled: false,
+            time_skips_default: 200,
             cross_namespace_commands: false,
             successor_spacing_ms_min: 1_000,
             starts_are_spaced: false,

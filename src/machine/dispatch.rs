@@ -17,7 +17,7 @@ use crate::entity::draft::Draft;
 use crate::entity::{archival, delete, outbox, tasks, wake};
 use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
-    terminate, update, workflow_task,
+    terminate, time_skipping, update, workflow_task,
 };
 use crate::{Row, Step, activity, reply, schedule};
 
@@ -40,6 +40,7 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::Describe(input) => describe::describe(draft, input),
         Kind::ResetSticky(input) => workflow_task::reset_sticky(draft, input),
         Kind::Query(input) => query::query(draft, input),
+        Kind::ReadFastForward(input) => time_skipping::read_fast_forward(draft, input),
         Kind::Update(input) => update::update(draft, input),
         Kind::PollUpdate(input) => update::poll(draft, input),
         Kind::UpdateWithStart(input) => update::update_with_start(draft, input),

@@ -36,7 +36,7 @@ use bristlecone_proto::temporal::api::update::v1 as update;
 
 use crate::entity::rows::{Rows, Shared};
 use crate::schedule::Spec;
-use crate::time::UnixNanos;
+use crate::time::{RealTime, UnixNanos};
 
 /// A workflow, standalone activity or schedule, with the runs that are currently loaded.
 ///
@@ -185,6 +185,21 @@ impl Run {
     /// Returns whether the activity must not be dispatched because the run is paused.
     pub fn holds_back(&self, activity: &record::Activity) -> bool {
         self.is_paused() && !activity.exempt_from_workflow_pause
+    }
+
+    /// Returns how far the run's virtual time is ahead of real time, in nanoseconds.
+    pub fn time_offset(&self) -> i64 {
+        self.head.time_skipping.as_ref().map_or(0, |skipping| skipping.offset)
+    }
+
+    /// Returns the time that the run's clock shows at a real time.
+    pub fn virtual_time(&self, real: RealTime) -> UnixNanos {
+        real.0.saturating_add(self.time_offset())
+    }
+
+    /// Returns the real time at which the run's clock shows `time`, unless the run skips again.
+    pub fn real_time(&self, time: UnixNanos) -> RealTime {
+        RealTime(time.saturating_sub(self.time_offset()))
     }
 
     /// Returns the task id that this run assigns to the given event.

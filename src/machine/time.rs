@@ -22,8 +22,18 @@ const UNITS: [(&str, i64); 9] = [
     ("d", 86_400 * SECOND),
 ];
 
-/// Nanoseconds since the Unix epoch.
+/// Nanoseconds since the Unix epoch. In a run's events and state, this is the run's *virtual time*, which is ahead of
+/// [`RealTime`] if the run has skipped time.
 pub type UnixNanos = i64;
+
+/// A time on the shard's clock, in nanoseconds since the Unix epoch.
+///
+/// Anything that is ordered across runs, or that outlives a run, uses real time: deadline rows, the age of tasks,
+/// retention, archival and outbox sequence numbers. It is a separate type so that it cannot be written to an event or
+/// compared with a time from one by mistake. A run converts with [`crate::Run::virtual_time`] and
+/// [`crate::Run::real_time`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RealTime(pub UnixNanos);
 
 /// Converts Unix nanoseconds to a protobuf timestamp.
 pub fn timestamp(nanos: UnixNanos) -> Timestamp {

@@ -22,5 +22,6 @@ pub(crate) mod signal_with_start;
 pub(crate) mod start;
 pub(crate) mod successor;
 pub(crate) mod terminate;
+pub mod time_skipping;
 pub mod update;
 pub(crate) mod workflow_task;

@@ -87,6 +87,7 @@ entity_requests! {
     Describe(api::DescribeWorkflowExecutionRequest) -> Describe(Box<api::DescribeWorkflowExecutionResponse>);
     HistoryHead(entity::HistoryHead) -> HistoryEnd(entity::HistoryEnd);
     Query(api::QueryWorkflowRequest) -> Query(api::QueryWorkflowResponse);
+    ReadFastForward(api::PollWorkflowExecutionTimeSkippingRequest) -> FastForward(entity::FastForwardState);
     Reset(entity::Reset) -> Reset(api::ResetWorkflowExecutionResponse);
     ResetSticky(api::ResetStickyTaskQueueRequest);
     PauseWorkflow(api::PauseWorkflowExecutionRequest);

@@ -105,13 +105,19 @@ fn is_idempotent(kind: &input::Kind) -> bool {
         // Updates are deduplicated by update id, and resets by request id.
         input::Kind::Update(_) | input::Kind::PollUpdate(_) | input::Kind::Reset(_) => true,
         input::Kind::PauseWorkflow(pause) => !pause.request_id.is_empty(),
-        // Applying these a second time changes nothing.
-        input::Kind::UpdateWorkflowOptions(_) | input::Kind::PurgeEntity(_) => true,
+        // A fast-forward counts from the moment at which it is applied, so a second one would skip further.
+        input::Kind::UpdateWorkflowOptions(update) => {
+            let config = update.workflow_execution_options.as_ref().and_then(|o| o.time_skipping_config.as_ref());
+            config.is_none_or(|config| config.fast_forward_config.is_none())
+        }
+        // Applying this a second time changes nothing.
+        input::Kind::PurgeEntity(_) => true,
         input::Kind::UnpauseWorkflow(_) => false,
         input::Kind::UpdateWithStart(both) => both.start.as_ref().is_some_and(|start| !start.request_id.is_empty()),
         input::Kind::Describe(_)
         | input::Kind::DescribeStandalone(_)
         | input::Kind::HistoryHead(_)
+        | input::Kind::ReadFastForward(_)
         | input::Kind::Query(_)
         | input::Kind::ResetSticky(_)
         | input::Kind::PauseActivity(_)

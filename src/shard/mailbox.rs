@@ -412,6 +412,7 @@ fn lane_of(body: &Body) -> Lane {
         input::Kind::Describe(_)
         | input::Kind::DescribeStandalone(_)
         | input::Kind::HistoryHead(_)
+        | input::Kind::ReadFastForward(_)
         | input::Kind::Query(_)
         | input::Kind::PollUpdate(_) => Lane::Reads,
         input::Kind::DescribeSchedule(_) | input::Kind::ScheduleMatchingTimes(_) => Lane::Reads,

@@ -67,6 +67,8 @@ pub enum Bug {
     SnapshotCutShort,
     /// Shards follow wall clock jumps immediately.
     WallClock,
+    /// A run that skips time advances the clock of its whole shard.
+    SkipMovesShardTime,
     /// A shard continues after a batch with an unknown outcome, and replicas apply entries without validating them.
     LostMemoryApplied,
     /// A new leader does not load undelivered outbox messages.
@@ -153,6 +155,7 @@ impl Bug {
         Self::DoubleCompletion,
         Self::SnapshotCutShort,
         Self::WallClock,
+        Self::SkipMovesShardTime,
         Self::LostMemoryApplied,
         Self::OutboxForgotten,
         Self::CallsForgotten,

@@ -35,6 +35,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["B-19"],
         Bug::CallsForgotten | Bug::CallbackTimeoutIgnored => &["B-23"],
         Bug::WallClock => &["B-6"],
+        Bug::SkipMovesShardTime => &["B-24"],
         Bug::PlacesForgotten | Bug::SilentShardUncounted => &["B-25"],
         Bug::LostMemoryApplied | Bug::HoleApplied => &["B-1", "B-2", "B-3 of rows", "B-4", "B-5", "replay"],
         // The state store loses rows that the log can no longer restore.

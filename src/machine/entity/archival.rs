@@ -41,7 +41,7 @@ pub(crate) fn needs_archival(draft: &Draft<'_>, run_id: &str) -> bool {
 
 /// Gives a closed run a new due row. Changes to the run must have begun.
 pub(crate) fn make_due(draft: &mut Draft<'_>, run_id: &str) {
-    let now = draft.now();
+    let now = draft.ctx().now.0;
     let head = &mut draft.run_mut(run_id).head;
     // The archiver has passed the old row, so the new one needs a later key.
     head.archive_due = now.max(head.archive_due + 1);

@@ -104,7 +104,7 @@ pub(crate) fn retried(draft: &mut Draft<'_>, state: &CallState, failure: Failure
     let delay = backoff.initial.max(1).saturating_mul(1 << doublings);
     let delay = if backoff.max > 0 { delay.min(backoff.max) } else { delay };
     let delay = delay - draft.random_below(delay / 5);
-    let now = draft.ctx().now;
+    let now = draft.ctx().now.0;
     let mut next = state.clone();
     finish(&mut next, now, Some(failure));
     CallState { due: Some(timestamp(now.saturating_add(delay))), ..next }

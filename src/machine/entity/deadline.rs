@@ -2,13 +2,14 @@
 //!
 //! # Contract
 //! [`deadline`] is never later than the next due item. A `Wake` input at or after the deadline handles the due items,
-//! up to its budget (`wake.rs`).
+//! up to its budget (`wake.rs`). [`deadline`] and [`durable`] return real time. The functions that take a run use that
+//! run's virtual time.
 
 use alloc::vec::Vec;
 
 use crate::entity::{DueKind, Entity, Run};
 use crate::time::{UnixNanos, duration_nanos, nanos};
-use crate::workflow::successor;
+use crate::workflow::{successor, time_skipping};
 
 /// The times at which the shard must wake an entity. The shard keeps one timer, for the earlier of the two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -27,13 +28,14 @@ pub(crate) enum DueItem {
     TaskScheduleToStart,
     TaskStartToClose,
     FirstTask,
+    FastForward,
     RunTimeout,
     ExecutionTimeout,
 }
 
 /// Returns when the entity next needs a `Wake` input.
 pub fn deadline(entity: &Entity) -> Deadlines {
-    let soft = entity.current().and_then(soft);
+    let soft = entity.current().and_then(|run| Some(run.real_time(soft(run)?).0));
     Deadlines { durable: durable(entity), soft }
 }
 
@@ -56,8 +58,12 @@ pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
     }
     let run = entity.current().filter(|run| run.is_running())?;
     let rows = run.due.iter().next().map(|(due, ())| due.at);
-    let scalars = scalars(run).into_iter().flatten().map(|(at, _)| at).min();
-    rows.into_iter().chain(scalars).min()
+    rows.into_iter().chain(earliest_scalar(run)).min().map(|at| run.real_time(at).0)
+}
+
+/// Returns the earliest of the run's deadlines that [`Run::due`] does not index.
+pub(crate) fn earliest_scalar(run: &Run) -> Option<UnixNanos> {
+    scalars(run).into_iter().flatten().map(|(at, _)| at).min()
 }
 
 /// Returns up to `limit` items that are due at `now`, oldest first.
@@ -97,14 +103,15 @@ pub(crate) fn execution_expiration(run: &Run) -> Option<UnixNanos> {
     run.started.workflow_execution_expiration_time.as_ref().map(nanos).filter(|at| *at > 0)
 }
 
-fn scalars(run: &Run) -> [Option<(UnixNanos, DueItem)>; 4] {
+fn scalars(run: &Run) -> [Option<(UnixNanos, DueItem)>; 5] {
     let execution = execution_expiration(run).map(|at| (at, DueItem::ExecutionTimeout));
     let whole = run_expiration(run).map(|at| (at, DueItem::RunTimeout));
     // The first workflow task is held while the run is paused, or until the parent has recorded this child's start.
     let held = run.head.awaits_parent || run.is_paused();
     let first = run.head.first_task_backoff_until.as_ref().filter(|_| !held);
     let first = first.map(|at| (nanos(at), DueItem::FirstTask));
-    [execution, whole, first, task(run)]
+    let fast_forward = time_skipping::pending_fast_forward(run).map(|at| (at, DueItem::FastForward));
+    [execution, whole, first, fast_forward, task(run)]
 }
 
 /// Returns the workflow task's timeout: schedule-to-start while it is on a sticky queue, start-to-close once started.

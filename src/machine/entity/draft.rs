@@ -58,6 +58,8 @@ pub(crate) struct Draft<'a> {
     before: &'a Entity,
     entity: Entity,
     ctx: &'a StepContext<'a>,
+    /// How far [`Draft::now`] is ahead of real time, in nanoseconds.
+    time_offset: i64,
     /// The runs that this step changes, with their new events.
     writing: BTreeMap<String, PendingHistory>,
     purged: Vec<String>,
@@ -93,6 +95,7 @@ impl<'a> Draft<'a> {
             before,
             entity: before.clone(),
             ctx,
+            time_offset: before.current().filter(|run| run.is_running()).map_or(0, Run::time_offset),
             writing: BTreeMap::new(),
             purged: Vec::new(),
             drops_run_counts: false,
@@ -112,9 +115,16 @@ impl<'a> Draft<'a> {
         self.ctx
     }
 
-    /// Returns the step's time.
+    /// Returns the step's time, in the virtual time of the open run. Use it for events and for that run's state, and
+    /// [`StepContext::now`] for anything that outlives the run.
     pub fn now(&self) -> UnixNanos {
-        self.ctx.now
+        self.ctx.now.0.saturating_add(self.time_offset)
+    }
+
+    /// Makes [`Draft::now`] follow a clock that is `offset` nanoseconds ahead of real time. Call it before creating a
+    /// run that does not continue the open run's clock.
+    pub fn set_time_offset(&mut self, offset: i64) {
+        self.time_offset = offset;
     }
 
     /// Returns the entity's id.
@@ -264,12 +274,12 @@ impl<'a> Draft<'a> {
 
     /// Adds an event at the current time. Returns its id, or 0 if it was buffered.
     pub fn add(&mut self, run_id: &str, attributes: Attributes) -> i64 {
-        self.add_event(run_id, event::new(self.ctx.now, attributes))
+        self.add_event(run_id, event::new(self.now(), attributes))
     }
 
     /// Like [`Draft::add`], and attaches the links of the request that caused the event.
     pub fn add_linked(&mut self, run_id: &str, attributes: Attributes, links: &[Link]) -> i64 {
-        self.add_event(run_id, HistoryEvent { links: links.to_vec(), ..event::new(self.ctx.now, attributes) })
+        self.add_event(run_id, HistoryEvent { links: links.to_vec(), ..event::new(self.now(), attributes) })
     }
 
     /// Like [`Draft::add`], and attaches the user metadata of the command that caused the event.
@@ -279,7 +289,7 @@ impl<'a> Draft<'a> {
         attributes: Attributes,
         user_metadata: Option<&UserMetadata>,
     ) -> i64 {
-        let event = HistoryEvent { user_metadata: user_metadata.cloned(), ..event::new(self.ctx.now, attributes) };
+        let event = HistoryEvent { user_metadata: user_metadata.cloned(), ..event::new(self.now(), attributes) };
         self.add_event(run_id, event)
     }
 
@@ -410,17 +420,18 @@ impl<'a> Draft<'a> {
     /// Returns a new run id, a version 7 UUID.
     pub fn new_run_id(&mut self) -> String {
         self.ids_made += 1;
-        ids::run_id(self.ctx.now, self.ctx.seed, self.ids_made)
+        ids::run_id(self.ctx.now.0, self.ctx.seed, self.ids_made)
     }
 
     /// Creates a run with its first event and makes it the current run. The previous current run must be closed.
     pub fn create_run(&mut self, new: NewRun) {
         let NewRun { run_id, request_id, attributes, user_metadata, links } = new;
         let first_run_id = attributes.first_execution_run_id.clone();
-        let event = event::new(self.ctx.now, Attributes::WorkflowExecutionStartedEventAttributes(attributes));
+        let event = event::new(self.now(), Attributes::WorkflowExecutionStartedEventAttributes(attributes));
         let event = HistoryEvent { user_metadata, links, ..event };
         let run = fold::start::run(&run_id, &event, self.ctx.limits);
         let mut run = run.expect("the event has started attributes");
+        debug_assert_eq!(run.time_offset(), self.time_offset, "the first event is in the new run's virtual time");
         run.head.transitions = 1;
         run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
         run.head.task_id_base = self.last_task_id();
@@ -504,7 +515,7 @@ impl<'a> Draft<'a> {
     /// Returns the entity record for modification, creating it if necessary. Outbox sequence numbers start at the
     /// current time, so an entity that is deleted and recreated never reuses one.
     pub fn record_mut(&mut self) -> &mut record::Entity {
-        let now = self.ctx.now;
+        let now = self.ctx.now.0;
         self.entity.record.get_or_insert_with(|| record::Entity {
             next_send: u64::try_from(now).unwrap_or(0),
             ..record::Entity::default()

@@ -82,6 +82,7 @@ fn target_run(kind: &Kind) -> TargetRun<'_> {
         Kind::UpdateActivityOptions(r) => of_execution(r.execution.as_ref()),
         Kind::HistoryHead(r) => of_execution(r.execution.as_ref()),
         Kind::Query(r) => of_execution(r.execution.as_ref()),
+        Kind::ReadFastForward(r) => of_execution(r.workflow_execution.as_ref()),
         Kind::Update(r) => of_execution(r.workflow_execution.as_ref()),
         Kind::PollUpdate(r) => of_execution(r.update_ref.as_ref().and_then(|r| r.workflow_execution.as_ref())),
         Kind::UpdateWithStart(_) => TargetRun::Run(""),

@@ -6,11 +6,12 @@ use alloc::vec::Vec;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Priority;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
+use prost_types::Timestamp;
 
 use crate::context::Limits;
 use crate::entity::row::{Row, TaskKey, TaskKind};
 use crate::entity::{Entity, Run};
-use crate::time::nanos;
+use crate::time::{nanos, timestamp};
 use crate::workflow::workflow_task;
 
 /// The default number of priority levels.
@@ -55,11 +56,12 @@ pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option
 }
 
 fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
+    let scheduled_time = in_real_time(run, task.scheduled_time);
     let key = TaskKey {
         kind: TaskKind::Workflow,
         queue: task.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
         priority: level(run.head.priority_levels, task.priority.as_ref()),
-        scheduled: task.scheduled_time.as_ref().map_or(0, nanos),
+        scheduled: scheduled_time.as_ref().map_or(0, nanos),
         run_id: run.id.clone(),
         scheduled_event_id: task.scheduled_event_id,
     };
@@ -68,7 +70,7 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
         workflow_id: workflow_id.to_string(),
         attempt: task.attempt,
         stamp: run.head.workflow_task_stamp,
-        scheduled_time: task.scheduled_time,
+        scheduled_time,
         fairness_key,
         fairness_weight,
         sticky: task.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky),
@@ -82,12 +84,13 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
         return None;
     }
     let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());
+    let scheduled_time = in_real_time(run, activity.scheduled_time);
     let levels = if activity.priority_levels == 0 { run.head.priority_levels } else { activity.priority_levels };
     let key = TaskKey {
         kind: TaskKind::Activity,
         queue: activity.task_queue.clone(),
         priority: level(levels, priority.as_ref()),
-        scheduled: activity.scheduled_time.as_ref().map_or(0, nanos),
+        scheduled: scheduled_time.as_ref().map_or(0, nanos),
         run_id: run.id.clone(),
         scheduled_event_id: activity.scheduled_event_id,
     };
@@ -96,7 +99,7 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
         workflow_id: workflow_id.to_string(),
         attempt: activity.attempt,
         stamp: activity.stamp,
-        scheduled_time: activity.scheduled_time,
+        scheduled_time,
         fairness_key,
         fairness_weight,
         sticky: false,
@@ -154,6 +157,12 @@ fn level(levels: u32, priority: Option<&Priority>) -> u8 {
         key if key <= 0 => last.div_ceil(2),
         key => u8::try_from(key).map_or(last, |key| key.min(last)),
     }
+}
+
+/// Converts the time at which a task was scheduled, because a queue orders the tasks of many runs by age. A run skips
+/// time only while it has no backlog row, so the key of an existing row can be computed again.
+fn in_real_time(run: &Run, scheduled: Option<Timestamp>) -> Option<Timestamp> {
+    scheduled.map(|time| timestamp(run.real_time(nanos(&time)).0))
 }
 
 fn fairness(priority: Option<&Priority>) -> (String, f32) {

@@ -30,6 +30,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
         start_time: Some(timestamp(run.start_time)),
         execution_time: Some(timestamp(run.start_time.saturating_add(backoff))),
         close_time: run.head.close_time,
+        close_time_offset: if closed { run.time_offset() } else { 0 },
         // Set only for closed runs. Otherwise every event would rewrite the record.
         history_length: if closed { run.head.next_event_id - 1 } else { 0 },
         history_size: if closed { run.head.history_size } else { 0 },

@@ -18,7 +18,7 @@ use crate::entity::deadline::{self, DueItem};
 use crate::entity::draft::Draft;
 use crate::validate::failure;
 use crate::workflow::workflow_task::timeout;
-use crate::workflow::{close, event, successor};
+use crate::workflow::{close, event, successor, time_skipping};
 use crate::{Step, activity, reply, schedule};
 
 /// Handles the entity's due timers and timeouts.
@@ -95,6 +95,10 @@ fn handle(draft: &mut Draft<'_>, run_id: &str, item: DueItem) -> bool {
             true
         }
         DueItem::FirstTask => true,
+        DueItem::FastForward => {
+            time_skipping::complete_fast_forward(draft, run_id);
+            false
+        }
         DueItem::RunTimeout | DueItem::ExecutionTimeout => {
             time_out(draft, run_id, item == DueItem::ExecutionTimeout);
             false

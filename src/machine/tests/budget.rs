@@ -11,7 +11,7 @@ use std::time::Duration;
 use bristlecone_machine::budget::{COMMANDS_MAX, DUE_PER_STEP_MAX, MESSAGES_MAX};
 use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::reply::code;
-use bristlecone_machine::time::{duration, timestamp};
+use bristlecone_machine::time::{RealTime, duration, timestamp};
 use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Step, StepContext, check, step};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
@@ -110,7 +110,7 @@ impl Fixture {
         let search_attributes = ["A", "B"].map(|name| (name.to_string(), IndexedValueType::Keyword.into())).into();
         let namespace = Namespace { id: "n".into(), name: "default".into(), search_attributes, ..Default::default() };
         let ctx = StepContext {
-            now: self.now,
+            now: RealTime(self.now),
             seed: self.steps,
             limits: &self.limits,
             namespace: &namespace,

@@ -45,7 +45,7 @@ fn an_unknown_message_is_redelivered_and_leaves_no_receipt() {
 fn step(entity: &Entity, input: &Input) -> Step {
     let (limits, namespace) = (Limits::default(), Namespace::default());
     let ctx = StepContext {
-        now: 1,
+        now: bristlecone_machine::time::RealTime(1),
         seed: 1,
         limits: &limits,
         namespace: &namespace,

@@ -49,7 +49,7 @@ use crate::entity::draft::Draft;
 use crate::entity::outbox;
 use crate::workflow::cancel::{self, Cancel};
 use crate::workflow::start::policy::{self, Decision};
-use crate::workflow::{event, new_run, start, terminate};
+use crate::workflow::{event, new_run, start, terminate, time_skipping};
 use crate::{Step, reply};
 
 // ---------------------------------------------------------------- child side
@@ -97,8 +97,13 @@ fn create(
     request: StartWorkflowExecutionRequest,
     run_id: String,
 ) -> Step {
+    let initiated = input.attributes.as_ref();
+    let inherited = initiated.and_then(|initiated| initiated.time_skipping_state_propagation);
+    draft.set_time_offset(time_skipping::inherited_offset(inherited.as_ref()));
     let backoff = start::first_backoff(&draft, &request);
     let mut new = start::new_run(&draft, request, run_id.clone(), backoff, false);
+    new.attributes.time_skipping_config = initiated.and_then(|initiated| initiated.time_skipping_config.clone());
+    new.attributes.time_skipping_state_propagation = inherited;
     let parent_id = parent.entity.clone().unwrap_or_default();
     new.attributes.parent_workflow_namespace = parent_id.namespace;
     new.attributes.parent_workflow_namespace_id = parent_id.namespace_id;

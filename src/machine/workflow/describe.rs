@@ -28,7 +28,7 @@ use crate::entity::Run;
 use crate::entity::deadline;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::time::{duration, duration_nanos, nanos, timestamp};
-use crate::workflow::{options, retry, successor};
+use crate::workflow::{options, retry, successor, time_skipping};
 use crate::{Step, activity, reply};
 
 /// The expiration time reported for a run with no timeout: Go's zero `time.Time`, which Go clients treat as unset.
@@ -55,12 +55,12 @@ fn response(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> DescribeWork
     DescribeWorkflowExecutionResponse {
         execution_config: Some(config(run)),
         workflow_execution_info: Some(info(entity, run)),
-        pending_activities: run.activities.iter().map(|(_, activity)| pending_activity(activity, ctx)).collect(),
+        pending_activities: run.activities.iter().map(|(_, activity)| pending_activity(run, activity, ctx)).collect(),
         pending_children: run.children.iter().map(|(_, child)| pending_child(child)).collect(),
         pending_workflow_task: run.pending_task().map(|task| pending_task(run, task)),
         callbacks: callbacks(run),
         pending_nexus_operations: Vec::new(),
-        workflow_extended_info: Some(extended_info(run)),
+        workflow_extended_info: Some(extended_info(run, ctx)),
     }
 }
 
@@ -114,7 +114,7 @@ fn info(entity: &EntityId, run: &Run) -> WorkflowExecutionInfo {
     }
 }
 
-fn extended_info(run: &Run) -> WorkflowExecutionExtendedInfo {
+fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedInfo {
     // A reset's request id is stored only to detect retries, so it is not reported.
     let shown = |info: &record::RequestIdInfo| info.event_type != EventType::WorkflowTaskFailed as i32;
     let request_id_infos: BTreeMap<String, RequestIdInfo> = run
@@ -136,7 +136,7 @@ fn extended_info(run: &Run) -> WorkflowExecutionExtendedInfo {
         reset_run_id: run.head.reset_run_id.clone(),
         request_id_infos,
         pause_info: run.head.pause.clone(),
-        ..WorkflowExecutionExtendedInfo::default()
+        time_skipping_info: time_skipping::describe(run, ctx),
     }
 }
 
@@ -166,10 +166,11 @@ fn pending_child(child: &record::Child) -> PendingChildExecutionInfo {
     }
 }
 
-fn pending_activity(pending: &record::Activity, ctx: &StepContext<'_>) -> PendingActivityInfo {
+fn pending_activity(run: &Run, pending: &record::Activity, ctx: &StepContext<'_>) -> PendingActivityInfo {
     let policy = pending.retry_policy.clone().unwrap_or_default();
     let started = activity::is_started(pending);
-    let in_backoff = pending.scheduled_time.as_ref().is_some_and(|due| nanos(due) > ctx.now) && !started;
+    let in_backoff =
+        pending.scheduled_time.as_ref().is_some_and(|due| nanos(due) > run.virtual_time(ctx.now)) && !started;
     let schedule_to_close = duration_nanos(pending.schedule_to_close_timeout.as_ref());
     let first = pending.first_scheduled_time.as_ref().map_or(0, nanos);
     let worker = if pending.identity.is_empty() { &pending.last_worker_identity } else { &pending.identity };

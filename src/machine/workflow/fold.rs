@@ -18,6 +18,7 @@ mod fields;
 mod options;
 mod pause;
 pub(crate) mod start;
+mod time_skipping;
 mod update;
 pub(crate) mod workflow_task;
 
@@ -90,6 +91,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::WorkflowExecutionOptionsUpdatedEventAttributes(a) => options::updated(run, event, a, limits, deferred),
         A::WorkflowExecutionPausedEventAttributes(a) => pause::paused(run, event, a, deferred),
         A::WorkflowExecutionUnpausedEventAttributes(_) => pause::unpaused(run, deferred),
+        A::WorkflowExecutionTimeSkippingTransitionedEventAttributes(a) => time_skipping::transitioned(run, event, a),
         A::MarkerRecordedEventAttributes(_) => {}
 
         A::WorkflowExecutionCompletedEventAttributes(a) => close::completed(run, event, a),
@@ -115,8 +117,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         | A::NexusOperationTimedOutEventAttributes(_)
         | A::NexusOperationCancelRequestedEventAttributes(_)
         | A::NexusOperationCancelRequestCompletedEventAttributes(_)
-        | A::NexusOperationCancelRequestFailedEventAttributes(_)
-        | A::WorkflowExecutionTimeSkippingTransitionedEventAttributes(_) => {}
+        | A::NexusOperationCancelRequestFailedEventAttributes(_) => {}
     }
 }
 

@@ -1,4 +1,4 @@
-//! UpdateWorkflowExecutionOptions: changes the versioning override and priority of an open run.
+//! UpdateWorkflowExecutionOptions: changes the versioning override, priority and time skipping of an open run.
 //!
 //! # Contract
 //! The update mask selects the options to replace, and the event records the complete result. A request that changes
@@ -25,8 +25,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::workflow::event;
+use crate::time::timestamp;
+use crate::workflow::{event, time_skipping};
 use crate::{Step, reply, validate};
+
+const TIME_SKIPPING_PATH: &str = "time_skipping_config";
 
 /// Handles UpdateWorkflowExecutionOptions.
 pub(crate) fn update_workflow_options(mut draft: Draft<'_>, request: &UpdateWorkflowExecutionOptionsRequest) -> Step {
@@ -40,7 +43,7 @@ pub(crate) fn update_workflow_options(mut draft: Draft<'_>, request: &UpdateWork
         Ok((options, changed)) => {
             let response = UpdateWorkflowExecutionOptionsResponse {
                 workflow_execution_options: Some(options),
-                ..UpdateWorkflowExecutionOptionsResponse::default()
+                update_time: changed.then(|| timestamp(draft.now())),
             };
             let reply = reply::of(ReplyKind::WorkflowOptions(response));
             if changed { draft.finish(reply) } else { draft.unchanged(reply) }
@@ -62,6 +65,8 @@ fn validate_request(draft: &Draft<'_>, request: &UpdateWorkflowExecutionOptionsR
         return Err(reply::invalid_argument(format!("error parsing UpdateMask: {error}")));
     }
     validate::priority(options.priority.as_ref()).map_err(reply::invalid_argument)?;
+    let (ctx, mut config) = (draft.ctx(), options.time_skipping_config.clone());
+    time_skipping::check_config(config.as_mut(), ctx.limits, ctx.feature_level)?;
     draft.find_running(request.workflow_execution.as_ref())
 }
 
@@ -77,6 +82,11 @@ pub(crate) fn apply(
     validate::versioning_override(requested.versioning_override.as_ref(), draft.ctx().limits)
         .map_err(reply::invalid_argument)?;
     validate::priority(requested.priority.as_ref()).map_err(reply::invalid_argument)?;
+    time_skipping::check_config(
+        requested.time_skipping_config.as_mut(),
+        draft.ctx().limits,
+        draft.ctx().feature_level,
+    )?;
     let workflow_id = draft.id().encoded_id.clone();
     let run = draft.run(run_id);
     default_pinned_version(run, &workflow_id, &mut requested)?;
@@ -86,7 +96,10 @@ pub(crate) fn apply(
     let current = current_options(run);
     let merged = merged(current.clone(), &requested, paths)
         .map_err(|error| reply::invalid_argument(format!("error applying update_options: {error}")))?;
-    if merged == current {
+    // Repeating a fast-forward starts it again from the current time.
+    let fast_forwards = paths.iter().any(|path| path == TIME_SKIPPING_PATH)
+        && merged.time_skipping_config.as_ref().is_some_and(|config| config.fast_forward_config.is_some());
+    if merged == current && !fast_forwards {
         return Ok((merged, false));
     }
     draft.begin_transition(run_id);
@@ -95,6 +108,8 @@ pub(crate) fn apply(
         unset_versioning_override: merged.versioning_override.is_none(),
         identity: identity.to_owned(),
         priority: merged.priority.clone(),
+        time_skipping_config: merged.time_skipping_config.clone(),
+        time_skipping_config_updated: fast_forwards || merged.time_skipping_config != current.time_skipping_config,
         ..WorkflowExecutionOptionsUpdatedEventAttributes::default()
     };
     let event = event::new(draft.now(), Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes));
@@ -107,7 +122,7 @@ fn current_options(run: &Run) -> WorkflowExecutionOptions {
     WorkflowExecutionOptions {
         versioning_override: run.head.versioning.as_ref().and_then(|versioning| versioning.versioning_override.clone()),
         priority: run.head.priority.clone(),
-        ..WorkflowExecutionOptions::default()
+        time_skipping_config: time_skipping::config(run).cloned(),
     }
 }
 
@@ -266,12 +281,18 @@ fn merged(
     if named("priority.fairness_weight") {
         into.priority.get_or_insert_default().fairness_weight = given.fairness_weight;
     }
+    if paths.iter().any(|path| path.starts_with("time_skipping_config.")) {
+        return Err("time_skipping_config doesn't support partial update".into());
+    }
+    if named(TIME_SKIPPING_PATH) {
+        into.time_skipping_config.clone_from(&requested.time_skipping_config);
+    }
     Ok(into)
 }
 
 /// Returns the error message for the first unknown path, if there is one.
 fn unknown_path_error(paths: &[String]) -> Option<String> {
-    const KNOWN: [&str; 16] = [
+    const KNOWN: &[&str] = &[
         "versioning_override",
         "versioning_override.behavior",
         "versioning_override.deployment",
@@ -288,6 +309,13 @@ fn unknown_path_error(paths: &[String]) -> Option<String> {
         "priority.priority_key",
         "priority.fairness_key",
         "priority.fairness_weight",
+        TIME_SKIPPING_PATH,
+        "time_skipping_config.enabled",
+        "time_skipping_config.fast_forward_config",
+        "time_skipping_config.fast_forward_config.id",
+        "time_skipping_config.fast_forward_config.duration",
+        "time_skipping_config.disable_propagation",
+        "time_skipping_config.max_session_skip_count",
     ];
     let wrong = paths.iter().find(|path| !KNOWN.contains(&path.as_str()))?;
     Some(format!("proto: invalid path {wrong:?} for message \"temporal.api.workflow.v1.WorkflowExecutionOptions\""))

@@ -67,9 +67,10 @@ fn route(run: &Run, condition: QueryRejectCondition, ctx: &StepContext<'_>) -> R
 /// time out before then.
 fn not_ready_yet(run: &Run, ctx: &StepContext<'_>) -> Result<Route, Rejection> {
     const NANOS_PER_MS: u64 = 1_000_000;
-    let until = run.head.first_task_backoff_until.as_ref().map_or(ctx.now, nanos);
+    let now = run.virtual_time(ctx.now);
+    let until = run.head.first_task_backoff_until.as_ref().map_or(now, nanos);
     let caller_timeout = i64::try_from(ctx.caller_timeout_ms.saturating_mul(NANOS_PER_MS)).unwrap_or(i64::MAX);
-    if ctx.caller_timeout_ms > 0 && ctx.now.saturating_add(caller_timeout) < until {
+    if ctx.caller_timeout_ms > 0 && now.saturating_add(caller_timeout) < until {
         return Err(reply::workflow_not_ready("Workflow task is not scheduled yet."));
     }
     Ok(Route::NotReadyYet(true))

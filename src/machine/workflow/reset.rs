@@ -23,7 +23,6 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, Reset, RunHistory, reply::Kind};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, RetryState, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ResetWorkflowFailureInfo};
@@ -35,6 +34,7 @@ use bristlecone_proto::temporal::api::workflow::v1::post_reset_operation::{Updat
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
+use bristlecone_proto::{Feature, record};
 use prost::Message;
 
 use crate::budget::{EVENT_WORK, RESET_OPERATIONS_MAX};
@@ -289,9 +289,15 @@ fn create(
     before: Vec<Vec<HistoryEvent>>,
     request_id: &str,
 ) -> Result<(), Rejection> {
-    let now = draft.now();
     let mut run = rebuild::rebuild(new_run_id, &before, &[], draft.ctx().limits)
         .ok_or_else(|| reply::plain(reply::code::INTERNAL, "the history has no first event"))?;
+    // Earlier versions stored time skipping settings in the first event, and ignored them.
+    if !draft.ctx().has_feature(Feature::TimeSkipping) {
+        run.head.time_skipping = None;
+    }
+    // Time that was skipped after the reset point is undone.
+    draft.set_time_offset(run.time_offset());
+    let now = draft.now();
     let mut request_ids: BTreeMap<String, record::RequestIdInfo> = draft.run(base_id).head.request_ids.clone();
     request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionStarted as i32);
     request_ids.extend(core::mem::take(&mut run.head.request_ids));

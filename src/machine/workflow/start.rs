@@ -102,7 +102,7 @@ fn create(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, terminat
     draft.finish(reply)
 }
 
-/// Terminates an open run so that a new one can replace it.
+/// Terminates an open run so that a new one, which starts in real time, can replace it.
 pub(crate) fn terminate_existing(draft: &mut Draft<'_>, existing: &str, new_run_id: &str) {
     let details = payload::texts(&format!("terminated by new runID: {new_run_id}"));
     let terminate = terminate::Terminate {
@@ -112,6 +112,7 @@ pub(crate) fn terminate_existing(draft: &mut Draft<'_>, existing: &str, new_run_
         links: &[],
     };
     terminate::run(draft, existing, terminate);
+    draft.set_time_offset(0);
 }
 
 /// Builds the description of a new run from a validated start request. `backoff` is in nanoseconds.

@@ -22,7 +22,7 @@ use crate::entity::draft::Draft;
 use crate::schedule::cron;
 use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run::{self, NewRun};
-use crate::workflow::retry;
+use crate::workflow::{retry, time_skipping};
 
 /// A retry or cron run that the server starts after a run closes.
 #[derive(Debug, Clone)]
@@ -145,7 +145,10 @@ fn create(
 /// Returns the attributes that every successor inherits from its chain of runs.
 fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutionStartedEventAttributes {
     let started = &run.started;
+    let (time_skipping_config, time_skipping_state_propagation) = time_skipping::for_successor(run);
     WorkflowExecutionStartedEventAttributes {
+        time_skipping_config,
+        time_skipping_state_propagation,
         workflow_id: draft.id().encoded_id.clone(),
         parent_workflow_namespace: started.parent_workflow_namespace.clone(),
         parent_workflow_namespace_id: started.parent_workflow_namespace_id.clone(),
@@ -166,7 +169,7 @@ fn inherited(draft: &Draft<'_>, run: &Run, new_run_id: &str) -> WorkflowExecutio
 /// Returns the reset points that the successor inherits. Expired points are dropped, and the closed run's points are
 /// set to expire with its history.
 fn reset_points(draft: &Draft<'_>, run: &Run) -> Option<ResetPoints> {
-    let now = draft.now();
+    let now = draft.ctx().now.0;
     let retention = draft.ctx().namespace.retention;
     let mut points = run.head.auto_reset_points.clone()?;
     points.points.retain(|point| point.expire_time.as_ref().is_none_or(|at| nanos(at) >= now));

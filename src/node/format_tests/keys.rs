@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use bristlecone_machine::time::timestamp;
+use bristlecone_machine::time::{RealTime, timestamp};
 use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Step, StepContext, step, waiting_tasks};
 use bristlecone_proto::entity::{EntityId, input};
 use bristlecone_proto::temporal::api::common::v1::{Payload, Priority, SearchAttributes, WorkflowType};
@@ -70,7 +70,7 @@ fn start(id: &EntityId) -> Step {
         ..StartWorkflowExecutionRequest::default()
     };
     let ctx = StepContext {
-        now: NOW,
+        now: RealTime(NOW),
         seed: 1,
         limits: &Limits::default(),
         namespace: &Namespace { id: id.namespace_id.clone(), name: id.namespace.clone(), ..Namespace::default() },

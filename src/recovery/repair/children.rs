@@ -11,6 +11,7 @@
 //! | does not know the child | has not run | it is terminated, so that the parent can start it again; listed |
 
 use bristlecone_machine::entity::ReceiptKey;
+use bristlecone_machine::time::RealTime;
 use bristlecone_machine::{Entity, Limits, Row, Run, StepContext};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{
@@ -140,7 +141,7 @@ impl Repair<'_> {
             return Ok(());
         };
         let context = StepContext {
-            now: reach.last_write,
+            now: RealTime(reach.last_write),
             seed: 0,
             limits: &Limits::default(),
             namespace: &namespace.for_machine,

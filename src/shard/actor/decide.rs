@@ -234,7 +234,7 @@ impl Actor {
         let settings = self.ctx.dynamic.for_namespace(&namespace.record.name);
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let context = StepContext {
-            now,
+            now: machine::time::RealTime(now),
             seed: self.ctx.entropy.next(),
             limits: &settings.core,
             namespace: &namespace.for_machine,

@@ -230,6 +230,8 @@ tagged! {
         0x10 => RootRunId,
         /// Indexes closed runs by status. `close` is always [`OPEN`], so entries sort by start time.
         0x11 => StatusByStart,
+        /// Indexes closed runs that skipped time, for retention. `close` is the real time at which the run closed.
+        0x12 => RealCloseTime,
         /// A predefined or custom search attribute.
         0xF0 => Named { name: Text<'a> },
     }

@@ -36,7 +36,7 @@ impl NamespaceLookup for NoNamespaces {
 fn apply(entity: &Entity, kind: input::Kind) -> Result<(Entity, reply::Kind), Rejection> {
     let (limits, namespace) = (Limits::default(), Namespace { name: "default".into(), ..Namespace::default() });
     let at = StepContext {
-        now: NOW * 1_000_000_000,
+        now: bristlecone_machine::time::RealTime(NOW * 1_000_000_000),
         seed: 1,
         limits: &limits,
         namespace: &namespace,

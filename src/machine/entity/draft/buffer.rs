@@ -15,7 +15,7 @@ use prost::Message;
 
 use super::Draft;
 use crate::workflow::event::{self, Link};
-use crate::workflow::fold;
+use crate::workflow::{fold, time_skipping};
 
 impl Draft<'_> {
     /// Folds the event and appends it to the buffer.
@@ -92,6 +92,7 @@ impl Draft<'_> {
                 }
                 self.schedule_task_for_updates(&run_id);
                 self.reset_from_bad_binary(&run_id);
+                time_skipping::skip_if_idle(self, &run_id);
             }
             self.end_batch(&run_id);
         }

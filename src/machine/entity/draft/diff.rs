@@ -56,7 +56,9 @@ impl Draft<'_> {
         if !run.is_running() {
             record.last_task_id = run.last_task_id();
         }
-        record.current_start_time = Some(crate::time::timestamp(run.start_time));
+        if !self.before.runs.contains_key(&run.id) {
+            record.current_start_time = Some(crate::time::timestamp(self.ctx.now.0));
+        }
         if record.request_ids != run.head.request_ids {
             record.request_ids.clone_from(&run.head.request_ids);
         }
@@ -244,7 +246,7 @@ impl Draft<'_> {
             return;
         }
         let row = record.deadline_row;
-        let now = self.ctx.now;
+        let now = self.ctx.now.0;
         let due = match earliest {
             None => 0,
             Some(due) if row == 0 || due < row || row <= now || self.rewrite_deadline => due,

@@ -120,7 +120,7 @@ impl Shell {
         slot.load(&needed);
         let other = Namespace { id: "other-namespace-id".into(), name: "other".into(), ..Namespace::default() };
         let ctx = StepContext {
-            now: self.now,
+            now: bristlecone_machine::time::RealTime(self.now),
             seed: self.inputs,
             limits: &self.limits,
             namespace: if workflow_id.starts_with(OTHER) { &other } else { &self.namespace },

@@ -22,7 +22,7 @@ use crate::entity::draft::Draft;
 use crate::entity::{ids, tasks};
 use crate::schedule::cron;
 use crate::validate;
-use crate::workflow::new_run;
+use crate::workflow::{new_run, time_skipping};
 
 const CAUSE: Cause = Cause::BadStartChildExecutionAttributes;
 
@@ -42,7 +42,9 @@ pub(crate) fn apply(
     let cause = Cause::PendingChildWorkflowsLimitExceeded;
     check_pending_limit(pending, limits.pending_children_max, "pending child workflow executions", cause)?;
 
-    let initiated = initiated(target, ctx, attributes);
+    let mut initiated = initiated(target, ctx, attributes);
+    (initiated.time_skipping_config, initiated.time_skipping_state_propagation) =
+        time_skipping::for_child(draft.run(&ctx.run_id));
     let event = Attributes::StartChildWorkflowExecutionInitiatedEventAttributes(initiated.clone());
     let initiated_event_id = draft.add_command_event(&ctx.run_id, event, command.user_metadata.as_ref());
     ctx.children.insert(initiated.workflow_id.clone());
@@ -144,7 +146,7 @@ fn check(
         let policy = validate::retry_policy::complete(policy, &step_ctx.limits.workflow_retries);
         command.retry_policy = Some(policy.map_err(|error| bad(invalid("WorkflowRetryPolicy", error)))?);
     }
-    cron::validate(&command.cron_schedule, step_ctx.now)
+    cron::validate(&command.cron_schedule, draft.now())
         .map_err(|error| bad(invalid("CronSchedule", error.text().to_owned())))?;
     check_search_attributes(draft, command, target).map_err(|error| {
         let message = format!("invalid SearchAttributes on StartChildWorkflowCommand: {error}. {details}");

@@ -44,6 +44,9 @@ pub fn updated(
         }
         deferred.builds.record_override(run, limits);
     }
+    if a.time_skipping_config_updated {
+        super::time_skipping::configured(run, event, a.time_skipping_config.clone());
+    }
     let priority_changed = a.priority.is_some() && a.priority != run.head.priority;
     if priority_changed {
         run.head.priority.clone_from(&a.priority);

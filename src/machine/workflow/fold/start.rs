@@ -34,6 +34,7 @@ pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
         priority: started.priority.clone(),
         versioning: versioning(started),
         worker_version: started.source_version_stamp.clone(),
+        time_skipping: super::time_skipping::started(started, start_time),
         ..record::Head::default()
     };
     let fields = record::Fields {

@@ -55,7 +55,7 @@ fn bad_point<'a>(run: &Run, ctx: &StepContext<'a>) -> Option<(ResetPointInfo, &'
     let points = &run.head.auto_reset_points.as_ref()?.points;
     points.iter().find_map(|point| {
         let reason = ctx.namespace.bad_binaries.get(&point.binary_checksum)?;
-        let expired = point.expire_time.as_ref().is_some_and(|expiry| nanos(expiry) < ctx.now);
+        let expired = point.expire_time.as_ref().is_some_and(|expiry| nanos(expiry) < ctx.now.0);
         (point.resettable && !expired).then(|| (point.clone(), reason.as_str()))
     })
 }

@@ -87,7 +87,7 @@ fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Resu
     const NANOS_PER_MS: i64 = 1_000_000;
     let limits = draft.ctx().limits;
     let interval_min = limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
-    let elapsed = draft.now().saturating_sub(record.current_start_time.as_ref().map_or(0, nanos));
+    let elapsed = draft.ctx().now.0.saturating_sub(record.current_start_time.as_ref().map_or(0, nanos));
     if !limits.starts_are_spaced || interval_min == 0 || interval_min < elapsed {
         return Ok(());
     }

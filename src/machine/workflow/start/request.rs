@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutio
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
-use crate::workflow::new_run;
+use crate::workflow::{new_run, time_skipping};
 use crate::{reply, validate};
 
 /// Validates the request and returns a copy with its defaults filled in. An empty request id is allowed, and is left
@@ -33,6 +33,7 @@ pub(crate) fn checked(
     check_timeouts(&mut request, limits)?;
     check_policies(&request)?;
     check_attached(&mut request, draft)?;
+    time_skipping::check_config(request.time_skipping_config.as_mut(), limits, draft.ctx().feature_level)?;
     if !validate::payloads_fit(request.input.as_ref(), limits) {
         return Err(reply::invalid_argument(validate::BLOB_TOO_LARGE));
     }

@@ -168,8 +168,8 @@ pub(crate) fn start_now(
         started_event: started_event(ctx, run, request_id, identity, version),
         request_id: request_id.to_string(),
         identity: identity.to_string(),
-        at: ctx.now,
-        persist_by: ctx.now,
+        at: draft.now(),
+        persist_by: draft.now(),
         transitions: run.head.transitions,
     };
     draft.persist_task_start_with(run_id, soft);
@@ -211,7 +211,7 @@ fn started_event(
     HistoryEvent {
         event_id,
         task_id: run.task_id(event_id),
-        ..event::new(ctx.now, Attributes::WorkflowTaskStartedEventAttributes(attributes))
+        ..event::new(run.virtual_time(ctx.now), Attributes::WorkflowTaskStartedEventAttributes(attributes))
     }
 }
 
