@@ -54,6 +54,8 @@ const BOXED: &[&str] = &[
     ".bristlecone.node.v1.MetaCall.kind.deployment",
     ".bristlecone.node.v1.MetaReply.deployment",
     ".bristlecone.node.v1.Deliver.task.activity",
+    ".bristlecone.node.v1.Deliver.task.nexus",
+    ".bristlecone.node.v1.Request.kind.nexus_task_result",
     ".bristlecone.node.v1.Deliver.task.workflow",
     ".bristlecone.node.v1.WorkflowDelivery.started",
     ".bristlecone.node.v1.Notice.kind.deliver",

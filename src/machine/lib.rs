@@ -51,6 +51,7 @@ pub use entity::tasks::waiting as waiting_tasks;
 pub use entity::visibility::of as run_visibility;
 pub use entity::{Entity, Run, SoftStart};
 pub use schedule::visibility_record as schedule_visibility;
+pub use workflow::command::camel;
 pub use workflow::rebuild::rebuild;
 pub use workflow::update::{UpdateEvent, UpdateStateChange};
 

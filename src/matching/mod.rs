@@ -329,6 +329,7 @@ impl Queues {
             }
             notice::Kind::CountPlaces(_) | notice::Kind::PlaceReport(_) => {}
             notice::Kind::LeaderHint(_)
+            | notice::Kind::OfferWithdrawn(_)
             | notice::Kind::WorkerHeartbeats(_)
             | notice::Kind::Clock(_)
             | notice::Kind::Runs(_) => {}

@@ -1,5 +1,6 @@
 //! Hands tasks to workers. It holds each poll until a task arrives, attaches history to the task, and signs its token.
 
+mod nexus;
 mod queries;
 mod undo;
 
@@ -90,7 +91,7 @@ impl TaskDispatcher {
                 task => task?,
             },
             deliver::Task::Query(delivery) => self.query_task(namespace, delivery)?,
-            deliver::Task::Activity(_) => return Ok(None),
+            deliver::Task::Activity(_) | deliver::Task::Nexus(_) => return Ok(None),
         };
         Ok(Some(PollWorkflowTaskQueueResponse {
             backlog_count_hint: delivered.backlog_count_hint,
@@ -115,7 +116,7 @@ impl TaskDispatcher {
                 poller_scaling_decision: scaling(delivered.poller_delta),
                 ..self.activity_task(*started)
             })),
-            deliver::Task::Workflow(_) | deliver::Task::Query(_) => Ok(None),
+            deliver::Task::Workflow(_) | deliver::Task::Query(_) | deliver::Task::Nexus(_) => Ok(None),
         }
     }
 

@@ -253,6 +253,7 @@ impl PeerService {
             }
             request::Kind::DescribeLimits(_) => response::Kind::Failed(reply::not_understood("request")),
             request::Kind::QueryTaskResult(answer) => self.dispatcher.serve_query_result(answer).await,
+            request::Kind::NexusTaskResult(_) => response::Kind::Failed(reply::not_understood("request")),
             request::Kind::ListWorkers(list) => self.workers.serve_list_workers(&list.namespace_id),
             request::Kind::WorkerShutdown(shut) => {
                 self.workers.serve_worker_shutdown(&shut);

@@ -347,7 +347,7 @@ pub(crate) fn cause_name(cause: Cause) -> String {
 }
 
 /// Converts `UPPER_SNAKE` to `UpperSnake`.
-pub(crate) fn camel(upper_snake: &str) -> String {
+pub fn camel(upper_snake: &str) -> String {
     let mut text = String::with_capacity(upper_snake.len());
     for word in upper_snake.split('_') {
         let mut chars = word.chars();
