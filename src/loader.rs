@@ -238,6 +238,11 @@ fn run_row(run_id: &str, row: RunRow<'_>, value: Bytes) -> Result<Row, DecodeErr
             initiated_event_id: event,
             external: Some(record::External::decode(value)?.into()),
         },
+        RunRow::NexusOperation { event } => Row::NexusOperation {
+            run_id,
+            scheduled_event_id: event,
+            operation: Some(record::NexusOperation::decode(value)?.into()),
+        },
         RunRow::Buffered { arrival } => {
             Row::Buffered { run_id, arrival, event: Some(HistoryEvent::decode(value)?.into()) }
         }

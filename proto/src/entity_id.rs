@@ -22,11 +22,13 @@ pub enum EntityKind {
     Activity,
     /// A schedule.
     Schedule,
+    /// All runs of one standalone Nexus operation id. An operation that a workflow schedules belongs to that workflow.
+    NexusOperation,
 }
 
 impl EntityKind {
     /// Every kind, in the order in which decoding tries them. `Workflow` is last because its prefix matches any id.
-    pub const ALL: [Self; 3] = [Self::Activity, Self::Schedule, Self::Workflow];
+    pub const ALL: [Self; 4] = [Self::Activity, Self::Schedule, Self::NexusOperation, Self::Workflow];
 
     /// Returns the encoded id of the entity with this kind and business id.
     ///
@@ -56,7 +58,7 @@ impl EntityKind {
     pub const fn is_standalone_activity(self) -> bool {
         match self {
             Self::Activity => true,
-            Self::Workflow | Self::Schedule => false,
+            Self::Workflow | Self::Schedule | Self::NexusOperation => false,
         }
     }
 
@@ -65,6 +67,7 @@ impl EntityKind {
             Self::Workflow => "",
             Self::Activity => "temporal-sys-activity:",
             Self::Schedule => "temporal-sys-scheduler:",
+            Self::NexusOperation => "temporal-sys-nexus-operation:",
         }
     }
 }
@@ -84,7 +87,7 @@ impl EntityId {
         EntityKind::of(&self.encoded_id)
     }
 
-    /// Returns the workflow id, activity id or schedule id that the user chose.
+    /// Returns the workflow id, activity id, operation id or schedule id that the user chose.
     pub fn business_id(&self) -> &str {
         EntityKind::decode(&self.encoded_id).1
     }

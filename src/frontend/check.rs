@@ -48,7 +48,7 @@ pub fn workflow_id(workflow_id: &str, limits: &Limits) -> Result<()> {
         // Workflow RPCs may address a schedule by its entity id. The state machine rejects an attempt to start a
         // workflow with such an id.
         EntityKind::Workflow | EntityKind::Schedule => Ok(()),
-        EntityKind::Activity => {
+        EntityKind::Activity | EntityKind::NexusOperation => {
             Err(reply::invalid_argument("WorkflowId begins with a prefix that is reserved by the server."))
         }
     }

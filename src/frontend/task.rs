@@ -45,7 +45,7 @@ impl Frontend {
         let namespace = self.token_namespace(&token.namespace_id, namespace)?;
         match EntityKind::of(&token.workflow_id) {
             EntityKind::Activity => self.check_standalone_activities(&namespace.record.name)?,
-            EntityKind::Workflow | EntityKind::Schedule => {}
+            EntityKind::Workflow | EntityKind::Schedule | EntityKind::NexusOperation => {}
         }
         let entity = entity_id(&namespace.record, &token.workflow_id);
         let activity = ActivityRef {

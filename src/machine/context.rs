@@ -6,8 +6,10 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::Feature;
 use bristlecone_proto::record::Head;
+use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
 
 use crate::activity::rules::Rule;
+use crate::nexus::NexusLimits;
 use crate::time::RealTime;
 
 /// Everything that a step reads besides the entity and the input.
@@ -42,7 +44,7 @@ impl StepContext<'_> {
     }
 }
 
-/// Looks up namespaces in the shard's copy of the cluster metadata.
+/// Looks up namespaces and Nexus endpoints in the shard's copy of the cluster metadata.
 pub trait NamespaceLookup: core::fmt::Debug {
     /// Returns the id of the named namespace, or `None` if it does not exist or is deleted.
     fn id_of(&self, name: &str) -> Option<String>;
@@ -56,6 +58,19 @@ pub trait NamespaceLookup: core::fmt::Debug {
     /// namespace without custom search attributes.
     fn by_id(&self, _id: &str) -> Option<&Namespace> {
         None
+    }
+
+    /// Returns the id of the named Nexus endpoint, or `None` if it does not exist.
+    fn endpoint_id(&self, _name: &str) -> Option<String> {
+        None
+    }
+
+    /// Parses the JSON input of an operation on the system endpoint, which needs the API's descriptors.
+    ///
+    /// # Errors
+    /// Returns the reason why `json` is not such a request.
+    fn signal_with_start_from_json(&self, _json: &[u8]) -> Result<SignalWithStartWorkflowExecutionRequest, String> {
+        Err("JSON is not supported".into())
     }
 }
 
@@ -141,6 +156,21 @@ pub struct Limits {
     pub pending_signals_max: usize,
     /// Maximum number of pending external cancellations per run (`limit.numPendingCancelRequests.error`).
     pub pending_cancels_max: usize,
+    /// Maximum number of pending Nexus operations per run (`component.nexusoperations.limit.operation.concurrency`).
+    pub pending_nexus_operations_max: usize,
+    /// The settings of the Nexus operations of workflows.
+    pub nexus: NexusLimits,
+    /// The settings of standalone Nexus operations.
+    pub standalone_nexus: NexusLimits,
+    /// Whether the result of a Nexus cancellation request is recorded in the history
+    /// (`component.nexusoperations.recordCancelRequestCompletionEvents`).
+    pub nexus_cancel_events: bool,
+    /// Maximum length of the reason for canceling or terminating a standalone Nexus operation, in bytes
+    /// (`nexusoperation.limit.reasonLength`).
+    pub nexus_reason_bytes_max: usize,
+    /// Whether workflows may call SignalWithStartWorkflowExecution through the system Nexus endpoint
+    /// (`history.enableSignalWithStartFromWorkflow`).
+    pub signal_with_start_from_workflow: bool,
     /// Number of task priority levels for newly started runs. 0 selects the default of 5 (`matching.priorityLevels`).
     pub priority_levels: u8,
     /// Overrides of `priority_levels`, by task queue name.
@@ -292,6 +322,12 @@ impl Default for Limits {
             pending_children_max: 2_000,
             pending_signals_max: 2_000,
             pending_cancels_max: 2_000,
+            pending_nexus_operations_max: 30,
+            nexus: NexusLimits::default(),
+            standalone_nexus: NexusLimits::default(),
+            nexus_cancel_events: true,
+            nexus_reason_bytes_max: 1_000,
+            signal_with_start_from_workflow: true,
             priority_levels: 0,
             queue_priority_levels: BTreeMap::new(),
             signals_max: 10_000,

@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | workflow | workflow inputs, common inputs | schedule inputs: as a schedule; standalone inputs: `NOT_FOUND` |
 //! | standalone activity | standalone inputs, common inputs | `NOT_FOUND` |
+//! | standalone Nexus operation | its own inputs, common inputs | `NOT_FOUND` |
 //! | schedule | schedule inputs, common inputs | as a workflow that has no runs |
 //!
 //! `decide_workflow` has an exhaustive match on the input type, so it fails to compile until a new type is handled.
@@ -19,7 +20,7 @@ use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
     terminate, time_skipping, update, workflow_task,
 };
-use crate::{Row, Step, activity, reply, schedule};
+use crate::{Row, Step, activity, nexus, reply, schedule};
 
 /// Applies an input to the draft's entity.
 pub(crate) fn decide(draft: Draft<'_>, input: &Kind) -> Step {
@@ -27,6 +28,7 @@ pub(crate) fn decide(draft: Draft<'_>, input: &Kind) -> Step {
         EntityKind::Workflow => decide_workflow(draft, input),
         EntityKind::Activity => decide_activity(draft, input),
         EntityKind::Schedule => decide_schedule(draft, input),
+        EntityKind::NexusOperation => decide_nexus_operation(draft, input),
     }
 }
 
@@ -88,6 +90,8 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         | Kind::UnpauseActivity(_)
         | Kind::ResetActivity(_)
         | Kind::UpdateActivityOptions(_)
+        | Kind::NexusCallResult(_)
+        | Kind::CompleteNexusOperation(_)
         | Kind::OutboxReply(_)
         | Kind::DropReceipt(_)
         | Kind::HistoryHead(_)
@@ -103,7 +107,7 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         | Kind::DescribeStandalone(_)
         | Kind::CancelStandalone(_)
         | Kind::TerminateStandalone(_)
-        | Kind::DeleteStandalone(_) => reject_wrong_kind(draft),
+        | Kind::DeleteStandalone(_) | Kind::StartNexus(_) | Kind::DescribeNexus(_) | Kind::CancelNexus(_) | Kind::TerminateNexus(_) | Kind::DeleteNexus(_) => reject_wrong_kind(draft),
     }
 }
 
@@ -114,6 +118,17 @@ fn decide_activity(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::CancelStandalone(input) => standalone::request_cancel(draft, input),
         Kind::TerminateStandalone(input) => standalone::terminate(draft, input),
         Kind::DeleteStandalone(input) => standalone::delete(draft, input),
+        _ => decide_common(draft, input),
+    }
+}
+
+fn decide_nexus_operation(draft: Draft<'_>, input: &Kind) -> Step {
+    match input {
+        Kind::StartNexus(input) => nexus::standalone::start(draft, input),
+        Kind::DescribeNexus(input) => nexus::standalone::describe(draft, input),
+        Kind::CancelNexus(input) => nexus::standalone::request_cancel(draft, input),
+        Kind::TerminateNexus(input) => nexus::standalone::terminate(draft, input),
+        Kind::DeleteNexus(input) => nexus::standalone::delete(draft, input),
         _ => decide_common(draft, input),
     }
 }
@@ -147,6 +162,8 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::ResetActivity(input) => activity::reset_activity(draft, input),
         Kind::UpdateActivityOptions(input) => activity::update_activity_options(draft, input),
 
+        Kind::NexusCallResult(input) => nexus::call_result(draft, input),
+        Kind::CompleteNexusOperation(input) => nexus::complete(draft, input),
         Kind::OutboxReply(input) => outbox::apply_reply(draft, input),
         Kind::DropReceipt(input) => outbox::drop_receipt(draft, input),
 

@@ -1,7 +1,8 @@
 //! The in-memory state of an entity, and the logic that all entity kinds share.
 //!
 //! A standalone activity is stored as a [`Run`] with a single activity, so that it shares the retry, timeout and
-//! dispatch code with a workflow's activities. A schedule has a [`Schedule`] and no runs.
+//! dispatch code with a workflow's activities. The same goes for a standalone Nexus operation. A schedule has a
+//! [`Schedule`] and no runs.
 
 pub(crate) mod archival;
 pub(crate) mod batch;
@@ -112,6 +113,8 @@ pub struct Run {
     pub external_signals: Rows<i64, record::External>,
     /// Pending cancellation requests to other workflows, by initiated event id.
     pub external_cancels: Rows<i64, record::External>,
+    /// Pending Nexus operations, by scheduled event id.
+    pub nexus_operations: Rows<i64, record::NexusOperation>,
     /// Buffered events, by arrival number. They have no event id yet.
     pub buffered: Rows<i64, HistoryEvent>,
     /// Request ids of the signals that this run accepted, for deduplication.
@@ -124,7 +127,7 @@ pub struct Run {
     pub activity_ids: Rows<String, i64>,
     /// Started event ids of the pending timers by timer id; derived from `timers`.
     pub timer_ids: Rows<String, i64>,
-    /// Index of when the pending activities and timers are due. It is brought up to date at the end of each step.
+    /// Index of when the pending activities, timers and Nexus operations are due. It is updated at the end of each step.
     pub due: Rows<Due, ()>,
     /// In memory only: the start of the current workflow task, if it has not been persisted yet.
     pub soft_start: Option<SoftStart>,
@@ -137,11 +140,11 @@ pub struct Run {
 /// An entry in a run's index of due times. Entries sort earliest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Due {
-    /// When the timer or activity needs a wake.
+    /// When the subject needs a wake.
     pub at: UnixNanos,
-    /// Whether the entry is for a timer or an activity.
+    /// The type of the subject.
     pub kind: DueKind,
-    /// The activity's scheduled event id, or the timer's started event id.
+    /// The subject's scheduled event id, or a timer's started event id.
     pub event_id: i64,
 }
 
@@ -152,6 +155,8 @@ pub enum DueKind {
     Timer,
     /// An activity times out, or its next attempt becomes ready for dispatch.
     Activity,
+    /// A Nexus operation times out.
+    NexusOperation,
 }
 
 impl Entity {
@@ -244,6 +249,7 @@ impl Run {
             || self.children.is_changed()
             || self.external_signals.is_changed()
             || self.external_cancels.is_changed()
+            || self.nexus_operations.is_changed()
             || self.buffered.is_changed()
             || self.signal_requests.is_changed()
             || self.updates.is_changed()
@@ -259,6 +265,7 @@ impl Run {
         self.children.settle();
         self.external_signals.settle();
         self.external_cancels.settle();
+        self.nexus_operations.settle();
         self.buffered.settle();
         self.signal_requests.settle();
         self.updates.settle();

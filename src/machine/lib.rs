@@ -6,9 +6,9 @@
 //! deadline(&Entity) -> Deadlines                when the shard must next wake the entity
 //! check(&Entity) -> Result<(), Violation>       invariants that hold between any two steps
 //! ```
-//! An *entity* is one workflow id with all its runs, one standalone activity id, or one schedule. It also owns an
-//! outbox and the receipts of the messages that it has received. An [`Input`] affects exactly one entity. An effect on
-//! another entity is an outbox row ([`Row::Send`]) written in the same step.
+//! An *entity* is one workflow id with all its runs, one standalone activity or Nexus operation id, or one schedule. It
+//! also owns an outbox and the receipts of the messages that it has received. An [`Input`] affects exactly one entity.
+//! An effect on another entity is an outbox row ([`Row::Send`]) written in the same step.
 //!
 //! A step modifies a copy-on-write clone of the entity and returns it as [`Step::next`], together with the [`Row`]s
 //! that changed. Dropping the step rolls it back. An invalid request produces a rejection in the [`Reply`], never an
@@ -27,6 +27,7 @@ pub mod budget;
 pub mod context;
 mod dispatch;
 pub mod entity;
+pub mod nexus;
 mod payload;
 pub mod reply;
 pub mod schedule;
@@ -126,6 +127,6 @@ pub fn reject(entity: &Entity, input: &Input, rejection: Rejection) -> Step {
 pub fn ends_quarantine(kind: &Kind) -> bool {
     matches!(
         kind,
-        Kind::Release(_) | Kind::PurgeEntity(_) | Kind::Delete(_) | Kind::DeleteSchedule(_) | Kind::DeleteStandalone(_)
+        Kind::Release(_) | Kind::PurgeEntity(_) | Kind::Delete(_) | Kind::DeleteSchedule(_) | Kind::DeleteStandalone(_) | Kind::DeleteNexus(_)
     )
 }

@@ -7,6 +7,8 @@ use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
 use prost_types::{Duration, Timestamp};
 
+/// Nanoseconds per millisecond.
+pub const NANOS_PER_MS: i64 = 1_000_000;
 const SECOND: i64 = 1_000_000_000;
 
 /// Duration units and their lengths in nanoseconds. Both the micro sign and the Greek letter mu are accepted.

@@ -46,12 +46,12 @@ pub fn required(value: &str, what: &str, limits: &Limits) -> Result<(), String> 
     length(value, what, limits)
 }
 
-/// Rejects a new workflow's id if it would address a schedule.
+/// Rejects a new workflow's id if it would address a schedule or a standalone Nexus operation.
 pub(crate) fn unreserved_workflow_id(workflow_id: &str) -> Result<(), String> {
     match EntityKind::of(workflow_id) {
         // An id that addresses a standalone activity is rejected by the frontend, or else when the start is dispatched.
         EntityKind::Workflow | EntityKind::Activity => Ok(()),
-        kind @ EntityKind::Schedule => {
+        kind @ (EntityKind::Schedule | EntityKind::NexusOperation) => {
             Err(format!("workflow ID cannot start with reserved prefix {}", kind.encode("")))
         }
     }
@@ -240,23 +240,30 @@ pub(crate) fn links(links: &[Link], limits: &Limits) -> Result<(), String> {
 }
 
 fn link_variant(link: &Link) -> Result<(), String> {
+    use link::Variant;
     use link::workflow_event::Reference;
-    let event = match &link.variant {
-        Some(link::Variant::WorkflowEvent(event)) => event,
-        Some(link::Variant::BatchJob(job)) if job.job_id.is_empty() => {
+    let (what, namespace, id, run_id) = match &link.variant {
+        Some(Variant::WorkflowEvent(to)) => ("workflow event", &to.namespace, (&to.workflow_id, "workflow ID"), &to.run_id),
+        Some(Variant::Workflow(to)) => ("workflow", &to.namespace, (&to.workflow_id, "workflow ID"), &to.run_id),
+        Some(Variant::Activity(to)) => ("activity", &to.namespace, (&to.activity_id, "activity ID"), &to.run_id),
+        Some(Variant::NexusOperation(to)) => {
+            ("nexus operation", &to.namespace, (&to.operation_id, "operation ID"), &to.run_id)
+        }
+        Some(Variant::BatchJob(job)) if job.job_id.is_empty() => {
             return Err("batch job link must not have an empty job ID".to_owned());
         }
-        Some(link::Variant::BatchJob(_)) => return Ok(()),
-        _ => return Err("unsupported link variant".to_owned()),
+        Some(Variant::BatchJob(_)) => return Ok(()),
+        Some(Variant::Callback(_)) | None => return Err("unsupported link variant".to_owned()),
     };
-    let fields = [(&event.namespace, "namespace"), (&event.workflow_id, "workflow ID"), (&event.run_id, "run ID")];
-    for (value, field) in fields {
+    for (value, field) in [(namespace, "namespace"), id, (run_id, "run ID")] {
         if value.is_empty() {
-            return Err(format!("workflow event link must not have an empty {field} field"));
+            return Err(format!("{what} link must not have an empty {field} field"));
         }
     }
-    match &event.reference {
-        Some(Reference::EventRef(e)) if e.event_type == EventType::Unspecified as i32 && e.event_id != 0 => {
+    match &link.variant {
+        Some(Variant::WorkflowEvent(link::WorkflowEvent { reference: Some(Reference::EventRef(e)), .. }))
+            if e.event_type == EventType::Unspecified as i32 && e.event_id != 0 =>
+        {
             Err("workflow event link ref cannot have an unspecified event type and a non-zero event ID".to_owned())
         }
         _ => Ok(()),

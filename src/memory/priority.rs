@@ -23,7 +23,7 @@ impl Priority {
         match &input.kind {
             _ if input.origin.is_some() => Self::Completion,
             Some(Kind::Update(_) | Kind::UpdateWithStart(_) | Kind::PollUpdate(_) | Kind::Query(_)) => Self::Waiter,
-            Some(Kind::Start(_) | Kind::SignalWithStart(_) | Kind::StartStandalone(_) | Kind::CreateSchedule(_)) => {
+            Some(Kind::Start(_) | Kind::SignalWithStart(_) | Kind::StartStandalone(_) | Kind::StartNexus(_) | Kind::CreateSchedule(_)) => {
                 Self::Start
             }
             Some(
@@ -38,6 +38,10 @@ impl Priority {
                 | Kind::TerminateStandalone(_)
                 | Kind::Delete(_)
                 | Kind::DeleteStandalone(_)
+                | Kind::NexusCallResult(_)
+                | Kind::CompleteNexusOperation(_)
+                | Kind::TerminateNexus(_)
+                | Kind::DeleteNexus(_)
                 | Kind::DeleteSchedule(_)
                 | Kind::DropReceipt(_)
                 | Kind::PurgeEntity(_),

@@ -393,7 +393,7 @@ impl TaskDispatcher {
         // A standalone activity has no workflow, but some SDKs read the workflow execution's fields regardless.
         let (workflow_execution, activity_run_id) = match EntityKind::of(&token.workflow_id) {
             EntityKind::Activity => (WorkflowExecution::default(), token.run_id.clone()),
-            EntityKind::Workflow | EntityKind::Schedule => {
+            EntityKind::Workflow | EntityKind::Schedule | EntityKind::NexusOperation => {
                 let run = WorkflowExecution { workflow_id: token.workflow_id.clone(), run_id: token.run_id.clone() };
                 (run, String::new())
             }

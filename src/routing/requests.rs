@@ -125,6 +125,15 @@ entity_requests! {
     TerminateStandalone(api::TerminateActivityExecutionRequest);
     DeleteStandalone(api::DeleteActivityExecutionRequest);
 
+    // Nexus operations
+    CompleteNexusOperation(entity::CompleteNexusOperation);
+    StartNexus(api::StartNexusOperationExecutionRequest) -> StartNexus(api::StartNexusOperationExecutionResponse);
+    DescribeNexus(api::DescribeNexusOperationExecutionRequest)
+        -> DescribeNexus(Box<api::DescribeNexusOperationExecutionResponse>);
+    CancelNexus(api::RequestCancelNexusOperationExecutionRequest);
+    TerminateNexus(api::TerminateNexusOperationExecutionRequest);
+    DeleteNexus(api::DeleteNexusOperationExecutionRequest);
+
     // Schedules
     CreateSchedule(api::CreateScheduleRequest) -> ScheduleCreated(api::CreateScheduleResponse);
     DescribeSchedule(api::DescribeScheduleRequest) -> Schedule(Box<entity::ScheduleDescription>);

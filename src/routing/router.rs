@@ -94,6 +94,10 @@ fn is_idempotent(kind: &input::Kind) -> bool {
         input::Kind::StartStandalone(start) => !start.request_id.is_empty(),
         input::Kind::CancelStandalone(cancel) => !cancel.request_id.is_empty(),
         input::Kind::TerminateStandalone(terminate) => !terminate.request_id.is_empty(),
+        input::Kind::StartNexus(start) => !start.request_id.is_empty(),
+        input::Kind::CancelNexus(cancel) => !cancel.request_id.is_empty(),
+        input::Kind::TerminateNexus(terminate) => !terminate.request_id.is_empty(),
+        input::Kind::DescribeNexus(_) | input::Kind::NexusCallResult(_) | input::Kind::CompleteNexusOperation(_) => true,
         input::Kind::CreateSchedule(create) => !create.request_id.is_empty(),
         input::Kind::UpdateSchedule(update) => !update.request_id.is_empty(),
         input::Kind::PatchSchedule(patch) => !patch.request_id.is_empty(),
@@ -144,6 +148,7 @@ fn is_idempotent(kind: &input::Kind) -> bool {
         input::Kind::Terminate(_)
         | input::Kind::Delete(_)
         | input::Kind::DeleteStandalone(_)
+        | input::Kind::DeleteNexus(_)
         | input::Kind::StartWorkflowTask(_)
         | input::Kind::StartActivity(_)
         | input::Kind::StickyUnavailable(_)

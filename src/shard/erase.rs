@@ -62,6 +62,7 @@ impl Target {
         let run_id = match input.kind.as_ref()? {
             Kind::Delete(request) => request.workflow_execution.as_ref().map_or("", |execution| &execution.run_id),
             Kind::DeleteStandalone(request) => &request.run_id,
+            Kind::DeleteNexus(request) => &request.run_id,
             Kind::DeleteSchedule(_) => "",
             Kind::PurgeEntity(_) => return Some(Self::Everything),
             _ => return None,

@@ -1,10 +1,10 @@
 //! Prevents stale metadata from causing a final decision.
 //!
 //! # Contract
-//! A step may reject or drop something because the metadata lacks a namespace or search attribute. Such a step is
-//! discarded unless its message has already waited for a metadata read barrier. The message then waits for a barrier,
-//! ahead of the entity's later messages, and is decided again. If the barrier fails, it gets a retryable error. Other
-//! entities are not delayed.
+//! A step may reject or drop something because the metadata lacks a namespace, search attribute or Nexus endpoint. Such
+//! a step is discarded unless its message has already waited for a metadata read barrier. The message then waits for a
+//! barrier, ahead of the entity's later messages, and is decided again. If the barrier fails, it gets a retryable error.
+//! Other entities are not delayed.
 //!
 //! A leader with stale metadata would still accept writes for a deleted namespace. A deletion therefore *fences* every
 //! shard before it frees the namespace's name or removes any data. To fence a shard, its leader passes a metadata read
@@ -18,7 +18,7 @@ use bristlecone_raft::Group;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
 
-use crate::metadata::{Meta, MetaView};
+use crate::metadata::{Meta, MetaView, endpoints};
 
 /// The metadata for one step. Records whether the step relied on something being absent.
 #[derive(Debug)]
@@ -50,6 +50,14 @@ impl NamespaceLookup for Lookup<'_> {
 
     fn by_id(&self, id: &str) -> Option<&Namespace> {
         self.view.by_id(id)
+    }
+
+    fn endpoint_id(&self, name: &str) -> Option<String> {
+        let id = endpoints::find(self.view, name).map(|endpoint| endpoint.id.clone());
+        if id.is_none() {
+            self.note_missing();
+        }
+        id
     }
 
     fn note_missing(&self) {

@@ -132,8 +132,8 @@ impl Responder {
     /// Fails if the memory account for responses is exhausted.
     pub fn charge_reply(&mut self, reply: &Reply) -> Result<(), Exhausted> {
         const SMALL_BYTES: usize = 4 << 10;
-        use reply::Kind::{Describe, DescribeStandalone, Schedule};
-        if !matches!(reply.kind, Some(Describe(_) | DescribeStandalone(_) | Schedule(_))) {
+        use reply::Kind::{Describe, DescribeNexus, DescribeStandalone, Schedule};
+        if !matches!(reply.kind, Some(Describe(_) | DescribeStandalone(_) | DescribeNexus(_) | Schedule(_))) {
             return Ok(());
         }
         let (account, tenant, length) = (&self.budget.responses, self.charge.tenant(), reply.encoded_len());
@@ -411,6 +411,7 @@ fn lane_of(body: &Body) -> Lane {
     match kind {
         input::Kind::Describe(_)
         | input::Kind::DescribeStandalone(_)
+        | input::Kind::DescribeNexus(_)
         | input::Kind::HistoryHead(_)
         | input::Kind::ReadFastForward(_)
         | input::Kind::Query(_)
@@ -420,6 +421,7 @@ fn lane_of(body: &Body) -> Lane {
         | input::Kind::Start(_)
         | input::Kind::SignalWithStart(_)
         | input::Kind::UpdateWithStart(_)
+        | input::Kind::StartNexus(_)
         | input::Kind::StartStandalone(_) => Lane::Starts,
         input::Kind::ScheduledStart(_) | input::Kind::ScheduledWatch(_) | input::Kind::ScheduledClosed(_) => {
             Lane::Completions
@@ -447,6 +449,9 @@ fn lane_of(body: &Body) -> Lane {
         | input::Kind::PauseWorkflow(_)
         | input::Kind::UnpauseWorkflow(_)
         | input::Kind::UpdateWorkflowOptions(_)
+        | input::Kind::CancelNexus(_)
+        | input::Kind::TerminateNexus(_)
+        | input::Kind::DeleteNexus(_)
         | input::Kind::CancelStandalone(_)
         | input::Kind::TerminateStandalone(_)
         | input::Kind::DeleteStandalone(_) => Lane::Changes,
@@ -455,6 +460,8 @@ fn lane_of(body: &Body) -> Lane {
         | input::Kind::CompleteActivity(_)
         | input::Kind::FailActivity(_)
         | input::Kind::CancelActivity(_)
+        | input::Kind::NexusCallResult(_)
+        | input::Kind::CompleteNexusOperation(_)
         | input::Kind::HeartbeatActivity(_)
         | input::Kind::CallbackAttempted(_)
         | input::Kind::StartWorkflowTask(_)

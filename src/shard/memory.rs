@@ -237,6 +237,7 @@ fn weigh_run_payloads(run: &Run) -> usize {
         + run.user_metadata.as_deref().map_or(0, weigh)
         + weigh_rows(&run.activities)
         + weigh_rows(&run.children)
+        + weigh_rows(&run.nexus_operations)
         + weigh_rows(&run.buffered)
 }
 

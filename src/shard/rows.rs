@@ -71,6 +71,10 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
                 batch,
             );
         }
+        Row::NexusOperation { run_id, scheduled_event_id: event, operation } => {
+            let key = Key::run(run_id, RunRow::NexusOperation { event: *event });
+            put_or_delete(slot, &key, operation.as_deref(), batch);
+        }
         Row::Buffered { run_id, arrival, event } => {
             put_or_delete(slot, &Key::run(run_id, RunRow::Buffered { arrival: *arrival }), event.as_deref(), batch);
         }
@@ -148,6 +152,7 @@ pub fn purge(slot: Slot, run: &Run, batch: &mut BatchBuilder) {
     rows.extend(run.children.iter().map(|(event, _)| RunRow::Child { event: *event }));
     rows.extend(run.external_signals.iter().map(|(event, _)| RunRow::ExternalSignal { event: *event }));
     rows.extend(run.external_cancels.iter().map(|(event, _)| RunRow::ExternalCancel { event: *event }));
+    rows.extend(run.nexus_operations.iter().map(|(event, _)| RunRow::NexusOperation { event: *event }));
     rows.extend(run.buffered.iter().map(|(arrival, _)| RunRow::Buffered { arrival: *arrival }));
     rows.extend(run.signal_requests.iter().map(|(id, _)| RunRow::SignalRequest { request: Text::from(id.as_str()) }));
     rows.extend(run.updates.iter().map(|(id, _)| RunRow::Update { update: Text::from(id.as_str()) }));

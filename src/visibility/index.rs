@@ -55,12 +55,12 @@ pub fn write(
     }
 }
 
-/// Returns the value of a run's index rows. Schedules and standalone activities are marked, so that workflow queries
+/// Returns the value of a run's index rows. Entities other than workflows are marked, so that workflow queries
 /// can skip them without reading their records. Rows written by earlier versions are unmarked.
 pub fn mark(run: &Visibility) -> &'static [u8] {
     match EntityKind::of(&run.workflow_id) {
         EntityKind::Workflow => b"",
-        EntityKind::Activity | EntityKind::Schedule => b"\x01",
+        EntityKind::Activity | EntityKind::Schedule | EntityKind::NexusOperation => b"\x01",
     }
 }
 

@@ -119,6 +119,8 @@ pub enum Bug {
     RepairLowersVote,
     /// A repair copies the local rows of a diverged group, because their checksums are valid.
     RepairKeepsDivergedRows,
+    /// A Nexus start call that timed out is recorded as an asynchronous start.
+    NexusTimeoutMeansStarted,
     /// A bootstrapping node takes a seed that does not respond for one that has no cluster.
     SilenceMeansEmpty,
 }
@@ -181,6 +183,7 @@ impl Bug {
         Self::RepairDropsLogTail,
         Self::RepairLowersVote,
         Self::RepairKeepsDivergedRows,
+        Self::NexusTimeoutMeansStarted,
         Self::SilenceMeansEmpty,
     ];
 

@@ -34,6 +34,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::PointWithoutHold | Bug::PointBeforeLog | Bug::EntryReplayedTwice | Bug::LostTimelineAccepted => &["B-17"],
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["B-19"],
         Bug::CallsForgotten | Bug::CallbackTimeoutIgnored => &["B-23"],
+        Bug::NexusTimeoutMeansStarted => &["B-22"],
         Bug::WallClock => &["B-6"],
         Bug::SkipMovesShardTime => &["B-24"],
         Bug::PlacesForgotten | Bug::SilentShardUncounted => &["B-25"],

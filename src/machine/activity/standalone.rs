@@ -13,7 +13,7 @@
 //!
 //! The history contains only the first event. `Draft::add_event` passes all later events to `record_outcome`.
 
-mod attach;
+pub(crate) mod attach;
 mod describe;
 mod end;
 mod outcome;
@@ -37,7 +37,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
 
-use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::time::{duration_nanos, timestamp};
@@ -104,7 +103,11 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
             return draft.unchanged(started(current, false));
         }
         match decide(record, request) {
-            Ok(false) => return attach::attach(draft, request, request_id, current),
+            Ok(false) => {
+                let options = request.on_conflict_options.unwrap_or_default();
+                let attachment = attach::Attachment { options, request_id: &request_id, links: &request.links };
+                return attach::attach(draft, &current, attachment, started(current.clone(), false));
+            }
             Ok(true) => {}
             Err(rejection) => return draft.reject(rejection),
         }
@@ -144,7 +147,8 @@ fn decide(record: &record::Entity, request: &StartActivityExecutionRequest) -> R
     Err(reply::with_detail(reply::code::ALREADY_EXISTS, "activity execution already started", &detail))
 }
 
-fn start_request_id(record: &record::Entity) -> String {
+/// Returns the id of the request that started the current run.
+pub(crate) fn start_request_id(record: &record::Entity) -> String {
     let mut ids = record.request_ids.iter();
     let started = ids.find(|(_, info)| info.event_type == EventType::WorkflowExecutionStarted as i32);
     started.map(|(id, _)| id.clone()).unwrap_or_default()
@@ -240,8 +244,8 @@ fn validate_request(
     let command = validate::activity::complete(&command, 0, "", ctx.limits).map_err(invalid)?;
     validate::duration(request.start_delay.as_ref())
         .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;
-    check_length(&request.request_id, "request ID", ctx.limits)?;
-    check_length(&request.identity, "identity", ctx.limits)?;
+    check_length(&request.request_id, "request ID", ctx.limits.id_bytes_max)?;
+    check_length(&request.identity, "identity", ctx.limits.id_bytes_max)?;
     if !validate::payloads_fit(request.input.as_ref(), ctx.limits) {
         return Err(reply::invalid_argument("input exceeds length limit"));
     }
@@ -263,13 +267,12 @@ fn validate_request(
     Ok(command)
 }
 
-/// Rejects a value that exceeds the id length limit.
-fn check_length(value: &str, what: &str, limits: &Limits) -> Result<(), Rejection> {
-    if value.len() <= limits.id_bytes_max {
+/// Rejects a value that is longer than `limit` bytes.
+pub(crate) fn check_length(value: &str, what: &str, limit: usize) -> Result<(), Rejection> {
+    if value.len() <= limit {
         return Ok(());
     }
-    let (check_length, limit) = (value.len(), limits.id_bytes_max);
-    Err(reply::invalid_argument(format!("{what} exceeds length limit. Length={check_length} Limit={limit}")))
+    Err(reply::invalid_argument(format!("{what} exceeds length limit. Length={} Limit={limit}", value.len())))
 }
 
 /// Validates the ids in a request and returns the id of the run that they refer to.
@@ -277,7 +280,7 @@ fn find(draft: &Draft<'_>, activity_id: &str, run_id: &str) -> Result<String, Re
     if activity_id.is_empty() {
         return Err(reply::invalid_argument("activity ID is required"));
     }
-    check_length(activity_id, "activity ID", draft.ctx().limits)?;
+    check_length(activity_id, "activity ID", draft.ctx().limits.id_bytes_max)?;
     if !run_id.is_empty() && !crate::entity::ids::is_uuid(run_id) {
         return Err(reply::invalid_argument("invalid run id: must be a valid UUID"));
     }

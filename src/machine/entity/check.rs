@@ -13,7 +13,7 @@ use crate::entity::draft::state_size;
 use crate::entity::outbox;
 use crate::entity::{Due, DueKind, Entity, Run};
 use crate::time::nanos;
-use crate::{activity, schedule};
+use crate::{activity, nexus, schedule};
 
 /// A description of a violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +76,8 @@ fn check_run(run: &Run) -> Result<(), String> {
         ensure(!run.has_started_task() && run.soft_start.is_none(), "closed run has a started workflow task")?;
         ensure(head.close_time.is_some(), "closed run has no close time")?;
         ensure(run.admitted.is_empty() && run.speculative.is_none(), "closed run has pending updates")?;
+        let calls = run.nexus_operations.iter().any(|(_, operation)| nexus::pending_call(run, operation).is_some());
+        ensure(!calls, "closed run has a pending Nexus call")?;
         let offered = run.activities.iter().any(|(_, activity)| activity.offered);
         return ensure(!offered && run.timers.is_empty() && run.buffered.is_empty(), "closed run has pending work");
     }
@@ -137,6 +139,11 @@ fn check_due_times(run: &Run) -> Result<(), String> {
             return Err(format!("activity {id} has no due time"));
         }
     }
+    for (id, operation) in run.nexus_operations.iter() {
+        if operation.started_time.is_none() && nexus::pending_call(run, operation).is_none() {
+            return Err(format!("Nexus operation {id} has neither started nor a pending call"));
+        }
+    }
     for (id, timer) in run.timers.iter() {
         if timer.due.is_none() {
             return Err(format!("timer {id} has no due time"));
@@ -153,8 +160,11 @@ fn check_indexes(run: &Run) -> Result<(), String> {
     let due_timers = run.timers.iter().filter_map(|(id, timer)| {
         timer.due.as_ref().map(|at| Due { at: nanos(at), kind: DueKind::Timer, event_id: *id })
     });
+    let due_operations = run.nexus_operations.iter().filter_map(|(id, operation)| {
+        nexus::due(operation).map(|at| Due { at, kind: DueKind::NexusOperation, event_id: *id })
+    });
     let mut dues = 0;
-    for due in due_activities.chain(due_timers) {
+    for due in due_activities.chain(due_timers).chain(due_operations) {
         dues += 1;
         if !run.due.contains(&due) {
             return Err(format!("{due:?} is not in the index"));

@@ -25,6 +25,7 @@ pub struct Deadlines {
 pub(crate) enum DueItem {
     Timer(i64),
     Activity(i64),
+    NexusOperation(i64),
     TaskScheduleToStart,
     TaskStartToClose,
     FirstTask,
@@ -72,6 +73,7 @@ pub(crate) fn due(run: &Run, now: UnixNanos, limit: usize) -> Vec<(UnixNanos, Du
         let item = match due.kind {
             DueKind::Timer => DueItem::Timer(due.event_id),
             DueKind::Activity => DueItem::Activity(due.event_id),
+            DueKind::NexusOperation => DueItem::NexusOperation(due.event_id),
         };
         (due.at, item)
     });

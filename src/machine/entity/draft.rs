@@ -51,7 +51,7 @@ use crate::time::UnixNanos;
 use crate::workflow::new_run::NewRun;
 use crate::workflow::update::UpdateStateChange;
 use crate::workflow::{event, external_payloads, fold, terminate};
-use crate::{Step, budget, reply};
+use crate::{Step, budget, nexus, reply};
 
 /// The working state of one step.
 pub(crate) struct Draft<'a> {
@@ -204,6 +204,7 @@ impl<'a> Draft<'a> {
             None => Err(match self.id().kind() {
                 EntityKind::Workflow | EntityKind::Schedule => reply::workflow_not_found(&self.id().encoded_id, run_id),
                 EntityKind::Activity => standalone::not_found(self.id()),
+                EntityKind::NexusOperation => nexus::standalone::not_found(self.id()),
             }),
         }
     }
@@ -220,6 +221,7 @@ impl<'a> Draft<'a> {
         Err(match self.id().kind() {
             EntityKind::Workflow | EntityKind::Schedule => reply::workflow_completed(),
             EntityKind::Activity => standalone::not_found(self.id()),
+            EntityKind::NexusOperation => nexus::standalone::not_found(self.id()),
         })
     }
 
@@ -300,6 +302,10 @@ impl<'a> Draft<'a> {
         match self.id().kind() {
             EntityKind::Activity => {
                 standalone::record_outcome(self, run_id, event);
+                0
+            }
+            EntityKind::NexusOperation => {
+                nexus::standalone::record_event(self, run_id, event);
                 0
             }
             EntityKind::Workflow | EntityKind::Schedule if event::is_buffered(event.event_type()) => {

@@ -17,13 +17,13 @@ use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
-use crate::activity;
 use crate::entity::row::Row;
 use crate::entity::rows::Rows;
 use crate::entity::{Due, DueKind, Entity, Run, Schedule};
 use crate::schedule::Spec;
 use crate::time::nanos;
 use crate::workflow::fold;
+use crate::{activity, nexus};
 
 /// Returns the ids of the runs that must be loaded before [`crate::step`] is called: the run that the input targets,
 /// and the current run if it is open. The caller skips any that are not stored.
@@ -103,6 +103,12 @@ fn target_run(kind: &Kind) -> TargetRun<'_> {
         Kind::CancelStandalone(r) => TargetRun::Run(&r.run_id),
         Kind::TerminateStandalone(r) => TargetRun::Run(&r.run_id),
         Kind::DeleteStandalone(r) => TargetRun::Run(&r.run_id),
+        // Only an open run has calls and accepts completions.
+        Kind::StartNexus(_) | Kind::NexusCallResult(_) | Kind::CompleteNexusOperation(_) => TargetRun::Nothing,
+        Kind::DescribeNexus(r) => TargetRun::Run(&r.run_id),
+        Kind::CancelNexus(r) => TargetRun::Run(&r.run_id),
+        Kind::TerminateNexus(r) => TargetRun::Run(&r.run_id),
+        Kind::DeleteNexus(r) => TargetRun::Run(&r.run_id),
         Kind::ParentRecorded(r) => TargetRun::Run(&r.run_id),
         Kind::ChildClosed(r) => TargetRun::Run(&r.parent_run_id),
         Kind::ParentClosed(_) => TargetRun::Run(""),
@@ -160,6 +166,7 @@ struct RunRows {
     children: Rows<i64, record::Child>,
     external_signals: Rows<i64, record::External>,
     external_cancels: Rows<i64, record::External>,
+    nexus_operations: Rows<i64, record::NexusOperation>,
     buffered: Rows<i64, HistoryEvent>,
     signal_requests: Rows<String, ()>,
     updates: Rows<String, record::Update>,
@@ -207,6 +214,9 @@ impl Loader {
             Row::ExternalCancel { run_id, initiated_event_id, external: Some(external) } => {
                 self.part(run_id).external_cancels.load(initiated_event_id, external);
             }
+            Row::NexusOperation { run_id, scheduled_event_id, operation: Some(operation) } => {
+                self.part(run_id).nexus_operations.load(scheduled_event_id, operation);
+            }
             Row::Buffered { run_id, arrival, event: Some(event) } => {
                 self.part(run_id).buffered.load(arrival, event);
             }
@@ -230,6 +240,7 @@ impl Loader {
             | Row::Child { child: None, .. }
             | Row::ExternalSignal { external: None, .. }
             | Row::ExternalCancel { external: None, .. }
+            | Row::NexusOperation { operation: None, .. }
             | Row::Buffered { event: None, .. }
             | Row::SignalRequest { seen: false, .. }
             | Row::Update { update: None, .. }
@@ -282,6 +293,7 @@ impl RunRows {
             children: self.children,
             external_signals: self.external_signals,
             external_cancels: self.external_cancels,
+            nexus_operations: self.nexus_operations,
             buffered: self.buffered,
             signal_requests: self.signal_requests,
             updates: self.updates,
@@ -298,6 +310,11 @@ impl RunRows {
             run.timer_ids.load(timer.timer_id.clone(), *id);
             if let Some(at) = timer.due.as_ref().map(nanos) {
                 run.due.load(Due { at, kind: DueKind::Timer, event_id: *id }, ());
+            }
+        }
+        for (id, operation) in run.nexus_operations.iter() {
+            if let Some(at) = nexus::due(operation) {
+                run.due.load(Due { at, kind: DueKind::NexusOperation, event_id: *id }, ());
             }
         }
         Some(run)

@@ -86,6 +86,15 @@ pub enum Row {
         /// The new value.
         external: Option<Arc<record::External>>,
     },
+    /// A pending Nexus operation.
+    NexusOperation {
+        /// The calling run.
+        run_id: String,
+        /// The event that scheduled the operation.
+        scheduled_event_id: i64,
+        /// The new value.
+        operation: Option<Arc<record::NexusOperation>>,
+    },
     /// A buffered event.
     Buffered {
         /// The run that owns the row.

@@ -3,12 +3,12 @@
 use alloc::string::String;
 
 use bristlecone_proto::entity::EntityId;
-use bristlecone_proto::record;
+use bristlecone_proto::{EntityKind, record};
 use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
 
 use crate::activity::standalone;
 use crate::entity::Run;
-use crate::payload;
+use crate::{nexus, payload};
 use crate::time::{duration_nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
 use crate::workflow::successor;
@@ -36,7 +36,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
         history_size: if closed { run.head.history_size } else { 0 },
         transitions: if closed { run.head.transitions } else { 0 },
         memo: run.fields.memo.clone(),
-        search_attributes: search_attributes(run),
+        search_attributes: search_attributes(entity.kind(), run),
         parent_workflow_id: parent.map(|e| e.workflow_id.clone()).unwrap_or_default(),
         parent_run_id: parent.map(|e| e.run_id.clone()).unwrap_or_default(),
         root_workflow_id: root.map_or_else(|| entity.encoded_id.clone(), |e| e.workflow_id.clone()),
@@ -53,9 +53,10 @@ fn task_queue(run: &Run) -> String {
     }
 }
 
-/// Returns the run's search attributes plus the system ones. Standalone activities get a namespace division, which
-/// hides them from workflow queries. Closed runs report the count and size of their externally stored payloads.
-fn search_attributes(run: &Run) -> Option<SearchAttributes> {
+/// Returns the run's search attributes plus the system ones. Standalone activities and Nexus operations get a
+/// namespace division, which hides them from workflow queries. Closed runs report the count and size of their
+/// externally stored payloads.
+fn search_attributes(kind: EntityKind, run: &Run) -> Option<SearchAttributes> {
     let own = with_registered_types(run.fields.search_attributes.as_ref(), &run.fields.registered_types);
     let (count, bytes) = (run.head.external_payload_count, run.head.external_payload_bytes);
     let is_external = count > 0 && !run.is_running();
@@ -63,8 +64,16 @@ fn search_attributes(run: &Run) -> Option<SearchAttributes> {
         return own;
     }
     let mut attributes = own.unwrap_or_default();
-    if run.head.standalone.is_some() {
-        attributes.indexed_fields.insert("TemporalNamespaceDivision".into(), payload::keyword(standalone::DIVISION));
+    let division = match kind {
+        EntityKind::Workflow | EntityKind::Schedule => None,
+        EntityKind::Activity => Some(standalone::DIVISION),
+        EntityKind::NexusOperation => {
+            nexus::standalone::add_search_attributes(run, &mut attributes.indexed_fields);
+            Some(nexus::standalone::DIVISION)
+        }
+    };
+    if let Some(division) = division {
+        attributes.indexed_fields.insert("TemporalNamespaceDivision".into(), payload::keyword(division));
     }
     if is_external {
         attributes.indexed_fields.insert("TemporalExternalPayloadCount".into(), payload::int(count));

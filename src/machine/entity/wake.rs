@@ -2,9 +2,9 @@
 //!
 //! # Contract
 //! Due items are handled in time order, each as if it were the only one. Ties are handled in this order: timers,
-//! activities, workflow task, first workflow task, run timeout. If any item is visible to the workflow, one workflow
-//! task is scheduled at the end. A wake that finds nothing due corrects the deadline row. One step handles at most
-//! [`DUE_PER_STEP_MAX`] items, and the deadline stays due if more remain.
+//! activities, Nexus operations, workflow task, first workflow task, run timeout. If any item is visible to the
+//! workflow, one workflow task is scheduled at the end. A wake that finds nothing due corrects the deadline row. One
+//! step handles at most [`DUE_PER_STEP_MAX`] items, and the deadline stays due if more remain.
 
 use bristlecone_proto::entity::Wake;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
@@ -19,7 +19,7 @@ use crate::entity::draft::Draft;
 use crate::validate::failure;
 use crate::workflow::workflow_task::timeout;
 use crate::workflow::{close, event, successor, time_skipping};
-use crate::{Step, activity, reply, schedule};
+use crate::{Step, activity, nexus, reply, schedule};
 
 /// Handles the entity's due timers and timeouts.
 pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
@@ -86,6 +86,7 @@ fn handle(draft: &mut Draft<'_>, run_id: &str, item: DueItem) -> bool {
     match item {
         DueItem::Timer(started_event_id) => fire(draft, run_id, started_event_id),
         DueItem::Activity(scheduled_event_id) => activity::wake(draft, run_id, scheduled_event_id),
+        DueItem::NexusOperation(scheduled_event_id) => nexus::wake(draft, run_id, scheduled_event_id),
         DueItem::TaskScheduleToStart => {
             timeout::schedule_to_start(draft, run_id);
             true

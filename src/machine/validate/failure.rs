@@ -53,10 +53,15 @@ pub(crate) fn truncate_for_history(failure: &Failure, limits: &Limits) -> Option
 
 /// Returns the failure to store with a pending activity as its last failure, truncated if it is too large.
 pub(crate) fn truncate_for_retry(failure: &Failure, limits: &Limits) -> Failure {
-    if failure.encoded_len() <= limits.activity_failure_bytes_max {
+    truncate_to(failure, limits.activity_failure_bytes_max)
+}
+
+/// Returns the failure, or a retryable server failure with a truncated copy as its cause if it exceeds `bytes_max`.
+pub(crate) fn truncate_to(failure: &Failure, bytes_max: usize) -> Failure {
+    if failure.encoded_len() <= bytes_max {
         return failure.clone();
     }
-    let cause = truncated(failure, limits.activity_failure_bytes_max);
+    let cause = truncated(failure, bytes_max);
     Failure { cause: Some(Box::new(cause)), ..server(FAILURE_TOO_LARGE, false) }
 }
 

@@ -13,7 +13,9 @@ mod modify_properties;
 mod record_marker;
 mod request_cancel_activity;
 mod request_cancel_external;
+mod request_cancel_nexus;
 mod schedule_activity;
+mod schedule_nexus;
 mod signal_external;
 pub(crate) mod start_child;
 mod start_timer;
@@ -71,6 +73,8 @@ pub(crate) struct CommandCache {
     search_attributes_bytes: Option<usize>,
     /// Scheduled event ids of the activities whose close event is buffered.
     closed_activities: Option<BTreeSet<i64>>,
+    /// Scheduled event ids of the Nexus operations whose closing event is buffered.
+    closed_operations: Option<BTreeSet<i64>>,
 }
 
 /// The reason that a command failed.
@@ -138,9 +142,8 @@ pub(crate) fn apply(draft: &mut Draft<'_>, ctx: &mut CommandContext, command: &C
         }
         A::ModifyWorkflowPropertiesCommandAttributes(a) => modify_properties::apply(draft, ctx, command, a),
         A::ProtocolMessageCommandAttributes(a) => update::message::take(draft, ctx, &a.message_id),
-        A::ScheduleNexusOperationCommandAttributes(_) | A::RequestCancelNexusOperationCommandAttributes(_) => {
-            Err(CommandFailure::new(Cause::FeatureDisabled, "Nexus operations disabled"))
-        }
+        A::ScheduleNexusOperationCommandAttributes(a) => schedule_nexus::apply(draft, ctx, command, a),
+        A::RequestCancelNexusOperationCommandAttributes(a) => request_cancel_nexus::apply(draft, ctx, command, a),
     }
 }
 
@@ -308,7 +311,12 @@ fn type_of(attributes: &A) -> CommandType {
 
 fn missing_attributes(command_type: CommandType) -> CommandFailure {
     let name = type_name(command_type);
-    CommandFailure::new(bad_attributes(command_type), format!("{name}CommandAttributes is not set on {name}Command."))
+    let message = match command_type {
+        CommandType::ScheduleNexusOperation => "empty ScheduleNexusOperationCommandAttributes".into(),
+        CommandType::RequestCancelNexusOperation => "empty CancelNexusOperationCommandAttributes".into(),
+        _ => format!("{name}CommandAttributes is not set on {name}Command."),
+    };
+    CommandFailure::new(bad_attributes(command_type), message)
 }
 
 fn bad_attributes(command_type: CommandType) -> Cause {

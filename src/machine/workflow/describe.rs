@@ -29,7 +29,7 @@ use crate::entity::deadline;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::workflow::{options, retry, successor, time_skipping};
-use crate::{Step, activity, reply};
+use crate::{Step, activity, nexus, reply};
 
 /// The expiration time reported for a run with no timeout: Go's zero `time.Time`, which Go clients treat as unset.
 const NO_EXPIRATION: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
@@ -59,7 +59,7 @@ fn response(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> DescribeWork
         pending_children: run.children.iter().map(|(_, child)| pending_child(child)).collect(),
         pending_workflow_task: run.pending_task().map(|task| pending_task(run, task)),
         callbacks: callbacks(run),
-        pending_nexus_operations: Vec::new(),
+        pending_nexus_operations: nexus::describe::all(run, ctx.now),
         workflow_extended_info: Some(extended_info(run, ctx)),
     }
 }

@@ -15,6 +15,7 @@ mod close;
 mod deferred;
 mod external;
 mod fields;
+pub(crate) mod nexus;
 mod options;
 mod pause;
 pub(crate) mod start;
@@ -58,6 +59,16 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::TimerStartedEventAttributes(a) => fields::timer_started(run, event, a),
         A::TimerFiredEventAttributes(a) => fields::timer_closed(run, a.started_event_id),
         A::TimerCanceledEventAttributes(a) => fields::timer_closed(run, a.started_event_id),
+
+        A::NexusOperationScheduledEventAttributes(_)
+        | A::NexusOperationStartedEventAttributes(_)
+        | A::NexusOperationCompletedEventAttributes(_)
+        | A::NexusOperationFailedEventAttributes(_)
+        | A::NexusOperationCanceledEventAttributes(_)
+        | A::NexusOperationTimedOutEventAttributes(_)
+        | A::NexusOperationCancelRequestedEventAttributes(_)
+        | A::NexusOperationCancelRequestCompletedEventAttributes(_)
+        | A::NexusOperationCancelRequestFailedEventAttributes(_) => nexus::apply(run, event, batch_id),
 
         A::StartChildWorkflowExecutionInitiatedEventAttributes(a) => child::initiated(run, event, a, batch_id),
         A::ChildWorkflowExecutionStartedEventAttributes(a) => child::started(run, event, a),
@@ -109,15 +120,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::WorkflowExecutionUpdateRejectedEventAttributes(_)
         | A::WorkflowPropertiesModifiedExternallyEventAttributes(_)
         | A::ActivityPropertiesModifiedExternallyEventAttributes(_)
-        | A::NexusOperationScheduledEventAttributes(_)
-        | A::NexusOperationStartedEventAttributes(_)
-        | A::NexusOperationCompletedEventAttributes(_)
-        | A::NexusOperationFailedEventAttributes(_)
-        | A::NexusOperationCanceledEventAttributes(_)
-        | A::NexusOperationTimedOutEventAttributes(_)
-        | A::NexusOperationCancelRequestedEventAttributes(_)
-        | A::NexusOperationCancelRequestCompletedEventAttributes(_)
-        | A::NexusOperationCancelRequestFailedEventAttributes(_) => {}
+        => {}
     }
 }
 

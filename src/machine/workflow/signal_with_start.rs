@@ -22,19 +22,8 @@ use crate::workflow::{new_run, start};
 
 /// Handles SignalWithStartWorkflowExecution.
 pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkflowExecutionRequest) -> Step {
-    let signal = Signal {
-        name: &request.signal_name,
-        input: request.signal_input.as_ref(),
-        header: request.header.as_ref(),
-        identity: &request.identity,
-        request_id: &request.request_id,
-        links: &request.links,
-        sender: None,
-    };
-    let checked = signal::check_fields(&draft, &signal)
-        .and_then(|()| start::checked(&draft, &start_request(request), WorkflowIdConflictPolicy::UseExisting))
-        .and_then(with_supported_policy);
-    let checked = match checked {
+    let signal = signal_of(request);
+    let checked = match checked(&draft, request) {
         Ok(checked) => checked,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -48,6 +37,30 @@ pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkf
         Ok(Decision::UseExisting(run_id)) => signal_existing(draft, &run_id, &signal),
         Ok(Decision::Create) => create(draft, checked, &signal, fingerprint, None),
         Ok(Decision::TerminateExisting(run_id)) => create(draft, checked, &signal, fingerprint, Some(&run_id)),
+    }
+}
+
+/// Validates the request, and returns its start request with the defaults filled in.
+///
+/// # Errors
+/// As [`start::checked`].
+pub(crate) fn checked(
+    draft: &Draft<'_>,
+    request: &SignalWithStartWorkflowExecutionRequest,
+) -> Result<StartWorkflowExecutionRequest, Rejection> {
+    signal::check_fields(draft, &signal_of(request))?;
+    start::checked(draft, &start_request(request), WorkflowIdConflictPolicy::UseExisting).and_then(with_supported_policy)
+}
+
+fn signal_of(request: &SignalWithStartWorkflowExecutionRequest) -> Signal<'_> {
+    Signal {
+        name: &request.signal_name,
+        input: request.signal_input.as_ref(),
+        header: request.header.as_ref(),
+        identity: &request.identity,
+        request_id: &request.request_id,
+        links: &request.links,
+        sender: None,
     }
 }
 

@@ -35,7 +35,7 @@ use crate::workflow::workflow_task::start as task_start;
 use crate::workflow::{event, terminate};
 use crate::{Step, payload, reply};
 use policy::Decision;
-pub(crate) use request::checked;
+pub(crate) use request::{check_callbacks_and_links, checked};
 pub(crate) use response::{existing, newly_started};
 
 /// Handles StartWorkflowExecution.

@@ -189,6 +189,7 @@ fn is_idle(run: &Run) -> bool {
         && run.children.is_empty()
         && run.external_signals.is_empty()
         && run.external_cancels.is_empty()
+        && run.nexus_operations.is_empty()
         && run.activities.iter().all(|(_, pending)| awaits_retry(pending))
 }
 

@@ -473,6 +473,7 @@ fn starts_run(input: &Input) -> bool {
                 | Kind::Reset(_)
                 | Kind::StartChild(_)
                 | Kind::StartStandalone(_)
+                | Kind::StartNexus(_)
                 | Kind::CreateSchedule(_)
                 | Kind::ScheduledStart(_)
         )

@@ -176,6 +176,8 @@ tagged! {
         0x16 => SignalRequest { request: Text<'a> },
         /// A workflow update (`Update`), by update id.
         0x17 => Update { update: Text<'a> },
+        /// A pending Nexus operation (`NexusOperation`), by scheduled event id.
+        0x18 => NexusOperation { event: i64 },
         /// A completion callback that waits for an update, or that has finished (`Callback`).
         0x19 => Callback { number: i64 },
     }

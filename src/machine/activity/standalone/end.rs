@@ -123,8 +123,8 @@ fn validate_request(
 }
 
 fn check_lengths(request_id: &str, identity: &str, reason: &str, limits: &Limits) -> Result<(), Rejection> {
-    check_length(request_id, "request ID", limits)?;
-    check_length(identity, "identity", limits)?;
+    check_length(request_id, "request ID", limits.id_bytes_max)?;
+    check_length(identity, "identity", limits.id_bytes_max)?;
     if validate::blob_fits(reason.len(), limits) {
         Ok(())
     } else {

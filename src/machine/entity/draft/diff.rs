@@ -13,9 +13,9 @@ use bristlecone_proto::record;
 use super::{Draft, PendingHistory};
 use crate::entity::row::Row;
 use crate::entity::{Due, DueKind, Run, Schedule};
-use crate::entity::{archival, deadline, tasks, visibility};
+use crate::entity::{archival, calls, deadline, tasks, visibility};
 use crate::time::nanos;
-use crate::{activity, schedule};
+use crate::{activity, nexus, schedule};
 
 impl Draft<'_> {
     /// Returns the step's row changes.
@@ -78,7 +78,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Updates the run's index of due times for the activities and timers that changed.
+    /// Updates the run's index of due times for the activities, timers and Nexus operations that changed.
     fn index_due(&mut self, run_id: &str) {
         let Some(run) = self.entity.runs.get_mut(run_id) else { return };
         let activities = run.activities.changes().map(|(id, before, now)| {
@@ -89,7 +89,10 @@ impl Draft<'_> {
             let due = |timer: &record::Timer| timer.due.as_ref().map(nanos);
             (DueKind::Timer, *id, before.and_then(due), now.and_then(due))
         });
-        let changed: Vec<_> = activities.chain(timers).filter(|(.., before, now)| before != now).collect();
+        let operations = run.nexus_operations.changes().map(|(id, before, now)| {
+            (DueKind::NexusOperation, *id, before.and_then(nexus::due), now.and_then(nexus::due))
+        });
+        let changed: Vec<_> = activities.chain(timers).chain(operations).filter(|(.., before, now)| before != now).collect();
         if changed.is_empty() {
             return;
         }
@@ -132,6 +135,13 @@ impl Draft<'_> {
         }
         for (id, external) in run.external_cancels.writes() {
             rows.push(Row::ExternalCancel { run_id: run_id(), initiated_event_id: *id, external });
+        }
+        for (id, operation) in run.nexus_operations.writes() {
+            rows.push(Row::NexusOperation { run_id: run_id(), scheduled_event_id: *id, operation });
+        }
+        for (_, before, now) in run.nexus_operations.changes() {
+            let call = |operation| nexus::pending_call(run, operation);
+            calls::change(before.and_then(call), now.and_then(call), rows);
         }
         for (arrival, event) in run.buffered.writes() {
             rows.push(Row::Buffered { run_id: run_id(), arrival: *arrival, event });
@@ -183,6 +193,9 @@ impl Draft<'_> {
             tasks::change(tasks::of_workflow(workflow_id, run), None, rows);
             for (_, activity) in run.activities.iter() {
                 tasks::change(tasks::of_activity(workflow_id, run, activity), None, rows);
+            }
+            for (_, operation) in run.nexus_operations.iter() {
+                calls::change(nexus::pending_call(run, operation), None, rows);
             }
             archive_due_rows(&run_id, run.head.archive_due, 0, rows);
             rows.push(Row::Visibility {

@@ -49,6 +49,7 @@ impl Draft<'_> {
             + growth(&run.children)
             + growth(&run.external_signals)
             + growth(&run.external_cancels)
+            + growth(&run.nexus_operations)
             + growth(&run.buffered)
             + growth(&run.updates)
             + requests.sum::<i64>()
@@ -72,6 +73,7 @@ pub(crate) fn state_size(run: &Run) -> i64 {
         + rows(&run.children)
         + rows(&run.external_signals)
         + rows(&run.external_cancels)
+        + rows(&run.nexus_operations)
         + rows(&run.buffered)
         + rows(&run.updates)
         + requests

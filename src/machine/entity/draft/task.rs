@@ -20,11 +20,11 @@ use crate::time::{duration, duration_nanos, timestamp};
 use crate::workflow::{event, fold};
 
 impl Draft<'_> {
-    /// Schedules a workflow task, unless one is pending or the run is closed, paused or a standalone activity.
+    /// Schedules a workflow task, unless one is pending or the run is closed, paused or not a workflow's.
     pub fn schedule_workflow_task(&mut self, run_id: &str) {
         match self.id().kind() {
             EntityKind::Workflow | EntityKind::Schedule => {}
-            EntityKind::Activity => return,
+            EntityKind::Activity | EntityKind::NexusOperation => return,
         }
         let run = self.run(run_id);
         if run.is_running() && !run.is_paused() && run.head.workflow_task.is_none() {

@@ -31,6 +31,7 @@ pub fn assert_stored(memory: &Entity, stored: &Entity) {
         assert_rows("children", &run.children, &other.children);
         assert_rows("external signals", &run.external_signals, &other.external_signals);
         assert_rows("external cancels", &run.external_cancels, &other.external_cancels);
+        assert_rows("Nexus operations", &run.nexus_operations, &other.nexus_operations);
         assert_rows("buffered", &run.buffered, &other.buffered);
         assert_rows("signal requests", &run.signal_requests, &other.signal_requests);
         assert_rows("updates", &run.updates, &other.updates);
@@ -73,6 +74,8 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
     assert_rows("children", &run.children, &replayed.children);
     assert_rows("external signals", &run.external_signals, &replayed.external_signals);
     assert_rows("external cancels", &run.external_cancels, &replayed.external_cancels);
+    let operations = |run: &Run| run.nexus_operations.iter().map(|(_, op)| replayable_operation(op)).collect::<Vec<_>>();
+    assert_eq!(operations(run), operations(&replayed), "Nexus operations");
     // If an update was admitted by a reset and later rejected, history records only its admission.
     let accepted = |run: &Run| {
         let accepted = run.updates.iter().filter(|(_, update)| update.accepted_event_id != 0);
@@ -126,6 +129,16 @@ fn replayable_fields(run: &Run) -> record::Fields {
     }
     fields.search_attributes = fields.search_attributes.filter(|attributes| !attributes.indexed_fields.is_empty());
     fields
+}
+
+/// Returns the operation without the attempts of its calls. The result of the cancel call may not be recorded either.
+fn replayable_operation(operation: &record::NexusOperation) -> record::NexusOperation {
+    let mut operation = record::NexusOperation { start: None, ..operation.clone() };
+    if let Some(cancellation) = &mut operation.cancellation {
+        cancellation.call = None;
+        cancellation.outcome = 0;
+    }
+    operation
 }
 
 fn replayable_activity(activity: &record::Activity) -> record::Activity {

@@ -193,6 +193,9 @@ fn row_lines(row: &Row) -> Vec<String> {
         Row::ExternalCancel { initiated_event_id, external, .. } => {
             vec![format!("{}external cancel {initiated_event_id}", sign(external.is_some()))]
         }
+        Row::NexusOperation { scheduled_event_id, operation, .. } => {
+            vec![format!("{}nexus operation {scheduled_event_id}", sign(operation.is_some()))]
+        }
         Row::Update { update_id, update, .. } => match update {
             Some(u) => vec![format!(
                 "+update {update_id} admitted {} accepted {} completed {}",

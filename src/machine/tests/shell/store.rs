@@ -25,6 +25,7 @@ enum Key {
     Child(i64),
     ExternalSignal(i64),
     ExternalCancel(i64),
+    NexusOperation(i64),
     Buffered(i64),
     SignalRequest(String),
     Update(String),
@@ -156,6 +157,9 @@ fn locate(row: &Row) -> (String, Key, bool) {
         }
         Row::ExternalCancel { run_id, initiated_event_id, external } => {
             of(run_id, Key::ExternalCancel(*initiated_event_id), external.is_some())
+        }
+        Row::NexusOperation { run_id, scheduled_event_id, operation } => {
+            of(run_id, Key::NexusOperation(*scheduled_event_id), operation.is_some())
         }
         Row::Buffered { run_id, arrival, event } => of(run_id, Key::Buffered(*arrival), event.is_some()),
         Row::Update { run_id, update_id, update } => of(run_id, Key::Update(update_id.clone()), update.is_some()),

@@ -55,6 +55,7 @@ fn close(run: &mut Run, event: &HistoryEvent, status: Status, successor_run_id: 
     run.soft_start = None;
     run.speculative = None;
     withdraw(&mut run.activities);
+    super::nexus::stop_calls(run);
     clear(&mut run.timers);
     clear(&mut run.external_signals);
     clear(&mut run.external_cancels);

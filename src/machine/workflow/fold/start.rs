@@ -74,6 +74,7 @@ pub fn assemble(
         children: Rows::default(),
         external_signals: Rows::default(),
         external_cancels: Rows::default(),
+        nexus_operations: Rows::default(),
         buffered: Rows::default(),
         signal_requests: Rows::default(),
         updates: Rows::default(),

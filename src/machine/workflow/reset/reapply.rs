@@ -7,6 +7,7 @@
 //! | Update admitted, or accepted with its request | Admitted, unless updates are excluded |
 //! | Options updated | Copied |
 //! | Event of a child initiated before the reset point | Copied |
+//! | Start or close of a Nexus operation scheduled before the reset point | Copied, unless Nexus is excluded |
 //! | Any other event | Dropped |
 
 use alloc::format;
@@ -24,13 +25,14 @@ use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 
 use crate::entity::draft::Draft;
-use crate::reply;
+use crate::{nexus, reply};
 use crate::workflow::event;
 
 /// The kinds of events that the request excludes from being reapplied.
 struct Excluded {
     signals: bool,
     updates: bool,
+    nexus: bool,
     everything: bool,
 }
 
@@ -67,6 +69,7 @@ pub(super) fn reapply(
                 let is_new = a.attached_completion_callbacks.is_empty() || !known;
                 is_new.then(|| attributes.clone())
             }
+            _ if !excluded.nexus && advances_nexus_operation(draft, run_id, attributes) => Some(attributes.clone()),
             _ if in_base_run => child_event(draft, run_id, attributes),
             _ => None,
         };
@@ -97,8 +100,9 @@ fn excluded(request: &ResetWorkflowExecutionRequest) -> Excluded {
     let by_type = request.reset_reapply_type();
     let signals = has(Exclude::Signal) || by_type == ResetReapplyType::None;
     let updates = has(Exclude::Update) || matches!(by_type, ResetReapplyType::None | ResetReapplyType::Signal);
-    let everything = signals && updates && has(Exclude::Nexus) && has(Exclude::CancelRequest);
-    Excluded { signals, updates, everything }
+    let nexus = has(Exclude::Nexus);
+    let everything = signals && updates && nexus && has(Exclude::CancelRequest);
+    Excluded { signals, updates, nexus, everything }
 }
 
 /// Copies a signal event, omitting the workflow that sent it.
@@ -122,6 +126,19 @@ fn admitted(
     let attributes =
         WorkflowExecutionUpdateAdmittedEventAttributes { request: Some(request.clone()), origin: origin.into() };
     Some(A::WorkflowExecutionUpdateAdmittedEventAttributes(attributes))
+}
+
+/// Returns whether the event starts or closes an operation that is pending in the new run. The request id tells it from
+/// an operation with the same scheduled event id in a successor run.
+fn advances_nexus_operation(draft: &Draft<'_>, run_id: &str, attributes: &A) -> bool {
+    let operations = &draft.run(run_id).nexus_operations;
+    let pending = |id: i64, request_id: &str| operations.get(&id).filter(|known| known.request_id == request_id);
+    match attributes {
+        A::NexusOperationStartedEventAttributes(a) => {
+            pending(a.scheduled_event_id, &a.request_id).is_some_and(|operation| operation.started_time.is_none())
+        }
+        other => nexus::closed_by(other).is_some_and(|(id, request_id)| pending(id, request_id).is_some()),
+    }
 }
 
 /// Copies a child's start or close event if the child is pending in the new run.

@@ -124,14 +124,26 @@ fn check_attached(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>
     validate::priority(request.priority.as_ref()).map_err(reply::invalid_argument)?;
     validate::versioning_override(request.versioning_override.as_ref(), ctx.limits).map_err(invalid)?;
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
-    check_callbacks(&mut request.completion_callbacks, ctx.limits)?;
-    let from_callbacks = request.completion_callbacks.iter().flat_map(|callback| &callback.links);
+    check_callbacks_and_links(&mut request.completion_callbacks, &mut request.links, ctx.limits)
+}
+
+/// Validates and normalizes a request's callbacks and links. Removes the links that a callback already carries.
+///
+/// # Errors
+/// As [`checked`].
+pub(crate) fn check_callbacks_and_links(
+    callbacks: &mut [Callback],
+    links: &mut Vec<Link>,
+    limits: &Limits,
+) -> Result<(), Rejection> {
+    check_callbacks(callbacks, limits)?;
+    let from_callbacks = callbacks.iter().flat_map(|callback| &callback.links);
     // Deduplication is quadratic. Skip it if the callbacks alone have too many links, as validation will fail anyway.
-    if from_callbacks.clone().count() <= ctx.limits.links_max {
-        request.links = distinct_links(&request.links, &request.completion_callbacks);
+    if from_callbacks.clone().count() <= limits.links_max {
+        *links = distinct_links(links, callbacks);
     }
-    let all: Vec<Link> = request.links.iter().chain(from_callbacks).cloned().collect();
-    validate::links(&all, ctx.limits).map_err(invalid)
+    let all: Vec<Link> = links.iter().chain(from_callbacks).cloned().collect();
+    validate::links(&all, limits).map_err(reply::invalid_argument)
 }
 
 fn check_callbacks(callbacks: &mut [Callback], limits: &Limits) -> Result<(), Rejection> {

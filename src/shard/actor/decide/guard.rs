@@ -131,6 +131,7 @@ fn cannot_be_rejected(kind: &Kind) -> bool {
             Kind::Wake(_)
                 | Kind::PersistTaskStart(_)
                 | Kind::Archived(_)
+                | Kind::NexusCallResult(_)
                 | Kind::CallbackAttempted(_)
                 | Kind::PurgeRun(_)
                 | Kind::OutboxReply(_)

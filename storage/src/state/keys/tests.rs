@@ -49,6 +49,7 @@ fn run_row() -> impl Strategy<Value = RunRow<'static>> {
         number().prop_map(|event| RunRow::Child { event }),
         number().prop_map(|event| RunRow::ExternalSignal { event }),
         number().prop_map(|event| RunRow::ExternalCancel { event }),
+        number().prop_map(|event| RunRow::NexusOperation { event }),
         number().prop_map(|arrival| RunRow::Buffered { arrival }),
         text().prop_map(|request| RunRow::SignalRequest { request }),
     ]

@@ -1,0 +1,77 @@
+//! The limits and settings of Nexus operations.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use bristlecone_proto::EntityKind;
+
+use crate::context::Limits;
+
+/// The settings that exist both for the operations of workflows and for standalone operations. Each field names its
+/// dynamic config key, whose prefix is `component.nexusoperations.` for the former and `nexusoperation.` for the latter.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NexusLimits {
+    /// Maximum length of a service name, in bytes (`limit.service.name.length`).
+    pub service_bytes_max: usize,
+    /// Maximum length of an operation name, in bytes (`limit.operation.name.length`).
+    pub operation_bytes_max: usize,
+    /// Maximum length of an operation token, in bytes (`limit.operation.token.length`).
+    pub token_bytes_max: usize,
+    /// Maximum total size of an operation's header, in bytes (`limit.header.size`).
+    pub header_bytes_max: usize,
+    /// Header names that an operation must not set, in any case (`disallowedHeaders`).
+    pub disallowed_headers: Vec<String>,
+    /// Maximum schedule-to-close timeout in milliseconds, or 0 for no limit (`limit.scheduleToCloseTimeout`).
+    pub schedule_to_close_ms_max: i64,
+    /// Timeout of one attempt of a call, in milliseconds (`request.timeout`).
+    pub request_ms: i64,
+    /// No attempt is made with less time than this left, in milliseconds (`limit.request.timeout.min`).
+    pub request_ms_min: i64,
+    /// Delay after a call's first failed attempt, in milliseconds (`retryPolicy.initialInterval`).
+    pub retry_ms_initial: i64,
+    /// Maximum delay between attempts, in milliseconds (`retryPolicy.maxInterval`).
+    pub retry_ms_max: i64,
+    /// Template of the URL to which handlers send completions, or `unset` (`callback.endpoint.template`).
+    pub callback_template: String,
+    /// Whether workers of this cluster send completions without HTTP (`useSystemCallbackURL`).
+    pub system_callbacks: bool,
+}
+
+impl NexusLimits {
+    /// Returns the settings for the operations of an entity of this kind.
+    pub fn of(limits: &Limits, kind: EntityKind) -> &Self {
+        match kind {
+            EntityKind::NexusOperation => &limits.standalone_nexus,
+            EntityKind::Workflow | EntityKind::Activity | EntityKind::Schedule => &limits.nexus,
+        }
+    }
+}
+
+impl Default for NexusLimits {
+    fn default() -> Self {
+        let disallowed_headers = [
+            "request-timeout",
+            "xdc-redirection-api",
+            "xdc-redirection",
+            "caller-name",
+            "caller-type",
+            "call-initiation",
+            "temporal-principal-type",
+            "temporal-principal-name",
+        ];
+        Self {
+            service_bytes_max: 1_000,
+            operation_bytes_max: 1_000,
+            token_bytes_max: 4_096,
+            header_bytes_max: 8_192,
+            disallowed_headers: disallowed_headers.map(String::from).into(),
+            schedule_to_close_ms_max: 0,
+            request_ms: 10_000,
+            request_ms_min: 1_500,
+            retry_ms_initial: 1_000,
+            retry_ms_max: 3_600_000,
+            callback_template: "unset".into(),
+            system_callbacks: true,
+        }
+    }
+}

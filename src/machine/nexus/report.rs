@@ -1,0 +1,169 @@
+//! Applies what handlers report: the results of start and cancel calls, and completions.
+
+use alloc::format;
+use alloc::string::String;
+
+use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
+use bristlecone_proto::entity::{CompleteNexusOperation, NexusCallResult, Rejection};
+use bristlecone_proto::record::{CallState, NexusOperation};
+use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
+use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
+use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure};
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
+use bristlecone_proto::temporal::api::history::v1::{
+    HistoryEvent, NexusOperationCancelRequestCompletedEventAttributes, NexusOperationCancelRequestFailedEventAttributes,
+    NexusOperationStartedEventAttributes,
+};
+use prost_types::Timestamp;
+
+use super::{NexusLimits, close, time_out};
+use crate::entity::calls::{self, Backoff};
+use crate::entity::draft::Draft;
+use crate::time::{NANOS_PER_MS, RealTime, nanos, timestamp};
+use crate::workflow::command::camel;
+use crate::workflow::{event, fold};
+use crate::{Step, reply, validate};
+
+/// Maximum size of the failure that a pending operation keeps from an attempt, in bytes. It bounds the run's state
+/// without cutting off an ordinary stack trace.
+const ATTEMPT_FAILURE_BYTES_MAX: usize = 64 << 10;
+
+/// Applies the result of an attempt. Ignores it if the call has moved on, for example because of a timeout, a
+/// completion or a duplicate attempt by another leader.
+pub(crate) fn call_result(mut draft: Draft<'_>, input: &NexusCallResult) -> Step {
+    let Some(result) = &input.result else { return draft.reject(reply::not_understood("result of the Nexus call")) };
+    let run_id = &input.run_id;
+    let operation = draft.get(run_id).and_then(|run| run.nexus_operations.get(&input.scheduled_event_id));
+    let awaited = |operation: &NexusOperation| {
+        let state = call_state(operation, input.is_cancel).filter(|state| calls::awaits(state, input.attempt))?;
+        Some((operation.clone(), state.clone()))
+    };
+    let Some((operation, state)) = operation.and_then(awaited) else { return draft.unchanged(reply::done()) };
+    draft.begin_transition(run_id);
+    match (result, input.is_cancel) {
+        (CallResult::Retry(failure), _) => {
+            back_off(&mut draft, input, &state, failure);
+            return draft.finish(reply::done());
+        }
+        (CallResult::Started(token), false) => {
+            draft.add_linked(run_id, started(&operation, token), &input.links);
+        }
+        (CallResult::Outcome(outcome), false) => close(&mut draft, run_id, &operation, outcome, &input.links),
+        (CallResult::OutOfTime(timeout), false) => time_out(&mut draft, run_id, &operation, timeout_type(*timeout)),
+        (CallResult::Started(_), true) => return draft.reject(reply::invalid_argument("a cancel call starts nothing")),
+        (CallResult::Outcome(outcome), true) => {
+            return end_cancel_call(draft, run_id, &operation, outcome.failure.as_ref());
+        }
+        (CallResult::OutOfTime(timeout), true) => {
+            return end_cancel_call(draft, run_id, &operation, Some(&out_of_time(timeout_type(*timeout))));
+        }
+    }
+    draft.schedule_workflow_task(run_id);
+    draft.finish(reply::done())
+}
+
+/// Closes an operation at its handler's request.
+pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> Step {
+    let (run_id, mut operation) = match find(&draft, input) {
+        Ok(found) => found,
+        Err(rejection) => return draft.reject(rejection),
+    };
+    let Some(outcome) = &input.outcome else { return draft.reject(reply::invalid_argument("invalid completion outcome")) };
+    draft.begin_transition(&run_id);
+    if operation.started_time.is_none() {
+        let event = event::new(draft.now(), started(&operation, &input.operation_token));
+        let event_time = input.start_time.or(event.event_time);
+        draft.add_event(&run_id, HistoryEvent { event_time, links: input.links.clone(), ..event });
+        operation.operation_token.clone_from(&input.operation_token);
+    }
+    close(&mut draft, &run_id, &operation, outcome, &[]);
+    draft.schedule_workflow_task(&run_id);
+    draft.finish(reply::done())
+}
+
+/// Returns the open run, and its operation that the completion is for.
+fn find(draft: &Draft<'_>, input: &CompleteNexusOperation) -> Result<(String, NexusOperation), Rejection> {
+    let run = draft.entity().current().filter(|run| run.is_running());
+    let found = run.and_then(|run| Some((run, run.nexus_operations.get(&input.scheduled_event_id)?)));
+    match found {
+        Some((run, operation)) if operation.request_id == input.request_id => Ok((run.id.clone(), operation.clone())),
+        _ => Err(reply::not_found("operation not found")),
+    }
+}
+
+fn call_state(operation: &NexusOperation, is_cancel: bool) -> Option<&CallState> {
+    if is_cancel { operation.cancellation.as_ref()?.call.as_ref() } else { operation.start.as_ref() }
+}
+
+fn back_off(draft: &mut Draft<'_>, input: &NexusCallResult, state: &CallState, failure: &Failure) {
+    let limits = NexusLimits::of(draft.ctx().limits, draft.id().kind());
+    let backoff = Backoff {
+        initial: limits.retry_ms_initial.saturating_mul(NANOS_PER_MS),
+        max: limits.retry_ms_max.saturating_mul(NANOS_PER_MS),
+    };
+    let failure = validate::failure::truncate_to(failure, ATTEMPT_FAILURE_BYTES_MAX);
+    let next = calls::retried(draft, state, failure, backoff);
+    let run = draft.run_mut(&input.run_id);
+    let on_run_clock = |time: Option<Timestamp>| time.map(|time| timestamp(run.virtual_time(RealTime(nanos(&time)))));
+    let (due, last_complete_time) = (on_run_clock(next.due), on_run_clock(next.last_complete_time));
+    let next = Some(CallState { due, last_complete_time, ..next });
+    let Some(operation) = run.nexus_operations.get_mut(&input.scheduled_event_id) else { return };
+    match &mut operation.cancellation {
+        Some(cancellation) if input.is_cancel => cancellation.call = next,
+        _ => operation.start = next,
+    }
+}
+
+fn started(operation: &NexusOperation, token: &str) -> A {
+    A::NexusOperationStartedEventAttributes(NexusOperationStartedEventAttributes {
+        scheduled_event_id: operation.scheduled_event_id,
+        operation_id: token.into(),
+        request_id: operation.request_id.clone(),
+        operation_token: token.into(),
+    })
+}
+
+/// Records that the handler accepted the cancellation request, or that the request failed for good.
+fn end_cancel_call(mut draft: Draft<'_>, run_id: &str, operation: &NexusOperation, failure: Option<&Failure>) -> Step {
+    let (now, scheduled_event_id) = (draft.now(), operation.scheduled_event_id);
+    let failure = failure.map(|failure| validate::failure::truncate_to(failure, ATTEMPT_FAILURE_BYTES_MAX));
+    if !draft.ctx().limits.nexus_cancel_events {
+        fold::nexus::cancel_call_ended(draft.run_mut(run_id), scheduled_event_id, now, failure);
+        return draft.finish(reply::done());
+    }
+    let requested_event_id = operation.cancellation.as_ref().map_or(0, |cancellation| cancellation.requested_event_id);
+    let attributes = match failure {
+        None => A::NexusOperationCancelRequestCompletedEventAttributes(
+            NexusOperationCancelRequestCompletedEventAttributes {
+                requested_event_id,
+                scheduled_event_id,
+                workflow_task_completed_event_id: 0,
+            },
+        ),
+        failure => A::NexusOperationCancelRequestFailedEventAttributes(NexusOperationCancelRequestFailedEventAttributes {
+            requested_event_id,
+            scheduled_event_id,
+            failure,
+            workflow_task_completed_event_id: 0,
+        }),
+    };
+    // Old SDKs do not know these two events.
+    draft.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event::new(now, attributes) });
+    draft.schedule_workflow_task(run_id);
+    draft.finish(reply::done())
+}
+
+fn timeout_type(number: i32) -> TimeoutType {
+    TimeoutType::try_from(number).unwrap_or_default()
+}
+
+/// Returns the failure of a cancel call that there was no time for.
+fn out_of_time(timeout_type: TimeoutType) -> Failure {
+    let name = camel(timeout_type.as_str_name().trim_start_matches("TIMEOUT_TYPE_"));
+    let info = ApplicationFailureInfo { r#type: "CallError".into(), non_retryable: true, ..Default::default() };
+    Failure {
+        message: format!("not enough time to execute another request before {name} timeout"),
+        failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),
+        ..Failure::default()
+    }
+}

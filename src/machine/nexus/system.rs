@@ -1,0 +1,81 @@
+//! The built-in endpoint `__temporal_system`, through which a workflow calls SignalWithStartWorkflowExecution in its
+//! own namespace.
+//!
+//! # Contract
+//! The input is validated when the operation is scheduled. The operation is then called like any other, but its handler
+//! is the server.
+
+use alloc::format;
+use alloc::string::String;
+
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::command::v1::ScheduleNexusOperationCommandAttributes;
+use bristlecone_proto::temporal::api::common::v1::Payload;
+use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest as Request;
+use prost::Message;
+
+use crate::context::NamespaceLookup;
+use crate::entity::draft::Draft;
+use crate::workflow::signal_with_start;
+use crate::{reply, validate};
+
+/// The name of the endpoint.
+pub const ENDPOINT: &str = "__temporal_system";
+const SERVICE: &str = "temporal.api.workflowservice.v1.WorkflowService";
+const OPERATION: &str = "SignalWithStartWorkflowExecution";
+
+/// Decodes an operation's input.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if the payload is not the request in binary or JSON form.
+pub fn decode_input(input: Option<&Payload>, lookup: &dyn NamespaceLookup) -> Result<Request, Rejection> {
+    let Some(input) = input else { return Err(reply::invalid_argument("Request is empty")) };
+    let decoded = match input.metadata.get("encoding").map_or(&b""[..], |encoding| &encoding[..]) {
+        b"binary/null" => return Err(reply::invalid_argument("Request is empty")),
+        b"binary/protobuf" => Request::decode(input.data.clone()).map_err(|error| format!("{error}")),
+        b"json/protobuf" => lookup.signal_with_start_from_json(&input.data),
+        other => Err(format!("encoding {}: payload encoding is not supported", String::from_utf8_lossy(other))),
+    };
+    decoded.map_err(|reason| reply::invalid_argument(format!("failed to decode input payload: {reason}")))
+}
+
+/// Validates a command for the system endpoint.
+///
+/// # Errors
+/// `UNIMPLEMENTED` if the operation is disabled, and `INVALID_ARGUMENT` or `NOT_FOUND` if the command is invalid.
+pub(crate) fn check(draft: &Draft<'_>, command: &ScheduleNexusOperationCommandAttributes) -> Result<(), Rejection> {
+    let ctx = draft.ctx();
+    if !command.nexus_header.is_empty() {
+        return Err(reply::invalid_argument(format!(
+            "ScheduleNexusOperationCommandAttributes.NexusHeader must be empty when using {ENDPOINT} endpoint"
+        )));
+    }
+    for (what, name, known) in [("service", &command.service, SERVICE), ("operation", &command.operation, OPERATION)] {
+        if name != known {
+            return Err(reply::not_found(format!("{what} {name:?} not found")));
+        }
+    }
+    let request = decode_input(command.input.as_ref(), ctx.namespaces)?;
+    if !ctx.limits.signal_with_start_from_workflow {
+        return Err(reply::plain(reply::code::UNIMPLEMENTED, "SignalWithStart operation is disabled"));
+    }
+    check_reserved_fields(&request, &ctx.namespace.name).map_err(reply::invalid_argument)?;
+    let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
+    validate::internal_queue_access(queue, "").map_err(reply::invalid_argument)?;
+    signal_with_start::checked(draft, &request).map(drop)
+}
+
+/// Checks the fields that the server fills in when it makes the call.
+fn check_reserved_fields(request: &Request, namespace: &str) -> Result<(), String> {
+    if !request.namespace.is_empty() && request.namespace != namespace {
+        let given = &request.namespace;
+        return Err(format!("Namespace in request {given:?} does not match namespace in context {namespace:?}"));
+    }
+    if !request.request_id.is_empty() {
+        return Err("RequestID should not be set on the request".into());
+    }
+    if !request.links.is_empty() {
+        return Err("Links should not be set on the request".into());
+    }
+    Ok(())
+}

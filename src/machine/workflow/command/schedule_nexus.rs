@@ -1,0 +1,105 @@
+//! SCHEDULE_NEXUS_OPERATION: schedules an operation on a Nexus endpoint.
+
+use alloc::format;
+use alloc::string::String;
+
+use bristlecone_proto::Feature;
+use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleNexusOperationCommandAttributes as Requested};
+use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
+use bristlecone_proto::temporal::api::history::v1::NexusOperationScheduledEventAttributes;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+
+use super::{CommandContext, CommandFailure};
+use crate::entity::draft::Draft;
+use crate::nexus::request::{self, BadHeader, Timeouts};
+use crate::nexus::{NexusLimits, system};
+use crate::time::{NANOS_PER_MS, duration_nanos};
+use crate::{reply, validate};
+
+const CAUSE: Cause = Cause::BadScheduleNexusOperationAttributes;
+
+/// Validates the command and schedules the operation.
+pub(crate) fn apply(
+    draft: &mut Draft<'_>,
+    ctx: &CommandContext,
+    command: &Command,
+    requested: &Requested,
+) -> Result<(), CommandFailure> {
+    if !draft.ctx().has_feature(Feature::Nexus) {
+        let message = format!("Nexus operations require feature level {}", Feature::Nexus.level());
+        return Err(CommandFailure::new(Cause::FeatureDisabled, message));
+    }
+    let limits = draft.ctx().limits;
+    let endpoint_id = endpoint_id(draft, requested)?;
+    check_names(requested, &limits.nexus)?;
+    let timeouts = Timeouts::checked([
+        ("ScheduleToCloseTimeout", requested.schedule_to_close_timeout),
+        ("ScheduleToStartTimeout", requested.schedule_to_start_timeout),
+        ("StartToCloseTimeout", requested.start_to_close_timeout),
+    ]);
+    let timeouts = timeouts.map_err(|(name, reason)| bad_field(&format!("{name} is invalid: {reason}")))?;
+    // The input of a system operation has several payloads, each of which has been checked.
+    let input_bytes = validate::encoded_len(requested.input.as_ref());
+    if requested.endpoint != system::ENDPOINT && !validate::blob_fits(input_bytes, limits) {
+        return Err(CommandFailure { terminate: true, ..bad_field("Input exceeds size limit") });
+    }
+    let nexus_header = request::header(&requested.nexus_header, &limits.nexus).map_err(|error| match error {
+        BadHeader::Disallowed(name) => bad_field(&format!("NexusHeader contains a disallowed header key: {name:?}")),
+        BadHeader::TooLarge => bad_field("NexusHeader exceeds size limit"),
+    })?;
+    let run = draft.run(&ctx.run_id);
+    let limit = limits.pending_nexus_operations_max;
+    if run.nexus_operations.len() >= limit {
+        let message = format!("workflow has reached the pending nexus operation limit of {limit} for this namespace");
+        return Err(CommandFailure::new(Cause::PendingNexusOperationsLimitExceeded, message));
+    }
+    let timeouts = timeouts
+        .capped(duration_nanos(run.started.workflow_run_timeout.as_ref()))
+        .capped(limits.nexus.schedule_to_close_ms_max.saturating_mul(NANOS_PER_MS));
+    let attributes = NexusOperationScheduledEventAttributes {
+        endpoint: requested.endpoint.clone(),
+        endpoint_id,
+        service: requested.service.clone(),
+        operation: requested.operation.clone(),
+        input: requested.input.clone(),
+        schedule_to_close_timeout: timeouts.schedule_to_close,
+        schedule_to_start_timeout: timeouts.schedule_to_start,
+        start_to_close_timeout: timeouts.start_to_close,
+        nexus_header,
+        request_id: draft.new_id(),
+        workflow_task_completed_event_id: ctx.completed_event_id,
+    };
+    let attributes = Attributes::NexusOperationScheduledEventAttributes(attributes);
+    draft.add_command_event(&ctx.run_id, attributes, command.user_metadata.as_ref());
+    Ok(())
+}
+
+/// Returns the id of the command's endpoint. The system endpoint has none, and validates the command instead.
+fn endpoint_id(draft: &Draft<'_>, requested: &Requested) -> Result<String, CommandFailure> {
+    let name = &requested.endpoint;
+    if name != system::ENDPOINT {
+        let found = draft.ctx().namespaces.endpoint_id(name);
+        return found.ok_or_else(|| CommandFailure::new(CAUSE, format!("endpoint {name:?} not found")));
+    }
+    match system::check(draft, requested) {
+        Ok(()) => Ok(String::new()),
+        Err(rejection) if rejection.code == reply::code::UNIMPLEMENTED => Err(CommandFailure::rejected(rejection)),
+        Err(rejection) => Err(CommandFailure::new(CAUSE, rejection.message)),
+    }
+}
+
+fn check_names(requested: &Requested, limits: &NexusLimits) -> Result<(), CommandFailure> {
+    for (field, name, limit) in [
+        ("Service", &requested.service, limits.service_bytes_max),
+        ("Operation", &requested.operation, limits.operation_bytes_max),
+    ] {
+        if name.len() > limit {
+            return Err(bad_field(&format!("{field} exceeds length limit of {limit}")));
+        }
+    }
+    Ok(())
+}
+
+fn bad_field(problem: &str) -> CommandFailure {
+    CommandFailure::new(CAUSE, format!("ScheduleNexusOperationCommandAttributes.{problem}"))
+}
