@@ -32,8 +32,8 @@ pub enum Feature {
     TimeSkipping,
     /// Limits on the running activity attempts of a task queue.
     ConcurrencyLimits,
-    /// Workflow task completions that arrive in several pages.
-    CompletionPages,
+    /// Workflow task completions in several pages, principals in inputs, and batch jobs on standalone activities.
+    NewerRequests,
 }
 
 impl Feature {
@@ -47,7 +47,7 @@ impl Feature {
             | Self::PeerCredentials
             | Self::SelfRepair
             | Self::WorkerDeployments
-            | Self::CompletionPages
+            | Self::NewerRequests
             | Self::Nexus
             | Self::Callbacks
             | Self::TimeSkipping

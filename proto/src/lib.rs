@@ -15,6 +15,7 @@ mod own {
     #![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all)]
     include!(concat!(env!("OUT_DIR"), "/own.rs"));
 }
+mod origin;
 mod secret;
 
 pub use bristlecone_api::{API_DESCRIPTORS, google, temporal};

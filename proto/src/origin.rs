@@ -1,0 +1,10 @@
+//! Tells the inputs that the server sends itself from those of clients.
+
+use crate::entity::{Input, Origin};
+
+impl Input {
+    /// Returns the origin of an outbox message or of a batch job's operation, or `None` for any other input.
+    pub fn internal_origin(&self) -> Option<&Origin> {
+        self.origin.as_ref().filter(|origin| origin.principal.is_none())
+    }
+}
