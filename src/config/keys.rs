@@ -249,6 +249,10 @@ keys! {
     "frontend.WorkflowTimeSkippingMaxSkipPerSession": Namespace, number, core.time_skips_default;
     /// Whether activities may be dispatched eagerly.
     "system.enableActivityEagerExecution": Namespace, flag, core.eager_activities;
+    /// Whether a pinned workflow is told that its task queue routes to another deployment version.
+    "system.enableSendTargetVersionChanged": Namespace, flag, core.reports_target_version;
+    /// How long a worker is listed as a poller after its last poll. Capped at 5 minutes.
+    "matching.PollerHistoryTTL": Namespace, milliseconds, frontend.poller_history_ms;
     /// Long-poll timeout for tasks.
     "matching.longPollExpirationInterval": Queue, milliseconds, frontend.poll_ms;
     /// Maximum fairness weight overrides per task queue.

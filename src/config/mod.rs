@@ -121,6 +121,8 @@ pub struct FrontendSettings {
     pub connections: ConnectionSettings,
     /// Long-poll timeout for tasks (`matching.longPollExpirationInterval`).
     pub poll_ms: i64,
+    /// How long a worker is listed as a poller after its last poll (`matching.PollerHistoryTTL`).
+    pub poller_history_ms: i64,
     /// Long-poll timeout for history events (`history.longPollExpirationInterval`).
     pub history_wait_ms: i64,
     /// Long-poll timeout for standalone activities (`activity.longPollTimeout`).
@@ -246,6 +248,7 @@ impl Default for FrontendSettings {
             connections: ConnectionSettings::default(),
             // Below the 60 s idle timeout of common proxies.
             poll_ms: 55_000,
+            poller_history_ms: 300_000,
             history_wait_ms: 20_000,
             activity_wait_ms: 20_000,
             activity_wait_buffer_ms: 1_000,

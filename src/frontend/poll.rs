@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use bristlecone_machine::{Limits, reply, validate};
+use bristlecone_machine::{Limits, reply, validate, versioning};
+use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionCapabilities;
-use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentOptions;
+use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentOptions, WorkerDeploymentVersion};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost::Message;
 use tokio::time::Instant;
@@ -26,6 +27,16 @@ pub(super) struct PollFields {
     pub worker_instance_key: String,
     /// The rate limit that the worker requests for the whole queue.
     pub tasks_per_second_max: Option<f64>,
+}
+
+impl PollFields {
+    /// Returns the worker's deployment version. Early SDKs name it in their version capabilities.
+    fn worker_version(&self) -> Option<WorkerDeploymentVersion> {
+        versioning::of_options(self.deployment.as_ref()).or_else(|| {
+            let old = self.version.as_ref().filter(|old| old.use_versioning)?;
+            versioning::of_parts((&old.deployment_series_name, &old.build_id))
+        })
+    }
 }
 
 /// A validated poll that may start waiting. The routing layer assigns its ids.
@@ -64,12 +75,17 @@ impl Frontend {
         let longest = self.dynamic().poll_timeout(&polled.namespace, &queue.name, polled.task_type);
         let build = polled.version.as_ref().map(|version| (version.build_id.as_str(), version.use_versioning));
         check::versioning(build, polled.deployment.as_ref(), Some(&queue), &settings)?;
+        let worker_version = match self.meta().has_feature(Feature::WorkerDeployments) {
+            true => versioning::version_or_empty(polled.worker_version().as_ref()),
+            false => String::new(),
+        };
         let poll = Poll {
             node_id: self.node().node_id,
             poll_id: 0,
             request_id: String::new(),
             identity: polled.identity,
             queue: Some(queue),
+            worker_version,
             version: polled.version,
             deployment: polled.deployment,
             worker_instance_key: polled.worker_instance_key,

@@ -5,12 +5,15 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::Feature;
+use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::Head;
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
 
 use crate::activity::rules::Rule;
 use crate::nexus::NexusLimits;
 use crate::time::RealTime;
+use crate::versioning::Route;
 
 /// Everything that a step reads besides the entity and the input.
 #[derive(Debug, Clone)]
@@ -53,6 +56,27 @@ pub trait NamespaceLookup: core::fmt::Debug {
     /// the metadata may be stale, so the shard uses the result of such a step only if it knows that its copy is
     /// current.
     fn note_missing(&self) {}
+
+    /// Returns the versions that receive a queue's tasks if they are not pinned.
+    fn queue_route(&self, _namespace_id: &str, _kind: TaskKind, _queue: &str) -> Route {
+        Route::default()
+    }
+
+    /// Returns whether a ramp of `percentage` includes a workflow id.
+    fn is_in_ramp(&self, _workflow_id: &str, _percentage: f32) -> bool {
+        false
+    }
+
+    /// Returns whether workers of `version` have polled a queue. The default accepts every version.
+    fn version_has_queue(
+        &self,
+        _namespace_id: &str,
+        _version: &WorkerDeploymentVersion,
+        _kind: TaskKind,
+        _queue: &str,
+    ) -> bool {
+        true
+    }
 
     /// Returns the namespace with this id, for validating a child workflow that starts in it. `None` is treated as a
     /// namespace without custom search attributes.
@@ -248,6 +272,9 @@ pub struct Limits {
     pub details_bytes_max: usize,
     /// Whether activities may be dispatched eagerly (`system.enableActivityEagerExecution`).
     pub eager_activities: bool,
+    /// Whether a pinned workflow is told that its queue routes to another version
+    /// (`system.enableSendTargetVersionChanged`).
+    pub reports_target_version: bool,
     /// Whether batch operations are enabled (`frontend.enableBatcher`).
     pub batch_enabled: bool,
     /// Maximum number of concurrent batch jobs per namespace (`frontend.MaxConcurrentBatchOperationPerNamespace`).
@@ -362,6 +389,7 @@ impl Default for Limits {
             summary_bytes_max: usize::MAX,
             details_bytes_max: usize::MAX,
             eager_activities: true,
+            reports_target_version: true,
             batch_enabled: true,
             batch_jobs_max: 1,
             batch_rps: 50,

@@ -207,6 +207,16 @@ impl Run {
         RealTime(time.saturating_sub(self.time_offset()))
     }
 
+    /// Returns the version in the keys of the run's tasks; see [`crate::versioning`].
+    pub fn key_version(&self) -> &str {
+        self.head.routing.as_ref().map_or("", |routing| &routing.key_version)
+    }
+
+    /// Returns whether the run is in a version transition, during which none of its activities starts.
+    pub fn is_changing_version(&self) -> bool {
+        self.head.versioning.as_ref().is_some_and(|versioning| versioning.version_transition.is_some())
+    }
+
     /// Returns the task id that this run assigns to the given event.
     pub fn task_id(&self, event_id: i64) -> i64 {
         self.head.task_id_base.saturating_add(event_id)

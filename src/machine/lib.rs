@@ -33,6 +33,7 @@ pub mod reply;
 pub mod schedule;
 pub mod time;
 pub mod validate;
+pub mod versioning;
 pub mod workflow;
 
 use alloc::format;
@@ -127,6 +128,11 @@ pub fn reject(entity: &Entity, input: &Input, rejection: Rejection) -> Step {
 pub fn ends_quarantine(kind: &Kind) -> bool {
     matches!(
         kind,
-        Kind::Release(_) | Kind::PurgeEntity(_) | Kind::Delete(_) | Kind::DeleteSchedule(_) | Kind::DeleteStandalone(_) | Kind::DeleteNexus(_)
+        Kind::Release(_)
+            | Kind::PurgeEntity(_)
+            | Kind::Delete(_)
+            | Kind::DeleteSchedule(_)
+            | Kind::DeleteStandalone(_)
+            | Kind::DeleteNexus(_)
     )
 }

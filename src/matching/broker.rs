@@ -4,14 +4,16 @@
 //! The brokers are in-memory state and perform no I/O. For each match, the caller sends a claim to the shard that owns
 //! the task, and then reports the outcome back.
 //!
-//! Within a queue, the most urgent task goes to the poll that has waited longest. A match removes both the task and the
-//! poll from the queue. Once the outcome is known, [`Brokers::settle`] puts back whichever of them was not consumed.
+//! Within a queue and deployment version, the most urgent task goes to the poll that has waited longest. A match
+//! removes both the task and the poll from the queue. Once the outcome is known, [`Brokers::settle`] puts back
+//! whichever of them was not consumed.
 
 mod capacity;
 mod describe;
 mod hints;
 mod memory;
 mod poll_queue;
+mod pool;
 #[cfg(test)]
 mod tests;
 mod withdraw;
@@ -30,16 +32,17 @@ use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::Instant;
 
 use super::OFFERED_PER_QUEUE_MAX;
-use super::fair::{FairScheduler, Next, WEIGHT_MIN};
-use super::scaling::{Meter, PollerScaler};
+use super::fair::{Next, WEIGHT_MIN};
+use super::scaling::Meter;
 use crate::memory::CacheShare;
 use crate::metadata::QueueConfigs;
 use crate::rate_limit::RateLimiter;
 use capacity::Capacity;
 use hints::Recall;
-use poll_queue::{PollQueue, Waiting};
+use poll_queue::Waiting;
+use pool::Pool;
 
-/// Maximum tasks that a queue holds for each shard with a backlog. This equals the shard's offer limit, so that no
+/// Maximum tasks that a pool holds for each shard with a backlog. This equals the shard's offer limit, so that no
 /// offer is dropped. A shard offers more only as earlier tasks are dispatched, so a dropped offer would delay later
 /// tasks until the next periodic reoffer.
 const TASKS_PER_SHARD: usize = OFFERED_PER_QUEUE_MAX;
@@ -54,6 +57,8 @@ const POLLERS_MAX: usize = 200;
 const STICKY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long inactive pollers are still listed and idle queues are kept.
 const IDLE_RETENTION: Duration = Duration::from_secs(300);
+/// How long a shard's offers and backlog report are kept if it does not repeat them.
+const REPORT_RETENTION: Duration = super::REFRESH_INTERVAL.saturating_mul(3);
 /// How many claims of one task may end without a decision. After that, the broker drops the task until its shard offers
 /// it again.
 const CLAIMS_MAX: u32 = 8;
@@ -96,15 +101,15 @@ pub enum Followup {
 
 #[derive(Debug)]
 struct Queue {
-    polls: PollQueue,
-    tasks: FairScheduler<TaskOrder, Offered>,
+    /// The waiting polls and tasks, by deployment version.
+    pools: BTreeMap<String, Box<Pool>>,
     /// Polls with a claim in flight. If such a poll is registered again, the registration is ignored.
     claimed_polls: HashSet<(u64, u64)>,
     /// Tasks with a claim in flight. If such a task is offered again, the new offer is kept here until the claim is
     /// settled.
     claimed_tasks: HashMap<TaskOrder, Option<Offered>>,
-    /// The latest poll of each worker identity, with its time.
-    pollers: HashMap<String, (UnixNanos, Poll)>,
+    /// The latest poll of each worker identity and version, with its time.
+    pollers: HashMap<(String, String), (UnixNanos, Poll)>,
     /// Each shard's last reported backlog, minus the tasks that were dispatched since.
     backlogs: HashMap<u64, Backlog>,
     /// The configuration that operators have set.
@@ -115,14 +120,13 @@ struct Queue {
     rate: Option<RateLimiter>,
     /// Limits the dispatch rate of each fairness key.
     key_rates: HashMap<String, RateLimiter>,
-    /// Add and dispatch rates, by priority.
-    throughput_by_priority: BTreeMap<u32, Box<Throughput>>,
+    /// Add and dispatch rates.
+    throughput: BTreeMap<LevelKey, Box<Throughput>>,
     /// When a rate limit last delayed a task.
     limited: Option<Instant>,
     /// When [`Brokers::wake`] will be called next.
     timer: Option<Instant>,
     recall: Option<Recall>,
-    scaling: PollerScaler,
     /// The monotonic and wall-clock time of the last poll, for converting one to the other.
     clock: (Instant, UnixNanos),
     used: Instant,
@@ -137,6 +141,9 @@ struct Queue {
     lacks_offers: bool,
 }
 
+/// The key version and the priority that statistics are kept by.
+type LevelKey = (String, u32);
+
 #[derive(Debug)]
 struct Throughput {
     added: Meter,
@@ -145,8 +152,7 @@ struct Throughput {
 
 #[derive(Debug)]
 struct Backlog {
-    /// The backlog of each priority.
-    levels: BTreeMap<u32, LevelBacklog>,
+    levels: BTreeMap<LevelKey, LevelBacklog>,
     reported_at: Instant,
 }
 
@@ -209,11 +215,11 @@ impl Brokers {
         };
         queue.note_poll(&poll, now, wall);
         let id = (poll.node_id, poll.poll_id);
-        if !queue.claimed_polls.contains(&id) && !queue.polls.contains(id) {
+        if !queue.claimed_polls.contains(&id) && !queue.pool(pool::of_poll(&poll), now).polls.contains(id) {
             // The latest poll sets the requested rate limit, and clears it if it has none.
             queue.requested_rate = poll.tasks_per_second_max;
             queue.set_rate(now);
-            queue.polls.push_back(Waiting { poll, since: now, until });
+            queue.pool(pool::of_poll(&poll), now).polls.push_back(Waiting { poll, since: now, until });
         }
         self.followup = std::mem::take(&mut queue.lacks_offers).then(|| Followup::RequestOffers(key.clone()));
         self.matches(&key, now)
@@ -266,7 +272,7 @@ impl Brokers {
         let Undecided { queue: key, order } = undecided;
         let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
         if let Some(offered) = queue.claimed_tasks.remove(&order).flatten() {
-            queue.hold(order, offered);
+            queue.hold(order, offered, now);
         }
         self.matches(&key, now)
     }
@@ -292,11 +298,11 @@ impl Brokers {
     /// Removes polls that have ended on `node`.
     pub fn cancel(&mut self, key: &QueueKey, node: u64, poll_ids: &[u64]) {
         if let Some(queue) = self.queues.get_mut(key) {
-            queue.polls.remove(node, poll_ids);
+            queue.pools.values_mut().for_each(|pool| pool.polls.remove(node, poll_ids));
             // A poll with a claim in flight must not be requeued if the claim fails.
             queue.claimed_polls.retain(|(at, id)| *at != node || !poll_ids.contains(id));
             // A departing worker is gone once its last poll is canceled.
-            queue.abandoned |= queue.leaving && queue.polls.is_empty() && queue.claimed_polls.is_empty();
+            queue.abandoned |= queue.leaving && !queue.has_polls() && queue.claimed_polls.is_empty();
         }
     }
 
@@ -304,7 +310,7 @@ impl Brokers {
     /// and may still poll the activity queue of the same name.
     pub fn forget_poller(&mut self, key: &QueueKey, identity: &str) {
         if let Some(queue) = self.queues.get_mut(key) {
-            queue.pollers.remove(identity);
+            queue.pollers.retain(|(known, _), _| known != identity);
         }
     }
 
@@ -317,19 +323,8 @@ impl Brokers {
             return (Vec::new(), Vec::new());
         };
         queue.used = now;
-        for (priority, level) in &offer.backlog {
-            queue.throughput(*priority, now).added.add(level.added, now);
-        }
-        let empty = Backlog { levels: BTreeMap::new(), reported_at: now };
-        let backlog = queue.backlogs.entry(offer.group_id).or_insert(empty);
-        backlog.reported_at = now;
-        // A query is offered on its own, without a backlog report.
-        if offer.backlog.is_empty() {
-            queue.throughput(0, now).added.add(1, now);
-        } else {
-            backlog.levels = offer.backlog;
-        }
-        let is_abandoned = queue.polls.is_empty()
+        queue.note_backlog(&offer, now);
+        let is_abandoned = !queue.has_polls()
             && queue.claimed_polls.is_empty()
             && (queue.abandoned || now.duration_since(queue.last_poll) > STICKY_IDLE_TIMEOUT);
         let mut orphans = Vec::new();
@@ -342,7 +337,7 @@ impl Brokers {
             let offered = Offered { node, group_id: offer.group_id, task, claims: 0 };
             match queue.claimed_tasks.get_mut(&order) {
                 Some(reoffered) => *reoffered = Some(offered),
-                None => queue.hold(order, offered),
+                None => queue.hold(order, offered, now),
             }
         }
         (self.matches(&key, now), orphans)
@@ -355,7 +350,7 @@ impl Brokers {
         let Some(queue) = self.queue(&key, now) else { return Vec::new() };
         // The worker receives the backlog hint only now. If the commit was slow, that is long after the match.
         queue.note_hint(task.sticky, backlog_count, now);
-        let (order, priority) = (TaskOrder::of(&task), task.priority);
+        let (order, level) = (TaskOrder::of(&task), (task.key_version.clone(), task.priority));
         let waits = queue.claimed_polls.remove(&(poll.node_id, poll.poll_id));
         let reoffered = queue.claimed_tasks.remove(&order).flatten();
         let claims = claims + 1;
@@ -369,7 +364,9 @@ impl Brokers {
             // - The start was undone because its poll had ended, and the new offer overtook the claim's response. The
             //   task really is waiting again.
             // - The offer was sent before the start. The next claim then finds that it is stale.
-            (Outcome::Started | Outcome::Retry, Some(reoffered)) => queue.hold(order, reoffered),
+            (Outcome::Started | Outcome::Retry | Outcome::Misrouted, Some(reoffered)) => {
+                queue.hold(order, reoffered, now);
+            }
             (Outcome::Retry, None) if claims < CLAIMS_MAX => {
                 tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
                 // Until the retry, offers of this task are handled as if the claim were still in flight.
@@ -381,16 +378,21 @@ impl Brokers {
         let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
         // Subtract the task from the backlog here, because a shard whose backlog is empty sends no further report.
         if matches!(outcome, Outcome::Started | Outcome::Stale)
-            && let Some(level) = queue.backlogs.get_mut(&group_id).and_then(|report| report.levels.get_mut(&priority))
+            && let Some(backlog) = queue.backlogs.get_mut(&group_id).and_then(|report| report.levels.get_mut(&level))
         {
-            level.count = level.count.saturating_sub(1);
+            backlog.count = backlog.count.saturating_sub(1);
         }
         match outcome {
-            Outcome::Started => queue.throughput(priority, now).dispatched.add(1, now),
+            Outcome::Started => queue.throughput(level, now).dispatched.add(1, now),
             _ if !waits => {}
             // This poll has waited longest, so it goes back to the front.
-            Outcome::Stale | Outcome::NoPollers | Outcome::NoPlace | Outcome::Unspecified | Outcome::Retry => {
-                queue.polls.push_front(Waiting { poll, since, until });
+            Outcome::Stale
+            | Outcome::Misrouted
+            | Outcome::NoPollers
+            | Outcome::NoPlace
+            | Outcome::Unspecified
+            | Outcome::Retry => {
+                queue.pool(pool::of_poll(&poll), now).polls.push_front(Waiting { poll, since, until });
             }
         }
         self.matches(&key, now)
@@ -401,21 +403,17 @@ impl Brokers {
         let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
         queue.abandoned = true;
         queue.leaving = true;
-        queue.tasks.take().into_iter().map(|offered| (offered.node, offered.group_id, offered.task)).collect()
+        let tasks = queue.pools.values_mut().flat_map(|pool| pool.tasks.take());
+        tasks.map(|offered| (offered.node, offered.group_id, offered.task)).collect()
     }
 
     /// Removes expired polls, stale backlog reports and idle queues.
     pub fn expire(&mut self, now: Instant) {
         let mut unused = Vec::new();
         for (key, queue) in &mut self.queues {
-            queue.polls.expire(now);
-            queue.backlogs.retain(|_, backlog| now.duration_since(backlog.reported_at) < super::REFRESH_INTERVAL * 3);
-            // Shards repeat their offers periodically. If no shard has reported recently, the held tasks are outdated.
-            if queue.backlogs.is_empty() {
-                // A shard with very many queues may just be slow to repeat its offer, so request it at the next poll.
-                queue.lacks_offers |= !queue.tasks.take().is_empty();
-            }
-            let idle = queue.polls.is_empty() && queue.tasks.is_empty() && queue.claimed_tasks.is_empty();
+            queue.backlogs.retain(|_, backlog| now.duration_since(backlog.reported_at) < REPORT_RETENTION);
+            queue.expire_pools(now);
+            let idle = !queue.has_polls() && !queue.has_tasks() && queue.claimed_tasks.is_empty();
             if idle && now.duration_since(queue.used) >= IDLE_RETENTION {
                 unused.push(key.clone());
             }
@@ -431,8 +429,7 @@ impl Brokers {
 impl Queue {
     fn new(now: Instant) -> Self {
         Self {
-            polls: PollQueue::default(),
-            tasks: FairScheduler::default(),
+            pools: BTreeMap::new(),
             claimed_polls: HashSet::new(),
             claimed_tasks: HashMap::new(),
             pollers: HashMap::new(),
@@ -441,11 +438,10 @@ impl Queue {
             requested_rate: None,
             rate: None,
             key_rates: HashMap::new(),
-            throughput_by_priority: BTreeMap::new(),
+            throughput: BTreeMap::new(),
             limited: None,
             timer: None,
             recall: None,
-            scaling: PollerScaler::new(now),
             clock: (now, 0),
             used: now,
             last_poll: now,
@@ -462,19 +458,42 @@ impl Queue {
         self.last_poll = now;
         self.polled = true;
         self.abandoned = false;
-        if self.pollers.len() < POLLERS_MAX || self.pollers.contains_key(&poll.identity) {
-            self.pollers.insert(poll.identity.clone(), (wall, poll.clone()));
-        } else if let Some(oldest) = self.pollers.iter().min_by_key(|(_, (at, _))| *at).map(|(id, _)| id.clone()) {
+        self.pool(pool::of_poll(poll), now).last_poll = Some(now);
+        let poller = (poll.identity.clone(), poll.worker_version.clone());
+        if self.pollers.len() >= POLLERS_MAX
+            && !self.pollers.contains_key(&poller)
+            && let Some(oldest) = self.pollers.iter().min_by_key(|(_, (at, _))| *at).map(|(id, _)| id.clone())
+        {
             self.pollers.remove(&oldest);
-            self.pollers.insert(poll.identity.clone(), (wall, poll.clone()));
+        }
+        self.pollers.insert(poller, (wall, poll.clone()));
+    }
+
+    /// Records the backlog that a shard reports with an offer, and counts the added tasks.
+    fn note_backlog(&mut self, offer: &Offer, now: Instant) {
+        let unpinned = offer.backlog.iter().map(|(priority, backlog)| ((String::new(), *priority), *backlog));
+        let pinned = offer.version_backlogs.iter();
+        let pinned = pinned.map(|of| ((of.key_version.clone(), of.priority), of.backlog.unwrap_or_default()));
+        let levels: BTreeMap<LevelKey, LevelBacklog> = unpinned.chain(pinned).collect();
+        for (level, backlog) in &levels {
+            self.throughput(level.clone(), now).added.add(backlog.added, now);
+        }
+        let empty = Backlog { levels: BTreeMap::new(), reported_at: now };
+        let backlog = self.backlogs.entry(offer.group_id).or_insert(empty);
+        backlog.reported_at = now;
+        // A query is offered on its own, without a backlog report.
+        if levels.is_empty() {
+            let key_version = offer.tasks.first().map(|task| task.key_version.clone()).unwrap_or_default();
+            self.throughput((key_version, 0), now).added.add(1, now);
+        } else {
+            backlog.levels = levels;
         }
     }
 
-    /// Returns the meters of a priority. Queries (priority 0) are counted under the default priority.
-    fn throughput(&mut self, priority: u32, now: Instant) -> &mut Throughput {
-        let level = if priority == 0 { describe::LEVEL_DEFAULT } else { priority };
-        self.throughput_by_priority
-            .entry(level)
+    /// Returns the meters of a level. Queries (priority 0) are counted under the default priority.
+    fn throughput(&mut self, (key_version, priority): LevelKey, now: Instant) -> &mut Throughput {
+        self.throughput
+            .entry((key_version, if priority == 0 { describe::LEVEL_DEFAULT } else { priority }))
             .or_insert_with(|| Box::new(Throughput { added: Meter::new(now), dispatched: Meter::new(now) }))
     }
 
@@ -504,8 +523,9 @@ impl Queue {
         }
     }
 
-    /// Removes and returns the most urgent task whose fairness key is within its rate limit.
-    fn next(&mut self, now: Instant) -> Next<TaskOrder, Offered> {
+    /// Removes and returns a version's most urgent task whose fairness key is within its rate limit.
+    fn next(&mut self, version: &str, now: Instant) -> Next<TaskOrder, Offered> {
+        let Some(pool) = self.pools.get_mut(version) else { return Next::Empty };
         let config = self.config.clone().unwrap_or_default();
         let per_key = rate_of(config.fairness_keys_rate_limit_default.as_ref());
         let set = |key: &str| config.fairness_weight_overrides.get(key).copied();
@@ -514,7 +534,7 @@ impl Queue {
             _ => 1.0,
         };
         let rates = &mut self.key_rates;
-        let next = self.tasks.next(weight, |key, offered| {
+        let next = pool.tasks.next(weight, |key, offered| {
             let per_second = per_key? * weight(key, offered);
             let rate = rates.entry(key.to_owned()).or_insert_with(|| RateLimiter::new(per_second, now));
             // Tasks with the same key may have different weights.
@@ -536,27 +556,24 @@ impl Queue {
     /// Pairs polls with tasks. If the next task is rate limited and no existing timer fires in time for it, also
     /// returns the delay for a new timer.
     fn matches(&mut self, key: &QueueKey, now: Instant) -> (Vec<Match>, Option<Duration>) {
-        let mut matches = Vec::new();
-        while !self.tasks.is_empty() {
-            let Some(waiting) = self.polls.pop() else { break };
+        let (mut matches, mut blocked, mut pauses) = (Vec::new(), Vec::new(), Vec::new());
+        while let Some(version) = self.next_version(&blocked) {
+            let Some(waiting) = self.pool(&version, now).polls.pop() else { break };
             if waiting.until <= now {
                 continue;
             }
             let next = match self.rate.as_mut().and_then(|rate| rate.delay(now)) {
                 Some(pause) => Next::Throttled(pause),
-                None => self.next(now),
+                None => self.next(&version, now),
             };
-            let (order, offered) = match next {
-                Next::Task(order, offered) => (order, offered),
-                Next::Throttled(pause) => {
-                    self.polls.push_front(waiting);
-                    self.limited = Some(now);
-                    return (matches, self.set_timer(pause, now));
-                }
-                Next::Empty => {
-                    self.polls.push_front(waiting);
-                    break;
-                }
+            if let Next::Throttled(pause) = &next {
+                self.limited = Some(now);
+                pauses.push(*pause);
+            }
+            let Next::Task(order, offered) = next else {
+                self.pool(&version, now).polls.push_front(waiting);
+                blocked.push(version);
+                continue;
             };
             if let Some(rate) = &mut self.rate
                 && let Err(pause) = rate.take(now)
@@ -565,7 +582,7 @@ impl Queue {
             }
             self.claimed_polls.insert((waiting.poll.node_id, waiting.poll.poll_id));
             self.claimed_tasks.insert(order, None);
-            let (backlog_count, poller_delta) = self.advise(offered.task.sticky, waiting.since, now);
+            let (backlog_count, poller_delta) = self.advise(&offered.task, waiting.since, now);
             matches.push(Match {
                 queue: key.clone(),
                 poll: waiting.poll,
@@ -579,7 +596,7 @@ impl Queue {
                 until: waiting.until,
             });
         }
-        (matches, None)
+        (matches, pauses.into_iter().min().and_then(|pause| self.set_timer(pause, now)))
     }
 
     /// Returns `pause` if a new timer is needed, or `None` if an existing timer fires by then.
@@ -592,17 +609,21 @@ impl Queue {
         Some(pause)
     }
 
-    fn hold(&mut self, order: TaskOrder, offered: Offered) {
+    fn hold(&mut self, order: TaskOrder, offered: Offered, now: Instant) {
         // A later offer replaces an earlier one, because it is more likely to come from the current leader.
+        self.drop_other_offers(&order, &offered.task);
+        let tasks_max = TASKS_PER_SHARD * self.backlogs.len().clamp(SHARDS_MIN, SHARDS_MAX);
         let (priority, fairness_key) = (offered.task.priority, offered.task.fairness_key.clone());
-        self.tasks.insert(priority, &fairness_key, order, offered);
-        if self.tasks.len() > TASKS_PER_SHARD * self.backlogs.len().clamp(SHARDS_MIN, SHARDS_MAX) {
-            self.tasks.pop_last();
+        let pool = self.pool(pool::of_task(&offered.task), now);
+        pool.offered_at = now;
+        pool.tasks.insert(priority, &fairness_key, order, offered);
+        if pool.tasks.len() > tasks_max {
+            pool.tasks.pop_last();
         }
     }
 
-    /// Returns the non-empty backlog of each shard and priority, as last reported.
-    fn reported(&self) -> impl Iterator<Item = (&u32, &LevelBacklog)> {
+    /// Returns the non-empty backlog of each shard and level, as last reported.
+    fn reported(&self) -> impl Iterator<Item = (&LevelKey, &LevelBacklog)> {
         self.backlogs.values().flat_map(|backlog| &backlog.levels).filter(|(_, level)| level.count > 0)
     }
 }

@@ -120,6 +120,18 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
         wait.map_or(Next::Empty, Next::Throttled)
     }
 
+    /// Removes a task, if it is held.
+    pub fn remove(&mut self, priority: u32, fairness_key: &str, order: &K) {
+        let Some(level) = self.levels.get_mut(&priority) else { return };
+        if level.keys.get_mut(fairness_key).and_then(|key| key.tasks.remove(order)).is_some() {
+            level.len -= 1;
+            self.len -= 1;
+        }
+        if level.len == 0 {
+            self.levels.remove(&priority);
+        }
+    }
+
     /// Drops one task of the lowest priority: the newest task of the key with the most tasks.
     pub fn pop_last(&mut self) {
         let Some(mut level) = self.levels.last_entry() else { return };

@@ -23,10 +23,11 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
-    Claim, ClaimResult, Deliver, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription, QueueKey,
-    QueuesEvicted, Request, Subscribe, Undelivered, deliver, notice, request, response,
+    Claim, ClaimResult, Deliver, DescribeQueue, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription,
+    QueueKey, QueuesEvicted, Request, Subscribe, Undelivered, deliver, notice, request, response,
 };
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Clock, Tasks};
@@ -337,8 +338,16 @@ impl Queues {
     }
 
     /// Returns the pollers and backlog of a queue that this node brokers.
-    pub fn describe(&self, queue: &QueueKey) -> QueueDescription {
-        self.inner.brokers.lock().describe(queue, Instant::now(), self.inner.clock.wall())
+    pub fn describe(&self, request: DescribeQueue) -> QueueDescription {
+        const NANOS_PER_MS: u64 = 1_000_000;
+        let (queue, wall) = (request.queue.unwrap_or_default(), self.inner.clock.wall());
+        let brokers = self.inner.brokers.lock();
+        let mut described = brokers.describe_version(&queue, request.version.as_ref(), Instant::now(), wall);
+        if request.poller_history_ms > 0 {
+            let oldest = wall.saturating_sub_unsigned(request.poller_history_ms.saturating_mul(NANOS_PER_MS));
+            described.pollers.retain(|poller| poller.last_access_time.as_ref().is_some_and(|at| nanos(at) >= oldest));
+        }
+        described
     }
 
     /// Returns the node that brokers a queue.
@@ -650,7 +659,8 @@ mod tests {
             let register = PollRegister { queue: Some(key.clone()), poll: Some(poll), left_ms: 60_000 };
             queues.notice(2, notice::Kind::PollRegister(register));
         }
-        let listed: Vec<String> = queues.describe(&key).pollers.into_iter().map(|poller| poller.identity).collect();
+        let request = DescribeQueue { queue: Some(key), ..DescribeQueue::default() };
+        let listed: Vec<String> = queues.describe(request).pollers.into_iter().map(|poller| poller.identity).collect();
         assert_eq!(listed, ["alive"]);
     }
 

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use anyhow::Context;
 use bristlecone_machine as machine;
 use bristlecone_machine::time::duration_nanos;
-use bristlecone_proto::node::QueueKey;
+use bristlecone_machine::versioning::Route;
+use bristlecone_proto::node::{QueueKey, TaskKind};
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
 use bristlecone_proto::temporal::api::nexus::v1::Endpoint;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueConfig;
@@ -21,7 +23,7 @@ use bristlecone_storage::state::{Batch, Direction, Op, Read};
 use prost::Message;
 
 use super::concurrency::ConcurrencyLimits;
-use super::deployments::Deployments;
+use super::deployments::{Deployments, QueueRouting, is_in_ramp};
 use super::{DELETED_INFIX, rules};
 
 /// A snapshot of the cluster metadata.
@@ -334,5 +336,23 @@ impl machine::context::NamespaceLookup for MetaView {
 
     fn by_id(&self, id: &str) -> Option<&machine::Namespace> {
         self.namespace_by_id(id).map(|entry| &entry.for_machine)
+    }
+
+    fn queue_route(&self, namespace_id: &str, kind: TaskKind, queue: &str) -> Route {
+        self.queue_routing(namespace_id, kind, queue).map(QueueRouting::route).unwrap_or_default()
+    }
+
+    fn is_in_ramp(&self, workflow_id: &str, percentage: f32) -> bool {
+        is_in_ramp(workflow_id, percentage)
+    }
+
+    fn version_has_queue(
+        &self,
+        namespace_id: &str,
+        version: &WorkerDeploymentVersion,
+        kind: TaskKind,
+        queue: &str,
+    ) -> bool {
+        Self::version_has_queue(self, namespace_id, version, kind, queue)
     }
 }

@@ -7,6 +7,7 @@ mod undo;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::reply;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{
@@ -14,8 +15,8 @@ use bristlecone_proto::entity::{
     WorkflowTaskToken,
 };
 use bristlecone_proto::node::{
-    DescribeQueue, EventPage, QueryDelivery, QueueDescription, QueueKey, TaskKind, WorkflowDelivery, deliver, request,
-    response,
+    DescribeQueue, EventPage, QueryDelivery, QueueDescription, QueueKey, TaskKind, VersionFilter, WorkflowDelivery,
+    deliver, request, response,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution};
@@ -141,15 +142,40 @@ impl TaskDispatcher {
         deadline: Instant,
     ) -> Result<QueueDescription> {
         let queue = QueueKey { namespace_id: namespace_id.to_string(), name: name.to_string(), kind: kind.into() };
-        self.ask_broker(queue, deadline).await
+        self.ask_broker(queue, None, deadline).await
     }
 
-    pub(super) async fn ask_broker(&self, queue: QueueKey, deadline: Instant) -> Result<QueueDescription> {
+    /// Returns the pollers of one deployment version on a task queue, and that version's share of the queue's
+    /// statistics. `version` is `name:build`, or empty for unversioned workers.
+    ///
+    /// # Errors
+    /// As for [`TaskDispatcher::describe_queue`].
+    pub async fn describe_queue_version(
+        &self,
+        queue: QueueKey,
+        version: &str,
+        deadline: Instant,
+    ) -> Result<QueueDescription> {
+        let route = self.router.meta().queue_route(&queue.namespace_id, queue.kind(), &queue.name);
+        let filter = VersionFilter { version: version.to_owned(), unpinned_percentage: route.percentage_of(version) };
+        self.ask_broker(queue, Some(filter), deadline).await
+    }
+
+    pub(super) async fn ask_broker(
+        &self,
+        queue: QueueKey,
+        version: Option<VersionFilter>,
+        deadline: Instant,
+    ) -> Result<QueueDescription> {
         let broker = self.queues.broker_of(&queue);
+        let poller_history_ms = self.router.meta().namespace_by_id(&queue.namespace_id).map_or(0, |namespace| {
+            self.dynamic.for_namespace(&namespace.record.name).frontend.poller_history_ms.unsigned_abs()
+        });
+        let describe = DescribeQueue { queue: Some(queue), version, poller_history_ms };
         if broker == self.router.node_id() {
-            return Ok(self.queues.describe(&queue));
+            return Ok(self.queues.describe(describe));
         }
-        let describe = request::Kind::DescribeQueue(DescribeQueue { queue: Some(queue) });
+        let describe = request::Kind::DescribeQueue(describe);
         match self.router.peers().ask(broker, describe, deadline).await {
             Ok(Some(response::Kind::Queue(description))) => Ok(description),
             Ok(_) => Err(unavailable(&format!("node {broker}, the task queue's broker, did not describe it; retry"))),

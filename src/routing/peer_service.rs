@@ -248,9 +248,7 @@ impl PeerService {
             request::Kind::Join(join) => self.serve_join(from, join, deadline).await,
             request::Kind::Promise(_) => response::Kind::Failed(unavailable("the node is in a cluster already")),
             request::Kind::Status(_) => response::Kind::Status(self.control.local_status()),
-            request::Kind::DescribeQueue(describe) => {
-                response::Kind::Queue(self.queues.describe(&describe.queue.unwrap_or_default()))
-            }
+            request::Kind::DescribeQueue(describe) => response::Kind::Queue(self.queues.describe(describe)),
             request::Kind::DescribeLimits(_) => response::Kind::Failed(reply::not_understood("request")),
             request::Kind::QueryTaskResult(answer) => self.dispatcher.serve_query_result(answer).await,
             request::Kind::NexusTaskResult(_) => response::Kind::Failed(reply::not_understood("request")),

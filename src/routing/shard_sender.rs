@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{ChildOutcome, EntityId, Input, Reply, input, reply::Kind as ReplyKind};
-use bristlecone_proto::node::{QueueDescription, QueueKey};
+use bristlecone_proto::node::{QueueDescription, QueueKey, VersionFilter};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use futures::future::BoxFuture;
 use prost::Message;
@@ -28,8 +28,13 @@ impl ClusterClient for ShardSender {
         Box::pin(self.deliver_input(target, input, deadline))
     }
 
-    fn describe_queue(&self, queue: QueueKey, deadline: Instant) -> BoxFuture<'_, Result<QueueDescription>> {
-        Box::pin(self.dispatcher.ask_broker(queue, deadline))
+    fn describe_queue(
+        &self,
+        queue: QueueKey,
+        version: Option<VersionFilter>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<QueueDescription>> {
+        Box::pin(self.dispatcher.ask_broker(queue, version, deadline))
     }
 }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bristlecone_machine as machine;
 use bristlecone_proto::entity::{EntityId, PersistTaskStart, Wake, input};
-use bristlecone_proto::node::QueueKey;
+use bristlecone_proto::node::VersionFilter;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
 use bristlecone_storage::runtime::{Clock, UnixNanos, compute};
@@ -42,7 +42,7 @@ use super::outbox::Outbox;
 use super::pending::PendingBatch;
 use super::proposer::Proposer;
 use super::quarantine::QuarantineCounter;
-use super::queries::Queries;
+use super::queries::{PollerCheck, Queries};
 use super::ready::ReadyQueue;
 use super::reoffer::ReofferRequests;
 use super::repair::RepairQueue;
@@ -52,6 +52,7 @@ use super::status::{EpochEndReason, Monitor};
 use super::updates::UpdateWaits;
 use super::wakes::WakeThrottle;
 use super::{CallError, EntityKey, ShardContext, queries};
+use crate::metadata::MetaView;
 
 pub use self::recover::Channels;
 
@@ -105,6 +106,8 @@ pub struct Actor {
     /// The cluster is held after a restore, so the actor only responds to callers. It fires no timers, offers no tasks,
     /// sends no messages and purges no runs.
     is_held: bool,
+    /// Wakes an idle actor when the metadata changes, which may lift the hold or change the routing of tasks.
+    meta_changes: watch::Receiver<Arc<MetaView>>,
     /// When timeouts are next checked.
     expire_at: Instant,
     /// Whether the message being decided has waited for a metadata read barrier.
@@ -231,7 +234,7 @@ impl Actor {
             }
             () = sleep_until(wake_at) => {}
             () = self.reoffer.notified() => self.offer_again(),
-            () = resumed(&self.ctx), if self.is_held => {}
+            Ok(()) = self.meta_changes.changed() => {}
             _ = self.stop.changed() => {}
             changed = leadership.changed() => {
                 if changed.is_err() || !leadership.borrow().is_local {
@@ -403,6 +406,10 @@ impl Actor {
 
     /// Sends the backlog's pending offers and starts its refills.
     fn dispatch_backlog(&mut self) {
+        let meta = Arc::clone(&self.ctx.meta.borrow());
+        if self.backlog.reroute(&meta) {
+            self.queries.untaken(|_| true).into_iter().for_each(|id| self.offer_query(id));
+        }
         let (offers, refills) = self.backlog.take_work(self.proposer.group().id());
         for offer in offers {
             self.ctx.queues.offer(offer);
@@ -437,7 +444,8 @@ impl Actor {
     }
 
     fn offer_query(&self, id: u64) {
-        if let Some(offer) = self.queries.offer(id, self.proposer.group().id()) {
+        let offer = self.queries.offer(id, self.proposer.group().id(), &self.ctx.meta.borrow());
+        if let Some(offer) = offer {
             self.ctx.queues.offer(offer);
         }
     }
@@ -466,31 +474,25 @@ impl Actor {
                 self.background.after_barrier(Event::SweepBarrier);
             }
         }
-        let expired = self.queries.expire(now);
+        let expired = self.queries.expire(now, &self.ctx.meta.borrow());
         for id in expired.off_sticky {
             self.offer_off_sticky(id);
         }
-        for (query_id, entity, queue) in expired.untaken {
-            let asking = check_for_pollers(Arc::clone(&self.ctx), self.mailbox.clone(), entity, query_id, queue);
-            self.ctx.tasks.spawn(asking);
+        for check in expired.untaken {
+            self.ctx.tasks.spawn(check_for_pollers(Arc::clone(&self.ctx), self.mailbox.clone(), check));
         }
         self.update_waits.expire(&mut self.entities, &mut self.pending, now);
     }
 }
 
-/// Waits until the cluster is not held.
-async fn resumed(ctx: &ShardContext) {
-    let is_stopping = ctx.meta.clone().wait_for(|view| !view.is_held()).await.is_err();
-    if is_stopping {
-        std::future::pending::<()>().await;
-    }
-}
-
 /// Asks the broker whether a query's queue has pollers, so that the query can fail early if it has none.
-async fn check_for_pollers(ctx: Arc<ShardContext>, mailbox: Mailbox, entity: EntityId, query_id: u64, queue: QueueKey) {
-    let by = Instant::now() + queries::NO_POLLER_MARGIN;
-    let described = ctx.cluster.describe_queue(queue, by).await;
-    if described.is_ok_and(|described| !described.polled_recently) {
+async fn check_for_pollers(ctx: Arc<ShardContext>, mailbox: Mailbox, check: PollerCheck) {
+    let PollerCheck { query_id, entity, queue, version } = check;
+    let (by, is_drained) = (Instant::now() + queries::NO_POLLER_MARGIN, version.is_none());
+    let filter = version.map(|version| VersionFilter { version, ..VersionFilter::default() });
+    let Ok(described) = ctx.cluster.describe_queue(queue, filter, by).await else { return };
+    let has_pollers = if is_drained { !described.pollers.is_empty() } else { described.polled_recently };
+    if !has_pollers {
         // If the mailbox is full, the query times out.
         drop(mailbox.push(ShardMessage {
             entity,

@@ -6,7 +6,10 @@
 //!
 //! A task stays on offer until its row is deleted or a soft start takes it. If the soft start is undone,
 //! [`Backlog::give_back`] makes the task available again. A task is offered only after all more urgent tasks of its
-//! queue.
+//! queue that have the same key version and are on the same side of the ramp.
+//!
+//! Each offer names the deployment version that the task goes to. When the routing changes, [`Backlog::reroute`] offers
+//! the affected tasks again. No row is rewritten.
 //!
 //! Re-offering the whole backlog (a *round*) is rate limited, so that a shard with many queues does not flood its
 //! broker connections. A round serves namespaces round-robin, and never delays new tasks.
@@ -23,14 +26,16 @@ use std::time::Duration;
 
 use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::time::{UnixNanos, timestamp};
+use bristlecone_machine::versioning::Route;
 use bristlecone_proto::entity::EntityId;
-use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
+use bristlecone_proto::node::{Offer, OfferedTask, QueueKey, VersionBacklog};
 use bristlecone_proto::record;
 use tokio::time::Instant;
 
 use super::rows::task_kind;
 use crate::matching::OFFERED_PER_QUEUE_MAX;
 use crate::memory::CacheShare;
+use crate::metadata::MetaView;
 use evict::Evicted;
 use level::Level;
 pub use read::Refill;
@@ -46,6 +51,8 @@ const REOFFER_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub struct Backlog {
     queues: HashMap<QueueKey, Queue>,
+    /// The metadata that the routes of the levels come from.
+    meta: Arc<MetaView>,
     /// Queues that have changed since [`Backlog::take_work`].
     changed: Vec<QueueKey>,
     /// Tasks that a worker has taken but whose rows still exist. Maps (run id, event id) to (namespace id, row key).
@@ -68,8 +75,7 @@ pub struct Backlog {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// By priority, most urgent first.
-    levels: BTreeMap<u8, Box<Level>>,
+    levels: BTreeMap<LevelKey, Box<Level>>,
     /// Whether the queue is listed in [`Backlog::changed`].
     is_changed: bool,
     /// The queue may have been evicted earlier, so it may have rows that no level tracks.
@@ -77,6 +83,13 @@ struct Queue {
     awaits_reload: bool,
     /// The value of [`Backlog::uses`] when the queue was last used.
     used: u64,
+}
+
+/// Identifies a level within its queue. The levels of a key version are adjacent, with the most urgent first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct LevelKey {
+    version: String,
+    priority: u8,
 }
 
 /// Orders the tasks of one priority: by schedule time, then by run and event.
@@ -134,6 +147,35 @@ impl Backlog {
     /// again to find out whether the task is still waiting.
     pub fn on_stale_claim(&mut self, namespace_id: &str, key: &TaskKey, attempt: i32, stamp: i32) {
         self.level_of(namespace_id, key).recheck(TaskPosition::of(key), attempt, stamp);
+    }
+
+    /// Handles a claim by a poll whose version may not start the task. If the task still waits, it is offered again.
+    pub fn on_misrouted_claim(&mut self, namespace_id: &str, key: &TaskKey) {
+        self.level_of(namespace_id, key).offer_again(TaskPosition::of(key));
+    }
+
+    /// Applies the deployments of `meta`, and returns whether they have changed. The queues whose tasks now go to other
+    /// versions are offered again, at the rate of a round.
+    pub fn reroute(&mut self, meta: &Arc<MetaView>) -> bool {
+        if std::mem::replace(&mut self.meta, Arc::clone(meta)).shares_deployments(meta) {
+            return false;
+        }
+        let mut rerouted = Vec::new();
+        for (key, queue) in &mut self.queues {
+            let mut is_rerouted = false;
+            for (level_key, level) in &mut queue.levels {
+                is_rerouted |= level.reroute(route(meta, key, level_key));
+            }
+            rerouted.extend(is_rerouted.then(|| key.clone()));
+        }
+        if self.round.len() + rerouted.len() > 2 * self.queues.len() {
+            // Changes arrive faster than the round advances.
+            self.reoffer();
+        } else if !rerouted.is_empty() {
+            self.round.append(&mut rerouted);
+            self.round_at.get_or_insert_with(Instant::now);
+        }
+        true
     }
 
     /// Schedules a round that re-offers everything, because brokers may have lost their offers. The round is spread
@@ -213,10 +255,12 @@ impl Backlog {
                 continue;
             }
             offers.extend(queue.offer(&key, group_id));
-            for (priority, level) in &mut queue.levels {
+            for (level_key, level) in &mut queue.levels {
+                let ramp_percentage = level.ramp_percentage();
                 refills.extend(level.begin_reading().map(|flows| Refill {
                     queue: key.clone(),
-                    priority: *priority,
+                    level: level_key.clone(),
+                    ramp_percentage,
                     flows,
                 }));
             }
@@ -231,17 +275,25 @@ impl Backlog {
         self.reads = self.reads.saturating_sub(1);
         let found = refill.flows.values().flat_map(|wanted| wanted.found.values());
         self.share.grow(found.map(level::added_bytes).sum());
-        self.level(refill.queue, refill.priority).end_reading(refill.flows);
+        let route = route(&self.meta, &refill.queue, &refill.level);
+        let level = self.level(refill.queue, refill.level);
+        level.end_reading(refill.flows);
+        if level.reroute(route) {
+            level.withdraw();
+        }
     }
 
     fn level_of(&mut self, namespace_id: &str, key: &TaskKey) -> &mut Level {
         let kind = task_kind(key.kind).into();
-        self.level(QueueKey { namespace_id: namespace_id.to_string(), name: key.queue.clone(), kind }, key.priority)
+        let level = LevelKey { version: key.version.clone(), priority: key.priority };
+        self.level(QueueKey { namespace_id: namespace_id.to_string(), name: key.queue.clone(), kind }, level)
     }
 
     /// Returns a level for modification, and marks its queue as changed.
-    fn level(&mut self, key: QueueKey, priority: u8) -> &mut Level {
-        self.queue(key).levels.entry(priority).or_default()
+    fn level(&mut self, key: QueueKey, level: LevelKey) -> &mut Level {
+        let is_new = !self.queues.get(&key).is_some_and(|queue| queue.levels.contains_key(&level));
+        let route = if is_new { route(&self.meta, &key, &level) } else { Route::default() };
+        self.queue(key).levels.entry(level).or_insert_with(|| Box::new(Level::new(route)))
     }
 
     /// Returns a queue for modification, and marks it as changed.
@@ -264,17 +316,33 @@ impl Queue {
     /// carries only the new counts.
     fn offer(&mut self, key: &QueueKey, group_id: u64) -> Option<Offer> {
         let mut tasks = Vec::new();
-        for (priority, level) in &mut self.levels {
-            level.offer(|position, task| tasks.push(offered(&key.namespace_id, *priority, position, task)));
-            if !level.is_all_offered() {
-                break;
+        for is_ramped in [false, true] {
+            // The key version that has a more urgent task outside the window.
+            let mut blocked = None;
+            for (level_key, level) in &mut self.levels {
+                if blocked == Some(&level_key.version) {
+                    continue;
+                }
+                level.offer(is_ramped, |position, task, target| {
+                    tasks.push(offered(&key.namespace_id, level_key, position, task, target));
+                });
+                blocked = (!level.is_all_offered(is_ramped)).then_some(&level_key.version);
             }
         }
         if tasks.is_empty() && !self.levels.values().any(|level| level.has_grown()) {
             return None;
         }
-        let backlog = self.levels.iter_mut().map(|(priority, level)| ((*priority).into(), level.report())).collect();
-        Some(Offer { queue: Some(key.clone()), group_id, tasks, backlog })
+        let mut offer = Offer { queue: Some(key.clone()), group_id, tasks, ..Offer::default() };
+        for (LevelKey { version, priority }, level) in &mut self.levels {
+            let (priority, backlog) = (u32::from(*priority), level.report());
+            if version.is_empty() {
+                offer.backlog.insert(priority, backlog);
+            } else {
+                let key_version = version.clone();
+                offer.version_backlogs.push(VersionBacklog { key_version, priority, backlog: Some(backlog) });
+            }
+        }
+        Some(offer)
     }
 }
 
@@ -289,7 +357,17 @@ impl TaskPosition {
     }
 }
 
-fn offered(namespace_id: &str, priority: u8, position: &TaskPosition, task: &record::Task) -> OfferedTask {
+fn route(meta: &MetaView, queue: &QueueKey, level: &LevelKey) -> Route {
+    Route::of_tasks(meta, &queue.namespace_id, queue.kind(), &queue.name, &level.version)
+}
+
+fn offered(
+    namespace_id: &str,
+    level: &LevelKey,
+    position: &TaskPosition,
+    task: &record::Task,
+    target_version: &str,
+) -> OfferedTask {
     let (namespace_id, workflow_id) = (namespace_id.to_string(), task.workflow_id.clone());
     OfferedTask {
         entity: Some(EntityId { namespace_id, encoded_id: workflow_id, namespace: String::new() }),
@@ -297,7 +375,9 @@ fn offered(namespace_id: &str, priority: u8, position: &TaskPosition, task: &rec
         scheduled_event_id: position.event,
         attempt: task.attempt,
         stamp: task.stamp,
-        priority: priority.into(),
+        priority: level.priority.into(),
+        target_version: target_version.to_owned(),
+        key_version: level.version.clone(),
         scheduled_time: Some(timestamp(position.scheduled)),
         query_id: 0,
         sticky: task.sticky,

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply};
-use bristlecone_proto::node::{QueueDescription, QueueKey};
+use bristlecone_proto::node::{QueueDescription, QueueKey, VersionFilter};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -26,5 +26,10 @@ pub trait ClusterClient: Debug + Send + Sync {
     ///
     /// # Errors
     /// Fails if the broker is unreachable or overloaded.
-    fn describe_queue(&self, queue: QueueKey, deadline: Instant) -> BoxFuture<'_, Result<QueueDescription, Rejection>>;
+    fn describe_queue(
+        &self,
+        queue: QueueKey,
+        version: Option<VersionFilter>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<QueueDescription, Rejection>>;
 }

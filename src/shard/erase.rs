@@ -167,14 +167,22 @@ impl ErasurePlan {
             }
         })?;
         visit(store, &keys::tasks(slot), |raw, key, _| {
-            if let Some(Key::Task { namespace, kind, queue, priority, scheduled, run, event, .. }) = key
+            if let Some(Key::Task { namespace, kind, queue, version, priority, scheduled, run, event }) = key
                 && namespace == Id::new(namespace_id)
                 && self.run_ids.contains(&run.to_string())
             {
                 self.rows.delete(raw);
                 let kind = if kind == node::TaskKind::Activity as u8 { TaskKind::Activity } else { TaskKind::Workflow };
-                let (queue, run_id) = (queue.into_owned(), run.to_string());
-                self.tasks.push(TaskKey { kind, queue, priority, scheduled, run_id, scheduled_event_id: event });
+                let (queue, version, run_id) = (queue.into_owned(), version.into_owned(), run.to_string());
+                self.tasks.push(TaskKey {
+                    kind,
+                    queue,
+                    version,
+                    priority,
+                    scheduled,
+                    run_id,
+                    scheduled_event_id: event,
+                });
             }
         })
     }

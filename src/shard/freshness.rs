@@ -14,6 +14,9 @@
 use std::cell::Cell;
 
 use bristlecone_machine::context::{Namespace, NamespaceLookup};
+use bristlecone_machine::versioning::Route;
+use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_raft::Group;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
@@ -50,6 +53,24 @@ impl NamespaceLookup for Lookup<'_> {
 
     fn by_id(&self, id: &str) -> Option<&Namespace> {
         self.view.by_id(id)
+    }
+
+    fn queue_route(&self, namespace_id: &str, kind: TaskKind, queue: &str) -> Route {
+        self.view.queue_route(namespace_id, kind, queue)
+    }
+
+    fn is_in_ramp(&self, workflow_id: &str, percentage: f32) -> bool {
+        self.view.is_in_ramp(workflow_id, percentage)
+    }
+
+    fn version_has_queue(
+        &self,
+        namespace_id: &str,
+        version: &WorkerDeploymentVersion,
+        kind: TaskKind,
+        queue: &str,
+    ) -> bool {
+        self.view.version_has_queue(namespace_id, version, kind, queue)
     }
 
     fn endpoint_id(&self, name: &str) -> Option<String> {

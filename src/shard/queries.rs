@@ -8,11 +8,12 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
+use bristlecone_machine::versioning::{self, Route};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{DirectQuery, EntityId, QueryTaskToken, Rejection, Reply, input};
 use bristlecone_proto::node::{AwaitHistory, Offer, OfferedTask, QueryDelivery, QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::common::v1::{Payloads, WorkflowExecution};
-use bristlecone_proto::temporal::api::enums::v1::QueryResultType;
+use bristlecone_proto::temporal::api::enums::v1::{QueryResultType, WorkerDeploymentVersionStatus};
 use bristlecone_proto::temporal::api::errordetails::v1::QueryFailedFailure;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 
 use super::CallError;
 use super::mailbox::{Responder, ShardMessage};
+use crate::metadata::MetaView;
 
 /// Maximum number of direct queries waiting in one shard.
 pub const QUERIES_MAX: usize = 10_000;
@@ -73,6 +75,8 @@ struct DirectQueryTask {
     taken: bool,
     /// When to ask the broker whether any worker polls the queue; `None` after the last check.
     check_pollers_at: Option<Instant>,
+    /// Whether the version that the workflow is pinned to has been checked for being drained.
+    is_drainage_checked: bool,
 }
 
 /// Follow-up work returned by [`Queries::expire`].
@@ -81,7 +85,21 @@ pub struct Expired {
     /// Queries that left the sticky queue and must be offered on the normal one.
     pub off_sticky: Vec<u64>,
     /// Queries that no worker has taken, whose queues must be checked for pollers.
-    pub untaken: Vec<(u64, EntityId, QueueKey)>,
+    pub untaken: Vec<PollerCheck>,
+}
+
+/// A request to find out whether any worker can take a query.
+#[derive(Debug)]
+pub struct PollerCheck {
+    /// The query's id.
+    pub query_id: u64,
+    /// The queried workflow.
+    pub entity: EntityId,
+    /// The workflow's normal task queue.
+    pub queue: QueueKey,
+    /// The version that must have been polled recently. `None` asks whether the queue lists any poller at all, for a
+    /// workflow that is pinned to a drained version.
+    pub version: Option<String>,
 }
 
 /// The direct queries of one shard.
@@ -128,6 +146,7 @@ impl Queries {
             route,
             on_sticky,
             sticky_until,
+            is_drainage_checked: false,
             taken: false,
             check_pollers_at: Some((deadline - NO_POLLER_MARGIN).min(now + NO_POLLER_WAIT)),
         };
@@ -180,7 +199,7 @@ impl Queries {
     }
 
     /// Builds the offer of a query for its current queue, sticky or normal.
-    pub fn offer(&self, id: u64, group_id: u64) -> Option<Offer> {
+    pub fn offer(&self, id: u64, group_id: u64, meta: &MetaView) -> Option<Offer> {
         let query = self.direct.get(&id)?;
         let task = OfferedTask {
             entity: Some(query.entity.clone()),
@@ -189,9 +208,16 @@ impl Queries {
             priority: 0,
             query_id: id,
             sticky: query.on_sticky,
+            target_version: query.target_version(meta),
+            key_version: query.route.key_version.clone(),
             ..OfferedTask::default()
         };
         Some(Offer { queue: Some(query.queue()), group_id, tasks: vec![task], ..Offer::default() })
+    }
+
+    /// Returns the deployment version whose workers may answer a query, or `None` if the query is gone.
+    pub fn target_version(&self, id: u64, meta: &MetaView) -> Option<String> {
+        self.direct.get(&id).map(|query| query.target_version(meta))
     }
 
     /// Returns the untaken queries on the `wanted` queues, so that they can be re-offered.
@@ -222,7 +248,7 @@ impl Queries {
     }
 
     /// Fails the queries that have timed out, and returns the follow-up work for the others.
-    pub fn expire(&mut self, now: Instant) -> Expired {
+    pub fn expire(&mut self, now: Instant, meta: &MetaView) -> Expired {
         let mut finished = Vec::new();
         let mut expired = Expired::default();
         for (id, query) in &mut self.direct {
@@ -231,7 +257,10 @@ impl Queries {
                 finished.push(*id);
             } else if !query.taken && query.check_pollers_at.is_some_and(|at| at <= now) {
                 query.check_pollers_at = (now < untaken_until).then(|| untaken_until.min(now + NO_POLLER_WAIT));
-                expired.untaken.push((*id, query.entity.clone(), query.normal_queue()));
+                expired.untaken.push(query.poller_check(*id, Some(query.target_version(meta))));
+            } else if !query.taken && !query.on_sticky && !query.is_drainage_checked {
+                query.is_drainage_checked = true;
+                expired.untaken.extend(query.drained_build_id(meta).map(|_| query.poller_check(*id, None)));
             } else if query.on_sticky && query.sticky_until <= now {
                 expired.off_sticky.push(*id);
             }
@@ -244,9 +273,10 @@ impl Queries {
     }
 
     /// Fails an untaken query whose queue has no pollers, so that its caller gets a clearer error than a timeout.
-    pub fn not_polled(&mut self, id: u64) {
-        if self.direct.get(&id).is_some_and(|query| !query.taken) {
-            self.fail(id, no_poller());
+    pub fn not_polled(&mut self, id: u64, meta: &MetaView) {
+        if let Some(query) = self.direct.get(&id).filter(|query| !query.taken) {
+            let rejection = query.drained_build_id(meta).map_or_else(no_poller, |build_id| drained(&build_id));
+            self.fail(id, rejection);
         }
     }
 
@@ -262,6 +292,23 @@ impl DirectQueryTask {
     fn queue(&self) -> QueueKey {
         let normal = self.normal_queue();
         if self.on_sticky { QueueKey { name: self.route.sticky_queue.clone(), ..normal } } else { normal }
+    }
+
+    fn target_version(&self, meta: &MetaView) -> String {
+        let DirectQuery { task_queue, key_version, .. } = &self.route;
+        let route = Route::of_tasks(meta, &self.entity.namespace_id, TaskKind::Workflow, task_queue, key_version);
+        route.target(meta, &self.entity.encoded_id).version
+    }
+
+    /// Returns the build id of the version that the workflow is pinned to, if that version is drained.
+    fn drained_build_id(&self, meta: &MetaView) -> Option<String> {
+        let pinned = versioning::parse(&self.route.key_version)?;
+        let status = meta.deployment_version(&self.entity.namespace_id, &pinned)?.info.status();
+        (status == WorkerDeploymentVersionStatus::Drained).then_some(pinned.build_id)
+    }
+
+    fn poller_check(&self, query_id: u64, version: Option<String>) -> PollerCheck {
+        PollerCheck { query_id, entity: self.entity.clone(), queue: self.normal_queue(), version }
     }
 
     fn normal_queue(&self) -> QueueKey {
@@ -297,6 +344,17 @@ pub fn timed_out() -> Rejection {
     reply::plain(reply::code::DEADLINE_EXCEEDED, "query timed out before a worker could process it")
 }
 
+fn drained(build_id: &str) -> Rejection {
+    reply::failed_precondition(format!(
+        "You are trying to query a closed Workflow that is PINNED to Worker Deployment Version {build_id}, but \
+         {build_id} is drained and has no pollers to answer the query. Immediately: You can re-deploy Workers in this \
+         Deployment Version to take those queries, or you can workflow update-options to change your workflow to \
+         AUTO_UPGRADE. For the future: In your infrastructure, consider waiting longer after the last queried \
+         timestamp as reported in Describe Deployment before you sunset Workers. Or mark this workflow as \
+         AUTO_UPGRADE."
+    ))
+}
+
 fn no_poller() -> Rejection {
     reply::failed_precondition("no poller seen for task queue recently, worker may be down")
 }
@@ -319,7 +377,8 @@ mod tests {
             with_task: false,
         };
         queries.add(query, EntityId::default(), DirectQuery::default(), now);
-        let asked: Vec<u64> = (0..70).filter(|second| !queries.expire(at(*second)).untaken.is_empty()).collect();
+        let asked: Vec<u64> =
+            (0..70).filter(|second| !queries.expire(at(*second), &MetaView::default()).untaken.is_empty()).collect();
         assert_eq!(asked, [29, 58, 69]);
     }
 }

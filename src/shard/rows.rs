@@ -179,7 +179,7 @@ pub fn task_key<'a>(namespace_id: &'a str, key: &'a TaskKey) -> Key<'a> {
         namespace: Id::new(namespace_id),
         kind: task_kind(key.kind) as u8,
         queue: Text::from(key.queue.as_str()),
-        version: Text::default(),
+        version: Text::from(key.version.as_str()),
         priority: key.priority,
         scheduled: key.scheduled,
         run: Id::new(&key.run_id),

@@ -97,6 +97,8 @@ pub enum Bug {
     TermResumed,
     /// Polls and tasks keep going to the queue's original broker.
     BrokerKept,
+    /// A shard routes a pinned workflow's tasks as if the workflow were not pinned.
+    PinIgnored,
     /// A new shard leader does not load the running attempts that count towards concurrency limits.
     PlacesForgotten,
     /// A broker enforces a concurrency limit before all shards have reported their running attempts.
@@ -172,6 +174,7 @@ impl Bug {
         Self::ShortPages,
         Self::TermResumed,
         Self::BrokerKept,
+        Self::PinIgnored,
         Self::PlacesForgotten,
         Self::SilentShardUncounted,
         Self::ReceiptsLost,

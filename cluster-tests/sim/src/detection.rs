@@ -29,6 +29,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::StepNotMeasured => &["B-10"],
         Bug::CopyAdmitted => &["B-11"],
         Bug::RoutingNotFenced | Bug::DrainedAtFirstCount => &["B-20"],
+        Bug::PinIgnored => &["B-21"],
         Bug::StaleKeyAccepted | Bug::StaleKeyDenied | Bug::RevokedKeyRecreated => &["B-15"],
         Bug::PurgedBeforeArchived | Bug::FailedUploadIgnored => &["B-16"],
         Bug::PointWithoutHold | Bug::PointBeforeLog | Bug::EntryReplayedTwice | Bug::LostTimelineAccepted => &["B-17"],

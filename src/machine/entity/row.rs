@@ -228,6 +228,8 @@ pub struct TaskKey {
     pub kind: TaskKind,
     /// The name of the task queue.
     pub queue: String,
+    /// The key version; see [`crate::versioning`].
+    pub version: String,
     /// The priority level. Level 1 is dispatched first.
     pub priority: u8,
     /// When the task was scheduled. Within a priority level, older tasks sort first.

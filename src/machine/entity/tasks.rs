@@ -60,6 +60,7 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
     let key = TaskKey {
         kind: TaskKind::Workflow,
         queue: task.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
+        version: run.key_version().into(),
         priority: level(run.head.priority_levels, task.priority.as_ref()),
         scheduled: scheduled_time.as_ref().map_or(0, nanos),
         run_id: run.id.clone(),
@@ -78,9 +79,10 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
     (key, value)
 }
 
-/// Returns the activity's backlog row, if an attempt is ready for dispatch and not blocked by a workflow pause.
+/// Returns the activity's backlog row, if an attempt is ready for dispatch and not blocked by a workflow pause or
+/// a version transition.
 pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) -> Option<Offer> {
-    if !activity.offered || run.holds_back(activity) {
+    if !activity.offered || run.holds_back(activity) || run.is_changing_version() {
         return None;
     }
     let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());
@@ -89,6 +91,7 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
     let key = TaskKey {
         kind: TaskKind::Activity,
         queue: activity.task_queue.clone(),
+        version: run.key_version().into(),
         priority: level(levels, priority.as_ref()),
         scheduled: scheduled_time.as_ref().map_or(0, nanos),
         run_id: run.id.clone(),

@@ -86,5 +86,6 @@ fn direct(run: &Run) -> DirectQuery {
         previous_started_event_id: run.head.previous_started_event_id,
         next_event_id: run.head.next_event_id,
         priority: run.head.priority.clone(),
+        key_version: run.key_version().into(),
     }
 }

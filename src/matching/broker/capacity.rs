@@ -112,7 +112,7 @@ impl Brokers {
         let candidates = candidates.filter(|(_, usage)| usage.evict_after.is_none_or(|at| at <= now));
         let Some((namespace_id, usage)) = candidates.max_by_key(|(_, usage)| usage.queues) else { return };
         let unpolled = |(key, queue): &(&QueueKey, &Queue)| {
-            key.namespace_id == *namespace_id && queue.polls.is_empty() && queue.claimed_tasks.is_empty()
+            key.namespace_id == *namespace_id && !queue.has_polls() && queue.claimed_tasks.is_empty()
         };
         let mut unpolled: Vec<_> = self.queues.iter().filter(unpolled).map(|(key, queue)| (queue.used, key)).collect();
         if unpolled.len() > EVICTION_BATCH {

@@ -1,9 +1,14 @@
 //! Describes a task queue: its pollers, its backlog, and its add and dispatch rates.
+//!
+//! # Contract
+//! A version's statistics are those of the tasks pinned to it, plus its percentage of the unpinned tasks. As in
+//! Temporal, a version's share of the backlog is rounded up, so that a version with any work never appears idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_machine::time::{duration, timestamp};
-use bristlecone_proto::node::{QueueDescription, QueueKey};
+use bristlecone_machine::versioning::RAMPING_KEY;
+use bristlecone_proto::node::{QueueDescription, QueueKey, VersionFilter};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{PollerInfo, TaskQueueStats};
 use bristlecone_storage::runtime::UnixNanos;
@@ -18,46 +23,63 @@ pub(super) const LEVEL_DEFAULT: u32 = 3;
 const RATE_MAX: f64 = 100_000.0;
 
 impl Brokers {
-    /// Describes a queue. An unknown queue is described as empty.
+    #[cfg(test)]
     pub fn describe(&self, key: &QueueKey, now: Instant, wall: UnixNanos) -> QueueDescription {
+        self.describe_version(key, None, now, wall)
+    }
+
+    /// Describes the version of a queue that `filter` selects, or all of them together. An unknown queue is
+    /// described as empty.
+    pub fn describe_version(
+        &self,
+        key: &QueueKey,
+        filter: Option<&VersionFilter>,
+        now: Instant,
+        wall: UnixNanos,
+    ) -> QueueDescription {
         if let Some(queue) = self.queues.get(key) {
-            return queue.describe(now, wall);
+            return queue.describe(filter, now, wall);
         }
         let mut queue = Queue::new(now);
         queue.configure(config_of(&self.configs, key), now);
-        queue.describe(now, wall)
+        queue.describe(filter, now, wall)
     }
 }
 
 impl Queue {
-    fn describe(&self, now: Instant, wall: UnixNanos) -> QueueDescription {
-        let by_priority = self.by_priority(now, wall);
+    fn describe(&self, filter: Option<&VersionFilter>, now: Instant, wall: UnixNanos) -> QueueDescription {
+        let by_priority = self.by_priority(filter, now, wall);
         let sum = |rate: fn(&TaskQueueStats) -> f32| by_priority.values().map(rate).sum();
         let (rate, source) = match self.effective_rate() {
             (Some(rate), source) if rate < RATE_MAX => (rate, source),
             _ => (RATE_MAX, RateLimitSource::System),
         };
         QueueDescription {
-            pollers: self.recent_pollers(wall),
+            pollers: self.recent_pollers(filter, wall),
             stats: Some(TaskQueueStats {
                 tasks_add_rate: sum(|stats| stats.tasks_add_rate),
                 tasks_dispatch_rate: sum(|stats| stats.tasks_dispatch_rate),
                 rate_limiting_active: self.limited.is_some_and(|at| now.duration_since(at) < Meter::SPAN),
-                ..self.waiting(|_| true, wall)
+                ..self.waiting(filter, |_| true, wall)
             }),
             stats_by_priority: by_priority,
             rate: Some(rate as f32),
             rate_source: source.into(),
-            polled_recently: self.polled && now.duration_since(self.last_poll) < RECENT_POLL_WINDOW,
+            polled_recently: match filter {
+                Some(filter) => self.pools.get(&filter.version).is_some_and(|pool| pool.is_polled(now)),
+                None => self.polled && now.duration_since(self.last_poll) < RECENT_POLL_WINDOW,
+            },
         }
     }
 
     /// Returns the recent pollers, except those without an identity.
     #[allow(deprecated, reason = "workers that predate deployments still report version capabilities")]
-    fn recent_pollers(&self, wall: UnixNanos) -> Vec<PollerInfo> {
+    fn recent_pollers(&self, filter: Option<&VersionFilter>, wall: UnixNanos) -> Vec<PollerInfo> {
         let oldest = wall - i64::try_from(IDLE_RETENTION.as_nanos()).unwrap_or(i64::MAX);
-        let recent = self.pollers.iter().filter(|(identity, (at, _))| !identity.is_empty() && *at >= oldest);
-        let listed = recent.map(|(identity, (at, poll))| PollerInfo {
+        let recent = self.pollers.iter().filter(|((identity, version), (at, _))| {
+            !identity.is_empty() && *at >= oldest && filter.is_none_or(|filter| filter.version == *version)
+        });
+        let listed = recent.map(|((identity, _), (at, poll))| PollerInfo {
             last_access_time: Some(timestamp(*at)),
             identity: identity.clone(),
             rate_per_second: poll.tasks_per_second_max.unwrap_or(RATE_MAX),
@@ -68,16 +90,25 @@ impl Queue {
     }
 
     /// Returns the statistics of the default priority and of every priority that has had a task.
-    fn by_priority(&self, now: Instant, wall: UnixNanos) -> BTreeMap<i32, TaskQueueStats> {
-        let levels: BTreeSet<u32> = self.throughput_by_priority.keys().copied().chain([LEVEL_DEFAULT]).collect();
+    fn by_priority(
+        &self,
+        filter: Option<&VersionFilter>,
+        now: Instant,
+        wall: UnixNanos,
+    ) -> BTreeMap<i32, TaskQueueStats> {
+        let selected = || self.throughput.iter().filter(|((version, _), _)| percentage(filter, version) > 0.0);
+        let levels: BTreeSet<u32> = selected().map(|((_, priority), _)| *priority).chain([LEVEL_DEFAULT]).collect();
         let stats = levels.into_iter().map(|level| {
             let rate = |of: fn(&super::Throughput) -> &Meter| {
-                self.throughput_by_priority.get(&level).map_or(0.0, |throughput| of(throughput).per_second(now))
+                let own = selected().filter(|((_, priority), _)| *priority == level);
+                own.fold(0.0, |sum, ((version, _), throughput)| {
+                    sum + of(throughput).per_second(now) * (percentage(filter, version) / 100.0)
+                })
             };
             let stats = TaskQueueStats {
                 tasks_add_rate: rate(|throughput| &throughput.added),
                 tasks_dispatch_rate: rate(|throughput| &throughput.dispatched),
-                ..self.waiting(|priority| priority == level, wall)
+                ..self.waiting(filter, |priority| priority == level, wall)
             };
             (i32::try_from(level).unwrap_or(i32::MAX), stats)
         });
@@ -86,15 +117,36 @@ impl Queue {
 
     /// Returns the backlog of the priorities that `counts` selects. If the broker holds no tasks, the backlog is
     /// reported as empty, because a shard's latest report may be older than the dispatch of its last tasks.
-    fn waiting(&self, counts: impl Fn(u32) -> bool, wall: UnixNanos) -> TaskQueueStats {
-        let levels = || self.reported().filter(|(priority, _)| counts(**priority) && !self.tasks.is_empty());
-        let count: u64 = levels().map(|(_, level)| level.count).sum();
-        let age = levels().map(|(_, level)| wall.saturating_sub(level.oldest)).fold(0, i64::max);
+    fn waiting(&self, filter: Option<&VersionFilter>, counts: impl Fn(u32) -> bool, wall: UnixNanos) -> TaskQueueStats {
+        // The count and the age of each level, over all shards.
+        let mut levels: BTreeMap<&super::LevelKey, (u64, i64)> = BTreeMap::new();
+        for (level, backlog) in self.reported().filter(|((_, priority), _)| counts(*priority) && self.has_tasks()) {
+            let (count, age) = levels.entry(level).or_default();
+            (*count, *age) = (*count + backlog.count, wall.saturating_sub(backlog.oldest).max(*age));
+        }
+        let (mut count, mut age) = (0, 0);
+        for ((version, _), (all, level_age)) in levels {
+            let share = all as f64 * f64::from(percentage(filter, version)) / 100.0;
+            // Unversioned workers get what the versions leave.
+            let is_unversioned = filter.is_some_and(|filter| filter.version.is_empty());
+            let own = if is_unversioned { share.floor() } else { share.ceil() } as u64;
+            count += own;
+            age = if own > 0 { level_age.max(age) } else { age };
+        }
         TaskQueueStats {
             approximate_backlog_count: i64::try_from(count).unwrap_or(i64::MAX),
             approximate_backlog_age: Some(duration(age)),
             ..TaskQueueStats::default()
         }
+    }
+}
+
+/// Returns the percentage of the tasks with `key_version` that `filter` selects.
+fn percentage(filter: Option<&VersionFilter>, key_version: &str) -> f32 {
+    match filter {
+        Some(filter) if key_version.is_empty() || key_version == RAMPING_KEY => filter.unpinned_percentage,
+        Some(filter) if filter.version != key_version => 0.0,
+        _ => 100.0,
     }
 }
 
@@ -131,7 +183,7 @@ mod tests {
         let offer = |added, tasks: Vec<OfferedTask>| {
             let backlog =
                 tasks.iter().map(|task| (task.priority, LevelBacklog { count: 1, oldest: 0, added })).collect();
-            Offer { queue: Some(key()), group_id: 2, backlog, tasks }
+            Offer { queue: Some(key()), group_id: 2, backlog, tasks, ..Offer::default() }
         };
         brokers.offer(1, offer(1, vec![task("a", 1), task("b", 5)]), now);
         for matched in brokers.register(poll(1, "worker", None), now, 0) {

@@ -13,9 +13,10 @@
 
 use std::time::Duration;
 
+use bristlecone_proto::node::OfferedTask;
 use tokio::time::Instant;
 
-use super::{Queue, Throughput};
+use super::{Queue, Throughput, pool};
 use crate::matching::scaling::{BACKLOG_AGE_MIN, Demand, Meter};
 
 /// Idle time before the first recall. Recalls repeat, with the pause doubling up to the maximum, because the empty
@@ -32,24 +33,29 @@ pub(super) struct Recall {
 }
 
 impl Queue {
-    /// Returns the backlog hint and the poller delta for a poll that has waited since `since` and is matched now.
-    pub(super) fn advise(&mut self, sticky: bool, since: Instant, now: Instant) -> (i64, i32) {
-        let (backlog, backlog_age) = (self.backlog_left(), self.backlog_age(now));
+    /// Returns the backlog hint and the poller delta for a poll that has waited since `since` and now gets `task`. Both
+    /// depend only on the demand for the poll's own version.
+    pub(super) fn advise(&mut self, task: &OfferedTask, since: Instant, now: Instant) -> (i64, i32) {
+        let (version, sticky) = (pool::of_task(task), task.sticky);
+        let (backlog, backlog_age) = (self.backlog_left(version), self.backlog_age(version, now));
         let is_burst = sticky && backlog_age.is_none_or(|age| age <= BACKLOG_AGE_MIN);
         let hint = if is_burst { 0 } else { backlog };
         self.note_hint(sticky, hint, now);
         let count = |of: fn(&Throughput) -> &Meter| {
-            self.throughput_by_priority.values().map(|throughput| of(throughput).recent(now)).sum::<u64>()
+            self.throughput.values().map(|throughput| of(throughput).recent(now)).sum::<u64>()
         };
         let dispatched = count(|throughput| &throughput.dispatched) + self.claimed_tasks.len() as u64;
         let demand = Demand {
             waited: now.saturating_duration_since(since),
             has_backlog: backlog > 0,
             backlog_age,
-            outpaced: count(|throughput| &throughput.added) * 5 > dispatched * 6,
+            // The rates cover all versions, so with several of them they count only if this one has a backlog.
+            outpaced: count(|throughput| &throughput.added) * 5 > dispatched * 6
+                && (self.pools.len() == 1 || backlog > 0),
             rate_limited: self.limited.is_some_and(|at| at >= since),
         };
-        (hint, self.scaling.advice(demand, self.pollers.len(), now))
+        let workers = self.pollers.len();
+        (hint, self.pool(version, now).scaling.advice(demand, workers, now))
     }
 
     /// Restarts the recall schedule after a positive hint on a sticky queue.
@@ -64,8 +70,9 @@ impl Queue {
     /// existing timer fires by then.
     pub(super) fn recall_polls(&mut self, recalled: &mut Vec<(u64, u64)>, now: Instant) -> Option<Duration> {
         if self.recall_due()? <= now {
-            let count = self.polls.len().div_ceil(2);
-            recalled.extend(std::iter::from_fn(|| self.polls.pop()).take(count).map(|waiting| waiting.id()));
+            let polls = &mut self.pools.get_mut("")?.polls;
+            let count = polls.len().div_ceil(2);
+            recalled.extend(std::iter::from_fn(|| polls.pop()).take(count).map(|waiting| waiting.id()));
             let pause = self.recall?.pause * 2;
             self.recall = (pause <= RECALL_PAUSE_MAX).then_some(Recall { after: now, pause });
         }
@@ -74,23 +81,26 @@ impl Queue {
 
     fn recall_due(&self) -> Option<Instant> {
         let Recall { after, pause } = self.recall?;
-        Some(after.max(self.polls.first()?.since) + pause)
+        Some(after.max(self.pools.get("")?.polls.first()?.since) + pause)
     }
 
-    /// Estimates the backlog, excluding tasks that are being claimed or that a waiting poll is about to take.
-    fn backlog_left(&self) -> i64 {
-        let held = self.tasks.len() as u64;
-        let reported: u64 = self.reported().map(|(_, level)| level.count).sum();
+    /// Estimates a version's backlog, excluding tasks that are being claimed or that a waiting poll is about to take.
+    fn backlog_left(&self, version: &str) -> i64 {
+        let Some(pool) = self.pools.get(version) else { return 0 };
+        let held = pool.tasks.len() as u64;
+        // Shards do not report how their unpinned tasks are divided among several versions.
+        let own = self.reported().filter(|((of, _), _)| self.pools.len() == 1 || (!of.is_empty() && of == version));
+        let reported: u64 = own.map(|(_, level)| level.count).sum();
         let claimed = self.claimed_tasks.len() as u64;
         let left = if held == 0 { 0 } else { held.max(reported.saturating_sub(claimed)) };
-        i64::try_from(left.saturating_sub(self.polls.len() as u64)).unwrap_or(i64::MAX)
+        i64::try_from(left.saturating_sub(pool.polls.len() as u64)).unwrap_or(i64::MAX)
     }
 
-    /// Returns the age of the oldest waiting task.
-    fn backlog_age(&self, now: Instant) -> Option<Duration> {
+    /// Returns the age of a version's oldest waiting task.
+    fn backlog_age(&self, version: &str, now: Instant) -> Option<Duration> {
         let (at, wall) = self.clock;
         let passed = i64::try_from(now.saturating_duration_since(at).as_nanos()).unwrap_or(i64::MAX);
-        let oldest = self.tasks.heads().map(|order| order.scheduled).min()?;
+        let oldest = self.pools.get(version)?.tasks.heads().map(|order| order.scheduled).min()?;
         Some(Duration::from_nanos(u64::try_from(wall.saturating_add(passed) - oldest).unwrap_or(0)))
     }
 }

@@ -12,7 +12,7 @@ use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{Brokers, Offered, Queue, Throughput};
+use super::{Brokers, Offered, Pool, Queue, Throughput};
 use crate::memory::{CacheShare, victims};
 
 /// Size of a queue's entry in a table that may be half empty, plus the first nodes of its trees.
@@ -41,10 +41,10 @@ impl Brokers {
         self.capacity.note_overflow(now);
         let mut polled = Vec::new();
         for (key, queue) in self.queues.iter_mut().filter(|(key, _)| namespace_ids.contains(&key.namespace_id)) {
-            if queue.polls.is_empty() {
-                queue.lacks_offers = true;
-            } else {
+            if queue.has_polls() {
                 polled.push(key.clone());
+            } else {
+                queue.lacks_offers = true;
             }
         }
         polled
@@ -84,7 +84,9 @@ impl Brokers {
     /// Evicts a queue, or only truncates it if it is in use.
     fn shrink(&mut self, key: &QueueKey) {
         let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.is_in_use()) else { return self.remove(key) };
-        queue.lacks_offers |= queue.tasks.truncate(TASKS_KEPT);
+        for pool in queue.pools.values_mut() {
+            queue.lacks_offers |= pool.tasks.truncate(TASKS_KEPT);
+        }
         // Live pollers are listed again by their next registration.
         queue.pollers = Default::default();
     }
@@ -92,16 +94,15 @@ impl Brokers {
 
 impl Queue {
     fn is_in_use(&self) -> bool {
-        !(self.polls.is_empty() && self.claimed_tasks.is_empty())
+        self.has_polls() || !self.claimed_tasks.is_empty()
     }
 
     fn bytes(&self, key: &QueueKey) -> usize {
         queue_bytes(key)
-            + self.tasks.branches() * BRANCH_BYTES
-            + self.tasks.values().map(|offered| task_bytes(&offered.task)).sum::<usize>()
+            + self.pools.iter().map(|(version, pool)| pool_bytes(version, pool)).sum::<usize>()
             + self.pollers.values().map(|(_, poll)| poller_bytes(poll)).sum::<usize>()
             + self.backlogs.len() * REPORT_BYTES
-            + self.throughput_by_priority.len() * size_of::<Throughput>()
+            + self.throughput.keys().map(|(version, _)| version.len() + size_of::<Throughput>()).sum::<usize>()
             + self.key_rates.len() * KEY_RATE_BYTES
     }
 }
@@ -109,21 +110,32 @@ impl Queue {
 /// Returns an upper bound on the bytes that an offer adds.
 pub(super) fn offer_bytes(key: &QueueKey, offer: &Offer) -> usize {
     let tasks: usize = offer.tasks.iter().map(|task| BRANCH_BYTES + task_bytes(task)).sum();
-    queue_bytes(key) + REPORT_BYTES + offer.backlog.len().max(1) * (BRANCH_BYTES + size_of::<Throughput>()) + tasks
+    let levels = (offer.backlog.len() + offer.version_backlogs.len()).max(1);
+    queue_bytes(key) + size_of::<Pool>() + REPORT_BYTES + levels * (BRANCH_BYTES + size_of::<Throughput>()) + tasks
 }
 
 /// Returns an upper bound on the bytes that a registration adds.
 pub(super) fn poll_bytes(key: &QueueKey, poll: &Poll) -> usize {
-    queue_bytes(key) + poller_bytes(poll)
+    queue_bytes(key) + size_of::<Pool>() + poller_bytes(poll)
 }
 
 fn queue_bytes(key: &QueueKey) -> usize {
     QUEUE_BYTES + key.namespace_id.len() + key.name.len()
 }
 
+fn pool_bytes(version: &str, pool: &Pool) -> usize {
+    let tasks: usize = pool.tasks.values().map(|offered| task_bytes(&offered.task)).sum();
+    size_of::<Pool>() + version.len() + pool.tasks.branches() * BRANCH_BYTES + tasks
+}
+
 fn task_bytes(task: &OfferedTask) -> usize {
     let entity = task.entity.as_ref().map_or(0, |entity| entity.namespace_id.len() + entity.encoded_id.len());
-    TASK_BYTES + entity + task.run_id.len() + task.fairness_key.len()
+    TASK_BYTES
+        + entity
+        + task.run_id.len()
+        + task.fairness_key.len()
+        + task.target_version.len()
+        + task.key_version.len()
 }
 
 /// Estimates the size of a poller entry. A hash table allocates at least four entries.

@@ -23,7 +23,7 @@ fn offer(tasks: Vec<OfferedTask>) -> Offer {
         let level = backlog.entry(task.priority).or_default();
         (level.count, level.added) = (level.count + 1, level.added + 1);
     }
-    Offer { queue: Some(key()), group_id: 2, backlog, tasks }
+    Offer { queue: Some(key()), group_id: 2, backlog, tasks, ..Offer::default() }
 }
 
 /// Registers one poll, offers one task, and returns their match.
@@ -57,7 +57,7 @@ fn holds_the_offers_of_all_shards() {
         let tasks = (0..512).map(|n| task(&format!("{group_id}-{n}"), 3, n)).collect();
         brokers.offer(1, Offer { group_id, ..offer(tasks) }, now);
     }
-    assert_eq!(brokers.queues[&key()].tasks.len(), 40 * 512);
+    assert_eq!(brokers.queues[&key()].pools[""].tasks.len(), 40 * 512);
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn after_a_sticky_hint_half_of_the_idle_polls_are_recalled_at_growing_intervals(
     let (mut brokers, now) = (Brokers::default(), Instant::now());
     assert_eq!(drain(&mut brokers, true, 201, now, Duration::ZERO), [2, 1, 0]);
     assert_eq!(recalls(&mut brokers, now), [250, 750, 1_750, 3_750, 7_750, 15_750].map(|at| (at, 4)));
-    assert_eq!(brokers.queues[&key()].polls.len(), 8);
+    assert_eq!(brokers.queues[&key()].pools[""].polls.len(), 8);
 }
 
 #[test]

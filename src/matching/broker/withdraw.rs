@@ -11,7 +11,7 @@ impl Brokers {
     /// Drops every poll that waits on `node`. A poll with a claim in flight is not requeued if the claim fails.
     pub fn withdraw(&mut self, node: u64) {
         for queue in self.queues.values_mut() {
-            queue.polls.remove_node(node);
+            queue.pools.values_mut().for_each(|pool| pool.polls.remove_node(node));
             queue.claimed_polls.retain(|(at, _)| *at != node);
         }
     }

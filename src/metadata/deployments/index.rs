@@ -87,6 +87,11 @@ impl MetaView {
         versions.filter(|version| version.has_queue(kind, queue)).collect()
     }
 
+    /// Returns `true` only if no deployment has changed between `other` and this view. It takes constant time.
+    pub fn shares_deployments(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.deployments.0, &other.deployments.0)
+    }
+
     /// Returns the deployments of a namespace, or `None` if it has none.
     pub fn deployments(&self, namespace_id: &str) -> Option<&NamespaceDeployments> {
         self.deployments.0.get(namespace_id).map(Arc::as_ref)

@@ -10,4 +10,4 @@ mod routing;
 
 pub(super) use index::Deployments;
 pub use index::{DeploymentEntry, NamespaceDeployments, VersionEntry};
-pub use routing::QueueRouting;
+pub use routing::{QueueRouting, is_in_ramp};

@@ -6,6 +6,7 @@
 //! current and the ramping version are chosen independently.
 
 use bristlecone_machine::time::nanos;
+use bristlecone_machine::versioning::{Route, Target, version_or_empty};
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::deployment::v1::{RoutingConfig, WorkerDeploymentVersion};
 use prost_types::Timestamp;
@@ -39,10 +40,19 @@ impl QueueRouting {
 
     /// Returns [`QueueRouting::target`] and the routing revision that chose it.
     pub fn target_and_revision(&self, workflow_id: &str) -> (Option<&WorkerDeploymentVersion>, i64) {
-        if self.ramp_percentage > 0.0 && ramp_threshold(workflow_id) <= f64::from(self.ramp_percentage) {
+        if is_in_ramp(workflow_id, self.ramp_percentage) {
             (self.ramping.as_ref(), self.ramping_revision)
         } else {
             (self.current.as_ref(), self.current_revision)
+        }
+    }
+
+    /// Returns the routing in the form that shards use.
+    pub fn route(&self) -> Route {
+        Route {
+            current: Target { version: version_or_empty(self.current.as_ref()), revision: self.current_revision },
+            ramping: Target { version: version_or_empty(self.ramping.as_ref()), revision: self.ramping_revision },
+            ramp_percentage: self.ramp_percentage,
         }
     }
 
@@ -76,6 +86,11 @@ impl QueueRouting {
             ramping_changed_time: ramping.and_then(|config| config.ramping_version_percentage_changed_time),
         }
     }
+}
+
+/// Returns whether a ramp of `percentage` includes a workflow id.
+pub fn is_in_ramp(workflow_id: &str, percentage: f32) -> bool {
+    percentage > 0.0 && ramp_threshold(workflow_id) <= f64::from(percentage)
 }
 
 /// Returns the routing with the highest rank: whether it names a version, and then its change time. One without a rank

@@ -84,7 +84,7 @@ impl Actor {
             Body::QueryEvent { query_id, event } => match event {
                 QueryEvent::Undelivered if self.queries.give_back(query_id) => self.offer_query(query_id),
                 QueryEvent::StickyUnclaimed if self.queries.leave_sticky(query_id) => self.offer_off_sticky(query_id),
-                QueryEvent::NotPolled => self.queries.not_polled(query_id),
+                QueryEvent::NotPolled => self.queries.not_polled(query_id, &self.ctx.meta.borrow()),
                 QueryEvent::Undelivered | QueryEvent::StickyUnclaimed => {}
             },
             Body::AwaitHistory { head, respond } => {

@@ -97,6 +97,7 @@ impl Actor {
             repairs: Default::default(),
             quarantine_counter: Default::default(),
             size_warnings: Default::default(),
+            meta_changes: ctx.meta.clone(),
             is_held,
             expire_at: Instant::now(),
             passed_barrier: false,

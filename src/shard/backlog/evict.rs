@@ -16,7 +16,7 @@ use bristlecone_proto::node::QueueKey;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::level::{Level, NARROWING};
-use super::{Backlog, Queue};
+use super::{Backlog, LevelKey, Queue};
 use crate::memory::victims;
 
 /// Overhead of a queue's table entry and its tree of levels.
@@ -31,7 +31,7 @@ const FILTER_BYTES_MAX: usize = 4 << 20;
 /// The queues evicted during this epoch.
 #[derive(Debug, Default)]
 pub(super) struct Evicted {
-    /// A Bloom filter of (queue, priority) pairs. Empty until the first eviction.
+    /// A Bloom filter of (queue, level) pairs. Empty until the first eviction.
     filter: Vec<u8>,
     /// By namespace id.
     namespaces: BTreeMap<String, Namespace>,
@@ -39,8 +39,8 @@ pub(super) struct Evicted {
 
 #[derive(Debug, Default)]
 struct Namespace {
-    /// The priorities that its evicted queues had.
-    priorities: BTreeSet<u8>,
+    /// The levels that its evicted queues had.
+    levels: BTreeSet<LevelKey>,
     waiting: VecDeque<QueueKey>,
     reloading: Vec<QueueKey>,
 }
@@ -51,34 +51,35 @@ impl Evicted {
         self.namespaces.contains_key(namespace_id)
     }
 
-    /// Returns the priorities at which a queue may have evicted rows.
-    pub fn priorities<'a>(&'a self, key: &'a QueueKey) -> impl Iterator<Item = u8> + 'a {
+    /// Returns the levels at which a queue may have evicted rows.
+    pub fn levels<'a>(&'a self, key: &'a QueueKey) -> impl Iterator<Item = &'a LevelKey> + 'a {
         let is_set = |(byte, bit): (usize, u8)| self.filter.get(byte).is_some_and(|byte| byte & bit != 0);
-        let of_namespace = self.namespaces.get(&key.namespace_id).into_iter().flat_map(|it| &it.priorities);
-        of_namespace.copied().filter(move |priority| self.bits(key, *priority).into_iter().all(is_set))
+        let of_namespace = self.namespaces.get(&key.namespace_id).into_iter().flat_map(|it| &it.levels);
+        of_namespace.filter(move |level| self.bits(key, level).into_iter().all(is_set))
     }
 
     /// Returns whether the queue may have been evicted.
     pub fn may_contain(&self, key: &QueueKey) -> bool {
-        self.priorities(key).next().is_some()
+        self.levels(key).next().is_some()
     }
 
-    fn insert(&mut self, key: &QueueKey, priority: u8, share_bytes: usize) {
+    fn insert(&mut self, key: &QueueKey, level: &LevelKey, share_bytes: usize) {
         if self.filter.is_empty() {
             self.filter = vec![0; (share_bytes / 32).clamp(FILTER_BYTES_MIN, FILTER_BYTES_MAX)];
         }
-        self.namespaces.entry(key.namespace_id.clone()).or_default().priorities.insert(priority);
-        for (byte, bit) in self.bits(key, priority) {
+        self.namespaces.entry(key.namespace_id.clone()).or_default().levels.insert(level.clone());
+        for (byte, bit) in self.bits(key, level) {
             if let Some(byte) = self.filter.get_mut(byte) {
                 *byte |= bit;
             }
         }
     }
 
-    /// Returns the filter positions of a queue and priority, each as a byte index and a mask.
-    fn bits(&self, key: &QueueKey, priority: u8) -> [(usize, u8); 2] {
-        let seed = (u64::from(key.kind.cast_unsigned()) << 8) | u64::from(priority);
-        let hash = xxh3_64_with_seed(key.name.as_bytes(), xxh3_64_with_seed(key.namespace_id.as_bytes(), seed));
+    /// Returns the filter positions of a queue and level, each as a byte index and a mask.
+    fn bits(&self, key: &QueueKey, level: &LevelKey) -> [(usize, u8); 2] {
+        let seed = (u64::from(key.kind.cast_unsigned()) << 8) | u64::from(level.priority);
+        let parts = [&key.namespace_id, &key.name, &level.version];
+        let hash = parts.into_iter().fold(seed, |seed, part| xxh3_64_with_seed(part.as_bytes(), seed));
         [hash as u32, (hash >> 32) as u32]
             .map(|half| ((half >> 3) as usize % self.filter.len().max(1), 1 << (half & 7)))
     }
@@ -127,12 +128,11 @@ impl Backlog {
             }
         }
         for key in begun {
-            let priorities: Vec<u8> = self.evicted.priorities(&key).collect();
+            for level in self.evicted.levels(&key).cloned().collect::<Vec<_>>() {
+                self.level(key.clone(), level).reload();
+            }
             let queue = self.queue(key);
             (queue.is_partial, queue.awaits_reload) = (false, false);
-            for priority in priorities {
-                queue.levels.entry(priority).or_default().reload();
-            }
         }
     }
 
@@ -184,8 +184,8 @@ impl Backlog {
             return true;
         }
         let share_bytes = self.share.equal_part();
-        for (priority, level) in &mut queue.levels {
-            self.evicted.insert(key, *priority, share_bytes);
+        for (level_key, level) in &mut queue.levels {
+            self.evicted.insert(key, level_key, share_bytes);
             level.evict();
         }
         queue.is_partial = true;

@@ -1,9 +1,10 @@
-//! The tasks of one queue at one priority, split into *flows*: one per fairness key, oldest task first.
+//! The tasks of one queue with one key version and priority, split into *flows*: one per fairness key and side of the
+//! ramp, oldest task first.
 //!
 //! # Contract
 //! Two limits apply to a level: the *in-memory window* bounds the waiting tasks that are held in memory, and the *offer
 //! window* bounds the tasks on offer. Each flow gets a share of both. The broker can therefore choose among all keys,
-//! even if one key has a flood of older tasks.
+//! even if one key has a flood of older tasks, and a version without workers does not block the other side of a ramp.
 //!
 //! A flow's *frontier* is the position from which it has yet to read rows from the store. Every row is either held in
 //! memory, or lies at or after the frontier of a flow that will read it.
@@ -12,10 +13,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bristlecone_machine::time::UnixNanos;
+use bristlecone_machine::versioning::Route;
 use bristlecone_proto::node::LevelBacklog;
 use bristlecone_proto::record::Task;
 
 use super::TaskPosition;
+use crate::metadata::deployments::is_in_ramp;
 
 /// The window of waiting tasks held in memory, which the flows share, and the minimum share per flow.
 pub(super) const WAITING_MAX: usize = 4_096;
@@ -33,12 +36,20 @@ const LEVEL_BYTES: usize = 512;
 const FLOW_BYTES: usize = 1_024;
 const TASK_BYTES: usize = 160;
 
-/// A fairness key. `None` is the overflow flow, shared by all keys beyond [`FLOWS_MAX`].
-pub(super) type FlowId = Option<Arc<str>>;
+/// Identifies a flow within its level.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FlowId {
+    /// Whether the flow's workflows are inside the ramp.
+    pub is_ramped: bool,
+    /// The fairness key. `None` is the overflow flow, shared by all keys beyond [`FLOWS_MAX`].
+    pub key: Option<Arc<str>>,
+}
 
-/// The tasks of one queue at one priority.
+/// The tasks of one queue with one key version and priority.
 #[derive(Debug, Default)]
 pub(super) struct Level {
+    /// The versions that the tasks go to. Its percentage does not change while a read is in flight.
+    route: Route,
     held: HashMap<TaskPosition, Held>,
     /// Contains no empty flows.
     flows: BTreeMap<FlowId, Box<Flow>>,
@@ -85,14 +96,66 @@ pub(super) struct FlowRead {
 }
 
 impl Level {
+    /// Creates an empty level whose tasks go to `route`.
+    pub fn new(route: Route) -> Self {
+        Self { route, ..Self::default() }
+    }
+
     /// Returns whether the level has no tasks, held or unread.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty() && self.flows.is_empty()
     }
 
-    /// Returns whether no task is waiting to be offered.
-    pub fn is_all_offered(&self) -> bool {
-        self.flows.values().all(|flow| flow.waiting.is_empty() && flow.frontier().is_none())
+    /// Returns whether no task on one side of the ramp is waiting to be offered.
+    pub fn is_all_offered(&self, is_ramped: bool) -> bool {
+        let mut flows = self.flows.iter().filter(|(id, _)| id.is_ramped == is_ramped);
+        flows.all(|(_, flow)| flow.waiting.is_empty() && flow.frontier().is_none())
+    }
+
+    /// Returns the percentage that divides the tasks between the two sides of the ramp.
+    pub fn ramp_percentage(&self) -> f32 {
+        self.route.ramp_percentage
+    }
+
+    /// Sends the tasks to `route` from now on. Returns whether they must be offered again. A new percentage is ignored
+    /// while a read is in flight, so call this again when the read has ended.
+    pub fn reroute(&mut self, route: Route) -> bool {
+        let is_split_anew = route.ramp_percentage != self.route.ramp_percentage;
+        if is_split_anew && self.is_reading() {
+            return false;
+        }
+        let before = std::mem::replace(&mut self.route, route);
+        if is_split_anew {
+            self.split_flows();
+        }
+        is_split_anew
+            || before.current.version != self.route.current.version
+            || before.ramping.version != self.route.ramping.version
+    }
+
+    /// Divides the tasks between the two sides of the ramp again. An unread row may now belong to either side, so both
+    /// sides read from the earlier of their frontiers.
+    fn split_flows(&mut self) {
+        for (id, flow) in std::mem::take(&mut self.flows) {
+            if let Some(frontier) = &flow.unread {
+                self.leave_unread_on_each_side(id.key.as_ref(), frontier);
+            }
+            for position in flow.offered.into_iter().chain(flow.waiting) {
+                if let Some(held) = self.held.remove(&position) {
+                    let is_ramped = is_in_ramp(&held.task.workflow_id, self.route.ramp_percentage);
+                    self.insert(position, Held { flow: FlowId { is_ramped, key: id.key.clone() }, ..held });
+                }
+            }
+        }
+    }
+
+    fn leave_unread_on_each_side(&mut self, key: Option<&Arc<str>>, position: &TaskPosition) {
+        let percentage = self.route.ramp_percentage;
+        for (is_ramped, has_tasks) in [(false, percentage < 100.0), (true, percentage > 0.0)] {
+            if has_tasks {
+                self.flows.entry(FlowId { is_ramped, key: key.cloned() }).or_default().leave_unread(position.clone());
+            }
+        }
     }
 
     /// Returns whether tasks were added since the last report.
@@ -129,7 +192,8 @@ impl Level {
     /// Marks a task as taken by a worker, and returns whether it is held. A task that was not in memory is inserted
     /// from `row`, so that a later read does not offer it again.
     pub fn take(&mut self, position: &TaskPosition, row: Option<Task>) -> bool {
-        let held = self.release(position).or_else(|| row.map(|task| Held { task, flow: None, has_row: true }));
+        let held =
+            self.release(position).or_else(|| row.map(|task| Held { task, flow: FlowId::default(), has_row: true }));
         held.map(|held| self.held.insert(position.clone(), held)).is_some()
     }
 
@@ -142,6 +206,15 @@ impl Level {
     pub fn give_back(&mut self, position: TaskPosition) {
         if let Some(held) = self.release(&position) {
             self.insert(position, Held { flow: self.flow_of(&held.task), ..held });
+        }
+    }
+
+    /// Moves a task that is on offer back to waiting, so that it is offered again.
+    pub fn offer_again(&mut self, position: TaskPosition) {
+        if let Some(flow) = self.held.get(&position).and_then(|held| self.flows.get_mut(&held.flow))
+            && flow.offered.remove(&position)
+        {
+            flow.waiting.insert(position);
         }
     }
 
@@ -158,15 +231,17 @@ impl Level {
         }
     }
 
-    /// Moves waiting tasks into the offer window while it has space, and calls `visit` for each.
-    pub fn offer(&mut self, mut visit: impl FnMut(&TaskPosition, &Task)) {
+    /// Moves the waiting tasks on one side of the ramp into the offer window while it has space. Calls `visit` for
+    /// each, with the version that it goes to.
+    pub fn offer(&mut self, is_ramped: bool, mut visit: impl FnMut(&TaskPosition, &Task, &str)) {
         let shares = self.shares();
-        for (id, flow) in &mut self.flows {
+        let target = if is_ramped { &self.route.ramping } else { &self.route.current };
+        for (id, flow) in self.flows.iter_mut().filter(|(id, _)| id.is_ramped == is_ramped) {
             while flow.offered.len() < shares.offered(id)
                 && let Some(position) = flow.waiting.pop_first()
             {
                 if let Some(held) = self.held.get(&position) {
-                    visit(&position, &held.task);
+                    visit(&position, &held.task, &target.version);
                 }
                 flow.offered.insert(position);
             }
@@ -330,14 +405,15 @@ impl Level {
     /// Schedules all rows that are not held to be read, oldest first regardless of fairness key.
     pub fn reload(&mut self) {
         self.is_narrow = true;
-        self.flows.entry(None).or_default().leave_unread(TaskPosition::first());
+        self.leave_unread_on_each_side(None, &TaskPosition::first());
     }
 
     /// Returns the estimated memory use in bytes.
     pub fn bytes(&self) -> usize {
         let tasks: usize = self.held.values().map(|held| task_bytes(&held.task)).sum();
         let table = self.held.capacity().next_power_of_two() * size_of::<(TaskPosition, Held)>();
-        LEVEL_BYTES + self.flows.len() * FLOW_BYTES + table + tasks
+        let versions = self.route.current.version.len() + self.route.ramping.version.len();
+        LEVEL_BYTES + versions + self.flows.len() * FLOW_BYTES + table + tasks
     }
 
     fn shares(&self) -> Shares {
@@ -345,10 +421,11 @@ impl Level {
     }
 
     fn flow_of(&self, task: &Task) -> FlowId {
-        let own = Some(task.fairness_key.as_str().into());
+        let own = FlowId::of(task, self.route.ramp_percentage);
         match self.flows.get_key_value(&own) {
             Some((known, _)) => known.clone(),
-            None => own.filter(|_| self.flows.len() < FLOWS_MAX),
+            None if self.flows.len() < FLOWS_MAX => own,
+            None => own.overflow(),
         }
     }
 
@@ -381,6 +458,18 @@ impl Level {
     /// Returns the number of tasks in memory.
     pub fn held(&self) -> usize {
         self.held.len()
+    }
+}
+
+impl FlowId {
+    /// Returns the flow of a task's own fairness key.
+    pub fn of(task: &Task, ramp_percentage: f32) -> Self {
+        Self { is_ramped: is_in_ramp(&task.workflow_id, ramp_percentage), key: Some(task.fairness_key.as_str().into()) }
+    }
+
+    /// Returns the overflow flow on the same side of the ramp.
+    pub fn overflow(&self) -> Self {
+        Self { is_ramped: self.is_ramped, key: None }
     }
 }
 
@@ -417,7 +506,7 @@ impl Shares {
     /// Returns one flow's share of a window of `all` tasks. The overflow flow may contain most of the tasks, so it gets
     /// a whole window.
     fn of(self, id: &FlowId, all: usize, least: usize) -> usize {
-        let share = if id.is_some() { (all / self.flows.max(1)).max(least) } else { all };
+        let share = if id.key.is_some() { (all / self.flows.max(1)).max(least) } else { all };
         share.div_ceil(self.divisor)
     }
 }

@@ -13,20 +13,22 @@ use bristlecone_storage::state::{Direction, Error, Read};
 use prost::Message;
 
 use super::level::{FlowId, FlowRead, added_bytes};
-use super::{Backlog, TaskPosition};
+use super::{Backlog, LevelKey, TaskPosition};
 use crate::loader::report_undecodable;
 use crate::memory::CacheShare;
 
-/// A request to read more rows for one queue and priority. It also carries the results back.
+/// A request to read more rows for one level of a queue. It also carries the results back.
 #[derive(Debug)]
 pub struct Refill {
     pub(super) queue: QueueKey,
-    pub(super) priority: u8,
+    pub(super) level: LevelKey,
+    pub(super) ramp_percentage: f32,
     pub(super) flows: BTreeMap<FlowId, FlowRead>,
 }
 
 impl Backlog {
-    /// Builds the backlog from the task rows of `slots`, keeping as much as fits into `share`.
+    /// Builds the backlog from the task rows of `slots`, keeping as much as fits into `share`. The caller must
+    /// then call [`Backlog::reroute`].
     ///
     /// # Errors
     /// Fails if the store cannot be read.
@@ -34,13 +36,14 @@ impl Backlog {
         let mut backlog = Self { share, ..Self::default() };
         for slot in slots {
             rows.scan(&keys::tasks(*slot), Direction::Forward, &mut |key, value| {
-                if let Ok((_, Key::Task { namespace, kind, queue, priority, scheduled, run, event, .. })) =
+                if let Ok((_, Key::Task { namespace, kind, queue, version, priority, scheduled, run, event })) =
                     Key::parse(key)
                     && let Some(task) = decode(value)
                 {
                     let (namespace_id, name) = (namespace.to_string(), queue.into_owned());
                     let position = TaskPosition { scheduled, run_id: run.to_string().into(), event };
-                    backlog.recover(QueueKey { namespace_id, name, kind: kind.into() }, priority, position, task);
+                    let level = LevelKey { version: version.into_owned(), priority };
+                    backlog.recover(QueueKey { namespace_id, name, kind: kind.into() }, level, position, task);
                 }
                 ControlFlow::Continue(())
             })?;
@@ -54,14 +57,14 @@ impl Backlog {
         Ok(backlog)
     }
 
-    fn recover(&mut self, key: QueueKey, priority: u8, position: TaskPosition, task: Task) {
+    fn recover(&mut self, key: QueueKey, level: LevelKey, position: TaskPosition, task: Task) {
         let is_evicted = self.queues.get(&key).is_none_or(|queue| queue.is_partial)
-            && self.evicted.priorities(&key).any(|evicted| evicted == priority);
+            && self.evicted.levels(&key).any(|evicted| *evicted == level);
         if is_evicted && key.name != bristlecone_machine::validate::INTERNAL_TASK_QUEUE {
             return;
         }
         self.share.grow(added_bytes(&task));
-        self.level(key, priority).admit(position, task);
+        self.level(key, level).admit(position, task);
         // Clear the list of changed queues, or it would grow to include every queue, even the evicted ones.
         self.changed.clear();
         self.trim();
@@ -76,10 +79,11 @@ impl Refill {
     pub fn read(&mut self, rows: &(impl Read + ?Sized), slots: Range<Slot>) -> Result<(), Error> {
         let Some(first) = self.active_reads().filter_map(|wanted| wanted.from.as_ref()).min() else { return Ok(()) };
         // Seek to the frontier, because deleted rows before it leave tombstones until compaction.
-        let from = (self.priority, first.scheduled);
+        let from = (self.level.priority, first.scheduled);
         let kind = u8::try_from(self.queue.kind).unwrap_or_default();
         for slot in slots {
-            let range = keys::tasks_from(slot, &self.queue.namespace_id, kind, &self.queue.name, from);
+            let queue = (self.queue.name.as_str(), self.level.version.as_str());
+            let range = keys::tasks_from(slot, &self.queue.namespace_id, kind, queue, from);
             let (mut until, mut seen) = (UnixNanos::MAX, 0usize);
             rows.scan(&range, Direction::Forward, &mut |key, value| {
                 // `until` takes time linear in the number of flows, so with N flows call it only once every N rows.
@@ -89,7 +93,7 @@ impl Refill {
                 seen += 1;
                 match Key::parse(key) {
                     Ok((_, Key::Task { priority, scheduled, run, event, .. }))
-                        if priority == self.priority && scheduled <= until =>
+                        if priority == self.level.priority && scheduled <= until =>
                     {
                         if let Some(task) = decode(value) {
                             self.consider(TaskPosition { scheduled, run_id: run.to_string().into(), event }, task);
@@ -122,7 +126,9 @@ impl Refill {
 
     /// Assigns a row to its flow. A flow keeps one extra row, which becomes its next frontier.
     fn consider(&mut self, position: TaskPosition, task: Task) {
-        for id in [Some(task.fairness_key.as_str().into()), None] {
+        let own = FlowId::of(&task, self.ramp_percentage);
+        let overflow = own.overflow();
+        for id in [own, overflow] {
             let is_unread = |wanted: &&mut FlowRead| wanted.from.as_ref().is_some_and(|from| *from <= position);
             let Some(wanted) = self.flows.get_mut(&id).filter(is_unread) else { continue };
             if wanted.rows > 0 {

@@ -30,7 +30,7 @@ struct Shard {
 
 fn key(priority: u8, number: i64) -> TaskKey {
     let (kind, queue, run_id) = (TaskKind::Workflow, "q".into(), "r".into());
-    TaskKey { kind, queue, priority, scheduled: number / 3, run_id, scheduled_event_id: number }
+    TaskKey { kind, queue, version: String::new(), priority, scheduled: number / 3, run_id, scheduled_event_id: number }
 }
 
 impl Shard {

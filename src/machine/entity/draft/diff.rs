@@ -92,7 +92,8 @@ impl Draft<'_> {
         let operations = run.nexus_operations.changes().map(|(id, before, now)| {
             (DueKind::NexusOperation, *id, before.and_then(nexus::due), now.and_then(nexus::due))
         });
-        let changed: Vec<_> = activities.chain(timers).chain(operations).filter(|(.., before, now)| before != now).collect();
+        let changed: Vec<_> =
+            activities.chain(timers).chain(operations).filter(|(.., before, now)| before != now).collect();
         if changed.is_empty() {
             return;
         }
@@ -162,8 +163,13 @@ impl Draft<'_> {
         let workflow_id = &self.entity.id.encoded_id;
         let task = |run: &Run| tasks::of_workflow(workflow_id, run);
         tasks::change(before.and_then(task), task(now), rows);
-        // Only changed activities need to be compared. Pausing the run, unpausing it or changing its priority also
-        // affects the backlog rows, but each of those operations modifies every offered activity.
+        if let Some(before) = before
+            && (before.key_version(), before.is_changing_version()) != (now.key_version(), now.is_changing_version())
+        {
+            return rerouted_activity_rows(workflow_id, before, now, rows);
+        }
+        // Otherwise only changed activities need to be compared. Pausing the run, unpausing it or changing its
+        // priority also affects the backlog rows, but each of those operations modifies every offered activity.
         for (_, activity_before, activity) in now.activities.changes() {
             let offer = |run: &Run, activity: &record::Activity| tasks::of_activity(workflow_id, run, activity);
             let offered_before = activity_before.and_then(|activity| offer(before.unwrap_or(now), activity));
@@ -275,6 +281,15 @@ impl Draft<'_> {
             rows.push(Row::Deadline { due, armed: true });
         }
         record.deadline_row = due;
+    }
+}
+
+/// Compares the backlog rows of all activities, after a change of the run that affects each of them.
+fn rerouted_activity_rows(workflow_id: &str, before: &Run, now: &Run, rows: &mut Vec<Row>) {
+    let added = now.activities.iter().filter(|(id, _)| !before.activities.contains(id));
+    for (id, _) in before.activities.iter().chain(added) {
+        let offer = |run: &Run| tasks::of_activity(workflow_id, run, run.activities.get(id)?);
+        tasks::change(offer(before), offer(now), rows);
     }
 }
 

@@ -74,6 +74,7 @@ pub(crate) fn send(
         user_metadata,
         request_id: ids::derived(draft.ctx(), run_id, initiated_event_id),
         priority: tasks::merge(run.head.priority.as_ref(), initiated.priority.as_ref()),
+        inherited: None,
         attributes: Some(initiated),
     };
     draft.send(run_id, target, Input { kind: Some(input::Kind::StartChild(message.into())), ..Input::default() });

@@ -46,6 +46,7 @@ fn build(
         task_queue: task.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
         stamp: run.head.workflow_task_stamp,
         version: 0,
+        routed: None,
     };
     WorkflowTaskStarted {
         token: Some(token),

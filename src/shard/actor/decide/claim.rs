@@ -2,17 +2,18 @@
 
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::time::nanos;
+use bristlecone_machine::versioning;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input};
 use bristlecone_proto::node::WorkflowDelivery;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::{node, record};
 
-use crate::shard::EntityKey;
 use crate::shard::actor::Actor;
 use crate::shard::delivery::Delivery;
-use crate::shard::mailbox::Claim;
+use crate::shard::mailbox::{Body, Claim, ReplyTo, ShardMessage};
 use crate::shard::pending::PostCommit;
+use crate::shard::{CallError, EntityKey};
 
 impl Actor {
     /// Starts the claimed task. The outcome and the delivery wait for the batch to commit.
@@ -21,9 +22,16 @@ impl Actor {
             return self.claim_query(key, claim);
         }
         self.backlog.on_poll(&claim.queue);
-        let Ok((reply, _)) = self.step(key, &entity, input, 0) else {
-            let outcome = Outcome::Retry;
-            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+        let reply = match self.step(key, &entity, input, 0) {
+            Ok((reply, _)) => reply,
+            Err(CallError::StaleMetadata) => {
+                let body = Body::Input { input: Box::new(input.clone()), respond: ReplyTo::Claim(Box::new(claim)) };
+                return self.await_barrier(key, ShardMessage { entity, body, deadline: None });
+            }
+            Err(_) => {
+                let outcome = Outcome::Retry;
+                return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+            }
         };
         let (outcome, delivery) = match reply.kind {
             Some(ReplyKind::WorkflowTaskStarted(started)) => {
@@ -36,6 +44,11 @@ impl Actor {
                 (Outcome::Started, Some(Delivery::Workflow(Box::new(delivery))))
             }
             Some(ReplyKind::ActivityStarted(started)) => (Outcome::Started, Some(Delivery::Activity(started))),
+            Some(ReplyKind::Rejected(rejection)) if versioning::is_misrouted(&rejection) => {
+                metrics::counter!("task_claims_misrouted").increment(1);
+                self.backlog.on_misrouted_claim(&entity.namespace_id, &claim.task_key());
+                (Outcome::Misrouted, None)
+            }
             _ => {
                 let (attempt, stamp) = (claim.task.attempt, claim.task.stamp);
                 self.backlog.on_stale_claim(&entity.namespace_id, &claim.task_key(), attempt, stamp);
@@ -47,7 +60,14 @@ impl Actor {
     }
 
     fn claim_query(&mut self, key: &EntityKey, claim: Claim) {
-        let delivery = self.queries.claim(claim.task.query_id, self.ctx.me).map(|task| Delivery::Query(Box::new(task)));
+        let id = claim.task.query_id;
+        let target = self.queries.target_version(id, &self.ctx.meta.borrow());
+        if !claim.task.sticky && target.is_some_and(|target| target != claim.poll.worker_version) {
+            self.pending.defer(PostCommit::OfferQuery(id));
+            let outcome = Outcome::Misrouted;
+            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+        }
+        let delivery = self.queries.claim(id, self.ctx.me).map(|task| Delivery::Query(Box::new(task)));
         let outcome = if delivery.is_some() { Outcome::Started } else { Outcome::Stale };
         let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
         self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
@@ -68,6 +88,7 @@ impl Claim {
         TaskKey {
             kind,
             queue: self.queue.name.clone(),
+            version: self.task.key_version.clone(),
             priority: u8::try_from(self.task.priority).unwrap_or(u8::MAX),
             scheduled: self.task.scheduled_time.as_ref().map_or(0, nanos),
             run_id: self.task.run_id.clone(),

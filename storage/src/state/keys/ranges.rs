@@ -65,11 +65,18 @@ pub fn tasks(slot: Slot) -> KeyRange {
     Prefix::new(slot, 0x20).range()
 }
 
-/// Returns the range of one queue's backlog in dispatch order. It covers the default version's tasks starting at the
-/// given priority and scheduled time, followed by the tasks of all other versions.
-pub fn tasks_from(slot: Slot, namespace_id: &str, kind: u8, queue: &str, (priority, scheduled): (u8, i64)) -> KeyRange {
-    let all = Prefix::new(slot, 0x20).with(&Id::new(namespace_id)).with(&kind).with(&Text::from(queue));
-    all.clone().from(&all.with(&Text::default()).with(&priority).with(&scheduled))
+/// Returns the range of a queue's tasks that have `version` in their keys, in dispatch order, starting at the given
+/// priority and scheduled time.
+pub fn tasks_from(
+    slot: Slot,
+    namespace_id: &str,
+    kind: u8,
+    (queue, version): (&str, &str),
+    (priority, scheduled): (u8, i64),
+) -> KeyRange {
+    let of_queue = Prefix::new(slot, 0x20).with(&Id::new(namespace_id)).with(&kind).with(&Text::from(queue));
+    let all = of_queue.with(&Text::from(version));
+    all.clone().from(&all.with(&priority).with(&scheduled))
 }
 
 /// Returns the range of all entity deadlines in a slot, earliest first.

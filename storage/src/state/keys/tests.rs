@@ -249,7 +249,7 @@ proptest! {
         let bytes = key.encode(3);
         let same = *of == namespace && *k == kind && *q == queue;
         let name = namespace.to_string();
-        let from = |priority, scheduled| tasks_from(3, &name, kind, &queue, (priority, scheduled)).contains(&bytes);
+        let from = |priority, scheduled| tasks_from(3, &name, kind, (&queue, v), (priority, scheduled)).contains(&bytes);
         prop_assert_eq!(from(*priority, *scheduled), same);
         prop_assert_eq!(from(0, i64::MIN), same);
         if let Some(later) = scheduled.checked_add(1) {
