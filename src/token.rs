@@ -85,13 +85,13 @@ impl Token for NamePageToken {
     const KIND: u8 = 6;
 }
 
-/// The version of a standalone activity that a long-polling client has seen.
+/// The version of a standalone activity or Nexus operation that a long-polling client has seen.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ActivityChangeToken {
     /// Id of the activity's namespace.
     #[prost(string, tag = "1")]
     pub namespace_id: String,
-    /// Id of the activity.
+    /// Id of the activity or operation.
     #[prost(string, tag = "2")]
     pub activity_id: String,
     /// Id of the activity's run.

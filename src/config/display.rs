@@ -34,6 +34,10 @@ pub(super) fn milliseconds(ms: &i64) -> String {
     format!("{}{unit}", ms / length)
 }
 
+pub(super) fn callback_template(template: &str) -> String {
+    template.to_owned()
+}
+
 pub(super) fn names(names: &[String]) -> String {
     json!(names).to_string()
 }

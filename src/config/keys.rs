@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use anyhow::{Context, anyhow};
 use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
+use bristlecone_machine::nexus;
 use serde_json::Value;
 
 use super::problem::{self, Problem, Severity};
@@ -369,6 +370,46 @@ keys! {
     "frontend.workflowRulesAPIsEnabled": Namespace, flag, frontend.workflow_rules;
     /// Maximum workflow rules per namespace.
     "frontend.maxWorkflowRulesPerNamespace": Namespace, number, frontend.workflow_rules_max;
+    /// Maximum number of pending Nexus operations per run.
+    "component.nexusoperations.limit.operation.concurrency": Namespace, number, core.pending_nexus_operations_max;
+    /// Maximum length of a Nexus service name, in bytes.
+    "component.nexusoperations.limit.service.name.length": Namespace, number, core.nexus.service_bytes_max;
+    /// Maximum length of a Nexus operation name, in bytes.
+    "component.nexusoperations.limit.operation.name.length": Namespace, number, core.nexus.operation_bytes_max;
+    /// Maximum length of a Nexus operation token, in bytes.
+    "component.nexusoperations.limit.operation.token.length": Namespace, number, core.nexus.token_bytes_max;
+    /// Maximum total size of a Nexus operation's header, in bytes.
+    "component.nexusoperations.limit.header.size": Namespace, number, core.nexus.header_bytes_max;
+    /// Header names that a Nexus operation must not set.
+    "component.nexusoperations.disallowedHeaders": Cluster, names, core.nexus.disallowed_headers;
+    /// Maximum schedule-to-close timeout of a Nexus operation, or 0 for no limit.
+    "component.nexusoperations.limit.scheduleToCloseTimeout": Namespace, milliseconds, core.nexus.schedule_to_close_ms_max;
+    /// Timeout of one attempt to start or cancel a Nexus operation.
+    "component.nexusoperations.request.timeout": Namespace, milliseconds, core.nexus.request_ms;
+    /// A Nexus operation with less time than this left times out instead of making another attempt.
+    "component.nexusoperations.limit.request.timeout.min": Namespace, milliseconds, core.nexus.request_ms_min;
+    /// Delay after the first failed attempt to start or cancel a Nexus operation.
+    "component.nexusoperations.retryPolicy.initialInterval": Cluster, milliseconds, core.nexus.retry_ms_initial;
+    /// Maximum delay between attempts to start or cancel a Nexus operation.
+    "component.nexusoperations.retryPolicy.maxInterval": Cluster, milliseconds, core.nexus.retry_ms_max;
+    /// URL to which external Nexus handlers send completions. May contain `{{.NamespaceName}}` or `{{.NamespaceID}}`.
+    "component.nexusoperations.callback.endpoint.template": Cluster, callback_template, core.nexus.callback_template;
+    /// Whether Nexus handlers in this cluster send completions internally, instead of to the URL above.
+    "component.nexusoperations.useSystemCallbackURL": Cluster, flag, core.nexus.system_callbacks;
+    /// Whether the result of a request to cancel a Nexus operation is recorded in the history.
+    "component.nexusoperations.recordCancelRequestCompletionEvents": Cluster, flag, core.nexus.cancel_events;
+    /// Whether standalone Nexus operations are enabled.
+    "nexusoperation.enableStandalone": Namespace, flag, frontend.standalone_operations;
+    /// Long-poll timeout for standalone Nexus operations.
+    "nexusoperation.longPollTimeout": Namespace, milliseconds, frontend.operation_wait_ms;
+    /// How long before the caller's deadline a long poll for a standalone Nexus operation returns.
+    "nexusoperation.longPollBuffer": Namespace, milliseconds, frontend.operation_wait_buffer_ms;
+    /// Maximum length of the reason for canceling or terminating a standalone Nexus operation, in bytes.
+    "nexusoperation.limit.reasonLength": Namespace, number, core.nexus.reason_bytes_max;
+    /// Whether Nexus handlers are asked to report errors as Temporal failures.
+    "nexusoperation.useNewFailureWireFormat": Namespace, flag, core.nexus.rich_failures;
+    /// Whether workflows may call SignalWithStartWorkflowExecution through the system Nexus endpoint.
+    "history.enableSignalWithStartFromWorkflow": Namespace, flag, core.nexus.signal_with_start;
     /// Maximum length of a Nexus endpoint's name.
     "limit.endpointNameMaxLength": Cluster, number, frontend.endpoint_name_bytes_max;
     /// Maximum length of a Nexus endpoint's URL.
@@ -423,6 +464,16 @@ fn addresses(allowed: &mut Vec<CallbackAddress>, value: &Value) -> anyhow::Resul
     let entries = value.as_array().ok_or_else(|| anyhow!("{value} is not a list"))?;
     *allowed = entries.iter().map(address).collect::<anyhow::Result<_>>()?;
     allowed.retain(|address| !address.pattern.is_empty());
+    Ok(())
+}
+
+fn callback_template(template: &mut String, value: &Value) -> anyhow::Result<()> {
+    let given = value.as_str().ok_or_else(|| anyhow!("{value} is not a string"))?;
+    if let Some(url) = nexus::callback_url(given, "name", "id") {
+        let is_valid = !url.contains("{{") && url::Url::parse(&url).is_ok();
+        anyhow::ensure!(is_valid, "{value} is not a URL whose only variables are .NamespaceName and .NamespaceID");
+    }
+    given.clone_into(template);
     Ok(())
 }
 
@@ -557,7 +608,7 @@ mod tests {
     #[test]
     fn all_supported_keys_exist_in_temporal() {
         let temporal = KEYS.iter().map(|key| key.name).filter(|name| !name.starts_with("bristlecone."));
-        let unknown: Vec<&str> = temporal.filter(|name| !names::is_known(name)).collect();
+        let unknown: Vec<&str> = temporal.filter(|name| !names::is_in_any_release(name)).collect();
         assert_eq!(unknown, Vec::<&str>::new());
     }
 }

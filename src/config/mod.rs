@@ -129,6 +129,10 @@ pub struct FrontendSettings {
     pub activity_wait_ms: i64,
     /// How long before the caller's deadline a long poll for a standalone activity returns (`activity.longPollBuffer`).
     pub activity_wait_buffer_ms: i64,
+    /// Long-poll timeout for standalone Nexus operations (`nexusoperation.longPollTimeout`).
+    pub operation_wait_ms: i64,
+    /// How long before the caller's deadline such a long poll returns (`nexusoperation.longPollBuffer`).
+    pub operation_wait_buffer_ms: i64,
     /// How long a stopping node fails readiness checks before it drains connections
     /// (`frontend.shutdownFailHealthCheckDuration`). `--shutdown-delay` overrides it.
     pub shutdown_delay_ms: i64,
@@ -171,6 +175,8 @@ pub struct FrontendSettings {
     pub schedules: bool,
     /// Whether standalone activities are enabled (`activity.enableStandalone`).
     pub standalone_activities: bool,
+    /// Whether standalone Nexus operations are enabled (`nexusoperation.enableStandalone`).
+    pub standalone_operations: bool,
     /// Requests per second across all namespaces (`frontend.rps`, `frontend.globalRPS`).
     pub rps: DistributedLimit,
     /// Requests per second for one namespace (`frontend.namespaceRPS`, `frontend.globalNamespaceRPS`).
@@ -252,6 +258,8 @@ impl Default for FrontendSettings {
             history_wait_ms: 20_000,
             activity_wait_ms: 20_000,
             activity_wait_buffer_ms: 1_000,
+            operation_wait_ms: 60_000,
+            operation_wait_buffer_ms: 1_000,
             shutdown_delay_ms: 0,
             history_page_default: 256,
             workflow_task_page_max: 256,
@@ -271,6 +279,7 @@ impl Default for FrontendSettings {
             async_updates: true,
             schedules: true,
             standalone_activities: true,
+            standalone_operations: true,
             rps: DistributedLimit::default(),
             namespace_rps: DistributedLimit::default(),
             namespace_burst: 2.0,

@@ -56,7 +56,7 @@ pub fn classify(name: &str) -> KeyKind {
     };
     if let Some(key) = keys::find(name) {
         KeyKind::Setting(key)
-    } else if let Some(key) = lookup(&ALIASES).and_then(keys::find) {
+    } else if let Some(key) = lookup(&ALIASES).and_then(keys::find).or_else(|| shared_nexus_key(name)) {
         KeyKind::Alias(key)
     } else if let Some(feature) = lookup(&ALWAYS_ON) {
         KeyKind::AlwaysOn(feature)
@@ -101,6 +101,20 @@ impl KeyKind {
             },
         })
     }
+}
+
+/// Returns the key for Nexus operations of workflows that has the same name as `name` apart from its prefix. Temporal
+/// has both sets of keys, because it has two implementations of Nexus operations.
+fn shared_nexus_key(name: &str) -> Option<&'static Key> {
+    let name = name.to_ascii_lowercase();
+    let rest = name.strip_prefix("nexusoperation.")?.trim_end_matches("perworkflow.max");
+    keys::find(&format!("component.nexusoperations.{rest}"))
+}
+
+/// Returns whether any release of Temporal has this key.
+#[cfg(test)]
+pub fn is_in_any_release(name: &str) -> bool {
+    is_known(name) || contains_key(OTHER_RELEASES, name)
 }
 
 /// Returns whether Temporal v1.31 has this key.

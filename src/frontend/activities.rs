@@ -1,16 +1,9 @@
-//! Shared code for the RPCs of standalone activities: addressing, long polls and visibility.
-//!
-//! # Contract
-//! A long poll waits for at most `activity.longPollTimeout` and ends `activity.longPollBuffer` before the caller's
-//! deadline. The response is then empty, and the caller polls again. The token in a description holds the run id and
-//! the run's transition count. A call with that token returns once the count is higher.
-
-use std::time::Duration;
+//! Shared code for the RPCs of standalone activities: addressing, descriptions and list entries.
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::{duration, nanos};
 use bristlecone_proto::EntityKind;
-use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityExecutionListInfo;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution};
@@ -21,12 +14,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use tokio::time::Instant;
 
-use super::history::HistorySource;
 use super::namespaces::entity_id;
-use super::{Call, Frontend, Result, errors};
-use crate::memory;
-use crate::query::{self, Filter, NAMESPACE_DIVISION};
-use crate::token::{ActivityChangeToken, BadToken};
+use super::{Frontend, Result};
+use crate::query::NAMESPACE_DIVISION;
 
 /// Returns the entity id of a standalone activity.
 pub(super) fn entity(namespace: &record::Namespace, activity_id: &str) -> EntityId {
@@ -71,63 +61,9 @@ impl Frontend {
         deadline: Instant,
     ) -> Result<DescribeActivityExecutionResponse> {
         let mut response = *self.router().call(entity, request, deadline).await?;
-        response.long_poll_token = self.tokens().seal(&ActivityChangeToken {
-            namespace_id: entity.namespace_id.clone(),
-            activity_id: entity.business_id().to_owned(),
-            run_id: response.run_id.clone(),
-            transitions: response.info.as_ref().map_or(0, |info| info.state_transition_count),
-        });
+        let transitions = response.info.as_ref().map_or(0, |info| info.state_transition_count);
+        response.long_poll_token = self.seal_change_token(entity, &response.run_id, transitions);
         Ok(response)
-    }
-
-    /// Verifies a long poll token and returns the transition count that its holder has seen.
-    pub(super) fn open_change_token(&self, entity: &EntityId, run_id: &str, token: &[u8]) -> Result<i64> {
-        let opened = self.tokens().open(token);
-        let token: ActivityChangeToken =
-            opened.map_err(|BadToken| reply::invalid_argument("invalid long poll token"))?;
-        let same = token.namespace_id == entity.namespace_id
-            && entity.business_id() == token.activity_id
-            && token.run_id == run_id;
-        if same {
-            Ok(token.transitions)
-        } else {
-            Err(reply::invalid_argument("long poll token does not match execution"))
-        }
-    }
-
-    /// Waits until the run has more than `after` transitions, the run closes, or the long poll expires.
-    pub(super) async fn await_change(
-        &self,
-        entity: &EntityId,
-        run_id: &str,
-        after: i64,
-        call: &Call,
-    ) -> Result<HistoryEnd> {
-        let run = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run_id.to_owned() };
-        let head = HistoryHead { execution: Some(run), ..HistoryHead::default() };
-        self.end(entity, head, Some(after), self.wait_until(entity, call)).await
-    }
-
-    /// Waits until the long poll expires. Used for a run that is closed and can no longer change.
-    pub(super) async fn await_expiry(&self, entity: &EntityId, call: &Call) {
-        self.unless_draining(tokio::time::sleep_until(self.wait_until(entity, call))).await;
-    }
-
-    /// Parses a visibility query on standalone activities.
-    pub(super) fn activity_filter(&self, query: &str, namespace: &record::Namespace) -> Result<Filter> {
-        let _parsing = memory::scratch(query::parsing_bytes(query))?;
-        Filter::parse_for_activities(query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
-    }
-
-    fn wait_until(&self, entity: &EntityId, call: &Call) -> Instant {
-        let settings = self.settings_of(&entity.namespace);
-        let time = |ms: i64| Duration::from_millis(ms.unsigned_abs());
-        let longest = call.started + time(settings.frontend.activity_wait_ms);
-        let tail = time(settings.frontend.activity_wait_buffer_ms);
-        match call.deadline.and_then(|deadline| deadline.checked_sub(tail)) {
-            Some(deadline) => deadline.min(longest),
-            None => longest,
-        }
     }
 }
 

@@ -177,6 +177,7 @@ fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
             standalone_activities: frontend.standalone_activities,
             standalone_activity_start_delay: true,
             standalone_activity_operator_commands: true,
+            standalone_nexus_operation: frontend.standalone_operations,
             worker_poll_complete_on_shutdown: frontend.polls_end_at_shutdown,
             ..namespace_info::Capabilities::default()
         }),

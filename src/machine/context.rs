@@ -182,19 +182,8 @@ pub struct Limits {
     pub pending_cancels_max: usize,
     /// Maximum number of pending Nexus operations per run (`component.nexusoperations.limit.operation.concurrency`).
     pub pending_nexus_operations_max: usize,
-    /// The settings of the Nexus operations of workflows.
+    /// The other settings of Nexus operations.
     pub nexus: NexusLimits,
-    /// The settings of standalone Nexus operations.
-    pub standalone_nexus: NexusLimits,
-    /// Whether the result of a Nexus cancellation request is recorded in the history
-    /// (`component.nexusoperations.recordCancelRequestCompletionEvents`).
-    pub nexus_cancel_events: bool,
-    /// Maximum length of the reason for canceling or terminating a standalone Nexus operation, in bytes
-    /// (`nexusoperation.limit.reasonLength`).
-    pub nexus_reason_bytes_max: usize,
-    /// Whether workflows may call SignalWithStartWorkflowExecution through the system Nexus endpoint
-    /// (`history.enableSignalWithStartFromWorkflow`).
-    pub signal_with_start_from_workflow: bool,
     /// Number of task priority levels for newly started runs. 0 selects the default of 5 (`matching.priorityLevels`).
     pub priority_levels: u8,
     /// Overrides of `priority_levels`, by task queue name.
@@ -351,10 +340,6 @@ impl Default for Limits {
             pending_cancels_max: 2_000,
             pending_nexus_operations_max: 30,
             nexus: NexusLimits::default(),
-            standalone_nexus: NexusLimits::default(),
-            nexus_cancel_events: true,
-            nexus_reason_bytes_max: 1_000,
-            signal_with_start_from_workflow: true,
             priority_levels: 0,
             queue_priority_levels: BTreeMap::new(),
             signals_max: 10_000,

@@ -29,6 +29,7 @@ pub mod standalone;
 pub mod system;
 
 use alloc::boxed::Box;
+use alloc::string::String;
 
 use bristlecone_proto::entity::NexusOutcome;
 use bristlecone_proto::record::NexusOperation;
@@ -36,7 +37,7 @@ use bristlecone_proto::temporal::api::common::v1::Link;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{
-    CanceledFailureInfo, Failure, NexusOperationFailureInfo, TimeoutFailureInfo,
+    ApplicationFailureInfo, CanceledFailureInfo, Failure, NexusOperationFailureInfo, TimeoutFailureInfo,
 };
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -50,7 +51,7 @@ use crate::entity::draft::Draft;
 use crate::time::{UnixNanos, duration_nanos, nanos};
 use crate::validate;
 
-pub use limits::NexusLimits;
+pub use limits::{NexusLimits, callback_url};
 pub(crate) use report::{call_result, complete};
 
 /// Returns when the earliest of the operation's timeouts expires, and which one that is.
@@ -68,6 +69,12 @@ pub fn next_timeout(operation: &NexusOperation) -> Option<(UnixNanos, TimeoutTyp
         Some((nanos(since?).saturating_add(timeout), timeout_type))
     });
     expirations.min_by_key(|(at, _)| *at)
+}
+
+/// Returns the failure of a call that the handler did not report itself.
+pub fn call_error(message: String, is_retryable: bool) -> Failure {
+    let info = ApplicationFailureInfo { r#type: "CallError".into(), non_retryable: !is_retryable, ..Default::default() };
+    Failure { message, failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() }
 }
 
 /// Returns when the operation needs a wake.

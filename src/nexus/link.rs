@@ -71,7 +71,7 @@ pub fn unescape(segment: &str) -> Option<String> {
 }
 
 /// Percent-encodes a path segment.
-pub(super) fn escape(segment: &str) -> String {
+pub fn escape(segment: &str) -> String {
     utf8_percent_encode(segment, SEGMENT).to_string()
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_machine::{activity, nexus};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
 use super::FilterError;
@@ -60,8 +62,38 @@ pub const PREDEFINED: [(&str, Kind); 17] = [
 /// mention it.
 pub const NAMESPACE_DIVISION: &str = "TemporalNamespaceDivision";
 
-/// The name for the activity id in queries for standalone activities.
-const ACTIVITY_ID: &str = "ActivityId";
+/// A kind of execution that is not a workflow and has its own list and count RPCs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standalone {
+    /// Standalone activities. Queries may also use `ActivityId` and `ActivityType`.
+    Activities,
+    /// Standalone Nexus operations. Queries may also use `OperationId`, `Endpoint`, `Service`, `Operation` and
+    /// `RequestId`.
+    NexusOperations,
+}
+
+impl Standalone {
+    /// Returns the kind of the entities, and the value of their [`NAMESPACE_DIVISION`].
+    pub(super) fn kind_and_division(self) -> (EntityKind, &'static str) {
+        match self {
+            Self::Activities => (EntityKind::Activity, activity::standalone::DIVISION),
+            Self::NexusOperations => (EntityKind::NexusOperation, nexus::standalone::DIVISION),
+        }
+    }
+
+    /// Resolves a name that only queries for this kind may use.
+    fn attribute(self, name: &str) -> Option<Attribute> {
+        let stored = match (self, name) {
+            (Self::Activities, "ActivityId") | (Self::NexusOperations, "OperationId") => "WorkflowId",
+            (Self::Activities, "ActivityType") | (Self::NexusOperations, "Operation") => "WorkflowType",
+            (Self::NexusOperations, "Endpoint") => nexus::standalone::ENDPOINT_ATTRIBUTE,
+            (Self::NexusOperations, "Service") => nexus::standalone::SERVICE_ATTRIBUTE,
+            (Self::NexusOperations, "RequestId") => nexus::standalone::REQUEST_ID_ATTRIBUTE,
+            _ => return None,
+        };
+        Some(Attribute { name: stored.to_owned(), kind: Kind::Keyword })
+    }
+}
 
 const RESERVED_PREFIX: &str = "Temporal";
 const RESERVED: [&str; 4] = ["NamespaceId", "MemoEncoding", "Memo", "VisibilityTaskKey"];
@@ -80,8 +112,8 @@ pub fn is_reserved(name: &str) -> bool {
 pub(super) enum Names<'a> {
     /// A user's query for workflows. The map holds the type of each custom attribute of the namespace.
     Namespace(&'a BTreeMap<String, i32>),
-    /// A user's query for standalone activities, which may also use `ActivityId` and `ActivityType`.
-    Activities(&'a BTreeMap<String, i32>),
+    /// A user's query for standalone executions of one kind.
+    Standalone(Standalone, &'a BTreeMap<String, i32>),
     /// A printed filter, in which each custom attribute is prefixed with its type.
     Typed,
 }
@@ -94,13 +126,8 @@ impl Names<'_> {
     pub fn find(&self, name: &str) -> Result<Attribute, FilterError> {
         let found = match self {
             Self::Namespace(custom) => custom_attribute(custom, name).or_else(|| builtin_attribute(name)),
-            Self::Activities(custom) => {
-                let builtin = match name {
-                    ACTIVITY_ID => "WorkflowId",
-                    "ActivityType" => "WorkflowType",
-                    name => name,
-                };
-                custom_attribute(custom, name).or_else(|| builtin_attribute(builtin))
+            Self::Standalone(kind, custom) => {
+                custom_attribute(custom, name).or_else(|| kind.attribute(name)).or_else(|| builtin_attribute(name))
             }
             Self::Typed => typed_attribute(name),
         };

@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 
 use bristlecone_proto::record::Visibility;
 
-pub use attribute::{Attribute, NAMESPACE_DIVISION, PREDEFINED, SYSTEM, is_reserved, type_of};
+pub use attribute::{Standalone, Attribute, NAMESPACE_DIVISION, PREDEFINED, SYSTEM, is_reserved, type_of};
 pub use evaluate::index_value;
 pub use memory::parsing_bytes;
 pub use plan::{Access, Probe};
@@ -91,13 +91,13 @@ impl Filter {
         resolve::resolve(&query, &attribute::Names::Namespace(custom))
     }
 
-    /// Parses a user's query for standalone activities, which may also use the names `ActivityId` and `ActivityType`.
+    /// Parses a user's query for standalone executions of one kind.
     ///
     /// # Errors
     /// The same as for [`Filter::parse`].
-    pub fn parse_for_activities(query: &str, custom: &BTreeMap<String, i32>) -> Result<Self, FilterError> {
+    pub fn parse_for(kind: Standalone, query: &str, custom: &BTreeMap<String, i32>) -> Result<Self, FilterError> {
         let query = Query::parse(query)?;
-        resolve::resolve(&query, &attribute::Names::Activities(custom))
+        resolve::resolve(&query, &attribute::Names::Standalone(kind, custom))
     }
 
     /// Returns a filter for executions that satisfy all of `conditions`. Internal executions are excluded.

@@ -3,7 +3,6 @@
 
 use std::cmp::Ordering;
 
-use bristlecone_machine::activity::standalone;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
@@ -99,7 +98,7 @@ pub(super) fn resolve(query: &Query, names: &Names<'_>) -> Result<Filter, Filter
     };
     let condition = match names {
         Names::Namespace(_) if !resolver.mentions_division => Some(without_divisions(condition)),
-        Names::Activities(_) => Some(only_activities(condition)),
+        Names::Standalone(kind, _) => Some(only_division(kind.kind_and_division().1, condition)),
         Names::Namespace(_) | Names::Typed => condition,
     };
     Ok(Filter { condition, group_by_status, order_by })
@@ -144,20 +143,20 @@ pub(super) fn without_divisions(condition: Option<Condition>) -> Condition {
     }
 }
 
-/// Restricts `condition` to standalone activities.
-fn only_activities(condition: Option<Condition>) -> Condition {
+/// Restricts `condition` to executions that have this namespace division.
+fn only_division(name: &str, condition: Option<Condition>) -> Condition {
     let division = Attribute { name: NAMESPACE_DIVISION.to_owned(), kind: Kind::Keyword };
-    let is_activity = Condition::Test(division, Check::Equal(Value::Text(standalone::DIVISION.to_owned())));
+    let is_included = Condition::Test(division, Check::Equal(Value::Text(name.to_owned())));
     match condition {
-        Some(condition) => Condition::And(vec![is_activity, condition]),
-        None => is_activity,
+        Some(condition) => Condition::And(vec![is_included, condition]),
+        None => is_included,
     }
 }
 
-/// Rewrites a check of activity ids as a check of the workflow ids under which the activities are stored.
-fn in_entity_id(check: Check) -> Check {
+/// Rewrites a check of business ids as a check of the workflow ids under which entities of this kind are stored.
+fn in_entity_id(kind: EntityKind, check: Check) -> Check {
     let to_workflow_id = |value: Value| match value {
-        Value::Text(id) => Value::Text(EntityKind::Activity.encode(&id)),
+        Value::Text(id) => Value::Text(kind.encode(&id)),
         other => other,
     };
     match check {
@@ -166,7 +165,7 @@ fn in_entity_id(check: Check) -> Check {
         Check::Order(order, value) => Check::Order(order, to_workflow_id(value)),
         Check::In(values) => Check::In(values.into_iter().map(to_workflow_id).collect()),
         Check::Between(from, to) => Check::Between(to_workflow_id(from), to_workflow_id(to)),
-        Check::StartsWith(prefix) => Check::StartsWith(EntityKind::Activity.encode(&prefix)),
+        Check::StartsWith(prefix) => Check::StartsWith(kind.encode(&prefix)),
         Check::Present => Check::Present,
     }
 }
@@ -213,8 +212,10 @@ impl Resolver<'_> {
             Operator::IsNull | Operator::IsNotNull => Check::Present,
             Operator::Like | Operator::NotLike => return Err(unsupported(&attribute, test)),
         };
-        let is_activity_id = matches!(self.names, Names::Activities(_)) && attribute.name == "WorkflowId";
-        let check = if is_activity_id { in_entity_id(check) } else { check };
+        let check = match self.names {
+            Names::Standalone(kind, _) if attribute.name == "WorkflowId" => in_entity_id(kind.kind_and_division().0, check),
+            Names::Standalone(..) | Names::Namespace(_) | Names::Typed => check,
+        };
         let condition = Condition::Test(attribute, check);
         Ok(if is_negative(test.operator) { not(condition) } else { condition })
     }

@@ -27,6 +27,7 @@ mod dispatcher;
 mod errors;
 mod history;
 mod namespace_data;
+mod nexus;
 mod peer_service;
 mod requests;
 mod router;

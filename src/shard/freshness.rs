@@ -17,11 +17,13 @@ use bristlecone_machine::context::{Namespace, NamespaceLookup};
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
+use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
 use bristlecone_raft::Group;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
 
 use crate::metadata::{Meta, MetaView, endpoints};
+use crate::proto_json;
 
 /// The metadata for one step. Records whether the step relied on something being absent.
 #[derive(Debug)]
@@ -79,6 +81,10 @@ impl NamespaceLookup for Lookup<'_> {
             self.note_missing();
         }
         id
+    }
+
+    fn signal_with_start_from_json(&self, json: &[u8]) -> Result<SignalWithStartWorkflowExecutionRequest, String> {
+        proto_json::from_slice(json)
     }
 
     fn note_missing(&self) {

@@ -377,6 +377,57 @@ rpcs! {
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
+        StartNexusOperationExecution {
+            types: StartNexusOperationExecutionRequest => StartNexusOperationExecutionResponse,
+            handler: start_nexus_operation_execution, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(1), priority: Start, metadata: Cached, long_poll: Never,
+        }
+        DescribeNexusOperationExecution {
+            types: DescribeNexusOperationExecutionRequest => DescribeNexusOperationExecutionResponse,
+            handler: describe_nexus_operation_execution, status: Served,
+            permission: NamespaceRead,
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Event,
+        }
+        PollNexusOperationExecution {
+            types: PollNexusOperationExecutionRequest => PollNexusOperationExecutionResponse,
+            handler: poll_nexus_operation_execution, status: Served,
+            permission: NamespaceRead,
+            scope: Namespace, quota: Execution(4), priority: Waiter, metadata: Cached, long_poll: Event,
+        }
+        ListNexusOperationExecutions {
+            types: ListNexusOperationExecutionsRequest => ListNexusOperationExecutionsResponse,
+            handler: list_nexus_operation_executions, status: Served,
+            permission: NamespaceRead,
+            scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
+        }
+        CountNexusOperationExecutions {
+            types: CountNexusOperationExecutionsRequest => CountNexusOperationExecutionsResponse,
+            handler: count_nexus_operation_executions, status: Served,
+            permission: NamespaceRead,
+            scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
+        }
+        RequestCancelNexusOperationExecution {
+            types: RequestCancelNexusOperationExecutionRequest => RequestCancelNexusOperationExecutionResponse,
+            handler: request_cancel_nexus_operation_execution, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+            held: Accepted,
+        }
+        TerminateNexusOperationExecution {
+            types: TerminateNexusOperationExecutionRequest => TerminateNexusOperationExecutionResponse,
+            handler: terminate_nexus_operation_execution, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Accepted,
+        }
+        DeleteNexusOperationExecution {
+            types: DeleteNexusOperationExecutionRequest => DeleteNexusOperationExecutionResponse,
+            handler: delete_nexus_operation_execution, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
+            held: Accepted,
+        }
         StartActivityExecution {
             types: StartActivityExecutionRequest => StartActivityExecutionResponse,
             handler: start_activity_execution, status: Partly("no completion callbacks"),
@@ -701,14 +752,6 @@ rpcs! {
         SetWorkerDeploymentManager: NamespaceWrite;
         RespondNexusTaskCompleted: NamespaceWrite;
         RespondNexusTaskFailed: NamespaceWrite;
-        StartNexusOperationExecution: NamespaceWrite;
-        DescribeNexusOperationExecution: NamespaceRead;
-        PollNexusOperationExecution: NamespaceRead;
-        ListNexusOperationExecutions: NamespaceRead;
-        CountNexusOperationExecutions: NamespaceRead;
-        RequestCancelNexusOperationExecution: NamespaceWrite;
-        TerminateNexusOperationExecution: NamespaceWrite;
-        DeleteNexusOperationExecution: NamespaceWrite;
         PollWorkflowExecutionTimeSkipping: NamespaceRead;
     }
 

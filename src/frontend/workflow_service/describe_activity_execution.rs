@@ -32,12 +32,8 @@ pub async fn handle(
         }
     };
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
-    let end = frontend.await_change(&entity, &request.run_id, known, &call).await?;
-    if end.next_event_id > known {
+    if frontend.await_newer(&entity, &request.run_id, known, &call).await? {
         return frontend.describe_standalone(&entity, request, call.work_deadline()).await;
-    }
-    if !end.running {
-        frontend.await_expiry(&entity, &call).await;
     }
     Ok(DescribeActivityExecutionResponse::default())
 }

@@ -7,6 +7,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, activities};
+use crate::query::Standalone;
 
 pub async fn handle(
     frontend: Frontend,
@@ -15,7 +16,7 @@ pub async fn handle(
 ) -> Result<ListActivityExecutionsResponse> {
     frontend.check_standalone_activities(&request.namespace)?;
     let namespace = frontend.namespace(&request.namespace)?;
-    let filter = frontend.activity_filter(&request.query, &namespace.record)?;
+    let filter = frontend.standalone_filter(Standalone::Activities, &request.query, &namespace.record)?;
     if filter.group_by_status {
         return Err(reply::invalid_argument("invalid query: operation is not supported: 'GROUP BY' clause"));
     }

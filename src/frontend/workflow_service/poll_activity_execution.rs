@@ -2,14 +2,12 @@
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::temporal::api::activity::v1::{ActivityExecutionOutcome, activity_execution_outcome::Value};
-use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
-use bristlecone_proto::temporal::api::failure::v1::{Failure, TerminatedFailureInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, PollActivityExecutionRequest, PollActivityExecutionResponse,
 };
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, activities};
+use crate::frontend::{Frontend, Result, activities, standalone};
 
 pub async fn handle(
     frontend: Frontend,
@@ -45,11 +43,7 @@ pub async fn handle(
 
 /// Returns the response for a caller whose activity was deleted while it waited.
 fn deleted(run_id: String) -> PollActivityExecutionResponse {
-    let failure = Failure {
-        message: "Delete activity execution".to_owned(),
-        failure_info: Some(FailureInfo::TerminatedFailureInfo(TerminatedFailureInfo::default())),
-        ..Failure::default()
-    };
+    let failure = standalone::deleted("Delete activity execution");
     let outcome =
         ActivityExecutionOutcome { value: Some(Value::Failure(failure)), ..ActivityExecutionOutcome::default() };
     PollActivityExecutionResponse { run_id, outcome: Some(outcome) }

@@ -2,3 +2,4 @@
 
 pub mod call;
 pub mod http;
+pub mod nexus;

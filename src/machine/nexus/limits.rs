@@ -3,12 +3,10 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::EntityKind;
+/// The value of [`NexusLimits::callback_template`] if there is no callback URL.
+const UNSET: &str = "unset";
 
-use crate::context::Limits;
-
-/// The settings that exist both for the operations of workflows and for standalone operations. Each field names its
-/// dynamic config key, whose prefix is `component.nexusoperations.` for the former and `nexusoperation.` for the latter.
+/// The settings of Nexus operations. Each field names its dynamic config key, without `component.nexusoperations.`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NexusLimits {
     /// Maximum length of a service name, in bytes (`limit.service.name.length`).
@@ -35,16 +33,23 @@ pub struct NexusLimits {
     pub callback_template: String,
     /// Whether workers of this cluster send completions without HTTP (`useSystemCallbackURL`).
     pub system_callbacks: bool,
+    /// Whether the result of a cancel call is recorded in the history (`recordCancelRequestCompletionEvents`).
+    pub cancel_events: bool,
+    /// Whether handlers are asked for Temporal's failures (`nexusoperation.useNewFailureWireFormat`).
+    pub rich_failures: bool,
+    /// Maximum length of the reason for canceling or terminating a standalone operation, in bytes
+    /// (`nexusoperation.limit.reasonLength`).
+    pub reason_bytes_max: usize,
+    /// Whether the system endpoint offers its operation (`history.enableSignalWithStartFromWorkflow`).
+    pub signal_with_start: bool,
 }
 
-impl NexusLimits {
-    /// Returns the settings for the operations of an entity of this kind.
-    pub fn of(limits: &Limits, kind: EntityKind) -> &Self {
-        match kind {
-            EntityKind::NexusOperation => &limits.standalone_nexus,
-            EntityKind::Workflow | EntityKind::Activity | EntityKind::Schedule => &limits.nexus,
-        }
-    }
+/// Fills in the variables of [`NexusLimits::callback_template`] with values that are already escaped for a URL. Returns
+/// `None` if the template is unset.
+pub fn callback_url(template: &str, namespace: &str, namespace_id: &str) -> Option<String> {
+    // Go's templates allow spaces around a variable, and a URL has no others.
+    let template = (template != UNSET).then(|| template.replace(' ', ""))?;
+    Some(template.replace("{{.NamespaceID}}", namespace_id).replace("{{.NamespaceName}}", namespace))
 }
 
 impl Default for NexusLimits {
@@ -70,8 +75,12 @@ impl Default for NexusLimits {
             request_ms_min: 1_500,
             retry_ms_initial: 1_000,
             retry_ms_max: 3_600_000,
-            callback_template: "unset".into(),
+            callback_template: UNSET.into(),
             system_callbacks: true,
+            cancel_events: true,
+            rich_failures: true,
+            reason_bytes_max: 1_000,
+            signal_with_start: true,
         }
     }
 }

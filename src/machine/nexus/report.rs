@@ -7,8 +7,7 @@ use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
 use bristlecone_proto::entity::{CompleteNexusOperation, NexusCallResult, Rejection};
 use bristlecone_proto::record::{CallState, NexusOperation};
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
-use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
-use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure};
+use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{
     HistoryEvent, NexusOperationCancelRequestCompletedEventAttributes, NexusOperationCancelRequestFailedEventAttributes,
@@ -16,7 +15,8 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 use prost_types::Timestamp;
 
-use super::{NexusLimits, close, time_out};
+use super::{call_error, close, time_out};
+use crate::context::Limits;
 use crate::entity::calls::{self, Backoff};
 use crate::entity::draft::Draft;
 use crate::time::{NANOS_PER_MS, RealTime, nanos, timestamp};
@@ -64,7 +64,7 @@ pub(crate) fn call_result(mut draft: Draft<'_>, input: &NexusCallResult) -> Step
 
 /// Closes an operation at its handler's request.
 pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> Step {
-    let (run_id, mut operation) = match find(&draft, input) {
+    let (run_id, mut operation) = match check_sizes(input, draft.ctx().limits).and_then(|()| find(&draft, input)) {
         Ok(found) => found,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -79,6 +79,18 @@ pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> 
     close(&mut draft, &run_id, &operation, outcome, &[]);
     draft.schedule_workflow_task(&run_id);
     draft.finish(reply::done())
+}
+
+fn check_sizes(input: &CompleteNexusOperation, limits: &Limits) -> Result<(), Rejection> {
+    let (length, limit) = (input.operation_token.len(), limits.nexus.token_bytes_max);
+    if length > limit {
+        return Err(reply::invalid_argument(format!("operation token length exceeds allowed limit ({length}/{limit})")));
+    }
+    let result = input.outcome.as_ref().and_then(|outcome| outcome.result.as_ref());
+    if !validate::blob_fits(validate::encoded_len(result), limits) {
+        return Err(reply::invalid_argument("result exceeds size limit"));
+    }
+    Ok(())
 }
 
 /// Returns the open run, and its operation that the completion is for.
@@ -96,7 +108,7 @@ fn call_state(operation: &NexusOperation, is_cancel: bool) -> Option<&CallState>
 }
 
 fn back_off(draft: &mut Draft<'_>, input: &NexusCallResult, state: &CallState, failure: &Failure) {
-    let limits = NexusLimits::of(draft.ctx().limits, draft.id().kind());
+    let limits = &draft.ctx().limits.nexus;
     let backoff = Backoff {
         initial: limits.retry_ms_initial.saturating_mul(NANOS_PER_MS),
         max: limits.retry_ms_max.saturating_mul(NANOS_PER_MS),
@@ -127,7 +139,7 @@ fn started(operation: &NexusOperation, token: &str) -> A {
 fn end_cancel_call(mut draft: Draft<'_>, run_id: &str, operation: &NexusOperation, failure: Option<&Failure>) -> Step {
     let (now, scheduled_event_id) = (draft.now(), operation.scheduled_event_id);
     let failure = failure.map(|failure| validate::failure::truncate_to(failure, ATTEMPT_FAILURE_BYTES_MAX));
-    if !draft.ctx().limits.nexus_cancel_events {
+    if !draft.ctx().limits.nexus.cancel_events {
         fold::nexus::cancel_call_ended(draft.run_mut(run_id), scheduled_event_id, now, failure);
         return draft.finish(reply::done());
     }
@@ -160,10 +172,5 @@ fn timeout_type(number: i32) -> TimeoutType {
 /// Returns the failure of a cancel call that there was no time for.
 fn out_of_time(timeout_type: TimeoutType) -> Failure {
     let name = camel(timeout_type.as_str_name().trim_start_matches("TIMEOUT_TYPE_"));
-    let info = ApplicationFailureInfo { r#type: "CallError".into(), non_retryable: true, ..Default::default() };
-    Failure {
-        message: format!("not enough time to execute another request before {name} timeout"),
-        failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),
-        ..Failure::default()
-    }
+    call_error(format!("not enough time to execute another request before {name} timeout"), false)
 }

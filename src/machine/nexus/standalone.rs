@@ -192,7 +192,7 @@ fn validate_request(
         let level = Feature::Nexus.level();
         return Err(reply::failed_precondition(format!("Nexus operations require feature level {level}")));
     }
-    let nexus = &ctx.limits.standalone_nexus;
+    let nexus = &ctx.limits.nexus;
     check_names(request, ctx.limits)?;
     let timeouts = Timeouts::checked([
         ("schedule_to_close_timeout", request.schedule_to_close_timeout),
@@ -233,8 +233,8 @@ fn check_names(request: &Request, limits: &Limits) -> Result<(), Rejection> {
     required(&request.operation_id, "operation_id", limits.id_bytes_max)?;
     check_length(&request.identity, "identity", limits.id_bytes_max)?;
     required(&request.endpoint, "endpoint", usize::MAX)?;
-    required(&request.service, "service", limits.standalone_nexus.service_bytes_max)?;
-    required(&request.operation, "operation", limits.standalone_nexus.operation_bytes_max)
+    required(&request.service, "service", limits.nexus.service_bytes_max)?;
+    required(&request.operation, "operation", limits.nexus.operation_bytes_max)
 }
 
 /// Validates the search attributes, callbacks, links and on-conflict options.

@@ -14,7 +14,6 @@ use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest as Request;
 use prost::Message;
 
-use crate::context::NamespaceLookup;
 use crate::entity::draft::Draft;
 use crate::workflow::signal_with_start;
 use crate::{reply, validate};
@@ -24,16 +23,16 @@ pub const ENDPOINT: &str = "__temporal_system";
 const SERVICE: &str = "temporal.api.workflowservice.v1.WorkflowService";
 const OPERATION: &str = "SignalWithStartWorkflowExecution";
 
-/// Decodes an operation's input.
+/// Decodes an operation's input. `from_json` parses protobuf's JSON form.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if the payload is not the request in binary or JSON form.
-pub fn decode_input(input: Option<&Payload>, lookup: &dyn NamespaceLookup) -> Result<Request, Rejection> {
+pub fn decode_input(input: Option<&Payload>, from_json: impl FnOnce(&[u8]) -> Result<Request, String>) -> Result<Request, Rejection> {
     let Some(input) = input else { return Err(reply::invalid_argument("Request is empty")) };
     let decoded = match input.metadata.get("encoding").map_or(&b""[..], |encoding| &encoding[..]) {
         b"binary/null" => return Err(reply::invalid_argument("Request is empty")),
         b"binary/protobuf" => Request::decode(input.data.clone()).map_err(|error| format!("{error}")),
-        b"json/protobuf" => lookup.signal_with_start_from_json(&input.data),
+        b"json/protobuf" => from_json(&input.data),
         other => Err(format!("encoding {}: payload encoding is not supported", String::from_utf8_lossy(other))),
     };
     decoded.map_err(|reason| reply::invalid_argument(format!("failed to decode input payload: {reason}")))
@@ -55,8 +54,8 @@ pub(crate) fn check(draft: &Draft<'_>, command: &ScheduleNexusOperationCommandAt
             return Err(reply::not_found(format!("{what} {name:?} not found")));
         }
     }
-    let request = decode_input(command.input.as_ref(), ctx.namespaces)?;
-    if !ctx.limits.signal_with_start_from_workflow {
+    let request = decode_input(command.input.as_ref(), |json| ctx.namespaces.signal_with_start_from_json(json))?;
+    if !ctx.limits.nexus.signal_with_start {
         return Err(reply::plain(reply::code::UNIMPLEMENTED, "SignalWithStart operation is disabled"));
     }
     check_reserved_fields(&request, &ctx.namespace.name).map_err(reply::invalid_argument)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bristlecone::metadata::rules;
-use bristlecone::query::Filter;
+use bristlecone::query::{Filter, Standalone};
 use bristlecone_machine::activity::rules::Condition;
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
@@ -105,8 +105,12 @@ fn filters() {
     target.run(|input| {
         let text = String::from_utf8_lossy(input);
         let mut verdict = Verdict::Rejected(String::new());
-        for parse in [Filter::parse, Filter::parse_for_activities] {
-            let filter = match parse(&text, &custom) {
+        for kind in [None, Some(Standalone::Activities), Some(Standalone::NexusOperations)] {
+            let parsed = match kind {
+                Some(kind) => Filter::parse_for(kind, &text, &custom),
+                None => Filter::parse(&text, &custom),
+            };
+            let filter = match parsed {
                 Ok(filter) => filter,
                 Err(_) if matches!(verdict, Verdict::Accepted(_)) => continue,
                 Err(error) => {

@@ -113,6 +113,6 @@ fn find(draft: &Draft<'_>, request: &EndRequest<'_>) -> Result<String, Rejection
     check_length(request.request_id, "request_id", limits.id_bytes_max)?;
     check_ids(request.operation_id, request.run_id, limits)?;
     check_length(request.identity, "identity", limits.id_bytes_max)?;
-    check_length(request.reason, "reason", limits.nexus_reason_bytes_max)?;
+    check_length(request.reason, "reason", limits.nexus.reason_bytes_max)?;
     draft.find_run(request.run_id)
 }
