@@ -329,6 +329,12 @@ fn fail_workflow_task(
     finish: i64,
     reason: &str,
 ) -> Result<(), Rejection> {
+    // The retry of a failed workflow task has no events, but it was pending, so the run can be reset to it.
+    let head = &mut draft.run_mut(new_run_id).head;
+    if head.workflow_task.is_none() && head.next_workflow_task_attempt > 1 {
+        head.next_workflow_task_attempt = 1;
+        draft.schedule_workflow_task(new_run_id);
+    }
     if !draft.run(new_run_id).has_started_task() {
         start_now(draft, new_run_id, NO_REQUEST, event::SERVER, None);
     }
@@ -394,7 +400,6 @@ fn failure(
     let info = ResetWorkflowFailureInfo { last_heartbeat_details };
     Failure {
         message: reason.to_string(),
-        source: "Server".to_string(),
         failure_info: Some(FailureInfo::ResetWorkflowFailureInfo(info)),
         ..Failure::default()
     }
