@@ -7,6 +7,8 @@ root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 target=${CARGO_TARGET_DIR:-$root/target}
 # Tools are installed under the target directory, so `cargo clean` removes them.
 tools=$target/tools
+# Its development server is Temporal 1.31, the reference of the differential test.
+temporal_cli=temporalio-cli=1.7.0
 # Holds each node's data, log and pid file.
 cluster_dir=${BRISTLECONE_CLUSTER_DIR:-$root/.cluster}
 # Exists only if the cluster was created with `scripts/cluster up --secure`.
@@ -248,7 +250,7 @@ need_deploy_tools() {
     need_conda_program kube-apiserver kubernetes-server &&
     need_conda_program kubectl kubernetes-client &&
     need_conda_program docker-compose docker-compose &&
-    need_conda_program temporal temporalio-cli &&
+    need_conda_program temporal "$temporal_cli" &&
     { { has buildah && has openssl && has systemd-analyze; } ||
       install_packages --no-install-recommends buildah ca-certificates openssl systemd; }
 }

@@ -1,0 +1,156 @@
+"""Runs one script against both servers, and compares what they respond."""
+
+import asyncio
+import json
+import os
+import re
+import time
+import urllib.error
+import urllib.request
+import uuid
+import warnings
+from dataclasses import dataclass
+from datetime import timedelta
+
+from temporalio.api import operatorservice, workflowservice
+from temporalio.client import Client
+from temporalio.service import RPCError
+
+import compare
+
+NAMESPACE = "default"
+CALL_TIMEOUT = timedelta(seconds=30)
+# Seconds that an effect may take to appear.
+WAIT_TIMEOUT = 30
+RUNS_MAX = int(os.environ.get("BRISTLECONE_DIFFERENTIAL_RUNS", 3))
+
+
+@dataclass
+class Server:
+    name: str
+    address: str
+    http_url: str
+
+
+class Session:
+    """One script's connection to one server. It records every response, except those that it only waits on."""
+
+    def __init__(self, server, client, name):
+        self.server = server
+        self.client = client
+        # Unique for the script, and the same on both servers.
+        self.name = name
+        self.transcript = []
+        self.requests = 0
+
+    async def call(self, rpc, **fields):
+        """Records a call. Returns its response, or None if it fails."""
+        outcome = await self.attempt(rpc, self.request(rpc, **fields))
+        self.transcript.append(compare.Step(rpc, "", compare.flatten_outcome(outcome)))
+        return None if isinstance(outcome, RPCError) else outcome
+
+    async def validate(self, rpc, request, label):
+        """Records the error of a call, or only that it succeeds."""
+        outcome = await self.attempt(rpc, request)
+        fields = compare.flatten_outcome(outcome) if isinstance(outcome, RPCError) else {"code": "OK"}
+        self.transcript.append(compare.Step(rpc, label, fields))
+
+    async def peek(self, rpc, **fields):
+        """Makes a call without recording it. Returns its response, or None if it fails."""
+        outcome = await self.attempt(rpc, self.request(rpc, **fields))
+        return None if isinstance(outcome, RPCError) else outcome
+
+    async def wait(self, rpc, condition, **fields):
+        """Repeats a call without recording it, until it succeeds with a response that meets the condition."""
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while True:
+            outcome = await self.attempt(rpc, self.request(rpc, **fields))
+            if not isinstance(outcome, RPCError) and condition(outcome):
+                return outcome
+            assert time.monotonic() < deadline, f"{self.server.name}: {rpc} still responds with {outcome}"
+            await asyncio.sleep(0.05)
+
+    async def eventually(self, rpc, condition, **fields):
+        """Like `wait`, but records the last response."""
+        response = await self.wait(rpc, condition, **fields)
+        self.transcript.append(compare.Step(rpc, "", compare.flatten_outcome(response)))
+        return response
+
+    async def http(self, method, path, body=None, headers=None):
+        """Records an HTTP call. Returns the JSON of the response."""
+        data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
+        headers = {"Content-Type": "application/json"} | (headers or {})
+        request = urllib.request.Request(self.server.http_url + path, data, headers, method=method)
+        status, content = await asyncio.to_thread(fetch, request)
+        self.record("HTTP", {"status": status, "body": content}, f"{method} {path}")
+        return content
+
+    def record(self, kind, value, label=""):
+        """Records a JSON value."""
+        self.transcript.append(compare.Step(kind, label, compare.flatten_json(value)))
+
+    def request(self, rpc, /, **fields):
+        """Builds a request. The namespace, the identity and a new request id are filled in unless they are given."""
+        kind = getattr(workflowservice.v1, f"{rpc}Request", None) or getattr(operatorservice.v1, f"{rpc}Request")
+        self.requests += 1
+        request_id = str(uuid.uuid5(uuid.NAMESPACE_OID, f"{self.name}/{self.requests}"))
+        defaults = {"namespace": NAMESPACE, "identity": "tester", "request_id": request_id}
+        defaults = {name: value for name, value in defaults.items() if name in kind.DESCRIPTOR.fields_by_name}
+        return kind(**(defaults | fields))
+
+    async def attempt(self, rpc, request):
+        name = re.sub(r"(?<!^)(?=[A-Z])", "_", rpc).lower()
+        is_operator = ".operatorservice." in request.DESCRIPTOR.full_name
+        service = self.client.operator_service if is_operator else self.client.workflow_service
+        try:
+            return await getattr(service, name)(request, retry=False, timeout=CALL_TIMEOUT)
+        except RPCError as error:
+            return error
+
+
+def compared(script):
+    """Turns a script, which takes a `Session`, into a test."""
+
+    async def test(servers):
+        await run(servers, script.__name__.removeprefix("test_").replace("_", "-"), script)
+
+    return test
+
+
+async def run(servers, name, script):
+    """Fails if the transcripts of the script differ in a way that the compatibility guide does not list.
+
+    Temporal does not always respond alike, because its services race and retry internally. For example, it may report
+    a new current version as the previous one too. So a difference counts only if it recurs with other ids.
+    """
+    for number in range(1, RUNS_MAX):
+        try:
+            return await run_once(servers, f"{name}-run{number}", script)
+        except AssertionError as error:
+            warnings.warn(f"running the script again: {error}", stacklevel=1)
+    await run_once(servers, name, script)
+
+
+async def run_once(servers, name, script):
+    sessions = [Session(server, await Client.connect(server.address), name) for server in servers]
+    results = await asyncio.gather(*(script(session) for session in sessions), return_exceptions=True)
+    # A difference usually explains why a script could not continue, so it is reported first.
+    differences = compare.unexplained(*(session.transcript for session in sessions))
+    assert not differences, "\n".join(["Bristlecone, then Temporal:", *differences])
+    for session, result in zip(sessions, results):
+        if isinstance(result, BaseException):
+            raise AssertionError(f"the script failed on {session.server.name}") from result
+
+
+def fetch(request):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    try:
+        response = opener.open(request, timeout=CALL_TIMEOUT.seconds)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        content = response.read()
+    try:
+        return response.status, json.loads(content)
+    except ValueError:
+        return response.status, content.decode()

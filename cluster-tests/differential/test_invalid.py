@@ -1,0 +1,151 @@
+"""Valid requests and commands in which one field at a time is missing or out of range.
+
+The fields come from the API's descriptors. Requests name something that does not exist, or create something new, so
+that no call depends on an earlier one.
+"""
+
+import os
+
+import pytest
+from google.protobuf.descriptor import FieldDescriptor
+from temporalio.api.command.v1 import Command
+
+from messages import HOUR, Workflow, command, complete, failure, payloads, schedule_activity, start_fields
+from session import run
+
+# Each command needs a workflow of its own, so the short form tries only some of the mutations.
+COMMAND_STRIDE = 1 if os.environ.get("BRISTLECONE_FULL") else 5
+DEPTH_MAX = 3
+TOO_LONG = "x" * 1001
+
+
+def requests(name):
+    """Returns a valid request for each RPC."""
+    execution = {"workflow_id": name}
+    target = {"workflow_execution": execution}
+    queue = {"task_queue": {"name": name}}
+    activity = {"execution": execution, "id": "a"}
+    by_id = {"workflow_id": name, "activity_id": "a"}
+    standalone = {"activity_id": name}
+    schedule = {"spec": {"interval": [{"interval": HOUR}]}, "action": {"start_workflow": start_fields(name)}}
+    deployment = {"deployment_name": name}
+    version = {"deployment_version": deployment | {"build_id": "1"}}
+    return {
+        "StartWorkflowExecution": start_fields(name, retry_policy={}, priority={}),
+        "SignalWithStartWorkflowExecution": start_fields(name, signal_name="s"),
+        "SignalWorkflowExecution": target | {"signal_name": "s"},
+        "RequestCancelWorkflowExecution": target,
+        "TerminateWorkflowExecution": target,
+        "DeleteWorkflowExecution": target,
+        "ResetWorkflowExecution": target | {"workflow_task_finish_event_id": 3},
+        "UpdateWorkflowExecution": target | {"request": {"meta": {}, "input": {"name": "u"}}, "wait_policy": {}},
+        "UpdateWorkflowExecutionOptions": target | {"workflow_execution_options": {}, "update_mask": {}},
+        "PollWorkflowExecutionUpdate": {"update_ref": target | {"update_id": "u"}},
+        "PauseWorkflowExecution": execution,
+        "UnpauseWorkflowExecution": execution,
+        "DescribeWorkflowExecution": {"execution": execution},
+        "GetWorkflowExecutionHistory": {"execution": execution},
+        "GetWorkflowExecutionHistoryReverse": {"execution": execution},
+        "QueryWorkflow": {"execution": execution, "query": {"query_type": "q"}},
+        "ResetStickyTaskQueue": {"execution": execution},
+        "RecordActivityTaskHeartbeatById": by_id,
+        "RespondActivityTaskCompletedById": by_id,
+        "RespondActivityTaskFailedById": by_id | {"failure": failure("f")},
+        "RespondActivityTaskCanceledById": by_id,
+        "PauseActivity": activity,
+        "UnpauseActivity": activity,
+        "ResetActivity": activity,
+        "StartActivityExecution": standalone | queue | {"activity_type": {"name": "A"}, "start_to_close_timeout": HOUR},
+        "DescribeActivityExecution": standalone,
+        "RequestCancelActivityExecution": standalone,
+        "TerminateActivityExecution": standalone,
+        "DescribeTaskQueue": queue,
+        "ListTaskQueuePartitions": queue,
+        "ListWorkflowExecutions": {},
+        "CreateSchedule": {"schedule_id": name, "schedule": schedule},
+        "PatchSchedule": {"schedule_id": name, "patch": {}},
+        "DeleteSchedule": {"schedule_id": name},
+        "DescribeBatchOperation": {"job_id": name},
+        "StopBatchOperation": {"job_id": name, "reason": "r"},
+        "DescribeWorkerDeployment": deployment,
+        "DescribeWorkerDeploymentVersion": version,
+        "SetWorkerDeploymentCurrentVersion": deployment | {"build_id": "1"},
+        "SetWorkerDeploymentRampingVersion": deployment | {"build_id": "1", "percentage": 5},
+        "SetWorkerDeploymentManager": deployment | {"self": True},
+        "DeleteWorkerDeployment": deployment,
+        "DeleteWorkerDeploymentVersion": version,
+    }
+
+
+def commands(name):
+    """Returns a valid command of each type."""
+    other = f"{name}-other"
+    return {
+        "activity": schedule_activity("a", name, retry_policy={}, priority={}),
+        "timer": command("start_timer", timer_id="t", start_to_fire_timeout=HOUR),
+        "marker": command("record_marker", marker_name="m"),
+        "child": command("start_child_workflow_execution", retry_policy={}, **start_fields(other)),
+        "signal": command("signal_external_workflow_execution", execution={"workflow_id": other}, signal_name="s"),
+        "cancel": command("request_cancel_external_workflow_execution", workflow_id=other),
+        "continue": command("continue_as_new_workflow_execution", task_queue={"name": name}, input=payloads(1)),
+        "fail": command("fail_workflow_execution", failure=failure("f")),
+        "complete": complete(),
+    }
+
+
+@pytest.mark.parametrize("rpc", requests(""))
+async def test_request(servers, rpc):
+    async def script(s):
+        build = lambda number: s.request(rpc, **requests(f"{s.name}-{number}")[rpc])  # noqa: E731
+        for label, request in mutants(build):
+            await s.validate(rpc, request, label)
+
+    await run(servers, f"invalid-{rpc}", script)
+
+
+@pytest.mark.parametrize("kind", commands(""))
+async def test_command(servers, kind):
+    async def script(s):
+        build = lambda number: Command(**commands(f"{s.name}-{number}")[kind])  # noqa: E731
+        for number, (label, mutant) in list(enumerate(mutants(build)))[::COMMAND_STRIDE]:
+            workflow = Workflow(s, f"-{number}")
+            await s.peek("StartWorkflowExecution", **start_fields(workflow.id))
+            task = await s.peek("PollWorkflowTaskQueue", task_queue={"name": workflow.id})
+            request = s.request("RespondWorkflowTaskCompleted", task_token=task.task_token, commands=[mutant])
+            await s.validate("RespondWorkflowTaskCompleted", request, label.replace("_command_attributes", ""))
+
+    await run(servers, f"invalid-{kind}", script)
+
+
+def mutants(build):
+    """Yields a label and a message for each mutation. `build` returns a valid message with numbered ids."""
+    for number, (path, name, change) in enumerate(mutations(build(0), ())):
+        parent = message = build(number)
+        for step in path[:-1]:
+            parent = getattr(parent, step)
+        change(parent, path[-1])
+        yield f"{'.'.join(path)}={name}", message
+
+
+def mutations(message, path):
+    present = {field.name for field, _ in message.ListFields()}
+    for field in message.DESCRIPTOR.fields:
+        place = (*path, field.name)
+        if field.name in present:
+            yield place, "unset", lambda parent, name: parent.ClearField(name)
+        if field.is_repeated:
+            continue
+        if field.type == FieldDescriptor.TYPE_STRING:
+            yield place, "long", assign(TOO_LONG)
+        elif field.type == FieldDescriptor.TYPE_ENUM:
+            yield place, "unknown", assign(99)
+        elif field.type in (FieldDescriptor.TYPE_INT32, FieldDescriptor.TYPE_FLOAT, FieldDescriptor.TYPE_DOUBLE):
+            yield place, "negative", assign(-1)
+        elif field.message_type and field.message_type.name == "Duration":
+            yield place, "negative", lambda parent, name: getattr(parent, name).FromSeconds(-1)
+        elif field.message_type and field.name in present and len(place) < DEPTH_MAX:
+            yield from mutations(getattr(message, field.name), place)
+
+
+def assign(value):
+    return lambda parent, name: setattr(parent, name, value)
