@@ -246,9 +246,11 @@ fn run_row(run_id: &str, row: RunRow<'_>, value: Bytes) -> Result<Row, DecodeErr
         RunRow::Buffered { arrival } => {
             Row::Buffered { run_id, arrival, event: Some(HistoryEvent::decode(value)?.into()) }
         }
-        RunRow::SignalRequest { request } => {
-            Row::SignalRequest { run_id, request_id: request.into_owned(), seen: true }
-        }
+        RunRow::SignalRequest { request } => Row::SignalRequest {
+            run_id,
+            request_id: request.into_owned(),
+            request: Some(record::SignalRequest::decode(value)?),
+        },
         RunRow::Callback { number } => {
             Row::Callback { run_id, number, callback: Some(record::Callback::decode(value)?.into()) }
         }

@@ -12,6 +12,11 @@ use serde::Serialize;
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(API_DESCRIPTORS).expect("the API's descriptors are valid"));
 
+/// Returns the descriptors of Temporal's API.
+pub fn pool() -> &'static DescriptorPool {
+    &POOL
+}
+
 /// Decodes an `M`, which must be a message of Temporal's API, into a value that `serde_json` writes as canonical JSON.
 ///
 /// # Errors

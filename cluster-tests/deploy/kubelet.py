@@ -139,11 +139,12 @@ class Kubelet:
                 addresses |= {f"{pod.name}.{host}.cluster.local": pod.container.address for pod in pods}
                 continue
             addresses[host] = address = spec["clusterIP"]
-            [port] = spec["ports"]
-            if address not in self.proxies:
-                run("ip", "address", "replace", address, "dev", "bridge0")
-                self.proxies[address] = Proxy(address, port["port"])
-            self.proxies[address].backends = [(pod.container.address, pod.ports[port["targetPort"]]) for pod in pods]
+            for port in spec["ports"]:
+                if (listener := (address, port["port"])) not in self.proxies:
+                    run("ip", "address", "replace", address, "dev", "bridge0")
+                    self.proxies[listener] = Proxy(*listener)
+                backends = [(pod.container.address, pod.ports[port["targetPort"]]) for pod in pods]
+                self.proxies[listener].backends = backends
         self.network.publish(addresses)
 
 

@@ -1,6 +1,10 @@
 """A Helm release named bristlecone, whose pods run."""
 
 import json
+import ssl
+import urllib.request
+
+from control_plane import http_client
 
 # Shorter waits than the defaults, to save time.
 QUICK = {"shutdownDelaySeconds": 1, "replaceAfter": "2s"}
@@ -20,6 +24,17 @@ class Release:
 
     def admin_key(self):
         return self.namespace.secret("bristlecone-admin-key")["key"]
+
+    def get(self, path):
+        """Calls the HTTP API through the Service until it succeeds, and returns the body."""
+        url = f"https://bristlecone.{self.namespace.name}.svc:7243{path}"
+        request = urllib.request.Request(url, None, {"Authorization": f"Bearer {self.admin_key()}"})
+
+        def attempt():
+            with http_client(ssl.create_default_context(cadata=self.ca())).open(request, timeout=30) as response:
+                return response.read().decode()
+
+        return self.kubelet.wait_until(f"GET {path} succeeds", attempt)
 
     def cli(self, *arguments):
         """Runs a command in the first pod until it succeeds, and returns its JSON output."""

@@ -167,10 +167,11 @@ def test_only_ports_that_authenticate_are_open_to_other_namespaces(namespace):
 
     namespace.deploy("bristlecone", {"insecure": True})
     servers = [{"podSelector": namespace.get("statefulsets/bristlecone")["spec"]["selector"]}]
-    assert sources() == {7233: [{"podSelector": {}}], 7234: servers, 9090: [{"podSelector": {}}]}
+    local = [{"podSelector": {}}]
+    assert sources() == {7233: local, 7234: servers, 7243: local, 9090: local}
     namespace.helm("uninstall", "bristlecone")
     namespace.deploy("bristlecone", {"metrics": {"insecure": True}})
-    assert sources() == {7233: None, 7234: servers, 9090: [{"podSelector": {}}]}
+    assert sources() == {7233: None, 7234: servers, 7243: None, 9090: local}
 
 
 def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):

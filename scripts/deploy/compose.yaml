@@ -49,17 +49,17 @@ services:
   n1:
     <<: *node
     command: [start, --node-name=n1, "--advertise=n1:7233"]
-    ports: ["127.0.0.1:7233:7233"]
+    ports: ["127.0.0.1:7233:7233", "127.0.0.1:7243:7243"]
     volumes: ["n1:/var/lib/bristlecone", "secrets:/etc/bristlecone:ro"]
   n2:
     <<: *node
     command: [start, --node-name=n2, "--advertise=n2:7233"]
-    ports: ["127.0.0.1:7333:7233"]
+    ports: ["127.0.0.1:7333:7233", "127.0.0.1:7343:7243"]
     volumes: ["n2:/var/lib/bristlecone", "secrets:/etc/bristlecone:ro"]
   n3:
     <<: *node
     command: [start, --node-name=n3, "--advertise=n3:7233"]
-    ports: ["127.0.0.1:7433:7233"]
+    ports: ["127.0.0.1:7433:7233", "127.0.0.1:7443:7243"]
     volumes: ["n3:/var/lib/bristlecone", "secrets:/etc/bristlecone:ro"]
 
 volumes:

@@ -306,6 +306,24 @@ keys! {
     "frontend.keepAliveTimeout": Cluster, milliseconds, frontend.connections.ping_timeout_ms;
     /// Time that in-flight calls have to finish when the node shuts down. 0 selects 10 seconds.
     "frontend.shutdownDrainDuration": Cluster, milliseconds, frontend.connections.drain_ms;
+    /// Patterns for the `Host` header of HTTP requests, including the port. `*` matches any characters.
+    "frontend.httpAllowedHosts": Cluster, names, http.allowed_hosts;
+    /// Whether history events record the authenticated caller that caused them.
+    "frontend.enablePrincipalPropagation": Namespace, flag, protocol.principals;
+    /// Whether describing a workflow reports the event of each signal's request id.
+    "history.enableCHASMSignalBacklinks": Namespace, flag, core.signal_backlinks;
+    /// Whether a workflow task completion may be sent in several pages.
+    "history.enableWorkflowTaskCompletionPagination": Namespace, flag, protocol.completion_pages;
+    /// Maximum size of the intermediate pages of a workflow task completion in bytes, or 0 for no limit.
+    "history.workflowTaskCompletionBufferSizeLimit": Namespace, number, core.completion_pages_bytes_max;
+    /// Whether workers are asked to poll for commands from the server.
+    "frontend.WorkerCommandsEnabled": Namespace, flag, protocol.worker_commands;
+    /// Whether the cancellation of an activity is sent to its worker as a command, without waiting for a heartbeat.
+    "system.enableCancelActivityWorkerCommand": Namespace, flag, protocol.cancel_commands;
+    /// Whether batch jobs may cancel, terminate and delete standalone activities.
+    "frontend.enableBatchOperationsForStandaloneActivities": Namespace, flag, protocol.activity_batches;
+    /// Whether workers scale their pollers automatically unless they are configured not to.
+    "frontend.pollerAutoscalingAutoEnroll": Namespace, flag, protocol.poller_autoscaling;
     /// Maximum requests per second on each node, or 0 for no limit.
     "frontend.rps": Cluster, rate, frontend.rps.node;
     /// Cluster-wide limit on requests per second. If set, overrides the node limit.

@@ -10,9 +10,11 @@ mod backup;
 mod connections;
 mod display;
 mod file;
+mod http;
 mod keys;
 mod names;
 mod problem;
+mod protocol;
 mod read;
 mod reload;
 mod value;
@@ -32,9 +34,11 @@ pub use self::backup::BackupSettings;
 pub use self::connections::ConnectionSettings;
 pub use self::file::TaskType;
 use self::file::{Entry, File};
+pub use self::http::HttpSettings;
 pub use self::keys::{KEYS, Key, Scope, Setting, apply, set_all};
 pub use self::names::nearest;
 pub use self::problem::{Problem, Severity};
+pub use self::protocol::ProtocolSettings;
 pub use self::read::read_file;
 pub(crate) use reload::{HUNG_READS_MAX, LOAD_TIMEOUT, is_special, read_with_timeout};
 
@@ -45,6 +49,10 @@ pub struct Settings {
     pub core: Limits,
     /// Settings for the frontend.
     pub frontend: FrontendSettings,
+    /// Settings for the HTTP port.
+    pub http: HttpSettings,
+    /// Optional features of the protocol with SDKs.
+    pub protocol: ProtocolSettings,
     /// Sizes above which a warning is logged.
     pub warn: WarnThresholds,
     /// Settings for the checks that lead to self-repair.

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::authorization::{Target, authorize};
+use super::authorization::{Target, authorize, principal};
 use super::encoded::{self, EncodedResponse};
 use super::freshness::Freshness;
 use super::observe::{Meter, Outcome};
@@ -32,6 +32,7 @@ use super::rpcs::{Action, EncodedHandler, LongPoll, MetadataAccess, Policy, Rpc,
 use super::{Call, CallMetadata, Frontend, Result, errors, hold, version};
 use crate::auth::{Caller, Origin, Requirement};
 use crate::memory::{self, CallMemory, Priority};
+use crate::routing;
 
 /// The memory tenant of all anonymous calls of open RPCs. No namespace has this id.
 pub(crate) const GUESTS: &str = "guests";
@@ -201,9 +202,10 @@ impl AdmittedCall {
                 Err(errors::namespace_not_found(&namespace.record.name))
             }
         };
+        let principal = caller.as_deref().and_then(|caller| principal(&frontend, caller, name));
         let outcome = tokio::select! {
             biased;
-            outcome = request.handle(frontend.clone(), call) => outcome,
+            outcome = routing::on_behalf_of(principal, request.handle(frontend.clone(), call)) => outcome,
             outcome = deleted => outcome,
         };
         match outcome {

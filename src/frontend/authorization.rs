@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::common::v1::Principal;
 
 use super::{Frontend, Result, errors};
 use crate::auth::{Caller, Decision, TargetIds};
@@ -75,6 +76,13 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
         });
     }
     Ok(())
+}
+
+/// Returns the identity that the events of a call in `namespace` record, if the namespace records any.
+pub(super) fn principal(frontend: &Frontend, caller: &Caller, namespace: Option<&str>) -> Option<Box<Principal>> {
+    let claims = caller.claims()?;
+    let is_enabled = frontend.settings_of(namespace?).protocol.principals && frontend.has_newer_requests();
+    is_enabled.then(|| Box::new(Principal { r#type: claims.method.into(), name: claims.subject.clone() }))
 }
 
 /// Authorizes the call in the namespace with this id, and returns its name. The call is already `authorized` in one

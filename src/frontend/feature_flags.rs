@@ -1,6 +1,8 @@
 //! Checks for features that operators can disable per namespace. The rejections match Temporal's.
 
 use bristlecone_machine::reply::{code, invalid_argument, permission_denied, plain};
+use bristlecone_machine::validate;
+use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 
 use super::{Frontend, Result};
@@ -54,6 +56,29 @@ impl Frontend {
     pub(super) fn check_queries(&self, namespace: &str) -> Result<()> {
         let rejection = "Namespace is not allowed to query, please contact temporal team to re-enable queries.";
         self.check_enabled(namespace, |settings| settings.frontend.queries, || invalid_argument(rejection))
+    }
+
+    /// Returns whether all members understand paged completions, principals and batch jobs on standalone activities.
+    pub(super) fn has_newer_requests(&self) -> bool {
+        self.meta().has_feature(Feature::NewerRequests)
+    }
+
+    pub(super) fn check_completion_pages(&self, namespace: &str) -> Result<()> {
+        if self.settings_of(namespace).protocol.completion_pages && self.has_newer_requests() {
+            return Ok(());
+        }
+        let message = format!("workflow task completion pagination is disabled for this namespace {namespace}");
+        Err(plain(code::FAILED_PRECONDITION, message))
+    }
+
+    /// Validates the queue on which a worker receives commands. Returns no name if the namespace sends none.
+    pub(super) fn control_queue(&self, namespace: &str, name: String) -> Result<String> {
+        let settings = self.settings_of(namespace);
+        if !settings.protocol.cancel_commands {
+            return Ok(String::new());
+        }
+        validate::length(&name, "WorkerControlTaskQueue", &settings.core).map_err(invalid_argument)?;
+        Ok(name)
     }
 
     fn check_enabled(

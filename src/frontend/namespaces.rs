@@ -102,7 +102,7 @@ impl Frontend {
     /// Builds a namespace's description. Workers enable features based on it.
     pub(super) fn describe_namespace(&self, namespace: &record::Namespace) -> DescribeNamespaceResponse {
         DescribeNamespaceResponse {
-            namespace_info: Some(info(namespace, &self.settings_of(&namespace.name))),
+            namespace_info: Some(info(namespace, &self.settings_of(&namespace.name), self.has_newer_requests())),
             config: Some(config(namespace)),
             replication_config: Some(replication()),
             is_global_namespace: namespace.is_global,
@@ -156,7 +156,7 @@ pub(super) fn in_state(namespace: Arc<NamespaceEntry>, allowed: &[NamespaceState
     }
 }
 
-fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
+fn info(namespace: &record::Namespace, settings: &Settings, has_newer_requests: bool) -> NamespaceInfo {
     let (limits, frontend) = (&settings.core, &settings.frontend);
     let bytes = |limit: usize| i64::try_from(limit).unwrap_or(i64::MAX);
     NamespaceInfo {
@@ -173,6 +173,12 @@ fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
             worker_heartbeats: frontend.worker_heartbeats,
             reported_problems_search_attribute: limits.problems_reported_from > 0,
             poller_autoscaling: true,
+            poller_autoscaling_auto_enroll: settings.protocol.poller_autoscaling,
+            worker_commands: settings.protocol.worker_commands,
+            workflow_task_completion_pagination: settings.protocol.completion_pages && has_newer_requests,
+            standalone_activity_batch_operations: frontend.standalone_activities
+                && settings.protocol.activity_batches
+                && has_newer_requests,
             workflow_pause: limits.pause_enabled,
             standalone_activities: frontend.standalone_activities,
             standalone_activity_start_delay: true,
@@ -184,7 +190,7 @@ fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
         limits: Some(namespace_info::Limits {
             blob_size_limit_error: bytes(limits.blob_bytes_max),
             memo_size_limit_error: bytes(limits.memo_bytes_max),
-            ..namespace_info::Limits::default()
+            workflow_task_completion_size_limit_error: bytes(limits.completion_pages_bytes_max),
         }),
         supports_schedules: frontend.schedules,
     }

@@ -4,7 +4,13 @@
 //! The HTTP port shares its connection limits, time limits, TLS settings and graceful shutdown with the API port (see
 //! [`crate::connection`]). A call of the JSON API then takes the same admission path as a gRPC call.
 
+mod api;
+mod browsers;
+mod json;
 mod nexus;
+mod openapi;
+mod response;
+mod routes;
 mod service;
 mod transfer;
 

@@ -4,49 +4,80 @@ use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
 
+use bristlecone_machine::reply::{code, plain};
+use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use futures::FutureExt;
 use http::StatusCode;
+use http::request::Parts;
 use http_body_util::Full;
 use tonic::body::Body;
 use tower::service_fn;
 
-use super::nexus;
+use super::api::Api;
+use super::json::Format;
+use super::openapi::Version;
 use super::transfer::Transfer;
+use super::{browsers, nexus, response};
+use crate::auth::{Method, Origin, Requirement};
 use crate::connection::{self, Options, Pools, STREAMS_MAX, Uploads};
 use crate::frontend::Frontend;
 use crate::grpc::ApiService;
 use crate::grpc::unjoined::Unjoined;
+use crate::memory::Tenant;
 use crate::tls::{Listener, Port};
+
+/// Reading an OpenAPI document needs credentials but no role, because it is the same for every cluster.
+const OPENAPI: Method = Method { service: "http", name: "GetOpenApiDocument", requirement: Requirement::Authenticated };
 
 /// Everything that the HTTP port serves.
 pub struct HttpService {
     frontend: Frontend,
     uploads: Arc<Uploads>,
+    api: Api,
+    /// Whether only its loopback address protects the port.
+    is_local_only: bool,
 }
 
 impl HttpService {
-    /// Creates a service that shares the frontend and the limits of `api`.
-    pub fn new(api: &ApiService) -> Self {
-        Self { frontend: api.frontend().clone(), uploads: Arc::clone(api.uploads()) }
-    }
-
-    /// Serves the HTTP port until `shutdown` completes and its connections are closed.
-    pub async fn listen(self, listener: Listener, pools: Pools, shutdown: impl Future<Output = ()>) {
-        let (dynamic, tasks) = (Arc::clone(self.frontend.dynamic()), self.frontend.tasks().clone());
+    /// Serves the HTTP port with the frontend and the limits of `grpc`, until `shutdown` completes and its connections
+    /// are closed.
+    pub async fn listen(grpc: &ApiService, listener: Listener, pools: Pools, shutdown: impl Future<Output = ()>) {
+        let frontend = grpc.frontend();
+        let is_loopback = listener.socket.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
+        let shared = Arc::new(Self {
+            frontend: frontend.clone(),
+            uploads: Arc::clone(grpc.uploads()),
+            api: Api::new(frontend.clone()),
+            is_local_only: is_loopback && listener.tls.is_none() && !frontend.guard().is_enforcing(),
+        });
+        let dynamic = Arc::clone(frontend.dynamic());
         let options = Options { port: Port::Http, pools, streams_max: STREAMS_MAX, dynamic };
-        let shared = Arc::new(self);
         let service = service_fn(move |request: http::Request<Body>| Arc::clone(&shared).serve(request).boxed());
-        connection::serve(listener, service, options, &tasks, shutdown).await;
+        connection::serve(listener, service, options, frontend.tasks(), shutdown).await;
     }
 
     async fn serve(self: Arc<Self>, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
         let (head, body) = request.into_parts();
         let mut transfer = Transfer::new(&head, body, Arc::clone(&self.uploads));
-        let response = nexus::handle(&self.frontend, &head, &mut transfer).await;
-        let response = response.unwrap_or_else(|| text(StatusCode::NOT_FOUND, "Not Found".into()));
+        let response = self.respond(&head, &mut transfer).await;
+        let response = response.unwrap_or_else(|rejection| response::error(rejection, Format::DEFAULT));
         Ok(transfer.send(response, &self.frontend.memory().responses))
+    }
+
+    async fn respond(&self, head: &Parts, transfer: &mut Transfer) -> Result<http::Response<Bytes>, Rejection> {
+        browsers::check(head, &self.frontend.settings().http.allowed_hosts, self.is_local_only)?;
+        if let Some(version) = Version::at(head.uri.path()).filter(|_| head.method == http::Method::GET) {
+            self.frontend.guard().admit(OPENAPI, Origin::of(&head.headers, &head.extensions)).await?;
+            // All responses share the document's memory.
+            transfer.hold(self.frontend.memory().responses.charge(Tenant::NONE, 0));
+            return Ok(response::of(StatusCode::OK, version.media_type(), version.document()));
+        }
+        Ok(match nexus::handle(&self.frontend, head, transfer).await {
+            Some(response) => response,
+            None => self.api.handle(head, transfer).await,
+        })
     }
 }
 
@@ -59,14 +90,8 @@ pub(crate) async fn serve_unjoined(
     shutdown: impl Future<Output = ()>,
 ) {
     let service = service_fn(move |_: http::Request<Body>| {
-        let response = text(StatusCode::SERVICE_UNAVAILABLE, node.reason());
+        let response = response::error(plain(code::UNAVAILABLE, node.reason()), Format::DEFAULT);
         ready(Ok::<_, Infallible>(response.map(|body| Body::new(Full::new(body)))))
     });
     connection::serve(listener, service, Options { port: Port::Http, ..options }, tasks, shutdown).await;
-}
-
-fn text(status: StatusCode, text: String) -> http::Response<Bytes> {
-    let mut response = http::Response::new(text.into());
-    *response.status_mut() = status;
-    response
 }

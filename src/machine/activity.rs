@@ -17,6 +17,7 @@
 //! carries the start time of the last attempt. Accepting a worker's response ends the attempt, so at most one response
 //! is accepted per attempt.
 
+pub mod commands;
 mod heartbeat;
 mod operator;
 mod options;

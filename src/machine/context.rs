@@ -274,6 +274,11 @@ pub struct Limits {
     pub batch_concurrency: u32,
     /// Whether workflows may be paused (`frontend.WorkflowPauseEnabled`).
     pub pause_enabled: bool,
+    /// Whether a run records the event of each signal's request id (`history.enableCHASMSignalBacklinks`).
+    pub signal_backlinks: bool,
+    /// Maximum size of the intermediate pages of a workflow task completion, or 0 for no limit
+    /// (`history.workflowTaskCompletionBufferSizeLimit`).
+    pub completion_pages_bytes_max: usize,
     /// Whether requests may have time skipping settings (`frontend.WorkflowTimeSkippingEnabled`).
     pub time_skipping_enabled: bool,
     /// The limit on skips for settings that name none (`frontend.WorkflowTimeSkippingMaxSkipPerSession`).
@@ -380,6 +385,8 @@ impl Default for Limits {
             batch_rps: 50,
             batch_concurrency: 5,
             pause_enabled: false,
+            signal_backlinks: false,
+            completion_pages_bytes_max: 40 << 20,
             time_skipping_enabled: false,
             time_skips_default: 200,
             cross_namespace_commands: false,

@@ -35,6 +35,7 @@ use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecut
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::update::v1 as update;
 
+use crate::CompletionPages;
 use crate::entity::rows::{Rows, Shared};
 use crate::schedule::Spec;
 use crate::time::{RealTime, UnixNanos};
@@ -117,8 +118,8 @@ pub struct Run {
     pub nexus_operations: Rows<i64, record::NexusOperation>,
     /// Buffered events, by arrival number. They have no event id yet.
     pub buffered: Rows<i64, HistoryEvent>,
-    /// Request ids of the signals that this run accepted, for deduplication.
-    pub signal_requests: Rows<String, ()>,
+    /// Request ids of the signals that this run accepted, for deduplication and back-links.
+    pub signal_requests: Rows<String, record::SignalRequest>,
     /// Updates that are recorded in the history, by update id.
     pub updates: Rows<String, record::Update>,
     /// Completion callbacks that wait for an update or have finished, by number.
@@ -135,6 +136,8 @@ pub struct Run {
     pub admitted: Vec<Admitted>,
     /// In memory only: a workflow task that was scheduled only to deliver updates (`draft/speculative.rs`).
     pub speculative: Option<Box<record::WorkflowTask>>,
+    /// In memory only: the intermediate pages of the workflow task's completion.
+    pub completion_pages: Option<Arc<CompletionPages>>,
 }
 
 /// An entry in a run's index of due times. Entries sort earliest first.

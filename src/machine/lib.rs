@@ -56,6 +56,7 @@ pub use schedule::visibility_record as schedule_visibility;
 pub use workflow::command::camel;
 pub use workflow::rebuild::rebuild;
 pub use workflow::update::{UpdateEvent, UpdateStateChange};
+pub use workflow::workflow_task::pages::{CompletionPages, is_page};
 
 use dispatch::decide;
 use entity::draft::Draft;
@@ -104,7 +105,10 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
         let message = format!("the workflow is quarantined: {quarantined}");
         return Step::unchanged(reply::rejected(reply::failed_precondition(message)));
     }
-    let Some(origin) = &input.origin else { return decide(Draft::new(entity, ctx), kind) };
+    let Some(origin) = input.internal_origin() else {
+        let principal = input.origin.as_ref().and_then(|origin| origin.principal.as_deref());
+        return decide(Draft::new(entity, ctx).on_behalf_of(principal), kind);
+    };
     if origin.batch_job != 0 {
         return batch::once(Draft::new(entity, ctx), origin.batch_job, kind);
     }
@@ -118,7 +122,7 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
 /// redelivery is rejected too.
 pub fn reject(entity: &Entity, input: &Input, rejection: Rejection) -> Step {
     let step = Step::unchanged(reply::rejected(rejection));
-    match &input.origin {
+    match input.internal_origin() {
         Some(origin) if origin.batch_job == 0 => outbox::with_receipt(entity, origin, step),
         _ => step,
     }

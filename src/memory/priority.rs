@@ -21,11 +21,15 @@ impl Priority {
     /// Returns the priority of an input to an entity.
     pub fn of_input(input: &Input) -> Self {
         match &input.kind {
-            _ if input.origin.is_some() => Self::Completion,
+            _ if input.internal_origin().is_some() => Self::Completion,
             Some(Kind::Update(_) | Kind::UpdateWithStart(_) | Kind::PollUpdate(_) | Kind::Query(_)) => Self::Waiter,
-            Some(Kind::Start(_) | Kind::SignalWithStart(_) | Kind::StartStandalone(_) | Kind::StartNexus(_) | Kind::CreateSchedule(_)) => {
-                Self::Start
-            }
+            Some(
+                Kind::Start(_)
+                | Kind::SignalWithStart(_)
+                | Kind::StartStandalone(_)
+                | Kind::StartNexus(_)
+                | Kind::CreateSchedule(_),
+            ) => Self::Start,
             Some(
                 Kind::CompleteWorkflowTask(_)
                 | Kind::FailWorkflowTask(_)

@@ -155,7 +155,7 @@ pub(super) async fn serve(
 ) {
     let pools = Pools::within_budget(&service.frontend().memory().plan, api.tls.is_some());
     let stopped = stopped.shared();
-    let http = http.map(|http| HttpService::new(&service).listen(http, pools.clone(), stopped.clone()));
+    let http = http.map(|http| HttpService::listen(&service, http, pools.clone(), stopped.clone()));
     tokio::join!(service.listen(api, pools, stopped), OptionFuture::from(http));
 }
 

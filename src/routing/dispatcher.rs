@@ -1,5 +1,6 @@
 //! Hands tasks to workers. It holds each poll until a task arrives, attaches history to the task, and signs its token.
 
+mod commands;
 mod nexus;
 mod queries;
 mod undo;

@@ -75,7 +75,7 @@ impl Ask {
     /// Returns whether the request can safely be executed twice.
     fn is_idempotent(&self) -> bool {
         let Self::Input(input) = self else { return true };
-        if input.origin.is_some() {
+        if input.internal_origin().is_some() {
             return true;
         }
         match &input.kind {
@@ -97,7 +97,9 @@ fn is_idempotent(kind: &input::Kind) -> bool {
         input::Kind::StartNexus(start) => !start.request_id.is_empty(),
         input::Kind::CancelNexus(cancel) => !cancel.request_id.is_empty(),
         input::Kind::TerminateNexus(terminate) => !terminate.request_id.is_empty(),
-        input::Kind::DescribeNexus(_) | input::Kind::NexusCallResult(_) | input::Kind::CompleteNexusOperation(_) => true,
+        input::Kind::DescribeNexus(_) | input::Kind::NexusCallResult(_) | input::Kind::CompleteNexusOperation(_) => {
+            true
+        }
         input::Kind::CreateSchedule(create) => !create.request_id.is_empty(),
         input::Kind::UpdateSchedule(update) => !update.request_id.is_empty(),
         input::Kind::PatchSchedule(patch) => !patch.request_id.is_empty(),
@@ -224,7 +226,12 @@ impl Router {
     }
 
     fn wrap(&self, input: input::Kind) -> Ask {
-        let origin = (self.batch_job != 0).then(|| Origin { batch_job: self.batch_job, ..Origin::default() });
+        let origin = match self.batch_job {
+            0 => {
+                super::principal::current().map(|principal| Origin { principal: Some(principal), ..Origin::default() })
+            }
+            batch_job => Some(Origin { batch_job, ..Origin::default() }),
+        };
         Ask::Input(Box::new(Input { kind: Some(input), origin }))
     }
 

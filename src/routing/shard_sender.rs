@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::entity::{ChildOutcome, EntityId, Input, Reply, input, reply::Kind as ReplyKind};
+use bristlecone_proto::entity::{
+    ActivityTaskToken, ChildOutcome, EntityId, Input, Reply, input, reply::Kind as ReplyKind,
+};
 use bristlecone_proto::node::{QueueDescription, QueueKey, VersionFilter};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use futures::future::BoxFuture;
@@ -26,6 +28,15 @@ pub struct ShardSender {
 impl ClusterClient for ShardSender {
     fn deliver<'a>(&'a self, target: &'a EntityId, input: Input, deadline: Instant) -> BoxFuture<'a, Result<Reply>> {
         Box::pin(self.deliver_input(target, input, deadline))
+    }
+
+    fn cancel_activities<'a>(
+        &'a self,
+        namespace_id: &'a str,
+        queue: &'a str,
+        attempts: &'a [ActivityTaskToken],
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(self.dispatcher.cancel_activities(namespace_id, queue, attempts))
     }
 
     fn describe_queue(

@@ -2,10 +2,12 @@
 
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, HistoryHead, Reset, RunHistory, UpdateStatus, UpdateWithStart};
-use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{Reference, RequestIdReference};
+use bristlecone_proto::temporal::api::common::v1::{Link, WorkflowExecution, link};
+use bristlecone_proto::temporal::api::enums::v1::{EventType, UpdateWorkflowExecutionLifecycleStage as Stage};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_proto::temporal::api::update::v1::{Outcome, UpdateRef};
+use bristlecone_proto::temporal::api::update::v1::{Outcome, UpdateRef, outcome};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ExecuteMultiOperationResponse, PollWorkflowExecutionUpdateRequest, PollWorkflowExecutionUpdateResponse,
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse, UpdateWorkflowExecutionRequest,
@@ -54,7 +56,8 @@ impl WorkflowClient {
         deadline: Instant,
     ) -> Result<UpdateWorkflowExecutionResponse> {
         let status = self.call_waiting(entity, &request, deadline).await?;
-        self.update_response(entity, status, deadline).await
+        let response = self.update_response(entity, status, deadline).await?;
+        Ok(UpdateWorkflowExecutionResponse { link: update_link(&request, &response), ..response })
     }
 
     /// Waits until an existing update reaches the requested stage or the long poll expires.
@@ -85,7 +88,8 @@ impl WorkflowClient {
     ) -> Result<ExecuteMultiOperationResponse> {
         use execute_multi_operation_response::{Response, response};
         let (start, status) = self.call_waiting(entity, &request, deadline).await?;
-        let update = self.update_response(entity, status, deadline).await?;
+        let mut update = self.update_response(entity, status, deadline).await?;
+        update.link = request.update.as_ref().and_then(|request| update_link(request, &update));
         let responses = [response::Response::StartWorkflow(start), response::Response::UpdateWorkflow(update)]
             .map(|r| Response { response: Some(r) });
         Ok(ExecuteMultiOperationResponse { responses: responses.into() })
@@ -252,4 +256,24 @@ fn continued_as(batch: &Bytes) -> Option<String> {
         Attributes::WorkflowExecutionContinuedAsNewEventAttributes(continued) => Some(continued.new_execution_run_id),
         _ => None,
     }
+}
+
+/// Returns the link to an update's accepted event. Like Temporal, links to the workflow instead if the update failed,
+/// because a rejected update has no event.
+fn update_link(request: &UpdateWorkflowExecutionRequest, response: &UpdateWorkflowExecutionResponse) -> Option<Link> {
+    let WorkflowExecution { workflow_id, run_id } = response.update_ref.as_ref()?.workflow_execution.clone()?;
+    let namespace = request.namespace.clone();
+    let variant = match response.outcome.as_ref().and_then(|outcome| outcome.value.as_ref()) {
+        Some(outcome::Value::Failure(_)) => {
+            link::Variant::Workflow(link::Workflow { namespace, workflow_id, run_id, reason: "Update rejected".into() })
+        }
+        _ if response.stage() < Stage::Accepted => return None,
+        _ => {
+            let request_id = request.request.as_ref()?.request_id.clone();
+            let event_type = EventType::WorkflowExecutionUpdateAccepted.into();
+            let reference = Some(Reference::RequestIdRef(RequestIdReference { request_id, event_type }));
+            link::Variant::WorkflowEvent(link::WorkflowEvent { namespace, workflow_id, run_id, reference })
+        }
+    };
+    Some(Link { variant: Some(variant) })
 }

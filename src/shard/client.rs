@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply};
+use bristlecone_proto::entity::{ActivityTaskToken, EntityId, Input, Rejection, Reply};
 use bristlecone_proto::node::{QueueDescription, QueueKey, VersionFilter};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -21,6 +21,14 @@ pub trait ClusterClient: Debug + Send + Sync {
         input: Input,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Reply, Rejection>>;
+
+    /// Tells the worker that polls the control queue `queue` to cancel these attempts. The command may be lost.
+    fn cancel_activities<'a>(
+        &'a self,
+        namespace_id: &'a str,
+        queue: &'a str,
+        attempts: &'a [ActivityTaskToken],
+    ) -> BoxFuture<'a, ()>;
 
     /// Asks the broker of a task queue to describe it.
     ///

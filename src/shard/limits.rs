@@ -110,7 +110,11 @@ mod tests {
     use super::*;
 
     fn signal(request_id_bytes: usize) -> Row {
-        Row::SignalRequest { run_id: "run".into(), request_id: "x".repeat(request_id_bytes), seen: true }
+        Row::SignalRequest {
+            run_id: "run".into(),
+            request_id: "x".repeat(request_id_bytes),
+            request: Some(Default::default()),
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bristlecone_machine::entity::rows::Rows;
 use bristlecone_machine::{Entity, Row, Run, Step};
 use bristlecone_proto::entity::{Input, input};
+use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::update::v1::Request as UpdateRequest;
 use prost::{Message, Name};
 use tokio::time::Instant;
@@ -50,6 +51,8 @@ pub struct Weight {
     admitted: Vec<(Arc<UpdateRequest>, usize)>,
     /// Charged to the `pinned` account while there are admitted updates, otherwise to `entities`.
     charge: Option<Charge>,
+    /// The pages of a workflow task completion, each with its charge to the `pinned` account.
+    pages: Vec<(Arc<[Command]>, Charge)>,
 }
 
 impl Weight {
@@ -126,11 +129,14 @@ impl CacheBudget {
 /// Fails if the namespace has used up its share of the `pinned` account. The step must then be dropped.
 pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Step) -> Result<(), Exhausted> {
     let sent_bytes = |row: &Row| if let Row::Send { send: Some(send), .. } = row { send.encoded_len() } else { 0 };
-    let pins = match input.kind {
+    let pins = match &input.kind {
         Some(input::Kind::Update(_) | input::Kind::UpdateWithStart(_)) => {
             step.next.as_ref().is_some_and(|next| admitted(next).count() > admitted(entity).count())
         }
-        Some(input::Kind::CompleteWorkflowTask(_)) => step.rows.iter().map(sent_bytes).sum::<usize>() > LARGE_BYTES,
+        Some(input::Kind::CompleteWorkflowTask(complete)) => {
+            let is_page = complete.request.as_ref().is_some_and(|request| request.intermediate_page);
+            is_page || step.rows.iter().map(sent_bytes).sum::<usize>() > LARGE_BYTES
+        }
         _ => false,
     };
     if !pins {
@@ -190,6 +196,7 @@ fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
     if weight.written * GROWTH_FACTOR >= weight.weighed {
         (weight.weighed, weight.written) = (weigh_entity(entity), 0);
     }
+    charge_pages(budget, entity, &mut weight.pages);
     let known = std::mem::take(&mut weight.admitted);
     weight.admitted.extend(admitted(entity).map(|request| {
         let known = known.iter().find(|(known, _)| Arc::ptr_eq(known, request));
@@ -201,6 +208,17 @@ fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
         Some(charge) if known.is_empty() == weight.admitted.is_empty() => charge.resize(bytes),
         charge if weight.admitted.is_empty() => *charge = Some(budget.entities.charge(shard, bytes)),
         charge => *charge = Some(budget.pinned.charge(Tenant::of(&entity.id.namespace_id), bytes)),
+    }
+}
+
+/// Makes `charged` list the entity's completion pages. Each is weighed once, if they arrive in order.
+fn charge_pages(budget: &Budget, entity: &Entity, charged: &mut Vec<(Arc<[Command]>, Charge)>) {
+    let mut known = std::mem::take(charged).into_iter();
+    for page in entity.runs.values().flat_map(|run| &run.completion_pages).flat_map(|pages| pages.commands.values()) {
+        charged.push(known.next().filter(|(known, _)| Arc::ptr_eq(known, page)).unwrap_or_else(|| {
+            let bytes = page.iter().map(weigh).sum();
+            (Arc::clone(page), budget.pinned.charge(Tenant::of(&entity.id.namespace_id), bytes))
+        }));
     }
 }
 
@@ -226,7 +244,7 @@ pub fn weigh_run(run: &Run) -> usize {
         + weigh_flat_rows(&run.external_cancels)
         + weigh_flat_rows(&run.updates)
         + run.updates.iter().map(|(id, _)| id.len()).sum::<usize>()
-        + run.signal_requests.iter().map(|(id, ())| ROW_BYTES + id.len()).sum::<usize>()
+        + run.signal_requests.iter().map(|(id, _)| ROW_BYTES + id.len()).sum::<usize>()
 }
 
 fn weigh_run_payloads(run: &Run) -> usize {

@@ -1,7 +1,9 @@
 //! The batch that is being built, and everything that must wait until it commits.
 
+use bristlecone_machine::Entity;
 use bristlecone_machine::Step;
-use bristlecone_proto::entity::{EntityId, Reply};
+use bristlecone_machine::activity::commands;
+use bristlecone_proto::entity::{ActivityTaskToken, EntityId, Reply};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_storage::state::BatchBuilder;
 
@@ -44,6 +46,8 @@ pub enum PostCommit {
     Reply { respond: Responder, reply: Box<Reply> },
     /// Deliver a started task, if any, and report the claim's outcome to the broker.
     Claim { claim: Box<Claim>, outcome: Outcome, delivery: Option<Delivery> },
+    /// Tell the worker that polls a control queue to cancel these attempts.
+    CancelActivities { namespace_id: String, queue: String, attempts: Vec<ActivityTaskToken> },
     /// Offer the direct query with this id.
     OfferQuery(u64),
     /// Decide a message again, now that the store reflects the batch.
@@ -79,6 +83,13 @@ impl PendingBatch {
             return drop(respond.send(Err(CallError::OverBudget(exhausted))));
         }
         self.defer(PostCommit::Reply { respond, reply: Box::new(reply) });
+    }
+
+    /// Queues the commands for the workers whose activities a step has canceled.
+    pub fn cancel_activities(&mut self, before: &Entity, after: &Entity) {
+        for (queue, attempts) in commands::canceled(before, after) {
+            self.defer(PostCommit::CancelActivities { namespace_id: before.id.namespace_id.clone(), queue, attempts });
+        }
     }
 
     /// Makes the batch commit `meta_index` as the shard's fence.
@@ -133,6 +144,6 @@ fn fail(action: PostCommit, error: &CallError) {
         // The outcome is unknown: the task may have started.
         PostCommit::Claim { claim, .. } => drop(claim.done.send(Outcome::Unspecified)),
         PostCommit::Requeue(message) => reject(*message, CallError::NotLeader { hint: None }),
-        PostCommit::OfferQuery(_) | PostCommit::CountQuarantined => {}
+        PostCommit::CancelActivities { .. } | PostCommit::OfferQuery(_) | PostCommit::CountQuarantined => {}
     }
 }

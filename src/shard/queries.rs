@@ -12,7 +12,7 @@ use bristlecone_machine::versioning::{self, Route};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{DirectQuery, EntityId, QueryTaskToken, Rejection, Reply, input};
 use bristlecone_proto::node::{AwaitHistory, Offer, OfferedTask, QueryDelivery, QueueKey, TaskKind};
-use bristlecone_proto::temporal::api::common::v1::{Payloads, WorkflowExecution};
+use bristlecone_proto::temporal::api::common::v1::{Link, Payloads, WorkflowExecution, link};
 use bristlecone_proto::temporal::api::enums::v1::{QueryResultType, WorkerDeploymentVersionStatus};
 use bristlecone_proto::temporal::api::errordetails::v1::QueryFailedFailure;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
@@ -177,9 +177,9 @@ impl Queries {
         })
     }
 
-    /// Removes a query and returns its caller's reply channel.
-    pub fn remove(&mut self, id: u64) -> Option<Responder> {
-        self.direct.remove(&id).map(|query| query.respond)
+    /// Removes a query that a worker has answered. Returns its reply channel, and the answer with its link.
+    pub fn finish(&mut self, id: u64, answer: Reply) -> Option<(Responder, Reply)> {
+        self.direct.remove(&id).map(|query| (query.respond, with_link(answer, &query.entity, &query.run_id)))
     }
 
     /// Builds the message that resets the sticky queue of a query's run.
@@ -337,6 +337,20 @@ pub fn answer(
             reply::rejected(reply::with_detail(reply::code::INVALID_ARGUMENT, message, &detail))
         }
     }
+}
+
+/// Adds the link to the queried run to a query's response. Any other reply is returned unchanged.
+pub fn with_link(mut reply: Reply, entity: &EntityId, run_id: &str) -> Reply {
+    if let Some(ReplyKind::Query(response)) = &mut reply.kind {
+        let workflow = link::Workflow {
+            namespace: entity.namespace.clone(),
+            workflow_id: entity.encoded_id.clone(),
+            run_id: run_id.into(),
+            reason: if response.query_rejected.is_some() { "Query rejected" } else { "Query processed" }.into(),
+        };
+        response.link = Some(Link { variant: Some(link::Variant::Workflow(workflow)) });
+    }
+    reply
 }
 
 /// Returns the rejection for a query that reached its deadline.

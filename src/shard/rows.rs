@@ -78,9 +78,9 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
         Row::Buffered { run_id, arrival, event } => {
             put_or_delete(slot, &Key::run(run_id, RunRow::Buffered { arrival: *arrival }), event.as_deref(), batch);
         }
-        Row::SignalRequest { run_id, request_id, seen } => {
+        Row::SignalRequest { run_id, request_id, request } => {
             let key = Key::run(run_id, RunRow::SignalRequest { request: Text::from(request_id.as_str()) });
-            put_or_delete(slot, &key, seen.then_some(&()), batch);
+            put_or_delete(slot, &key, request.as_ref(), batch);
         }
         Row::Update { run_id, update_id, update } => {
             let key = Key::run(run_id, RunRow::Update { update: Text::from(update_id.as_str()) });

@@ -3,9 +3,13 @@
 use anyhow::{Context, ensure};
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution, WorkflowType};
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{CommandType, IndexedValueType};
 use bristlecone_proto::temporal::api::namespace::v1::NamespaceFilter;
-use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesRequest, DeleteNamespaceRequest};
+use bristlecone_proto::temporal::api::nexus::v1::{EndpointSpec, EndpointTarget, endpoint_target};
+use bristlecone_proto::temporal::api::operatorservice::v1::{
+    AddSearchAttributesRequest, CreateNexusEndpointRequest, DeleteNamespaceRequest,
+};
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleAction, ScheduleSpec, schedule_action};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
@@ -18,7 +22,10 @@ use super::client::Client;
 use super::value::Names;
 
 const TENANT_PREFIX: &str = "fuzz-";
+/// The name of all types, and of the deployment and its version. It is the generator's default for a string.
 const TYPE: &str = "fuzzed";
+/// The Nexus endpoint that generated operations call. No worker serves it.
+pub const ENDPOINT: &str = "fuzz-target";
 const DAY: prost_types::Duration = prost_types::Duration { seconds: 86_400, nanos: 0 };
 /// The maximum number of workflows per namespace that are read back at the end.
 const LISTED_MAX: i32 = 20;
@@ -60,6 +67,10 @@ impl Tenant {
             readable::<ListSchedulesResponse>(client.call(node, &schedules).await)?;
             let activities = ListActivityExecutionsRequest { namespace: namespace(), ..Default::default() };
             readable::<ListActivityExecutionsResponse>(client.call(node, &activities).await)?;
+            let operations = ListNexusOperationExecutionsRequest { namespace: namespace(), ..Default::default() };
+            readable::<ListNexusOperationExecutionsResponse>(client.call(node, &operations).await)?;
+            let deployments = ListWorkerDeploymentsRequest { namespace: namespace(), ..Default::default() };
+            readable::<ListWorkerDeploymentsResponse>(client.call(node, &deployments).await)?;
             let list =
                 ListWorkflowExecutionsRequest { namespace: namespace(), page_size: LISTED_MAX, ..Default::default() };
             let listed = readable::<ListWorkflowExecutionsResponse>(client.call(node, &list).await)?;
@@ -73,6 +84,14 @@ impl Tenant {
         }
         Ok(())
     }
+}
+
+/// Creates [`ENDPOINT`]. Its target is outside the fuzzed namespaces, which could not be deleted otherwise.
+pub async fn create_endpoint(client: &Client) -> Result<(), Status> {
+    let worker = endpoint_target::Worker { namespace: "default".to_owned(), task_queue: ENDPOINT.to_owned() };
+    let target = Some(EndpointTarget { variant: Some(endpoint_target::Variant::Worker(worker)) });
+    let spec = Some(EndpointSpec { name: ENDPOINT.to_owned(), target, ..Default::default() });
+    exists(client.call(0, &CreateNexusEndpointRequest { spec }).await)
 }
 
 /// Returns the names of the fuzzed namespaces that still exist, including those marked as deleted.
@@ -92,8 +111,8 @@ pub async fn tenants_left(client: &Client) -> anyhow::Result<Vec<String>> {
 }
 
 /// The entities that generated requests refer to. There is always a workflow that has completed its first task and has
-/// a started activity. Depending on the RPC, there is also a schedule, a standalone activity or a started workflow
-/// task. All of these entities share the same id.
+/// a started activity. Depending on the RPC, there is also a schedule, a standalone activity or Nexus operation, or
+/// a started workflow task. All of these entities share the same id. RPCs of deployments also get a deployment version.
 #[derive(Debug)]
 pub struct Fixture {
     namespace: String,
@@ -102,6 +121,7 @@ pub struct Fixture {
     new_id: String,
     has_schedule: bool,
     has_standalone: bool,
+    has_operation: bool,
     pub names: Names,
 }
 
@@ -127,6 +147,7 @@ impl Fixture {
             new_id,
             has_schedule: rpc.contains("Schedule"),
             has_standalone: rpc.contains("ActivityExecution"),
+            has_operation: rpc.contains("NexusOperation"),
         };
         let activity_token = fixture.start_workflow(client).await?;
         if method.input().get_field_by_name("task_token").is_some() {
@@ -138,6 +159,12 @@ impl Fixture {
         }
         if fixture.has_standalone {
             fixture.start_standalone(client).await?;
+        }
+        if fixture.has_operation {
+            fixture.start_operation(client).await?;
+        }
+        if rpc.contains("WorkerDeployment") && rpc != "CreateWorkerDeployment" {
+            fixture.create_deployment(client, rpc != "CreateWorkerDeploymentVersion").await?;
         }
         Ok(fixture)
     }
@@ -156,6 +183,16 @@ impl Fixture {
                 if self.has_schedule {
                     let describe = DescribeScheduleRequest { namespace: namespace(), schedule_id: id.clone() };
                     readable::<DescribeScheduleResponse>(client.call(node, &describe).await)?;
+                }
+                if self.has_operation {
+                    let describe = DescribeNexusOperationExecutionRequest {
+                        namespace: namespace(),
+                        operation_id: id.clone(),
+                        include_input: true,
+                        include_outcome: true,
+                        ..Default::default()
+                    };
+                    readable::<DescribeNexusOperationExecutionResponse>(client.call(node, &describe).await)?;
                 }
                 if self.has_standalone {
                     let describe = DescribeActivityExecutionRequest {
@@ -272,6 +309,35 @@ impl Fixture {
         client.call(0, &start).await
     }
 
+    async fn start_operation(&self, client: &Client) -> Result<(), Status> {
+        let start = StartNexusOperationExecutionRequest {
+            namespace: self.namespace.clone(),
+            operation_id: self.id.clone(),
+            endpoint: ENDPOINT.to_owned(),
+            service: TYPE.to_owned(),
+            operation: TYPE.to_owned(),
+            request_id: unique(),
+            ..Default::default()
+        };
+        client.call(0, &start).await
+    }
+
+    /// Creates the namespace's deployment, unless an earlier fixture's still exists.
+    async fn create_deployment(&self, client: &Client, has_version: bool) -> Result<(), Status> {
+        let (namespace, deployment_name) = (self.namespace.clone(), TYPE.to_owned());
+        let deployment_version =
+            Some(WorkerDeploymentVersion { deployment_name: deployment_name.clone(), build_id: TYPE.to_owned() });
+        let version = CreateWorkerDeploymentVersionRequest {
+            namespace: namespace.clone(),
+            deployment_version,
+            ..Default::default()
+        };
+        exists(
+            client.call(0, &CreateWorkerDeploymentRequest { namespace, deployment_name, ..Default::default() }).await,
+        )?;
+        if has_version { exists(client.call(0, &version).await) } else { Ok(()) }
+    }
+
     fn queue(&self) -> Option<TaskQueue> {
         Some(TaskQueue { name: self.id.clone(), ..Default::default() })
     }
@@ -305,6 +371,11 @@ fn readable<A>(outcome: Result<A, Status>) -> anyhow::Result<Option<A>> {
         Err(status) if status.code() == Code::NotFound => Ok(None),
         Err(status) => Err(status).context("unreadable"),
     }
+}
+
+/// Treats ALREADY_EXISTS as the success of a creation.
+fn exists(outcome: Result<(), Status>) -> Result<(), Status> {
+    outcome.or_else(|status| if status.code() == Code::AlreadyExists { Ok(()) } else { Err(status) })
 }
 
 fn unique() -> String {

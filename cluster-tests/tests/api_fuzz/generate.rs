@@ -16,7 +16,8 @@ const USUAL: &str = "action activity_id activity_options activity_type arguments
     start_to_fire_timeout start_workflow target task_queue task_queue_type task_token timer_id update_id update_mask \
     update_ref value visibility_query wait_policy worker_instance_key workflow_execution workflow_execution_retention_period \
     workflow_id workflow_task_finish_event_id workflow_type marker_name paths indexed_fields upserted_memo fields \
-    id actions predicate workflow_execution_options url";
+    id actions predicate workflow_execution_options url build_id deployment_name deployment_version operation \
+    operation_id service fast_forward_id";
 /// The maximum nesting depth of a plausible value.
 const PLAUSIBLE_DEPTH: usize = 10;
 
@@ -195,9 +196,11 @@ impl<'a> Generator<'a> {
                 ("TaskQueue", "name") | (_, "task_queue") => Value::Named("task queue"),
                 ("StartWorkflowExecutionRequest", "workflow_id") => Value::Named(self.pick(&["new id", "id"])),
                 (_, "request_id" | "job_id") => Value::Named("new id"),
-                ("StartActivityExecutionRequest", "activity_id") => Value::Named("new id"),
+                ("StartActivityExecutionRequest", "activity_id")
+                | ("StartNexusOperationExecutionRequest", "operation_id") => Value::Named("new id"),
                 ("CreateScheduleRequest", "schedule_id") => Value::Named("new id"),
-                (_, "workflow_id" | "schedule_id" | "activity_id") => Value::Named("id"),
+                (_, "workflow_id" | "schedule_id" | "activity_id" | "operation_id") => Value::Named("id"),
+                (_, "endpoint") => text(super::fixture::ENDPOINT),
                 (_, "run_id" | "next_page_token") => text(""),
                 (_, "query" | "visibility_query" | "predicate") => text(self.pick(&QUERIES)),
                 (_, "cron_schedule" | "cron_string") => text("* * * * *"),

@@ -52,10 +52,16 @@ const MEMORY_LIMIT_MIB: u64 = 512;
 const CONCURRENCY: usize = 12;
 const BYSTANDER_PAUSE: Duration = Duration::from_millis(50);
 const BYSTANDER_DEADLINE: Duration = Duration::from_secs(30);
-const SETTINGS: [&str; 3] = [
+const SETTINGS: &[&str] = &[
     "frontend.WorkflowPauseEnabled=true",
     "frontend.workflowRulesAPIsEnabled=true",
     "system.enableCrossNamespaceCommands=true",
+    "nexusoperation.enableStandalone=true",
+    "frontend.WorkflowTimeSkippingEnabled=true",
+    "frontend.enableBatchOperationsForStandaloneActivities=true",
+    "history.enableCHASMSignalBacklinks=true",
+    "history.enableWorkflowTaskCompletionPagination=true",
+    "system.enableCancelActivityWorkerCommand=true",
 ];
 /// The minimum percentage of implemented RPCs that must accept at least one generated request. A lower percentage would
 /// mean that the fuzzer mostly tests validation.
@@ -67,6 +73,7 @@ async fn no_request_harms_the_cluster() {
     let inputs = setting("BRISTLECONE_FUZZ_INPUTS", if is_full() { 2_000 } else { 40 });
     let mut cluster = start_cluster().await;
     let client = Client::new(&cluster.addresses());
+    fixture::create_endpoint(&client).await.expect("the endpoint is created");
 
     let done = AtomicBool::new(false);
     let fuzz = async {
@@ -129,7 +136,7 @@ async fn start_cluster() -> Cluster {
     for number in cluster.numbers() {
         let flags = &mut cluster.node(number).flags;
         flags.push(format!("--memory-limit={MEMORY_LIMIT_MIB}MiB"));
-        flags.extend(SETTINGS.map(|setting| format!("--set={setting}")));
+        flags.extend(SETTINGS.iter().map(|setting| format!("--set={setting}")));
     }
     cluster.start_all();
     cluster.wait_healthy().await;

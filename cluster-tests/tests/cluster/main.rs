@@ -22,6 +22,7 @@ mod discovery;
 mod dns;
 mod durability;
 mod environment;
+mod http_port;
 mod isolation;
 mod listeners;
 mod memory;

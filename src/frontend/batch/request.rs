@@ -3,24 +3,29 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::reply::{invalid_argument, plain};
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::batch::v1::{
     BatchOperationReset, BatchOperationUpdateActivityOptions, batch_operation_reset_activities,
     batch_operation_unpause_activities, batch_operation_update_activity_options,
 };
-use bristlecone_proto::temporal::api::enums::v1::{BatchOperationType, ResetType, WorkflowExecutionStatus};
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::enums::v1::{
+    BatchOperationType, ExecutionType, ResetType, WorkflowExecutionStatus,
+};
 use bristlecone_proto::temporal::api::workflowservice::v1::StartBatchOperationRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 
-use crate::query::{Check, Filter, FilterError, Query, Value};
+use crate::query::{Check, Filter, FilterError, Query, Standalone, Value};
 
 /// Validates the request to start a job.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` or `UNKNOWN`, with Temporal's message, if a field is missing or two fields conflict.
 pub fn check(request: &StartBatchOperationRequest) -> Result<(), Rejection> {
-    let no_target = request.visibility_query.is_empty() && request.executions.is_empty();
-    let operation = request.operation.as_ref().filter(|operation| operation_type(operation).is_some());
+    let no_target =
+        request.visibility_query.is_empty() && request.executions.is_empty() && request.target_executions.is_empty();
+    let operation = request.operation.as_ref();
     let Some(operation) =
         operation.filter(|_| !request.reason.is_empty() && !request.namespace.is_empty() && !no_target)
     else {
@@ -32,7 +37,48 @@ pub fn check(request: &StartBatchOperationRequest) -> Result<(), Rejection> {
     if !request.visibility_query.is_empty() && !request.executions.is_empty() {
         return Err(unknown("batch query and executions are mutually exclusive"));
     }
+    check_targets(request, operation)?;
     check_operation(operation)
+}
+
+/// Returns the kind of entity that an operation acts on.
+pub fn target_kind(operation: Option<&Operation>) -> EntityKind {
+    match operation {
+        Some(
+            Operation::TerminateActivitiesOperation(_)
+            | Operation::CancelActivitiesOperation(_)
+            | Operation::DeleteActivitiesOperation(_),
+        ) => EntityKind::Activity,
+        _ => EntityKind::Workflow,
+    }
+}
+
+/// Returns whether the operation deletes executions.
+pub fn deletes(operation: Option<&Operation>) -> bool {
+    matches!(operation, Some(Operation::DeletionOperation(_) | Operation::DeleteActivitiesOperation(_)))
+}
+
+/// Moves `target_executions` into the older `executions`, which every version's jobs read.
+pub fn merge_targets(request: &mut StartBatchOperationRequest) {
+    let targets = std::mem::take(&mut request.target_executions).into_iter();
+    request.executions.extend(targets.map(|it| WorkflowExecution { workflow_id: it.business_id, run_id: it.run_id }));
+}
+
+fn check_targets(request: &StartBatchOperationRequest, operation: &Operation) -> Result<(), Rejection> {
+    let has_others = !request.visibility_query.is_empty() || !request.executions.is_empty();
+    if has_others && !request.target_executions.is_empty() {
+        return Err(invalid_argument("visibility query, executions, and target executions are mutually exclusive"));
+    }
+    let is_of_activities = target_kind(Some(operation)) == EntityKind::Activity;
+    let expected = if is_of_activities { ExecutionType::Activity } else { ExecutionType::Workflow };
+    match request.target_executions.iter().enumerate().find(|(_, target)| target.r#type() != expected) {
+        Some((index, target)) => Err(invalid_argument(format!(
+            "target_executions[{index}] has type {:?}, but operation {:?} requires {expected:?}",
+            target.r#type(),
+            operation_type(operation)
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn check_operation(operation: &Operation) -> Result<(), Rejection> {
@@ -97,10 +143,10 @@ fn check_activity_options(update: &BatchOperationUpdateActivityOptions) -> Resul
     }
 }
 
-/// Returns the type of an operation, or `None` if this server does not support it.
-pub fn operation_type(operation: &Operation) -> Option<BatchOperationType> {
+/// Returns the type of an operation.
+pub fn operation_type(operation: &Operation) -> BatchOperationType {
     use BatchOperationType as T;
-    Some(match operation {
+    match operation {
         Operation::TerminationOperation(_) => T::Terminate,
         Operation::SignalOperation(_) => T::Signal,
         Operation::CancellationOperation(_) => T::Cancel,
@@ -110,8 +156,10 @@ pub fn operation_type(operation: &Operation) -> Option<BatchOperationType> {
         Operation::UnpauseActivitiesOperation(_) => T::UnpauseActivity,
         Operation::ResetActivitiesOperation(_) => T::ResetActivity,
         Operation::UpdateActivityOptionsOperation(_) => T::UpdateActivityOptions,
-        _ => return None,
-    })
+        Operation::TerminateActivitiesOperation(_) => T::TerminateActivity,
+        Operation::CancelActivitiesOperation(_) => T::CancelActivity,
+        Operation::DeleteActivitiesOperation(_) => T::DeleteActivity,
+    }
 }
 
 /// Returns the identity of the caller that requested the operation.
@@ -126,7 +174,9 @@ pub fn identity(operation: &Operation) -> &str {
         Operation::UnpauseActivitiesOperation(operation) => &operation.identity,
         Operation::ResetActivitiesOperation(operation) => &operation.identity,
         Operation::UpdateActivityOptionsOperation(operation) => &operation.identity,
-        _ => "",
+        Operation::TerminateActivitiesOperation(operation) => &operation.identity,
+        Operation::CancelActivitiesOperation(operation) => &operation.identity,
+        Operation::DeleteActivitiesOperation(_) => "",
     }
 }
 
@@ -149,7 +199,10 @@ pub fn filter(
     if Query::parse(&request.visibility_query)? == Query::default() {
         return Err(FilterError::Invalid("the query is blank".into()));
     }
-    let mut filter = Filter::parse(&request.visibility_query, custom)?;
+    let mut filter = match target_kind(request.operation.as_ref()) {
+        EntityKind::Activity => Filter::parse_for(Standalone::Activities, &request.visibility_query, custom)?,
+        _ => Filter::parse(&request.visibility_query, custom)?,
+    };
     if filter.group_by_status {
         return Err(FilterError::NotSupported("'GROUP BY' clause".into()));
     }
@@ -162,7 +215,10 @@ pub fn filter(
             };
             filter = filter.and("TemporalPauseInfo", paused);
         }
-        Some(Operation::DeletionOperation(_) | Operation::ResetOperation(_)) | None => return Ok(Some(filter)),
+        Some(
+            Operation::DeletionOperation(_) | Operation::DeleteActivitiesOperation(_) | Operation::ResetOperation(_),
+        )
+        | None => return Ok(Some(filter)),
         Some(_) => {}
     }
     Ok(Some(filter.and("ExecutionStatus", Check::Equal(Value::Status(WorkflowExecutionStatus::Running)))))
@@ -180,7 +236,6 @@ mod tests {
     use bristlecone_proto::temporal::api::batch::v1::{
         BatchOperationDeletion, BatchOperationSignal, BatchOperationTermination, BatchOperationUnpauseActivities,
     };
-    use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 
     fn job(operation: Operation) -> StartBatchOperationRequest {
         StartBatchOperationRequest {

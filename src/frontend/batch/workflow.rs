@@ -1,10 +1,12 @@
 //! Maps a batch job to the workflow that runs it, and that workflow's description back to the job's.
 
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
-use bristlecone_proto::temporal::api::common::v1::{Memo, Payload, Payloads, Priority, SearchAttributes, WorkflowType};
+use bristlecone_proto::temporal::api::common::v1::{
+    Execution, Memo, Payload, Payloads, Priority, SearchAttributes, WorkflowType,
+};
 use bristlecone_proto::temporal::api::enums::v1::{
-    BatchOperationState, BatchOperationType, WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy,
-    WorkflowIdReusePolicy,
+    BatchOperationState, BatchOperationType, ExecutionType, WorkflowExecutionStatus as Status,
+    WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
 };
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -27,6 +29,9 @@ const DIVISION: &str = "TemporalBatcher";
 pub const WORKFLOW_TYPE: &str = "temporal-sys-batch-workflow-protobuf";
 const TYPE_MEMO: &str = "batch_operation_type";
 const REASON_MEMO: &str = "batch_operation_reason";
+const QUERY_MEMO: &str = "batch_operation_visibility_query";
+/// Memo key of the listed executions, as pairs of a business id and a run id.
+const EXECUTIONS_MEMO: &str = "batch_operation_executions";
 /// Memo key under which a finished job records its [`Stats`].
 pub const STATS_MEMO: &str = "batch_operation_stats";
 const USER_ATTRIBUTE: &str = "BatcherUser";
@@ -34,9 +39,15 @@ const USER_ATTRIBUTE: &str = "BatcherUser";
 /// Builds the request that starts a job's workflow. `request` must already be validated.
 pub fn start_request(request: &StartBatchOperationRequest, request_id: String) -> StartWorkflowExecutionRequest {
     let operation = request.operation.as_ref();
-    let kind = operation.and_then(operation_type).map_or("", name);
+    let kind = operation.map(operation_type).map_or("", name);
     let user = operation.map_or("", identity);
-    let memo = [(TYPE_MEMO, kind), (REASON_MEMO, request.reason.as_str())];
+    let mut memo = vec![(TYPE_MEMO, json(&kind)), (REASON_MEMO, json(&request.reason))];
+    let listed: Vec<_> = request.executions.iter().map(|it| (&it.workflow_id, &it.run_id)).collect();
+    memo.push(if listed.is_empty() {
+        (QUERY_MEMO, json(&request.visibility_query))
+    } else {
+        (EXECUTIONS_MEMO, json(&listed))
+    });
     let attributes = [(USER_ATTRIBUTE, user), ("TemporalNamespaceDivision", DIVISION)];
     StartWorkflowExecutionRequest {
         namespace: request.namespace.clone(),
@@ -48,7 +59,7 @@ pub fn start_request(request: &StartBatchOperationRequest, request_id: String) -
         request_id,
         workflow_id_conflict_policy: WorkflowIdConflictPolicy::Fail.into(),
         workflow_id_reuse_policy: WorkflowIdReusePolicy::RejectDuplicate.into(),
-        memo: Some(Memo { fields: memo.map(|(key, text)| (key.to_owned(), json(&text))).into() }),
+        memo: Some(Memo { fields: memo.into_iter().map(|(key, value)| (key.to_owned(), value)).collect() }),
         search_attributes: Some(SearchAttributes {
             indexed_fields: attributes.map(|(key, text)| (key.to_owned(), keyword(text))).into(),
         }),
@@ -94,8 +105,15 @@ pub fn describe_job(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatc
         let total = progress.total_estimate.max(progress.success_count + progress.error_count);
         (total, progress.success_count, progress.error_count)
     };
+    let operation_type = kind(&text(memo.get(TYPE_MEMO)));
+    let is_of_activities = matches!(
+        operation_type,
+        BatchOperationType::TerminateActivity | BatchOperationType::CancelActivity | BatchOperationType::DeleteActivity
+    );
+    let r#type = if is_of_activities { ExecutionType::Activity } else { ExecutionType::Workflow }.into();
+    let listed: Vec<(String, String)> = read_one(memo.get(EXECUTIONS_MEMO)).unwrap_or_default();
     DescribeBatchOperationResponse {
-        operation_type: kind(&text(memo.get(TYPE_MEMO))).into(),
+        operation_type: operation_type.into(),
         job_id: info.execution.unwrap_or_default().workflow_id,
         state: state(info.status).into(),
         start_time: info.start_time,
@@ -105,8 +123,14 @@ pub fn describe_job(workflow: DescribeWorkflowExecutionResponse) -> DescribeBatc
         failure_operation_count: failed,
         identity: text(attributes.get(USER_ATTRIBUTE)),
         reason: text(memo.get(REASON_MEMO)),
-        ..DescribeBatchOperationResponse::default()
+        query: text(memo.get(QUERY_MEMO)),
+        executions: listed.into_iter().map(|(business_id, run_id)| Execution { r#type, business_id, run_id }).collect(),
     }
+}
+
+/// Returns the type of a job's operation, from the memo of its workflow.
+pub fn type_in(memo: Option<&Memo>) -> BatchOperationType {
+    kind(&read_one::<String>(memo.and_then(|memo| memo.fields.get(TYPE_MEMO))).unwrap_or_default())
 }
 
 /// Maps the status of a job's workflow to the state of the job.
@@ -118,7 +142,7 @@ pub fn state(status: i32) -> BatchOperationState {
     }
 }
 
-const NAMES: [(BatchOperationType, &str); 9] = [
+const NAMES: [(BatchOperationType, &str); 12] = [
     (BatchOperationType::Terminate, "terminate"),
     (BatchOperationType::Cancel, "cancel"),
     (BatchOperationType::Signal, "signal"),
@@ -128,6 +152,9 @@ const NAMES: [(BatchOperationType, &str); 9] = [
     (BatchOperationType::UnpauseActivity, "unpause_activities"),
     (BatchOperationType::UpdateActivityOptions, "update_activity_options"),
     (BatchOperationType::ResetActivity, "reset_activities"),
+    (BatchOperationType::TerminateActivity, "terminate_activities"),
+    (BatchOperationType::CancelActivity, "cancel_activities"),
+    (BatchOperationType::DeleteActivity, "delete_activities"),
 ];
 
 fn name(kind: BatchOperationType) -> &'static str {

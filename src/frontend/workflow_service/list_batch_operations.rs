@@ -27,7 +27,7 @@ pub async fn handle(
         state: batch::workflow::state(job.status).into(),
         start_time: job.start_time,
         close_time: job.close_time,
-        ..BatchOperationInfo::default()
+        operation_type: batch::workflow::type_in(job.memo.as_ref()).into(),
     });
     Ok(ListBatchOperationsResponse { operation_info: jobs.collect(), next_page_token: page.next_page_token })
 }

@@ -14,7 +14,8 @@ pub async fn handle(
     call: Call,
     request: PollActivityTaskQueueRequest,
 ) -> Result<PollActivityTaskQueueResponse> {
-    let waiting = frontend.accept_poll(
+    let control_queue = frontend.control_queue(&request.namespace, request.worker_control_task_queue)?;
+    let mut waiting = frontend.accept_poll(
         &call,
         PollFields {
             task_type: TaskType::Activity,
@@ -27,6 +28,7 @@ pub async fn handle(
             tasks_per_second_max: request.task_queue_metadata.and_then(|metadata| metadata.max_tasks_per_second),
         },
     )?;
+    waiting.poll.control_queue = control_queue;
     let task = frontend.dispatcher().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

@@ -29,6 +29,11 @@ pub async fn handle(
     // The queue name becomes part of its tasks' storage keys, whose length is limited.
     let sticky_name = sticky.map_or("", |queue| &queue.name);
     validate::length(sticky_name, "StickyTaskQueue", &frontend.settings().core).map_err(reply::invalid_argument)?;
+    if bristlecone_machine::is_page(&request) {
+        frontend.check_completion_pages(&namespace.record.name)?;
+    }
+    request.worker_control_task_queue =
+        frontend.control_queue(&namespace.record.name, request.worker_control_task_queue)?;
     // Start no eager activities while a member is shutting down. If the shard loses its quorum, this call may commit
     // without the worker getting the response, and the worker would never receive the activities that it started.
     if !call.supports_eager_activities || frontend.dispatcher().is_member_departing() {

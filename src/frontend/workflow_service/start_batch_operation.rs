@@ -1,6 +1,7 @@
 //! `StartBatchOperation` starts a job that applies one operation to many executions.
 
 use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationRequest, StartBatchOperationResponse};
 
 use crate::frontend::batch;
@@ -13,13 +14,22 @@ use crate::query::{self, FilterError, Query};
 pub async fn handle(
     frontend: Frontend,
     call: Call,
-    request: StartBatchOperationRequest,
+    mut request: StartBatchOperationRequest,
 ) -> Result<StartBatchOperationResponse> {
     let settings = frontend.settings_of(&request.namespace);
     let limits = &settings.core;
     let namespace = frontend.namespace(&request.namespace)?;
     frontend.check_batches(&request.namespace)?;
+    let allows_activities =
+        settings.protocol.activity_batches && settings.frontend.standalone_activities && frontend.has_newer_requests();
+    if let Some(operation) = request.operation.as_ref().filter(|_| !allows_activities)
+        && batch::request::target_kind(Some(operation)) == EntityKind::Activity
+    {
+        let name = batch::request::operation_type(operation);
+        return Err(invalid_argument(format!("The operation type {name:?} is not supported for this namespace")));
+    }
     batch::request::check(&request)?;
+    batch::request::merge_targets(&mut request);
     let max = settings.frontend.batch_executions_max;
     if request.executions.len() > max {
         return Err(invalid_argument(format!("a batch can list at most {max} executions; use a query instead")));

@@ -1,17 +1,19 @@
 //! Applies a job's operation to one execution.
 
 use bristlecone_machine::reply::code;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::batch::v1::{
-    BatchOperationReset, BatchOperationResetActivities, BatchOperationUnpauseActivities,
-    BatchOperationUpdateActivityOptions, batch_operation_reset_activities, batch_operation_unpause_activities,
-    batch_operation_update_activity_options,
+    BatchOperationCancelActivities, BatchOperationReset, BatchOperationResetActivities,
+    BatchOperationTerminateActivities, BatchOperationUnpauseActivities, BatchOperationUpdateActivityOptions,
+    batch_operation_reset_activities, batch_operation_unpause_activities, batch_operation_update_activity_options,
 };
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    DeleteWorkflowExecutionRequest, RequestCancelWorkflowExecutionRequest, ResetActivityRequest,
-    ResetWorkflowExecutionRequest, SignalWorkflowExecutionRequest, StartBatchOperationRequest,
+    DeleteActivityExecutionRequest, DeleteWorkflowExecutionRequest, RequestCancelActivityExecutionRequest,
+    RequestCancelWorkflowExecutionRequest, ResetActivityRequest, ResetWorkflowExecutionRequest,
+    SignalWorkflowExecutionRequest, StartBatchOperationRequest, TerminateActivityExecutionRequest,
     TerminateWorkflowExecutionRequest, UnpauseActivityRequest, UpdateActivityOptionsRequest,
     UpdateWorkflowExecutionOptionsRequest, reset_activity_request, unpause_activity_request,
     update_activity_options_request,
@@ -161,9 +163,40 @@ impl Executor<'_> {
                 let update = update_activities(operation, namespace, workflow_execution);
                 api::update_activity_options::handle(frontend, call, update).await?;
             }
-            _ => return Err(OperationError::Permanent("the operation is not supported".into())),
+            Operation::TerminateActivitiesOperation(_)
+            | Operation::CancelActivitiesOperation(_)
+            | Operation::DeleteActivitiesOperation(_) => self.end_activity(operation, execution).await?,
         }
         Ok(())
+    }
+
+    /// Terminates, cancels or deletes a standalone activity, whose encoded id is in `execution`.
+    async fn end_activity(&self, operation: &Operation, execution: &WorkflowExecution) -> Result<(), Rejection> {
+        let (frontend, call, namespace) = (self.frontend.clone(), Call::internal(), self.namespace.to_owned());
+        let activity_id = EntityKind::decode(&execution.workflow_id).1.to_owned();
+        let (run_id, request_id) = (execution.run_id.clone(), self.request_id(execution));
+        match operation.clone() {
+            Operation::TerminateActivitiesOperation(BatchOperationTerminateActivities { identity, reason }) => {
+                let request =
+                    TerminateActivityExecutionRequest { namespace, activity_id, run_id, identity, request_id, reason };
+                api::terminate_activity_execution::handle(frontend, call, request).await.map(drop)
+            }
+            Operation::CancelActivitiesOperation(BatchOperationCancelActivities { identity, reason }) => {
+                let request = RequestCancelActivityExecutionRequest {
+                    namespace,
+                    activity_id,
+                    run_id,
+                    identity,
+                    request_id,
+                    reason,
+                };
+                api::request_cancel_activity_execution::handle(frontend, call, request).await.map(drop)
+            }
+            _ => {
+                let request = DeleteActivityExecutionRequest { namespace, activity_id, run_id };
+                api::delete_activity_execution::handle(frontend, call, request).await.map(drop)
+            }
+        }
     }
 
     async fn reset(

@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use crate::frontend::Call;
 use crate::frontend::batch::progress::{Cursor, Progress, Target};
+use crate::frontend::batch::request;
 use crate::query::{Attribute, Check, Filter, Order, Sort, Value};
 use crate::routing::VisibilityClient;
 
@@ -100,7 +101,7 @@ impl Targets<'_> {
     /// Returns whether the job deletes executions. A deletion applies to every matching run, whereas other operations
     /// apply once per workflow id.
     pub fn deletes(&self) -> bool {
-        matches!(self.request.operation, Some(Operation::DeletionOperation(_)))
+        request::deletes(self.request.operation.as_ref())
     }
 
     async fn scan(
@@ -117,12 +118,13 @@ impl Targets<'_> {
     /// Returns the request's executions without duplicates. A workflow is reset once, even if several runs are listed.
     fn named(&self) -> Vec<Target> {
         let resets = matches!(self.request.operation, Some(Operation::ResetOperation(_)));
+        let kind = request::target_kind(self.request.operation.as_ref());
         let mut seen = BTreeSet::new();
         let executions = self.request.executions.iter();
         executions
             .filter(|named| seen.insert((named.workflow_id.as_str(), if resets { "" } else { named.run_id.as_str() })))
             .map(|named| Target {
-                workflow_id: named.workflow_id.clone(),
+                workflow_id: kind.encode(&named.workflow_id),
                 run_id: named.run_id.clone(),
                 open_since: None,
             })

@@ -3,7 +3,8 @@
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{
-    ActivityStarted, ActivityTaskToken, Poll, Rejection, StartActivity, UndoActivityStart, reply::Kind as ReplyKind,
+    ActivityStarted, ActivityTaskToken, EntityId, Poll, Rejection, StartActivity, UndoActivityStart,
+    reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
@@ -147,6 +148,7 @@ fn mark_started(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, po
     activity.started_time = Some(now);
     activity.request_id.clone_from(&poll.request_id);
     activity.identity.clone_from(&poll.identity);
+    activity.control_queue.clone_from(&poll.control_queue);
     activity.offered = false;
     if let Some(version) = deployment_version(poll) {
         activity.last_deployment_version = Some(version);
@@ -166,6 +168,21 @@ fn deployment_version(poll: &Poll) -> Option<WorkerDeploymentVersion> {
     })
 }
 
+/// Returns the token of the activity's current attempt.
+pub(super) fn token(id: &EntityId, run_id: &str, activity: &record::Activity) -> ActivityTaskToken {
+    ActivityTaskToken {
+        namespace_id: id.namespace_id.clone(),
+        workflow_id: id.encoded_id.clone(),
+        run_id: run_id.into(),
+        scheduled_event_id: activity.scheduled_event_id,
+        activity_id: activity.activity_id.clone(),
+        activity_type: activity.activity_type.clone(),
+        attempt: activity.attempt,
+        started_time: activity.started_time,
+        version: 0,
+    }
+}
+
 /// Builds the response for the worker that started the attempt.
 fn started(
     draft: &Draft<'_>,
@@ -176,20 +193,9 @@ fn started(
     let run = draft.get(run_id)?;
     let activity: &record::Activity = run.activities.get(&scheduled_event_id)?;
     let id = draft.id();
-    let token = ActivityTaskToken {
-        namespace_id: id.namespace_id.clone(),
-        workflow_id: id.encoded_id.clone(),
-        run_id: run_id.into(),
-        scheduled_event_id,
-        activity_id: activity.activity_id.clone(),
-        activity_type: activity.activity_type.clone(),
-        attempt: activity.attempt,
-        started_time: activity.started_time,
-        version: 0,
-    };
     let scheduled = scheduled.or_else(|| run.head.standalone.as_ref().map(|_| standalone::scheduled(run, activity)));
     Some(ActivityStarted {
-        token: Some(token),
+        token: Some(token(id, run_id, activity)),
         scheduled_batch_id: activity.scheduled_batch_id,
         attempt: activity.attempt,
         heartbeat_details: activity.heartbeat_details.clone(),

@@ -36,11 +36,11 @@ use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send};
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::common::v1::{Link, WorkflowExecution};
+use bristlecone_proto::temporal::api::common::v1::{Link, Principal, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
+use bristlecone_proto::temporal::api::sdk::v1::{EventGroupMarker, UserMetadata};
 
 use crate::activity::standalone;
 use crate::context::StepContext;
@@ -50,6 +50,7 @@ use crate::schedule::Missed;
 use crate::time::UnixNanos;
 use crate::workflow::new_run::NewRun;
 use crate::workflow::update::UpdateStateChange;
+use crate::workflow::workflow_task::pages;
 use crate::workflow::{event, external_payloads, fold, terminate};
 use crate::{Step, budget, nexus, reply};
 
@@ -71,6 +72,10 @@ pub(crate) struct Draft<'a> {
     continues: bool,
     /// Work units spent so far.
     work: Cell<usize>,
+    /// The authenticated client that this step's events record.
+    principal: Option<&'a Principal>,
+    /// The markers of the command that is being applied, which go to the first event that it adds.
+    pub(crate) group_markers: Vec<EventGroupMarker>,
     /// State changes of updates.
     pub(crate) update_changes: Vec<UpdateStateChange>,
     /// Actions that the schedule skipped.
@@ -103,9 +108,16 @@ impl<'a> Draft<'a> {
             rewrite_deadline: false,
             continues: false,
             work: Cell::new(0),
+            principal: None,
+            group_markers: Vec::new(),
             update_changes: Vec::new(),
             missed: Vec::new(),
         }
+    }
+
+    /// Makes the step's events record the client that caused them.
+    pub fn on_behalf_of(self, principal: Option<&'a Principal>) -> Self {
+        Self { principal, ..self }
     }
 
     // ------------------------------------------------------------ reading
@@ -318,6 +330,8 @@ impl<'a> Draft<'a> {
 
     /// Assigns the next event id, folds the event, and appends it to the current batch.
     fn number(&mut self, run_id: &str, mut event: HistoryEvent) -> i64 {
+        self.record_principal(&mut event);
+        event.event_group_markers.append(&mut self.group_markers);
         let limits = self.ctx.limits;
         let (run, writing) = self.run_and_history(run_id);
         let id = run.head.next_event_id;
@@ -329,6 +343,13 @@ impl<'a> Draft<'a> {
         writing.deferred.finish(run);
         writing.batch.push(event);
         id
+    }
+
+    fn record_principal(&self, event: &mut HistoryEvent) {
+        // A workflow task's started event must equal the one in its token, whichever call persists it.
+        if event.principal.is_none() && event.event_type() != EventType::WorkflowTaskStarted {
+            event.principal = self.principal.cloned();
+        }
     }
 
     /// Returns the run and its new events. The transition must have begun.
@@ -532,7 +553,7 @@ impl<'a> Draft<'a> {
 
     /// Discards all changes and starts the step again. The work already spent still counts.
     pub fn restart(self) -> Self {
-        Self { work: self.work, ..Self::new(self.before, self.ctx) }
+        Self { work: self.work, principal: self.principal, ..Self::new(self.before, self.ctx) }
     }
 
     /// Ends the step and computes its rows. If a run now exceeds a history or state size limit, the changes are
@@ -557,6 +578,7 @@ impl<'a> Draft<'a> {
             let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);
             fold::activity::update_pause_info_if_changed(run);
+            pages::drop_stale(run);
         }
         self.record_search_types();
         self.update_state_sizes();

@@ -168,7 +168,7 @@ struct RunRows {
     external_cancels: Rows<i64, record::External>,
     nexus_operations: Rows<i64, record::NexusOperation>,
     buffered: Rows<i64, HistoryEvent>,
-    signal_requests: Rows<String, ()>,
+    signal_requests: Rows<String, record::SignalRequest>,
     updates: Rows<String, record::Update>,
     callbacks: Rows<i64, record::Callback>,
 }
@@ -220,8 +220,8 @@ impl Loader {
             Row::Buffered { run_id, arrival, event: Some(event) } => {
                 self.part(run_id).buffered.load(arrival, event);
             }
-            Row::SignalRequest { run_id, request_id, seen: true } => {
-                self.part(run_id).signal_requests.load(request_id, ());
+            Row::SignalRequest { run_id, request_id, request: Some(request) } => {
+                self.part(run_id).signal_requests.load(request_id, request);
             }
             Row::Update { run_id, update_id, update: Some(update) } => {
                 self.part(run_id).updates.load(update_id, update);
@@ -242,7 +242,7 @@ impl Loader {
             | Row::ExternalCancel { external: None, .. }
             | Row::NexusOperation { operation: None, .. }
             | Row::Buffered { event: None, .. }
-            | Row::SignalRequest { seen: false, .. }
+            | Row::SignalRequest { request: None, .. }
             | Row::Update { update: None, .. }
             | Row::Callback { callback: None, .. }
             | Row::DueCallback { callback: None, .. }

@@ -110,8 +110,8 @@ pub enum Row {
         run_id: String,
         /// The signal's request id.
         request_id: String,
-        /// `false` deletes the row.
-        seen: bool,
+        /// The new value.
+        request: Option<record::SignalRequest>,
     },
     /// An update that is recorded in the history.
     Update {

@@ -122,6 +122,21 @@ pub(crate) fn apply(draft: &mut Draft<'_>, ctx: &mut CommandContext, command: &C
     let Some(attributes) = attributes else { return Err(missing_attributes(command.command_type())) };
     validate::user_metadata(command.user_metadata.as_ref(), draft.ctx().limits)
         .map_err(|text| CommandFailure::new(bad_attributes(command.command_type()), text))?;
+    // A protocol message has no event of its own.
+    if command.command_type() != CommandType::ProtocolMessage {
+        draft.group_markers.clone_from(&command.event_group_markers);
+    }
+    let applied = apply_attributes(draft, ctx, command, attributes);
+    draft.group_markers.clear();
+    applied
+}
+
+fn apply_attributes(
+    draft: &mut Draft<'_>,
+    ctx: &mut CommandContext,
+    command: &Command,
+    attributes: &A,
+) -> Result<(), CommandFailure> {
     match attributes {
         A::ScheduleActivityTaskCommandAttributes(a) => schedule_activity::apply(draft, ctx, command, a),
         A::RequestCancelActivityTaskCommandAttributes(a) => request_cancel_activity::apply(draft, ctx, command, a),

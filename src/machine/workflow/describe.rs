@@ -117,6 +117,10 @@ fn info(entity: &EntityId, run: &Run) -> WorkflowExecutionInfo {
 fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedInfo {
     // A reset's request id is stored only to detect retries, so it is not reported.
     let shown = |info: &record::RequestIdInfo| info.event_type != EventType::WorkflowTaskFailed as i32;
+    let signals = run.signal_requests.iter().filter(|(_, request)| request.event_id != 0).map(|(id, request)| {
+        let (event_type, event_id) = (EventType::WorkflowExecutionSignaled.into(), request.event_id.max(0));
+        (id.clone(), RequestIdInfo { event_type, event_id, buffered: event_id == 0 })
+    });
     let request_id_infos: BTreeMap<String, RequestIdInfo> = run
         .head
         .request_ids
@@ -126,6 +130,7 @@ fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedI
             let buffered = info.event_id == 0;
             (id.clone(), RequestIdInfo { event_type: info.event_type, event_id: info.event_id, buffered })
         })
+        .chain(signals)
         .collect();
     WorkflowExecutionExtendedInfo {
         execution_expiration_time: deadline::execution_expiration(run).map(timestamp),

@@ -92,7 +92,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
             external::cancel_done(run, a.initiated_event_id);
         }
 
-        A::WorkflowExecutionSignaledEventAttributes(a) => fields::signaled(run, a),
+        A::WorkflowExecutionSignaledEventAttributes(a) => fields::signaled(run, event, a, limits),
         A::WorkflowExecutionCancelRequestedEventAttributes(_) => run.head.cancel_requested = true,
         A::UpsertWorkflowSearchAttributesEventAttributes(a) => {
             deferred.builds.discard_upserted(a.search_attributes.as_ref());
@@ -119,14 +119,14 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         // This server does not write these events yet.
         A::WorkflowExecutionUpdateRejectedEventAttributes(_)
         | A::WorkflowPropertiesModifiedExternallyEventAttributes(_)
-        | A::ActivityPropertiesModifiedExternallyEventAttributes(_)
-        => {}
+        | A::ActivityPropertiesModifiedExternallyEventAttributes(_) => {}
     }
 }
 
 /// Records the newly assigned id of an event that was folded while it was buffered.
 pub fn number(run: &mut Run, event: &HistoryEvent) {
     match &event.attributes {
+        Some(A::WorkflowExecutionSignaledEventAttributes(a)) => fields::signal_numbered(run, event, a),
         Some(A::ChildWorkflowExecutionStartedEventAttributes(a)) => child::numbered(run, event, a),
         Some(A::WorkflowExecutionOptionsUpdatedEventAttributes(a)) => options::numbered(run, event, a),
         Some(A::WorkflowExecutionUpdateAdmittedEventAttributes(a)) => update::numbered(run, event, a),

@@ -3,12 +3,17 @@
 use alloc::string::ToString;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::temporal::api::common::v1::{Header, Link, Payloads, WorkflowExecution};
+use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionSignaledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_proto::temporal::api::workflowservice::v1::SignalWorkflowExecutionRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    SignalWorkflowExecutionRequest, SignalWorkflowExecutionResponse,
+};
 
 use crate::entity::draft::Draft;
+use crate::workflow::start::response::link_to_request;
 use crate::{Step, reply, validate};
 
 /// A signal to deliver to a run.
@@ -40,7 +45,7 @@ pub(crate) fn signal(mut draft: Draft<'_>, request: &SignalWorkflowExecutionRequ
         .and_then(|()| draft.find(request.workflow_execution.as_ref()))
         .and_then(|run_id| {
             if is_duplicate(&draft, &run_id, &signal) {
-                return Ok(false);
+                return Ok((run_id, false));
             }
             check(&draft, &run_id, &signal)?;
             let backing_off = draft.run(&run_id).is_backing_off();
@@ -48,13 +53,21 @@ pub(crate) fn signal(mut draft: Draft<'_>, request: &SignalWorkflowExecutionRequ
             if !backing_off {
                 draft.schedule_workflow_task(&run_id);
             }
-            Ok(true)
+            Ok((run_id, true))
         });
     match outcome {
-        Ok(true) => draft.finish(reply::done()),
-        Ok(false) => draft.unchanged(reply::done()),
+        Ok((run_id, is_new)) => {
+            let response = SignalWorkflowExecutionResponse { link: Some(link(&draft, &run_id, &signal)) };
+            let reply = reply::of(Kind::Signal(response));
+            if is_new { draft.finish(reply) } else { draft.unchanged(reply) }
+        }
         Err(rejection) => draft.reject(rejection),
     }
+}
+
+/// Returns a link to the signal's event.
+pub(crate) fn link(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> Link {
+    link_to_request(draft, run_id, signal.request_id, EventType::WorkflowExecutionSignaled)
 }
 
 /// Validates the signal's fields, independently of any run.

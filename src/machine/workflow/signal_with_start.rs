@@ -29,7 +29,7 @@ pub(crate) fn signal_with_start(draft: Draft<'_>, request: &SignalWithStartWorkf
     };
     let fingerprint = fingerprint(request, &signal);
     if let Some(run_id) = started_by(&draft, &signal, fingerprint) {
-        let reply = response(&draft, run_id, false);
+        let reply = response(&draft, run_id, &signal, false);
         return draft.unchanged(reply);
     }
     match policy::decide(&draft, checked.workflow_id_reuse_policy(), checked.workflow_id_conflict_policy()) {
@@ -49,7 +49,8 @@ pub(crate) fn checked(
     request: &SignalWithStartWorkflowExecutionRequest,
 ) -> Result<StartWorkflowExecutionRequest, Rejection> {
     signal::check_fields(draft, &signal_of(request))?;
-    start::checked(draft, &start_request(request), WorkflowIdConflictPolicy::UseExisting).and_then(with_supported_policy)
+    start::checked(draft, &start_request(request), WorkflowIdConflictPolicy::UseExisting)
+        .and_then(with_supported_policy)
 }
 
 fn signal_of(request: &SignalWithStartWorkflowExecutionRequest) -> Signal<'_> {
@@ -101,12 +102,12 @@ fn signal_existing(mut draft: Draft<'_>, run_id: &str, signal: &Signal<'_>) -> S
         return draft.reject(rejection);
     }
     if signal::is_duplicate(&draft, run_id, signal) {
-        let reply = response(&draft, run_id.into(), false);
+        let reply = response(&draft, run_id.into(), signal, false);
         return draft.unchanged(reply);
     }
     signal::deliver(&mut draft, run_id, signal);
     draft.schedule_workflow_task(run_id);
-    let reply = response(&draft, run_id.into(), false);
+    let reply = response(&draft, run_id.into(), signal, false);
     draft.finish(reply)
 }
 
@@ -129,17 +130,17 @@ fn create(
     }
     signal::deliver(&mut draft, &run_id, signal);
     new_run::first_task(&mut draft, &run_id);
-    let reply = response(&draft, run_id, true);
+    let reply = response(&draft, run_id, signal, true);
     draft.finish(reply)
 }
 
 /// Builds the response. `run_id` must be the current run.
-fn response(draft: &Draft<'_>, run_id: String, started: bool) -> Reply {
+fn response(draft: &Draft<'_>, run_id: String, signal: &Signal<'_>, started: bool) -> Reply {
     crate::reply::of(reply::Kind::SignalWithStart(SignalWithStartWorkflowExecutionResponse {
+        signal_link: Some(signal::link(draft, &run_id, signal)),
         run_id,
         first_execution_run_id: draft.record().map(|record| record.first_run_id.clone()).unwrap_or_default(),
         started,
-        ..SignalWithStartWorkflowExecutionResponse::default()
     }))
 }
 

@@ -12,7 +12,7 @@
 
 pub(crate) mod policy;
 mod request;
-mod response;
+pub(super) mod response;
 
 use alloc::format;
 use alloc::string::String;

@@ -23,6 +23,7 @@
 
 pub(crate) mod complete;
 mod fail;
+pub(crate) mod pages;
 pub(crate) mod response;
 pub(crate) mod start;
 pub(crate) mod timeout;

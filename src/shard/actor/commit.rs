@@ -68,6 +68,12 @@ impl Actor {
             match action {
                 // The caller may have stopped waiting.
                 PostCommit::Reply { respond, reply } => drop(respond.send(Ok(*reply))),
+                PostCommit::CancelActivities { namespace_id, queue, attempts } => {
+                    let cluster = Arc::clone(&self.ctx.cluster);
+                    self.ctx
+                        .tasks
+                        .spawn(async move { cluster.cancel_activities(&namespace_id, &queue, &attempts).await });
+                }
                 PostCommit::OfferQuery(id) => self.offer_query(id),
                 PostCommit::Requeue(message) => self.ready.push_back(*message),
                 PostCommit::CountQuarantined => self.quarantine_counter.request(&self.background, self.slots.clone()),

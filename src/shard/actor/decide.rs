@@ -270,6 +270,9 @@ impl Actor {
         let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
         self.size_warnings.check(&cached.entity, &step, &settings.warn);
         self.pending.record_metrics(&namespace.record.name, &step);
+        if let Some(next) = step.next.as_ref().filter(|_| settings.protocol.cancel_commands && !self.is_held) {
+            self.pending.cancel_activities(&cached.entity, next);
+        }
         for (key, task) in step.offers {
             self.backlog.on_speculative(&id.namespace_id, &key, task);
         }
@@ -438,7 +441,7 @@ fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
     // Reject an outdated namespace name. A frontend with stale metadata may have resolved the name to the namespace
     // that used to have it. Internal messages are exempt, because they keep the name under which they were written.
     let is_internal = || {
-        input.origin.is_some()
+        input.internal_origin().is_some()
             || matches!(input.kind, Some(input::Kind::DropReceipt(_) | input::Kind::PersistTaskStart(_)))
     };
     if is_renamed(namespace, id) && !is_internal() {

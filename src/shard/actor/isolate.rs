@@ -48,7 +48,7 @@ impl Actor {
             body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, message),
             // Internal messages treat a corrupt closed run as if it were deleted.
             Body::Input { input, respond }
-                if input.origin.as_ref().is_some_and(|origin| origin.batch_job == 0)
+                if input.internal_origin().is_some_and(|origin| origin.batch_job == 0)
                     || !matches!(respond, ReplyTo::Caller(_)) =>
             {
                 return Some(message);

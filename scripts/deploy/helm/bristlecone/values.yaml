@@ -31,7 +31,7 @@ replaceAfter: 30s
 # Turns off TLS, node TLS and authorization. Whoever reaches a port can read all data and stop the cluster.
 insecure: false
 
-# TLS on the API and metrics ports. By default, Helm generates a CA and a certificate.
+# TLS on the API, HTTP and metrics ports. By default, Helm generates a CA and a certificate.
 tls:
   # A Secret with tls.crt and tls.key to use instead.
   existingSecret: ""
@@ -147,7 +147,7 @@ shutdownDelaySeconds: 5
 # At least the delay plus 25.
 terminationGracePeriodSeconds: 40
 
-# The Service for clients and workers. It has only the API port, 7233.
+# The Service for clients and workers. It has the API port, 7233, and the HTTP port, 7243.
 service:
   type: ClusterIP
   annotations: {}

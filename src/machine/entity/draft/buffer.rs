@@ -19,7 +19,8 @@ use crate::workflow::{fold, time_skipping};
 
 impl Draft<'_> {
     /// Folds the event and appends it to the buffer.
-    pub(super) fn buffer(&mut self, run_id: &str, event: HistoryEvent) {
+    pub(super) fn buffer(&mut self, run_id: &str, mut event: HistoryEvent) {
+        self.record_principal(&mut event);
         let limits = self.ctx.limits;
         let (run, writing) = self.run_and_history(run_id);
         fold::apply(run, &event, 0, limits, &mut writing.deferred);

@@ -147,9 +147,9 @@ impl Draft<'_> {
         for (arrival, event) in run.buffered.writes() {
             rows.push(Row::Buffered { run_id: run_id(), arrival: *arrival, event });
         }
-        for (request_id, seen) in run.signal_requests.writes() {
+        for (request_id, request) in run.signal_requests.writes() {
             let request_id = request_id.clone();
-            rows.push(Row::SignalRequest { run_id: run_id(), request_id, seen: seen.is_some() });
+            rows.push(Row::SignalRequest { run_id: run_id(), request_id, request: request.as_deref().copied() });
         }
         for (update_id, update) in run.updates.writes() {
             rows.push(Row::Update { run_id: run_id(), update_id: update_id.clone(), update });

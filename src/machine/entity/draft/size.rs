@@ -36,7 +36,7 @@ impl Draft<'_> {
     fn growth(&self, run_id: &str) -> i64 {
         let Some(run) = self.get(run_id) else { return 0 };
         let requests = run.signal_requests.changes().map(|(request_id, before, now)| {
-            let size = |row: Option<&()>| row.map_or(0, |()| bytes(request_id.len()));
+            let size = |row: Option<&_>| row.map_or(0, |_| bytes(request_id.len()));
             size(now) - size(before)
         });
         let fields = match self.before.runs.get(run_id) {
@@ -67,7 +67,7 @@ pub(crate) fn state_size(run: &Run) -> i64 {
     fn rows<K: Ord + Clone, V: Clone + Message>(rows: &Rows<K, V>) -> i64 {
         rows.iter().map(|(_, row)| bytes(row.encoded_len())).sum()
     }
-    let requests = run.signal_requests.iter().map(|(request_id, ())| bytes(request_id.len())).sum::<i64>();
+    let requests = run.signal_requests.iter().map(|(request_id, _)| bytes(request_id.len())).sum::<i64>();
     rows(&run.activities)
         + rows(&run.timers)
         + rows(&run.children)

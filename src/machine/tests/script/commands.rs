@@ -20,13 +20,14 @@
 //! - `start-standalone standalone=a`, `describe-standalone`, `cancel-standalone`, `terminate-standalone`,
 //!   `delete-standalone`: see `standalone.rs`.
 //!
-//! With `job=1`, a request is sent on behalf of a batch job.
+//! With `job=1`, a request is sent on behalf of a batch job, and with `by=name` of an authenticated client.
 //!
 //! # Workers (`worker.rs`)
 //! - `take q as=p1 [sticky]`: starts the workflow task on queue `q` for poll `p1`. `poll=` names another queue to poll.
 //! - `undo p1`, `persist-task-start`, `sticky-unavailable`: undo a start, persist a soft start, and report a sticky
 //!   queue without pollers.
 //! - `complete p1`, `fail p1`: respond to a workflow task. Indented lines are the worker's commands.
+//!   `page=1` numbers a page of a completion, and `more` makes it an intermediate one.
 //! - `take-activity q as=a1`, `undo-activity a1`: start an activity task, and undo the start.
 //! - `activity-complete a1`, `activity-fail a1`, `activity-cancel a1`, `heartbeat a1`: respond to an activity task.
 //!   Use `activity=` instead of the poll's name to respond by id.
@@ -61,7 +62,7 @@ use bristlecone_proto::entity::{
     WorkflowTaskToken, input, reply,
 };
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowExecution};
+use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, Principal, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::update::v1::{Input as UpdateInput, Meta, Request};
@@ -137,7 +138,13 @@ impl Commands {
                 let kind = self.input(step).unwrap_or_else(|| panic!("{script}: unknown command {line:?}"));
                 let entity = schedules::entity_of(line).unwrap_or_else(|| entity_of(line));
                 let job = line.or("job", "0").parse().expect("the number of a batch job");
-                let origin = (job != 0).then(|| Origin { batch_job: job, ..Origin::default() });
+                let principal =
+                    line.value("by").map(|name| Principal { name: name.into(), ..Principal::default() }.into());
+                let origin = (job != 0 || principal.is_some()).then(|| Origin {
+                    batch_job: job,
+                    principal,
+                    ..Origin::default()
+                });
                 let outcome = self.shell.send(&entity, Input { origin, ..of(kind) });
                 self.remember(line, &outcome);
                 print::outcome(&outcome, &mut self.names)
@@ -345,6 +352,8 @@ impl Commands {
                 let levels = QueueLevels { workflow: number as u8, activity: number as u8 };
                 limits.queue_priority_levels.insert("urgent".into(), levels);
             }
+            "signal_backlinks" => limits.signal_backlinks = number != 0,
+            "completion_pages_bytes_max" => limits.completion_pages_bytes_max = number as usize,
             "eager_activities" => limits.eager_activities = number != 0,
             "cross_namespace_commands" => limits.cross_namespace_commands = number != 0,
             "starts_are_spaced" => limits.starts_are_spaced = number != 0,

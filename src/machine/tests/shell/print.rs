@@ -111,6 +111,13 @@ fn reply_text(reply: &Reply) -> String {
             let detail = detail.map(|detail| format!(" [{detail}]")).unwrap_or_default();
             format!("REJECTED {} {:?}{detail}", rejection.code, rejection.message)
         }
+        // The links to signals only repeat ids of the request.
+        Some(reply::Kind::Signal(_)) => reply_text(&bristlecone_machine::reply::done()),
+        Some(reply::Kind::SignalWithStart(response)) => {
+            let mut response = response.clone();
+            response.signal_link = None;
+            compact(&reply::Kind::SignalWithStart(response))
+        }
         Some(kind) => compact(kind),
         None => "nothing".into(),
     }
@@ -122,6 +129,12 @@ pub fn event_line(event: &HistoryEvent) -> String {
     let mut line = format!("{} {} {attributes}", event.event_id, &event.event_type().as_str_name()[11..]);
     if let Some(metadata) = &event.user_metadata {
         line.push_str(&format!(" metadata {}", compact(metadata)));
+    }
+    if !event.event_group_markers.is_empty() {
+        line.push_str(&format!(" groups {}", compact(&event.event_group_markers)));
+    }
+    if let Some(principal) = &event.principal {
+        line.push_str(&format!(" by {}", principal.name));
     }
     if !event.links.is_empty() {
         line.push_str(&format!(" links {}", compact(&event.links)));
@@ -203,7 +216,9 @@ fn row_lines(row: &Row) -> Vec<String> {
             )],
             None => vec![format!("-update {update_id}")],
         },
-        Row::SignalRequest { request_id, seen, .. } => vec![format!("{}signal request {request_id}", sign(*seen))],
+        Row::SignalRequest { request_id, request, .. } => {
+            vec![format!("{}signal request {request_id}", sign(request.is_some()))]
+        }
         Row::Task { key, task } => {
             let kind = match key.kind {
                 TaskKind::Workflow => "workflow",

@@ -163,7 +163,9 @@ fn locate(row: &Row) -> (String, Key, bool) {
         }
         Row::Buffered { run_id, arrival, event } => of(run_id, Key::Buffered(*arrival), event.is_some()),
         Row::Update { run_id, update_id, update } => of(run_id, Key::Update(update_id.clone()), update.is_some()),
-        Row::SignalRequest { run_id, request_id, seen } => of(run_id, Key::SignalRequest(request_id.clone()), *seen),
+        Row::SignalRequest { run_id, request_id, request } => {
+            of(run_id, Key::SignalRequest(request_id.clone()), request.is_some())
+        }
         Row::Callback { run_id, number, callback } => of(run_id, Key::Callback(*number), callback.is_some()),
         Row::DueCallback { run_id, number, callback } => {
             (String::new(), Key::DueCallback(run_id.clone(), *number), callback.is_some())

@@ -661,7 +661,7 @@ fn failure(retryable: bool, delay_s: i64) -> Failure {
 }
 
 fn is_done(outcome: &Outcome) -> bool {
-    matches!(outcome.reply.kind, Some(reply::Kind::Done(_)))
+    matches!(outcome.reply.kind, Some(reply::Kind::Done(_) | reply::Kind::Signal(_)))
 }
 
 /// Returns whether a rejection with this code leaves the message in the outbox to be retried.

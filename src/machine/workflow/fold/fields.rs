@@ -11,6 +11,8 @@ use bristlecone_proto::temporal::api::history::v1::{
     WorkflowExecutionSignaledEventAttributes, WorkflowPropertiesModifiedEventAttributes,
 };
 
+use super::BUFFERED_EVENT_ID;
+use crate::context::Limits;
 use crate::entity::Run;
 use crate::time::{duration_nanos, nanos, timestamp};
 
@@ -31,11 +33,23 @@ pub fn timer_closed(run: &mut Run, started_event_id: i64) {
     }
 }
 
-/// Counts the signal and records its request id for deduplication.
-pub fn signaled(run: &mut Run, a: &WorkflowExecutionSignaledEventAttributes) {
+/// Counts the signal and records its request id, for deduplication and back-links.
+pub fn signaled(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionSignaledEventAttributes, limits: &Limits) {
     run.head.signal_count += 1;
     if !a.request_id.is_empty() {
-        run.signal_requests.put(a.request_id.clone(), ());
+        let event_id = match event.event_id {
+            _ if !limits.signal_backlinks => 0,
+            0 => BUFFERED_EVENT_ID,
+            id => id,
+        };
+        run.signal_requests.put(a.request_id.clone(), record::SignalRequest { event_id });
+    }
+}
+
+/// Completes the back-link of a signal that was buffered.
+pub fn signal_numbered(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionSignaledEventAttributes) {
+    if run.signal_requests.get(&a.request_id).is_some_and(|request| request.event_id == BUFFERED_EVENT_ID) {
+        run.signal_requests.put(a.request_id.clone(), record::SignalRequest { event_id: event.event_id });
     }
 }
 

@@ -85,6 +85,7 @@ pub fn assemble(
         soft_start: None,
         admitted: Vec::new(),
         speculative: None,
+        completion_pages: None,
     })
 }
 

@@ -54,12 +54,8 @@ pub fn already_started(draft: &Draft<'_>, request: &StartWorkflowExecutionReques
 /// Returns the reply for a request that was attached to the current run, in this step or earlier.
 pub fn attached(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> Reply {
     let (run_id, first_run_id, status) = current(draft);
-    let reference = Reference::RequestIdRef(RequestIdReference {
-        request_id: request.request_id.clone(),
-        event_type: EventType::WorkflowExecutionOptionsUpdated.into(),
-    });
     to_reply(StartWorkflowExecutionResponse {
-        link: Some(link_to_event(draft, &run_id, reference)),
+        link: Some(link_to_request(draft, &run_id, &request.request_id, EventType::WorkflowExecutionOptionsUpdated)),
         first_execution_run_id: first_run_id,
         run_id,
         started: false,
@@ -88,6 +84,12 @@ pub fn newly_started(draft: &Draft<'_>, run_id: &str) -> StartWorkflowExecutionR
 /// Wraps the response in a reply.
 pub fn to_reply(response: StartWorkflowExecutionResponse) -> Reply {
     crate::reply::of(reply::Kind::Start(response.into()))
+}
+
+/// Returns a link to the event that a request caused, which may still be buffered and so have no id.
+pub fn link_to_request(draft: &Draft<'_>, run_id: &str, request_id: &str, event_type: EventType) -> Link {
+    let reference = RequestIdReference { request_id: request_id.into(), event_type: event_type.into() };
+    link_to_event(draft, run_id, Reference::RequestIdRef(reference))
 }
 
 /// Returns the run id, first run id and status of the current run.

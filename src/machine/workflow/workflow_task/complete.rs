@@ -27,9 +27,10 @@ use bristlecone_proto::temporal::api::history::v1::WorkflowTaskCompletedEventAtt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::taskqueue::v1::StickyExecutionAttributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest as Request;
+use prost::Message;
 use prost_types::Timestamp;
 
-use super::{response, start, timeout, token};
+use super::{pages, response, start, timeout, token};
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
@@ -39,16 +40,55 @@ use crate::workflow::command::{self, CommandContext, CommandFailure};
 use crate::workflow::{terminate, update};
 use crate::{Step, activity, reply};
 
+/// The events of a paged completion are split into batches of about this size, because a page of history never splits
+/// a batch, and must fit into a response.
+const PAGED_BATCH_BYTES: usize = 1 << 20;
+
 /// Handles RespondWorkflowTaskCompleted.
-pub(crate) fn complete_workflow_task(mut draft: Draft<'_>, input: &CompleteWorkflowTask) -> Step {
+pub(crate) fn complete_workflow_task(draft: Draft<'_>, input: &CompleteWorkflowTask) -> Step {
     let (Some(token), Some(request)) = (&input.token, &input.request) else {
         return draft.reject(reply::invalid_argument("Request is nil."));
     };
+    if let Some(completed) = reply_for_retry(&draft, token).filter(|_| !request.intermediate_page) {
+        return draft.unchanged(reply::of(Kind::WorkflowTaskCompleted(completed.into())));
+    }
+    if pages::is_page(request) { take_page(draft, token, request) } else { complete(draft, token, request) }
+}
+
+/// Keeps an intermediate page, or completes the task with all its pages.
+fn take_page(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> Step {
+    if let Err(rejection) = token::accept(&mut draft, token) {
+        return draft.reject(rejection);
+    }
+    let Some(task) = draft.run(&token.run_id).head.workflow_task.clone() else {
+        return draft.reject(reply::workflow_task_not_found());
+    };
+    // An intermediate page writes nothing, not even the start of its task.
+    let mut draft = draft.restart();
+    let run = draft.run(&token.run_id);
+    if !request.intermediate_page {
+        return match pages::merge(run, token, request) {
+            Ok(merged) => complete(draft, token, &merged),
+            Err(rejection) => draft.reject(rejection),
+        };
+    }
+    match pages::add(run, token, request, draft.ctx().limits.completion_pages_bytes_max) {
+        Ok(Some(pages)) => {
+            draft.soft_mut(&token.run_id).completion_pages = Some(pages.into());
+            let kept = WorkflowTaskCompleted { another_task: true, run_id: token.run_id.clone(), ..Default::default() };
+            draft.finish(reply::of(Kind::WorkflowTaskCompleted(kept.into())))
+        }
+        Ok(None) => {
+            let message = "workflow task completion buffer size exceeds the per-workflow limit";
+            fail(draft, token, request, &task, &CommandFailure::fatal(Cause::RequestTooLarge, message))
+        }
+        Err(rejection) => draft.reject(rejection),
+    }
+}
+
+fn complete(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> Step {
     if let Err(text) = command::check_counts(request.commands.len(), request.messages.len()) {
         return draft.reject(reply::invalid_argument(text));
-    }
-    if let Some(completed) = reply_for_retry(&draft, token) {
-        return draft.unchanged(reply::of(Kind::WorkflowTaskCompleted(completed.into())));
     }
     if is_discardable(&draft, token, request) {
         return drop_speculative(draft, token, request);
@@ -204,8 +244,14 @@ fn apply_completion(
             .collect(),
         cache: Default::default(),
     };
+    let mut batch_bytes = 0;
     for command in &request.commands {
+        if batch_bytes > PAGED_BATCH_BYTES {
+            draft.end_batch(run_id);
+            batch_bytes = 0;
+        }
         command::apply(draft, &mut ctx, command)?;
+        batch_bytes += if pages::is_page(request) { command.encoded_len() } else { 0 };
     }
     let mut unreferenced: Vec<_> = core::mem::take(&mut ctx.messages).into_iter().collect();
     unreferenced.sort_unstable_by_key(|((_, at), _)| *at);
@@ -343,6 +389,7 @@ fn finish_completion(
         let started = activity::start_eagerly(&mut draft, run_id, *scheduled_event_id, &ctx.identity, start_request_id);
         eager_activities.extend(started);
     }
+    activity::commands::set_queue(&mut draft, run_id, &eager_activities, &request.worker_control_task_queue);
     let wants_task = request.force_create_new_workflow_task || ctx.has_buffered || ctx.activity_canceled;
     let run = draft.run(run_id);
     let mut next = None;

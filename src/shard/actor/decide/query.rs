@@ -36,7 +36,7 @@ impl Actor {
         match route {
             query_route::Route::Rejected(rejected) => {
                 let response = QueryWorkflowResponse { query_rejected: Some(rejected), ..Default::default() };
-                let reply = reply::of(ReplyKind::Query(response));
+                let reply = queries::with_link(reply::of(ReplyKind::Query(response)), entity, &query.run_id);
                 self.pending.reply(query.respond, reply);
             }
             query_route::Route::Direct(route) => {
@@ -105,7 +105,7 @@ impl Actor {
             let settings = self.ctx.dynamic.for_namespace(&cached.entity.id.namespace);
             for query in answered {
                 let Some(result) = results.get(&query.id.to_string()).cloned() else { continue };
-                let reply = answer_of(result, &settings.core);
+                let reply = queries::with_link(answer_of(result, &settings.core), entity, &query.run_id);
                 self.pending.reply(query.respond, reply);
             }
         }
@@ -121,10 +121,10 @@ impl Actor {
 
     /// Passes a worker's result for a direct query to its caller, and acknowledges it to the worker.
     pub(super) fn answer_query(&mut self, id: u64, answer: RespondQueryTaskCompletedRequest, respond: Responder) {
-        let reply = match self.queries.remove(id) {
-            Some(caller) => {
-                let result = answer.completed_type();
-                let answer = queries::answer(result, answer.query_result, &answer.error_message, answer.failure);
+        let result = answer.completed_type();
+        let answer = queries::answer(result, answer.query_result, &answer.error_message, answer.failure);
+        let reply = match self.queries.finish(id, answer) {
+            Some((caller, answer)) => {
                 self.pending.reply(caller, answer);
                 reply::done()
             }

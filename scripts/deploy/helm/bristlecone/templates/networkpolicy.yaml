@@ -13,6 +13,7 @@ spec:
   ingress:
     {{- include "bristlecone.ingressRule" (list 7234 (list (dict "podSelector" $servers)) true) | nindent 4 }}
     {{- include "bristlecone.ingressRule" (list 7233 $policy.apiFrom (not .Values.insecure)) | nindent 4 }}
+    {{- include "bristlecone.ingressRule" (list 7243 $policy.apiFrom (not .Values.insecure)) | nindent 4 }}
     {{- include "bristlecone.ingressRule" (list 9090 $policy.metricsFrom (include "bristlecone.metricsSecure" .)) | nindent 4 }}
     {{- if .Values.backup.uri }}
     {{- $job := dict "matchLabels" (include "bristlecone.selectorLabels" (list . "backup-schedule") | fromYaml) }}

@@ -16,6 +16,10 @@ spec:
       port: 7233
       targetPort: api
       appProtocol: {{ ternary "kubernetes.io/h2c" "tls" .Values.insecure }}
+    - name: http
+      port: 7243
+      targetPort: http
+      appProtocol: {{ ternary "http" "tls" .Values.insecure }}
 ---
 apiVersion: v1
 kind: Service

@@ -102,6 +102,7 @@ spec:
             - --node-name=$(POD_NAME)
             - --listen={{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}:7233
             - --advertise=$(POD_NAME).{{ include "bristlecone.podDomain" . }}:7233
+            - --http-port=7243
             - --metrics-port=9090
             - --bootstrap-expect={{ .Values.bootstrap.expect }}
             - --join={{ include "bristlecone.seeds" . }}
@@ -149,6 +150,7 @@ spec:
           ports:
             - {name: api, containerPort: 7233}
             - {name: internal, containerPort: 7234}
+            - {name: http, containerPort: 7243}
             - {name: metrics, containerPort: 9090}
           # Only readiness depends on other nodes. Restarting a node that waits for a quorum would not help it.
           startupProbe:

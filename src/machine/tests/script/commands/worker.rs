@@ -32,7 +32,8 @@ use bristlecone_proto::temporal::api::enums::v1::{CommandType, ParentClosePolicy
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure};
 use bristlecone_proto::temporal::api::protocol::v1::Message;
-use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
+use bristlecone_proto::temporal::api::sdk::v1::event_group_marker::{Label, Variant};
+use bristlecone_proto::temporal::api::sdk::v1::{EventGroupMarker, UserMetadata};
 use bristlecone_proto::temporal::api::taskqueue::v1::{StickyExecutionAttributes, TaskQueue};
 use bristlecone_proto::temporal::api::update::v1::{Acceptance, Meta, Outcome, Rejection, Response, outcome};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -62,6 +63,8 @@ impl Commands {
             sticky_attributes: sticky,
             return_new_workflow_task: line.has("return"),
             force_create_new_workflow_task: line.has("force"),
+            page_number: line.number("page").unwrap_or(0) as i32,
+            intermediate_page: line.has("more"),
             binary_checksum: line.or("checksum", ""),
             worker_version_stamp: line.value("build").map(|build_id| WorkerVersionStamp {
                 build_id: build_id.into(),
@@ -94,11 +97,15 @@ impl Commands {
         let (command_type, attributes) = self.attributes(line);
         let user_metadata =
             line.value("summary").map(|text| UserMetadata { summary: Some(payload(text)), details: None });
+        let group = line.value("group").map(|id| Label { id: id.into(), label: None });
         Command {
             command_type: command_type.into(),
             user_metadata,
             attributes: (!line.has("empty")).then_some(attributes),
-            ..Command::default()
+            event_group_markers: group
+                .into_iter()
+                .map(|label| EventGroupMarker { variant: Some(Variant::Label(label)) })
+                .collect(),
         }
     }
 

@@ -1,0 +1,16 @@
+//! Carries the identity of the current call's client to the inputs that its handler sends.
+
+use bristlecone_proto::temporal::api::common::v1::Principal;
+
+tokio::task_local! {
+    static CURRENT: Option<Box<Principal>>;
+}
+
+/// Runs `work`. If `principal` is set, the events that its inputs cause record it.
+pub fn on_behalf_of<F: Future>(principal: Option<Box<Principal>>, work: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(principal, work)
+}
+
+pub(super) fn current() -> Option<Box<Principal>> {
+    CURRENT.try_with(Clone::clone).ok().flatten()
+}
