@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use tokio::time::Instant;
@@ -31,6 +32,7 @@ pub struct Client {
 struct Inner {
     namespace: String,
     services: Vec<Service>,
+    operator: OperatorServiceClient<ApiChannel>,
     next: AtomicUsize,
     retries: AtomicU64,
 }
@@ -54,8 +56,10 @@ impl Client {
                 services.push(Service::new(channel).max_decoding_message_size(MESSAGE_MAX));
             }
         }
+        let first = targets.first().context("no address was given")?;
+        let operator = OperatorServiceClient::new(connector.channel(first, None)?);
         let inner =
-            Inner { namespace: namespace.to_string(), services, next: AtomicUsize::new(0), retries: AtomicU64::new(0) };
+            Inner { namespace: namespace.to_string(), services, operator, next: AtomicUsize::new(0), retries: AtomicU64::new(0) };
         let client = Self { inner: Arc::new(inner) };
         let request =
             DescribeNamespaceRequest { namespace: namespace.to_string(), ..DescribeNamespaceRequest::default() };
@@ -76,6 +80,11 @@ impl Client {
         let next = self.inner.next.fetch_add(1, Ordering::Relaxed);
         let services = &self.inner.services;
         services.get(next % services.len().max(1)).cloned().expect("there is at least one target")
+    }
+
+    /// Returns a connection to the first node's operator service.
+    pub fn operator(&self) -> OperatorServiceClient<ApiChannel> {
+        self.inner.operator.clone()
     }
 
     /// Returns the number of retries so far.

@@ -11,6 +11,7 @@
 mod client;
 mod ledger;
 mod load;
+mod nexus;
 mod plan;
 mod process;
 mod report;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNexusEndpointRequest;
 use tokio::time::Instant;
 
 pub use plan::Scenario;
@@ -115,6 +117,8 @@ struct Pass {
     plan: Arc<Plan>,
     ledger: Arc<Ledger>,
     workers: Option<Workers>,
+    /// Deletes the Nexus endpoint that this pass has created.
+    endpoint: Option<DeleteNexusEndpointRequest>,
 }
 
 /// Time and resources used by the measured phase.
@@ -134,7 +138,7 @@ impl Pass {
     fn new(config: Arc<Config>, client: Client) -> Self {
         let plan = Arc::new(Plan::new(&config));
         let ledger = Arc::new(Ledger::new(plan.workflows()));
-        Self { config, client, plan, ledger, workers: None }
+        Self { config, client, plan, ledger, workers: None, endpoint: None }
     }
 
     fn start_workers(&mut self) {
@@ -143,6 +147,10 @@ impl Pass {
 
     async fn run(&mut self, servers: &Servers) -> anyhow::Result<Measured> {
         let scenario = self.config.scenario;
+        if scenario == Scenario::Nexus {
+            let created = nexus::create_endpoint(&self.client, &self.plan).await;
+            self.endpoint = Some(created.context("cannot create a Nexus endpoint")?);
+        }
         if scenario.has_workers() {
             self.start_workers();
         }
@@ -203,6 +211,11 @@ impl Pass {
     async fn finish(&mut self) {
         if let Some(workers) = self.workers.take() {
             workers.stop().await;
+        }
+        if let Some(request) = self.endpoint.take()
+            && let Err(status) = self.client.operator().delete_nexus_endpoint(request).await
+        {
+            tracing::warn!(endpoint = self.plan.queue, %status, "failed to delete the benchmark's Nexus endpoint");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes as CommandAttributes;
 use bristlecone_proto::temporal::api::command::v1::{
     Command, CompleteWorkflowExecutionCommandAttributes, ScheduleActivityTaskCommandAttributes,
-    StartChildWorkflowExecutionCommandAttributes, StartTimerCommandAttributes,
+    ScheduleNexusOperationCommandAttributes, StartChildWorkflowExecutionCommandAttributes, StartTimerCommandAttributes,
 };
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, Payload, Payloads, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::CommandType;
@@ -58,6 +58,8 @@ pub enum Scenario {
     Timer,
     /// Workflows with a child.
     Child,
+    /// Workflows with one synchronous Nexus operation. Creates an endpoint, and deletes it afterwards.
+    Nexus,
     /// Start all workflows first, then drain the backlog.
     Backlog,
     /// Like backlog, but with several priorities.
@@ -143,6 +145,7 @@ pub struct Progress {
     pub activities: u64,
     pub timers: u64,
     pub children: u64,
+    pub operations: u64,
     pub signals: u64,
     pub updates: u64,
     /// Completed workflow tasks.
@@ -275,6 +278,9 @@ impl Plan {
             Scenario::Child if progress.children == 0 => {
                 Decision { commands: self.first(progress, self.child(workflow_id)), ..Decision::default() }
             }
+            Scenario::Nexus if progress.operations == 0 => {
+                Decision { commands: self.first(progress, self.operation()), ..Decision::default() }
+            }
             // Complete only on the exact count, so that both lost and duplicated signals are detected.
             Scenario::SignalOne | Scenario::SignalMany if progress.signals != self.calls(number) => Decision::default(),
             Scenario::Update if progress.updates != self.calls(number) => Decision::default(),
@@ -288,6 +294,7 @@ impl Plan {
             | Scenario::Schedules
             | Scenario::Timer
             | Scenario::Child
+            | Scenario::Nexus
             | Scenario::SignalOne
             | Scenario::SignalMany => self.complete(),
         }
@@ -344,6 +351,17 @@ impl Plan {
         command(CommandType::StartChildWorkflowExecution, attributes)
     }
 
+    fn operation(&self) -> Command {
+        let attributes = ScheduleNexusOperationCommandAttributes {
+            endpoint: self.queue.clone(),
+            service: "bench".into(),
+            operation: "echo".into(),
+            input: self.payload.payloads.first().cloned(),
+            ..ScheduleNexusOperationCommandAttributes::default()
+        };
+        command(CommandType::ScheduleNexusOperation, CommandAttributes::ScheduleNexusOperationCommandAttributes(attributes))
+    }
+
     pub fn task_queue(&self) -> TaskQueue {
         TaskQueue { name: self.queue.clone(), ..TaskQueue::default() }
     }
@@ -357,6 +375,7 @@ impl Progress {
                 Some(EventAttributes::ActivityTaskCompletedEventAttributes(_)) => self.activities += 1,
                 Some(EventAttributes::TimerFiredEventAttributes(_)) => self.timers += 1,
                 Some(EventAttributes::ChildWorkflowExecutionCompletedEventAttributes(_)) => self.children += 1,
+                Some(EventAttributes::NexusOperationCompletedEventAttributes(_)) => self.operations += 1,
                 Some(EventAttributes::WorkflowExecutionSignaledEventAttributes(_)) => self.signals += 1,
                 Some(EventAttributes::WorkflowExecutionUpdateCompletedEventAttributes(_)) => self.updates += 1,
                 Some(EventAttributes::WorkflowTaskCompletedEventAttributes(_)) => self.tasks += 1,

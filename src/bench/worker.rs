@@ -22,10 +22,10 @@ use super::Config;
 use super::client::Client;
 use super::ledger::Ledger;
 use super::plan::{Plan, Progress, Scenario};
-use super::update;
+use super::{nexus, update};
 
 /// The long poll timeout that the SDKs use.
-const POLL_TIMEOUT: Duration = Duration::from_secs(70);
+pub const POLL_TIMEOUT: Duration = Duration::from_secs(70);
 const STICKY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -54,6 +54,7 @@ enum Poll {
     Workflow,
     Sticky,
     Activity,
+    Nexus,
 }
 
 impl Workers {
@@ -75,6 +76,7 @@ impl Workers {
             (Poll::Workflow, true),
             (Poll::Sticky, config.sticky && !scenario.has_one_task()),
             (Poll::Activity, scenario.has_activities()),
+            (Poll::Nexus, scenario == Scenario::Nexus),
         ];
         for (poll, _) in polls.into_iter().filter(|(_, wanted)| *wanted) {
             for _ in 0..config.pollers {
@@ -104,6 +106,7 @@ impl Worker {
                 Poll::Workflow => self.workflow_task(&self.plan.queue, TaskQueueKind::Normal).await,
                 Poll::Sticky => self.workflow_task(&self.sticky_queue, TaskQueueKind::Sticky).await,
                 Poll::Activity => self.activity_task().await,
+                Poll::Nexus => nexus::handle_task(&self.client, &self.plan, &self.identity).await,
             };
             // Errors need no handling: the server redelivers a task that times out.
             if worked.is_err() {

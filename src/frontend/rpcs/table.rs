@@ -227,7 +227,7 @@ rpcs! {
         }
         RespondWorkflowTaskCompleted {
             types: RespondWorkflowTaskCompletedRequest => RespondWorkflowTaskCompletedResponse,
-            handler: respond_workflow_task_completed, status: Partly("no Nexus operations"),
+            handler: respond_workflow_task_completed, status: Served,
             permission: NamespaceWrite, target: commands,
             scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
             held: Waits,

@@ -11,6 +11,7 @@ mod bootstrap;
 mod clock_jump;
 mod isolated_leader;
 mod metadata;
+mod nexus;
 mod recovery;
 mod redelivery;
 mod repair;
@@ -40,7 +41,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 29] = [
+pub const ALL: [(&str, Option<Bug>); 30] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -67,6 +68,7 @@ pub const ALL: [(&str, Option<Bug>); 29] = [
     ("repair-two-nodes", None),
     ("recovery-from-one-disk", Some(Bug::UncommittedTailDropped)),
     ("recovery-from-one-disk", Some(Bug::SendSequenceReused)),
+    ("nexus-one-outcome", Some(Bug::NexusTimeoutMeansStarted)),
     ("batch-runner-killed", None),
     ("task-dies", None),
     ("bootstrap", Some(Bug::SilenceMeansEmpty)),
@@ -123,6 +125,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
             "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
             "recovery-from-one-disk" => recovery::from_one_disk(&TestCluster::new(seed, 3).await?).await,
+            "nexus-one-outcome" => nexus::one_outcome(&TestCluster::new(seed, 1).await?).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,
             "bootstrap" => bootstrap::run(seed).await,

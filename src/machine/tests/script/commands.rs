@@ -19,6 +19,7 @@
 //!   `delete-schedule s`: see `schedules.rs`.
 //! - `start-standalone standalone=a`, `describe-standalone`, `cancel-standalone`, `terminate-standalone`,
 //!   `delete-standalone`: see `standalone.rs`.
+//! - `start-operation op=o` and the other commands for Nexus operations: see `nexus.rs`.
 //!
 //! With `job=1`, a request is sent on behalf of a batch job, and with `by=name` of an authenticated client.
 //!
@@ -47,6 +48,7 @@
 //! - `drop-receipt`: tells the receiver of that message to drop its receipt.
 
 mod clients;
+mod nexus;
 mod rules;
 mod schedules;
 mod standalone;
@@ -154,7 +156,7 @@ impl Commands {
 
     fn input(&mut self, step: &Step) -> Option<input::Kind> {
         let line = &step.command;
-        let other = self.standalone_input(line).or_else(|| self.schedule_input(line));
+        let other = self.standalone_input(line).or_else(|| self.nexus_input(line)).or_else(|| self.schedule_input(line));
         if let Some(kind) = other.or_else(|| self.client_input(line)) {
             return Some(kind);
         }
@@ -347,6 +349,15 @@ impl Commands {
             "pending_children_max" => limits.pending_children_max = number as usize,
             "pending_signals_max" => limits.pending_signals_max = number as usize,
             "pending_cancels_max" => limits.pending_cancels_max = number as usize,
+            "pending_nexus_operations_max" => limits.pending_nexus_operations_max = number as usize,
+            "nexus_name_bytes_max" => {
+                (limits.nexus.service_bytes_max, limits.nexus.operation_bytes_max) = (number as usize, number as usize);
+            }
+            "nexus_header_bytes_max" => limits.nexus.header_bytes_max = number as usize,
+            "nexus_token_bytes_max" => limits.nexus.token_bytes_max = number as usize,
+            "nexus_schedule_to_close_ms_max" => limits.nexus.schedule_to_close_ms_max = number,
+            "nexus_cancel_events" => limits.nexus.cancel_events = number != 0,
+            "nexus_signal_with_start" => limits.nexus.signal_with_start = number != 0,
             "priority_levels" => limits.priority_levels = number as u8,
             "levels_of_queue_urgent" => {
                 let levels = QueueLevels { workflow: number as u8, activity: number as u8 };

@@ -53,6 +53,10 @@ impl NamespaceLookup for TwoNamespaces {
         };
         Some(id.to_string())
     }
+
+    fn endpoint_id(&self, name: &str) -> Option<String> {
+        (name == "payments").then(|| "endpoint-id".to_string())
+    }
 }
 
 /// Holds all entities, by workflow id. Ids in the namespace `other` have the prefix `other/`.

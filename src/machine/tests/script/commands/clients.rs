@@ -169,6 +169,7 @@ impl Commands {
         let excluded = excluded.map(|kind| match kind {
             "signal" => ResetReapplyExcludeType::Signal,
             "update" => ResetReapplyExcludeType::Update,
+            "nexus" => ResetReapplyExcludeType::Nexus,
             other => panic!("unknown kind of event: {other}"),
         });
         let request = ResetWorkflowExecutionRequest {

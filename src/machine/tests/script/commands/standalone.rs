@@ -14,8 +14,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use super::clients::{links, retry_policy};
 use super::{Commands, Line, duration, payloads};
 
-/// Returns the workflow or standalone activity that a command targets.
+/// Returns the workflow, standalone activity or standalone Nexus operation that a command targets.
 pub fn entity_of(line: &Line) -> String {
+    if let Some(id) = line.value("op") {
+        return EntityKind::NexusOperation.encode(id);
+    }
     line.value("standalone").map_or_else(|| line.or("id", "wf"), |id| EntityKind::Activity.encode(id))
 }
 

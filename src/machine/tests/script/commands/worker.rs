@@ -3,7 +3,7 @@
 //! The indented lines after `complete` are workflow commands: `timer id=t1 after=5s`, `cancel-timer id=t1`,
 //! `activity id=a1 …`, `cancel-activity event=5`, `child id=…`, `signal-external to=…`, `cancel-external to=…`,
 //! `marker name=m`, `upsert word=x`, `memo note=x`, `complete result=1`, `fail message=m`, `cancel`,
-//! `continue-as-new`, `message id=…` and `nexus`.
+//! `continue-as-new`, `message id=…`, `nexus …` and `cancel-nexus event=5`.
 //!
 //! They can also be update messages: `accept u1`, `reject u1 message=m` and `respond u1 result=1`. Their message ids
 //! are `accept-u1` and so on. `lost` includes the original request. `body=` overrides the body's type, and
@@ -21,7 +21,7 @@ use bristlecone_proto::temporal::api::command::v1::{
     FailWorkflowExecutionCommandAttributes, ModifyWorkflowPropertiesCommandAttributes,
     ProtocolMessageCommandAttributes, RecordMarkerCommandAttributes, RequestCancelActivityTaskCommandAttributes,
     RequestCancelExternalWorkflowExecutionCommandAttributes, ScheduleActivityTaskCommandAttributes,
-    ScheduleNexusOperationCommandAttributes, SignalExternalWorkflowExecutionCommandAttributes,
+    RequestCancelNexusOperationCommandAttributes, SignalExternalWorkflowExecutionCommandAttributes,
     StartChildWorkflowExecutionCommandAttributes, StartTimerCommandAttributes,
     UpsertWorkflowSearchAttributesCommandAttributes,
 };
@@ -161,7 +161,13 @@ impl Commands {
             ),
             "nexus" => (
                 CommandType::ScheduleNexusOperation,
-                A::ScheduleNexusOperationCommandAttributes(ScheduleNexusOperationCommandAttributes::default()),
+                A::ScheduleNexusOperationCommandAttributes(super::nexus::schedule(line)),
+            ),
+            "cancel-nexus" => (
+                CommandType::RequestCancelNexusOperation,
+                A::RequestCancelNexusOperationCommandAttributes(RequestCancelNexusOperationCommandAttributes {
+                    scheduled_event_id: line.number("event").unwrap_or(0),
+                }),
             ),
             _ => self.closing_or_external(line),
         }

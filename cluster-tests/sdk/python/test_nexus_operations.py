@@ -1,0 +1,277 @@
+"""Nexus operations from workflows and standalone, with handlers in workers and behind a URL."""
+
+import asyncio
+import contextlib
+import json
+import threading
+import urllib.request
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs, urlparse
+
+import nexusrpc
+import pytest
+from nexusrpc.handler import StartOperationContext, service_handler, sync_operation
+from temporalio import nexus, workflow
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.enums.v1 import EventType, NexusOperationWaitStage, PendingNexusOperationState
+from temporalio.api.nexus.v1 import EndpointSpec, EndpointTarget
+from temporalio.api.operatorservice.v1 import CreateNexusEndpointRequest, DeleteNexusEndpointRequest
+from temporalio.api.workflowservice.v1 import (
+    DeleteNexusOperationExecutionRequest,
+    DescribeNexusOperationExecutionRequest,
+    PollNexusOperationExecutionRequest,
+    ResetWorkflowExecutionRequest,
+)
+from temporalio.client import NexusOperationFailureError, WorkflowFailureError
+from temporalio.exceptions import ApplicationError, CancelledError, NexusOperationError, TerminatedError
+from temporalio.service import RPCStatusCode
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+from conftest import rpc_error, start_dev_server, until
+
+
+@nexusrpc.service
+class Shop:
+    echo: nexusrpc.Operation[str, str]
+    order: nexusrpc.Operation[str, str]
+
+
+@workflow.defn
+class Order:
+    def __init__(self):
+        self.result = None
+
+    @workflow.run
+    async def run(self) -> str:
+        await workflow.wait_condition(lambda: self.result is not None)
+        return self.result
+
+    @workflow.signal
+    def ship(self, result: str):
+        self.result = result
+
+
+@service_handler(service=Shop)
+class ShopHandler:
+    def __init__(self):
+        self.seen = set()
+
+    @sync_operation
+    async def echo(self, ctx: StartOperationContext, text: str) -> str:
+        is_first = ctx.request_id not in self.seen
+        self.seen.add(ctx.request_id)
+        if text == "flaky" and is_first:
+            raise nexusrpc.HandlerError("try again", type=nexusrpc.HandlerErrorType.UNAVAILABLE)
+        if text == "bad":
+            raise nexusrpc.HandlerError("never valid", type=nexusrpc.HandlerErrorType.BAD_REQUEST)
+        if text == "declined":
+            raise nexusrpc.OperationError("card declined", state=nexusrpc.OperationErrorState.FAILED)
+        return text + ctx.headers.get("suffix", "")
+
+    @nexus.workflow_run_operation
+    async def order(self, ctx: nexus.WorkflowRunOperationContext, order_id: str) -> nexus.WorkflowHandle[str]:
+        return await ctx.start_workflow(Order.run, id=order_id)
+
+
+@workflow.defn
+class Caller:
+    @workflow.run
+    async def run(self, endpoint: str, operation: str, argument: str) -> str:
+        shop = workflow.create_nexus_client(service="Shop", endpoint=endpoint)
+        return await shop.execute_operation(operation, argument, output_type=str, headers={"Suffix": "!"})
+
+
+@workflow.defn
+class Shipper:
+    @workflow.run
+    async def run(self, order_id: str) -> None:
+        queue = workflow.info().task_queue
+        await workflow.signal_with_start_workflow(
+            "Order", id=order_id, task_queue=queue, signal="ship", signal_args=["by signal"]
+        )
+
+
+def shop_worker(client, queue):
+    return Worker(
+        client,
+        task_queue=queue,
+        workflows=[Caller, Order, Shipper],
+        nexus_service_handlers=[ShopHandler()],
+        workflow_runner=UnsandboxedWorkflowRunner(),
+    )
+
+
+@contextlib.asynccontextmanager
+async def endpoint(client, name, target):
+    """Creates an endpoint for the duration of a test, and yields its name."""
+    request = CreateNexusEndpointRequest(spec=EndpointSpec(name=f"e-{name}", target=target))
+    created = (await client.operator_service.create_nexus_endpoint(request)).endpoint
+    try:
+        yield created.spec.name
+    finally:
+        await client.operator_service.delete_nexus_endpoint(DeleteNexusEndpointRequest(id=created.id, version=1))
+
+
+@pytest.fixture
+async def shop(client, worker_client, name):
+    """The name of an endpoint whose worker also runs the callers."""
+    target = EndpointTarget(worker=EndpointTarget.Worker(namespace=client.namespace, task_queue=name))
+    async with endpoint(client, name, target) as created, shop_worker(worker_client, name):
+        yield created
+
+
+def call(client, name, endpoint_name, operation, argument):
+    args = [endpoint_name, operation, argument]
+    return client.start_workflow(Caller.run, args=args, id=f"caller-{name}-{argument}", task_queue=name)
+
+
+async def cause_of(handle):
+    """Returns the cause of the operation's failure that failed the workflow."""
+    with pytest.raises(WorkflowFailureError) as error:
+        await handle.result()
+    assert isinstance(error.value.cause, NexusOperationError)
+    return error.value.cause.__cause__
+
+
+async def until_started(handle):
+    async def is_started():
+        pending = (await handle.describe()).raw_description.pending_nexus_operations
+        return [operation.state for operation in pending] == [
+            PendingNexusOperationState.PENDING_NEXUS_OPERATION_STATE_STARTED
+        ]
+
+    await until(is_started)
+
+
+async def events_of(handle, event_type):
+    return [event for event in (await handle.fetch_history()).events if event.event_type == event_type]
+
+
+async def test_synchronous_results_retries_and_failures(client, name, shop):
+    texts = ["hello", "flaky", "bad", "declined"]
+    hello, flaky, bad, declined = [await call(client, name, shop, "echo", text) for text in texts]
+    assert (await hello.result(), await flaky.result()) == ("hello!", "flaky!")
+    handler_error = await cause_of(bad)
+    assert isinstance(handler_error, nexusrpc.HandlerError)
+    assert handler_error.type == nexusrpc.HandlerErrorType.BAD_REQUEST
+    failure = await cause_of(declined)
+    assert isinstance(failure, ApplicationError) and "card declined" in failure.message
+
+
+async def test_asynchronous_operation_is_linked_and_survives_a_reset(client, name, shop):
+    caller = await call(client, name, shop, "order", name)
+    await until_started(caller)
+    order = client.get_workflow_handle(name)
+    [started] = await events_of(caller, EventType.EVENT_TYPE_NEXUS_OPERATION_STARTED)
+    assert [link.workflow_event.workflow_id for link in started.links] == [name]
+    [first] = await events_of(order, EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED)
+    [callback] = first.workflow_execution_started_event_attributes.completion_callbacks
+    assert [link.workflow_event.workflow_id for link in callback.links] == [caller.id]
+
+    def task_completions():
+        return events_of(caller, EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED)
+
+    async def has_seen_start():
+        return (await task_completions())[-1].event_id > started.event_id
+
+    await until(has_seen_start)
+    reset = ResetWorkflowExecutionRequest(
+        namespace=client.namespace,
+        workflow_execution=WorkflowExecution(workflow_id=caller.id),
+        workflow_task_finish_event_id=(await task_completions())[-1].event_id,
+        request_id=name,
+    )
+    run_id = (await client.workflow_service.reset_workflow_execution(reset)).run_id
+    await order.signal("ship", "shipped")
+    assert await client.get_workflow_handle(caller.id, run_id=run_id).result() == "shipped"
+
+
+async def test_cancellation_reaches_the_handler(client, name, shop):
+    caller = await call(client, name, shop, "order", name)
+    await until_started(caller)
+    await caller.cancel()
+    for handle in [client.get_workflow_handle(name), caller]:
+        with pytest.raises(WorkflowFailureError) as error:
+            await handle.result()
+        assert isinstance(error.value.cause, CancelledError)
+    assert len(await events_of(caller, EventType.EVENT_TYPE_NEXUS_OPERATION_CANCELED)) == 1
+
+
+async def test_system_endpoint_signals_with_start(client, name, shop):
+    await client.execute_workflow(Shipper.run, name, id=f"shipper-{name}", task_queue=name)
+    assert await client.get_workflow_handle(name).result() == "by signal"
+
+
+async def test_standalone_operations(client, name, shop):
+    operations, service = client.create_nexus_client(service=Shop, endpoint=shop), client.workflow_service
+    assert await operations.execute_operation(Shop.echo, "hello", id=f"{name}-echo") == "hello"
+    ids = {"namespace": client.namespace, "operation_id": name}
+    order = await operations.start_operation(Shop.order, name, id=name)
+    stage = NexusOperationWaitStage.NEXUS_OPERATION_WAIT_STAGE_STARTED
+    polled = await service.poll_nexus_operation_execution(PollNexusOperationExecutionRequest(**ids, wait_stage=stage))
+    assert (polled.wait_stage, bool(polled.operation_token)) == (stage, True)
+
+    describe = DescribeNexusOperationExecutionRequest(**ids, run_id=polled.run_id)
+    describe.long_poll_token = (await service.describe_nexus_operation_execution(describe)).long_poll_token
+    change = asyncio.create_task(service.describe_nexus_operation_execution(describe, retry=True))
+    await order.cancel(reason="not needed")
+    assert (await change).info.cancellation_info.reason == "not needed"
+    with pytest.raises(NexusOperationFailureError) as error:
+        await order.result()
+    assert isinstance(error.value.cause, CancelledError)
+
+    terminated = await operations.start_operation(Shop.order, f"{name}-2", id=f"{name}-2")
+    await terminated.terminate(reason="stop")
+    with pytest.raises(NexusOperationFailureError) as error:
+        await terminated.result()
+    assert isinstance(error.value.cause, TerminatedError)
+
+    query = f"Endpoint = '{shop}' AND Service = 'Shop' AND Operation = 'order' AND OperationId STARTS_WITH '{name}'"
+    listed = [(it.operation_id, it.endpoint, it.service, it.operation) async for it in client.list_nexus_operations(query)]
+    assert sorted(listed) == [(name, shop, "Shop", "order"), (f"{name}-2", shop, "Shop", "order")]
+    assert (await client.count_nexus_operations(f"Endpoint = '{shop}' AND ExecutionStatus = 'Completed'")).count == 1
+    await service.delete_nexus_operation_execution(DeleteNexusOperationExecutionRequest(**ids))
+    gone = service.describe_nexus_operation_execution(DescribeNexusOperationExecutionRequest(**ids))
+    assert await rpc_error(gone) == (RPCStatusCode.NOT_FOUND, f"operation not found for ID: {name}")
+
+
+class ExternalShop(BaseHTTPRequestHandler):
+    """Answers `echo` synchronously. For `order`, sends the completion before the response to the start."""
+
+    def do_POST(self):
+        url, body = urlparse(self.path), self.rfile.read(int(self.headers["content-length"]))
+        if url.path == "/nexus/Shop/echo":
+            return self.respond(200, body)
+        headers = {
+            "content-type": "application/json",
+            "nexus-operation-state": "succeeded",
+            "nexus-operation-token": "token",
+            "temporal-callback-token": self.headers["nexus-callback-temporal-callback-token"],
+        }
+        [callback] = parse_qs(url.query)["callback"]
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        direct.open(urllib.request.Request(callback, b'"early"', headers), timeout=60).close()
+        self.respond(201, json.dumps({"token": "token", "state": "running"}).encode())
+
+    def respond(self, status, body):
+        self.send_response(status)
+        self.send_header("content-type", "application/json")
+        self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+async def test_external_handler_completes_over_http(name):
+    with ThreadingHTTPServer(("127.0.0.1", 0), ExternalShop) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        target = EndpointTarget(external=EndpointTarget.External(url=f"http://127.0.0.1:{server.server_port}/nexus"))
+        try:
+            async with await start_dev_server() as env:
+                async with endpoint(env.client, name, target) as shop, shop_worker(env.client, name):
+                    assert await (await call(env.client, name, shop, "echo", "hello")).result() == "hello"
+                    order = await call(env.client, name, shop, "order", "1")
+                    assert await order.result() == "early"
+                    [started] = await events_of(order, EventType.EVENT_TYPE_NEXUS_OPERATION_STARTED)
+                    assert started.nexus_operation_started_event_attributes.operation_token == "token"
+        finally:
+            server.shutdown()
