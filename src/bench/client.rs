@@ -58,8 +58,13 @@ impl Client {
         }
         let first = targets.first().context("no address was given")?;
         let operator = OperatorServiceClient::new(connector.channel(first, None)?);
-        let inner =
-            Inner { namespace: namespace.to_string(), services, operator, next: AtomicUsize::new(0), retries: AtomicU64::new(0) };
+        let inner = Inner {
+            namespace: namespace.to_string(),
+            services,
+            operator,
+            next: AtomicUsize::new(0),
+            retries: AtomicU64::new(0),
+        };
         let client = Self { inner: Arc::new(inner) };
         let request =
             DescribeNamespaceRequest { namespace: namespace.to_string(), ..DescribeNamespaceRequest::default() };

@@ -5,7 +5,9 @@ use bristlecone_proto::temporal::api::nexus::v1::{
     EndpointSpec, EndpointTarget, Response, StartOperationResponse, endpoint_target, request, response,
 };
 use bristlecone_proto::temporal::api::operatorservice::v1::{CreateNexusEndpointRequest, DeleteNexusEndpointRequest};
-use bristlecone_proto::temporal::api::workflowservice::v1::{PollNexusTaskQueueRequest, RespondNexusTaskCompletedRequest};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollNexusTaskQueueRequest, RespondNexusTaskCompletedRequest,
+};
 use tonic::{Request, Status};
 
 use super::client::Client;

@@ -359,7 +359,10 @@ impl Plan {
             input: self.payload.payloads.first().cloned(),
             ..ScheduleNexusOperationCommandAttributes::default()
         };
-        command(CommandType::ScheduleNexusOperation, CommandAttributes::ScheduleNexusOperationCommandAttributes(attributes))
+        command(
+            CommandType::ScheduleNexusOperation,
+            CommandAttributes::ScheduleNexusOperationCommandAttributes(attributes),
+        )
     }
 
     pub fn task_queue(&self) -> TaskQueue {

@@ -160,9 +160,21 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     config.archival = archival.into_options(config.data_dir.as_deref())?;
     config.archival.allows_any_directory =
         config.archival.allowed.is_empty() && args.ip.is_loopback() && !config.auth.is_enabled();
+    if let Some(address) = config.http_listen.filter(|address| address.port() != 0) {
+        config.settings.core.nexus.callback_template = callback_template(address, config.tls.is_some());
+    }
     config::apply(&mut config.settings, &args.dynamic_config_value)?;
     config.check_exposure()?;
     Ok(config)
+}
+
+/// Returns the URL at which Nexus handlers on this host reach the HTTP port.
+fn callback_template(mut address: SocketAddr, has_tls: bool) -> String {
+    if address.ip().is_unspecified() {
+        address.set_ip(IpAddr::from([127, 0, 0, 1]));
+    }
+    let scheme = if has_tls { "https" } else { "http" };
+    format!("{scheme}://{address}/namespaces/{{{{.NamespaceName}}}}/nexus/callback")
 }
 
 fn banner(info: &ServerInfo, has_tls: bool, metrics: Option<String>, data_dir: Option<&Path>) -> String {

@@ -23,7 +23,8 @@ impl Frontend {
         }
         if !self.meta().has_feature(Feature::Nexus) {
             return Err(failed_precondition(format!(
-                "Nexus operations need feature level {}; upgrade all nodes, then run: bristlecone cluster upgrade finalize",
+                "Nexus operations need feature level {}; upgrade all nodes, \
+                 then run: bristlecone cluster upgrade finalize",
                 Feature::Nexus.level()
             )));
         }

@@ -45,11 +45,16 @@ impl Frontend {
     /// Verifies a long poll token and returns the transition count that its holder has seen.
     pub(super) fn open_change_token(&self, entity: &EntityId, run_id: &str, token: &[u8]) -> Result<i64> {
         let opened = self.tokens().open(token);
-        let token: ActivityChangeToken = opened.map_err(|BadToken| reply::invalid_argument("invalid long poll token"))?;
+        let token: ActivityChangeToken =
+            opened.map_err(|BadToken| reply::invalid_argument("invalid long poll token"))?;
         let same = token.namespace_id == entity.namespace_id
             && entity.business_id() == token.activity_id
             && token.run_id == run_id;
-        if same { Ok(token.transitions) } else { Err(reply::invalid_argument("long poll token does not match execution")) }
+        if same {
+            Ok(token.transitions)
+        } else {
+            Err(reply::invalid_argument("long poll token does not match execution"))
+        }
     }
 
     /// Waits until the run has more than `after` transitions, the run closes, or the long poll expires.
@@ -77,7 +82,12 @@ impl Frontend {
     }
 
     /// Parses a visibility query on standalone executions of one kind.
-    pub(super) fn standalone_filter(&self, kind: Standalone, query: &str, namespace: &record::Namespace) -> Result<Filter> {
+    pub(super) fn standalone_filter(
+        &self,
+        kind: Standalone,
+        query: &str,
+        namespace: &record::Namespace,
+    ) -> Result<Filter> {
         let _parsing = memory::scratch(query::parsing_bytes(query))?;
         Filter::parse_for(kind, query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
     }

@@ -107,7 +107,12 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         | Kind::DescribeStandalone(_)
         | Kind::CancelStandalone(_)
         | Kind::TerminateStandalone(_)
-        | Kind::DeleteStandalone(_) | Kind::StartNexus(_) | Kind::DescribeNexus(_) | Kind::CancelNexus(_) | Kind::TerminateNexus(_) | Kind::DeleteNexus(_) => reject_wrong_kind(draft),
+        | Kind::DeleteStandalone(_)
+        | Kind::StartNexus(_)
+        | Kind::DescribeNexus(_)
+        | Kind::CancelNexus(_)
+        | Kind::TerminateNexus(_)
+        | Kind::DeleteNexus(_) => reject_wrong_kind(draft),
     }
 }
 

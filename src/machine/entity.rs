@@ -128,7 +128,7 @@ pub struct Run {
     pub activity_ids: Rows<String, i64>,
     /// Started event ids of the pending timers by timer id; derived from `timers`.
     pub timer_ids: Rows<String, i64>,
-    /// Index of when the pending activities, timers and Nexus operations are due. It is updated at the end of each step.
+    /// Index of when the pending activities, timers and Nexus operations are due. Each step updates it at its end.
     pub due: Rows<Due, ()>,
     /// In memory only: the start of the current workflow task, if it has not been persisted yet.
     pub soft_start: Option<SoftStart>,

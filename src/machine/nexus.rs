@@ -16,8 +16,8 @@
 //! A closing event removes the row, and each of these inputs needs the row. An operation therefore gets exactly one
 //! closing event, however calls and completions are repeated or reordered.
 //!
-//! Events change the state of the calls, so that state is in the run's virtual time, and is converted for the call's row.
-//! A run with a pending operation does not skip time.
+//! Events change the state of the calls, so that state is in the run's virtual time, and is converted for the call's
+//! row. A run with a pending operation does not skip time.
 //!
 //! When a run closes, its pending operations stop making calls. As in Temporal, they are not canceled.
 
@@ -58,9 +58,11 @@ pub(crate) use report::{call_result, complete};
 pub fn next_timeout(operation: &NexusOperation) -> Option<(UnixNanos, TimeoutType)> {
     let phase = match &operation.started_time {
         Some(started) => (Some(started), operation.start_to_close_timeout.as_ref(), TimeoutType::StartToClose),
-        None => {
-            (operation.scheduled_time.as_ref(), operation.schedule_to_start_timeout.as_ref(), TimeoutType::ScheduleToStart)
-        }
+        None => (
+            operation.scheduled_time.as_ref(),
+            operation.schedule_to_start_timeout.as_ref(),
+            TimeoutType::ScheduleToStart,
+        ),
     };
     let whole =
         (operation.scheduled_time.as_ref(), operation.schedule_to_close_timeout.as_ref(), TimeoutType::ScheduleToClose);
@@ -73,7 +75,8 @@ pub fn next_timeout(operation: &NexusOperation) -> Option<(UnixNanos, TimeoutTyp
 
 /// Returns the failure of a call that the handler did not report itself.
 pub fn call_error(message: String, is_retryable: bool) -> Failure {
-    let info = ApplicationFailureInfo { r#type: "CallError".into(), non_retryable: !is_retryable, ..Default::default() };
+    let info =
+        ApplicationFailureInfo { r#type: "CallError".into(), non_retryable: !is_retryable, ..Default::default() };
     Failure { message, failure_info: Some(FailureInfo::ApplicationFailureInfo(info)), ..Failure::default() }
 }
 

@@ -243,7 +243,9 @@ fn link_variant(link: &Link) -> Result<(), String> {
     use link::Variant;
     use link::workflow_event::Reference;
     let (what, namespace, id, run_id) = match &link.variant {
-        Some(Variant::WorkflowEvent(to)) => ("workflow event", &to.namespace, (&to.workflow_id, "workflow ID"), &to.run_id),
+        Some(Variant::WorkflowEvent(to)) => {
+            ("workflow event", &to.namespace, (&to.workflow_id, "workflow ID"), &to.run_id)
+        }
         Some(Variant::Workflow(to)) => ("workflow", &to.namespace, (&to.workflow_id, "workflow ID"), &to.run_id),
         Some(Variant::Activity(to)) => ("activity", &to.namespace, (&to.activity_id, "activity ID"), &to.run_id),
         Some(Variant::NexusOperation(to)) => {

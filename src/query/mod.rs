@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 
 use bristlecone_proto::record::Visibility;
 
-pub use attribute::{Standalone, Attribute, NAMESPACE_DIVISION, PREDEFINED, SYSTEM, is_reserved, type_of};
+pub use attribute::{Attribute, NAMESPACE_DIVISION, PREDEFINED, SYSTEM, Standalone, is_reserved, type_of};
 pub use evaluate::index_value;
 pub use memory::parsing_bytes;
 pub use plan::{Access, Probe};

@@ -213,7 +213,9 @@ impl Resolver<'_> {
             Operator::Like | Operator::NotLike => return Err(unsupported(&attribute, test)),
         };
         let check = match self.names {
-            Names::Standalone(kind, _) if attribute.name == "WorkflowId" => in_entity_id(kind.kind_and_division().0, check),
+            Names::Standalone(kind, _) if attribute.name == "WorkflowId" => {
+                in_entity_id(kind.kind_and_division().0, check)
+            }
             Names::Standalone(..) | Names::Namespace(_) | Names::Typed => check,
         };
         let condition = Condition::Test(attribute, check);

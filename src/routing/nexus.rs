@@ -11,8 +11,8 @@ impl Router {
     /// Returns once the outcome is durable.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the operation is no longer pending, `INVALID_ARGUMENT` if the operation token or the result exceeds
-    /// the caller's limits, and otherwise as [`Router::call`].
+    /// `NOT_FOUND` if the operation is no longer pending, `INVALID_ARGUMENT` if the operation token or the result
+    /// exceeds the caller's limits, and otherwise as [`Router::call`].
     pub async fn complete_nexus_operation(
         &self,
         token: &CompletionToken,

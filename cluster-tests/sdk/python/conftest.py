@@ -5,6 +5,7 @@ import functools
 import inspect
 import json
 import os
+import socket
 import subprocess
 import time
 import uuid
@@ -88,6 +89,11 @@ async def worker(worker_client, name):
     """A worker on node 3 that polls the task queue `name`."""
     async with make_worker(worker_client, name) as worker:
         yield worker
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
 
 
 async def start_dev_server(**options):

@@ -27,7 +27,7 @@ from temporalio.exceptions import ApplicationError, CancelledError, NexusOperati
 from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import rpc_error, start_dev_server, until
+from conftest import free_port, rpc_error, start_dev_server, until
 
 
 @nexusrpc.service
@@ -227,7 +227,8 @@ async def test_standalone_operations(client, name, shop):
     assert isinstance(error.value.cause, TerminatedError)
 
     query = f"Endpoint = '{shop}' AND Service = 'Shop' AND Operation = 'order' AND OperationId STARTS_WITH '{name}'"
-    listed = [(it.operation_id, it.endpoint, it.service, it.operation) async for it in client.list_nexus_operations(query)]
+    found = client.list_nexus_operations(query)
+    listed = [(it.operation_id, it.endpoint, it.service, it.operation) async for it in found]
     assert sorted(listed) == [(name, shop, "Shop", "order"), (f"{name}-2", shop, "Shop", "order")]
     assert (await client.count_nexus_operations(f"Endpoint = '{shop}' AND ExecutionStatus = 'Completed'")).count == 1
     await service.delete_nexus_operation_execution(DeleteNexusOperationExecutionRequest(**ids))
@@ -266,7 +267,7 @@ async def test_external_handler_completes_over_http(name):
         threading.Thread(target=server.serve_forever, daemon=True).start()
         target = EndpointTarget(external=EndpointTarget.External(url=f"http://127.0.0.1:{server.server_port}/nexus"))
         try:
-            async with await start_dev_server() as env:
+            async with await start_dev_server(dev_server_extra_args=["--http-port", str(free_port())]) as env:
                 async with endpoint(env.client, name, target) as shop, shop_worker(env.client, name):
                     assert await (await call(env.client, name, shop, "echo", "hello")).result() == "hello"
                     order = await call(env.client, name, shop, "order", "1")

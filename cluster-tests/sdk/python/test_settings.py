@@ -23,15 +23,10 @@ from temporalio.client import Client, Schedule, SchedulePolicy
 from temporalio.service import RPCStatusCode
 from temporalio.worker import Worker
 
-from conftest import PROGRAM, make_worker, rpc_error, until
+from conftest import PROGRAM, free_port, make_worker, rpc_error, until
 from test_operations import describe, events_of
 from test_schedules import every, greeting, wait_for_actions
 from workflows import Greeting, Retries
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 @contextlib.asynccontextmanager

@@ -2,12 +2,18 @@
 
 use bristlecone_machine::nexus::standalone::check_ids;
 use bristlecone_machine::reply;
-use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNexusOperationExecutionRequest, DescribeNexusOperationExecutionResponse};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeNexusOperationExecutionRequest, DescribeNexusOperationExecutionResponse,
+};
 
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
 
-pub async fn handle(frontend: Frontend, call: Call, request: DescribeNexusOperationExecutionRequest) -> Result<DescribeNexusOperationExecutionResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: DescribeNexusOperationExecutionRequest,
+) -> Result<DescribeNexusOperationExecutionResponse> {
     let entity = frontend.operation_entity(&request.namespace, &request.operation_id)?;
     if request.long_poll_token.is_empty() {
         return frontend.describe_operation(&entity, request, call.work_deadline()).await;

@@ -1,13 +1,19 @@
 //! `ListNexusOperationExecutions` lists the standalone Nexus operations that match a query, newest first.
 
 use bristlecone_machine::reply;
-use bristlecone_proto::temporal::api::workflowservice::v1::{ListNexusOperationExecutionsRequest, ListNexusOperationExecutionsResponse};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    ListNexusOperationExecutionsRequest, ListNexusOperationExecutionsResponse,
+};
 
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, nexus_operations};
 use crate::query::Standalone;
 
-pub async fn handle(frontend: Frontend, call: Call, request: ListNexusOperationExecutionsRequest) -> Result<ListNexusOperationExecutionsResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: ListNexusOperationExecutionsRequest,
+) -> Result<ListNexusOperationExecutionsResponse> {
     frontend.check_standalone_operations(&request.namespace)?;
     let namespace = frontend.namespace(&request.namespace)?;
     let filter = frontend.standalone_filter(Standalone::NexusOperations, &request.query, &namespace.record)?;

@@ -3,14 +3,21 @@
 use bristlecone_machine::nexus::standalone::DELETE_REASON;
 use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::{NexusOperationWaitStage as Stage, PendingNexusOperationState};
-use bristlecone_proto::temporal::api::workflowservice::v1::describe_nexus_operation_execution_response::Outcome as Described;
+use bristlecone_proto::temporal::api::workflowservice::v1::describe_nexus_operation_execution_response as described;
 use bristlecone_proto::temporal::api::workflowservice::v1::poll_nexus_operation_execution_response::Outcome;
-use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNexusOperationExecutionRequest, DescribeNexusOperationExecutionResponse, PollNexusOperationExecutionRequest, PollNexusOperationExecutionResponse};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeNexusOperationExecutionRequest, DescribeNexusOperationExecutionResponse,
+    PollNexusOperationExecutionRequest, PollNexusOperationExecutionResponse,
+};
 
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, standalone};
 
-pub async fn handle(frontend: Frontend, call: Call, request: PollNexusOperationExecutionRequest) -> Result<PollNexusOperationExecutionResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: PollNexusOperationExecutionRequest,
+) -> Result<PollNexusOperationExecutionResponse> {
     let entity = frontend.operation_entity(&request.namespace, &request.operation_id)?;
     let stage = Stage::try_from(request.wait_stage)
         .map_err(|_| reply::invalid_argument(format!("unsupported wait_stage: {}", request.wait_stage)))?;
@@ -42,7 +49,10 @@ pub async fn handle(frontend: Frontend, call: Call, request: PollNexusOperationE
 }
 
 /// Returns the response if the operation has reached `wanted`. An unspecified stage means the close.
-fn response_at(wanted: Stage, now: DescribeNexusOperationExecutionResponse) -> Option<PollNexusOperationExecutionResponse> {
+fn response_at(
+    wanted: Stage,
+    now: DescribeNexusOperationExecutionResponse,
+) -> Option<PollNexusOperationExecutionResponse> {
     let info = now.info?;
     let reached = match (info.close_time, info.state(), wanted) {
         (Some(_), ..) => Stage::Closed,
@@ -54,8 +64,8 @@ fn response_at(wanted: Stage, now: DescribeNexusOperationExecutionResponse) -> O
         wait_stage: reached.into(),
         operation_token: info.operation_token,
         outcome: now.outcome.map(|outcome| match outcome {
-            Described::Result(result) => Outcome::Result(result),
-            Described::Failure(failure) => Outcome::Failure(failure),
+            described::Outcome::Result(result) => Outcome::Result(result),
+            described::Outcome::Failure(failure) => Outcome::Failure(failure),
         }),
     })
 }

@@ -1,11 +1,17 @@
 //! `RequestCancelNexusOperationExecution` asks the handler to cancel a standalone Nexus operation.
 
-use bristlecone_proto::temporal::api::workflowservice::v1::{RequestCancelNexusOperationExecutionRequest, RequestCancelNexusOperationExecutionResponse};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    RequestCancelNexusOperationExecutionRequest, RequestCancelNexusOperationExecutionResponse,
+};
 
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
 
-pub async fn handle(frontend: Frontend, call: Call, mut request: RequestCancelNexusOperationExecutionRequest) -> Result<RequestCancelNexusOperationExecutionResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    mut request: RequestCancelNexusOperationExecutionRequest,
+) -> Result<RequestCancelNexusOperationExecutionResponse> {
     let entity = frontend.operation_entity(&request.namespace, &request.operation_id)?;
     if request.request_id.is_empty() {
         request.request_id = frontend.new_id();

@@ -1,12 +1,18 @@
 //! `StartNexusOperationExecution` starts a standalone Nexus operation, which belongs to no workflow.
 
-use bristlecone_proto::temporal::api::workflowservice::v1::{StartNexusOperationExecutionRequest, StartNexusOperationExecutionResponse};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    StartNexusOperationExecutionRequest, StartNexusOperationExecutionResponse,
+};
 
 use crate::frontend::call::Call;
 use crate::frontend::starts::Start;
 use crate::frontend::{Frontend, Result};
 
-pub async fn handle(frontend: Frontend, call: Call, mut request: StartNexusOperationExecutionRequest) -> Result<StartNexusOperationExecutionResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    mut request: StartNexusOperationExecutionRequest,
+) -> Result<StartNexusOperationExecutionResponse> {
     let entity = frontend.operation_entity(&request.namespace, &request.operation_id)?;
     frontend.check_load()?;
     let start = frontend.admit_start(&request.namespace, &call).await?;

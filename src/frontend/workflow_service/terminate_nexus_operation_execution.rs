@@ -1,11 +1,17 @@
 //! `TerminateNexusOperationExecution` ends a standalone Nexus operation without notifying its handler.
 
-use bristlecone_proto::temporal::api::workflowservice::v1::{TerminateNexusOperationExecutionRequest, TerminateNexusOperationExecutionResponse};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    TerminateNexusOperationExecutionRequest, TerminateNexusOperationExecutionResponse,
+};
 
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result};
 
-pub async fn handle(frontend: Frontend, call: Call, mut request: TerminateNexusOperationExecutionRequest) -> Result<TerminateNexusOperationExecutionResponse> {
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    mut request: TerminateNexusOperationExecutionRequest,
+) -> Result<TerminateNexusOperationExecutionResponse> {
     let entity = frontend.operation_entity(&request.namespace, &request.operation_id)?;
     if request.request_id.is_empty() {
         request.request_id = frontend.new_id();

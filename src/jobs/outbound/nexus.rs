@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! The endpoint is resolved for each attempt, so a change of its target takes effect with the next retry. A worker
-//! target gets a Nexus task, an external target gets an HTTP request, and the server itself handles the system endpoint.
+//! target gets a Nexus task, an external target gets an HTTP request, and the server handles the system endpoint.
 //!
 //! | Result of the attempt | Retried | Counts towards the circuit breaker |
 //! |---|---|---|
@@ -147,7 +147,9 @@ impl Attempt<'_> {
         };
         Some(Request {
             header,
-            capabilities: Some(Capabilities { temporal_failure_responses: is_start && self.limits.nexus.rich_failures }),
+            capabilities: Some(Capabilities {
+                temporal_failure_responses: is_start && self.limits.nexus.rich_failures,
+            }),
             endpoint: operation.endpoint.clone(),
             variant: Some(variant),
             scheduled_time: None,
@@ -196,7 +198,8 @@ impl Attempt<'_> {
             Err(error @ HttpError::Timeout) => return Report::no_response(error.to_string(), "request-timeout"),
             Err(HttpError::Transport(message)) => return Report::no_response(message, "unknown-error"),
         };
-        let decode = if self.call.key.kind == CallKind::NexusStart { client::start_reply } else { client::cancel_reply };
+        let decode =
+            if self.call.key.kind == CallKind::NexusStart { client::start_reply } else { client::cancel_reply };
         match decode(&response) {
             Ok(reply) => Report::of_reply(reply, self.limits),
             Err(CallError::Handler(error)) => Report::of_handler(error),

@@ -3,15 +3,15 @@
 use alloc::string::String;
 
 use bristlecone_proto::entity::EntityId;
-use bristlecone_proto::{EntityKind, record};
 use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
+use bristlecone_proto::{EntityKind, record};
 
 use crate::activity::standalone;
 use crate::entity::Run;
-use crate::{nexus, payload};
 use crate::time::{duration_nanos, timestamp};
 use crate::validate::search_attributes::with_registered_types;
 use crate::workflow::successor;
+use crate::{nexus, payload};
 
 /// Returns the visibility record of a run.
 pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {

@@ -46,7 +46,11 @@ pub(crate) fn pending(operation: &NexusOperation, now: UnixNanos) -> PendingNexu
     }
 }
 
-fn cancellation(operation: &NexusOperation, asked: &NexusCancellation, now: UnixNanos) -> NexusOperationCancellationInfo {
+fn cancellation(
+    operation: &NexusOperation,
+    asked: &NexusCancellation,
+    now: UnixNanos,
+) -> NexusOperationCancellationInfo {
     // As in Temporal, a request that waits for the operation to start has neither a state nor a time.
     let Some(started) = &operation.started_time else { return NexusOperationCancellationInfo::default() };
     let call = asked.call.clone().unwrap_or_default();

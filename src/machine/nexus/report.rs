@@ -10,8 +10,8 @@ use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::history::v1::{
-    HistoryEvent, NexusOperationCancelRequestCompletedEventAttributes, NexusOperationCancelRequestFailedEventAttributes,
-    NexusOperationStartedEventAttributes,
+    HistoryEvent, NexusOperationCancelRequestCompletedEventAttributes,
+    NexusOperationCancelRequestFailedEventAttributes, NexusOperationStartedEventAttributes,
 };
 use prost_types::Timestamp;
 
@@ -68,7 +68,9 @@ pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> 
         Ok(found) => found,
         Err(rejection) => return draft.reject(rejection),
     };
-    let Some(outcome) = &input.outcome else { return draft.reject(reply::invalid_argument("invalid completion outcome")) };
+    let Some(outcome) = &input.outcome else {
+        return draft.reject(reply::invalid_argument("invalid completion outcome"));
+    };
     draft.begin_transition(&run_id);
     if operation.started_time.is_none() {
         let event = event::new(draft.now(), started(&operation, &input.operation_token));
@@ -84,7 +86,9 @@ pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> 
 fn check_sizes(input: &CompleteNexusOperation, limits: &Limits) -> Result<(), Rejection> {
     let (length, limit) = (input.operation_token.len(), limits.nexus.token_bytes_max);
     if length > limit {
-        return Err(reply::invalid_argument(format!("operation token length exceeds allowed limit ({length}/{limit})")));
+        return Err(reply::invalid_argument(format!(
+            "operation token length exceeds allowed limit ({length}/{limit})"
+        )));
     }
     let result = input.outcome.as_ref().and_then(|outcome| outcome.result.as_ref());
     if !validate::blob_fits(validate::encoded_len(result), limits) {
@@ -152,12 +156,14 @@ fn end_cancel_call(mut draft: Draft<'_>, run_id: &str, operation: &NexusOperatio
                 workflow_task_completed_event_id: 0,
             },
         ),
-        failure => A::NexusOperationCancelRequestFailedEventAttributes(NexusOperationCancelRequestFailedEventAttributes {
-            requested_event_id,
-            scheduled_event_id,
-            failure,
-            workflow_task_completed_event_id: 0,
-        }),
+        failure => {
+            A::NexusOperationCancelRequestFailedEventAttributes(NexusOperationCancelRequestFailedEventAttributes {
+                requested_event_id,
+                scheduled_event_id,
+                failure,
+                workflow_task_completed_event_id: 0,
+            })
+        }
     };
     // Old SDKs do not know these two events.
     draft.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event::new(now, attributes) });

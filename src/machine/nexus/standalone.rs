@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! Each operation id is a separate entity. Like a standalone activity ([`crate::activity::standalone`]), each start
-//! creates a run with one pending operation and no workflow task. The history contains only the first event, which holds
-//! the input. `Draft::add_event` passes all later events to `record_event`, and a closing event closes the run.
+//! creates a run with one pending operation and no workflow task. The history contains only the first event, which
+//! holds the input. `Draft::add_event` passes all later events to `record_event`, and a closing event closes the run.
 
 mod describe;
 mod end;
@@ -139,7 +139,8 @@ fn starts_new_run(record: &record::Entity, request: &Request) -> Result<bool, Re
         (Status::Running, _) if request.id_conflict_policy() == Conflict::UseExisting => Ok(false),
         (Status::Running, _) | (_, Reuse::RejectDuplicate) | (Status::Completed, Reuse::AllowDuplicateFailedOnly) => {
             let (start_request_id, run_id) = (start_request_id(record), record.current_run_id.clone());
-            let text = format!("nexus operation execution already started: request_id={start_request_id}, run_id={run_id}");
+            let text =
+                format!("nexus operation execution already started: request_id={start_request_id}, run_id={run_id}");
             let detail = NexusOperationExecutionAlreadyStartedFailure { start_request_id, run_id };
             Err(reply::with_detail(reply::code::ALREADY_EXISTS, text, &detail))
         }
@@ -208,7 +209,9 @@ fn validate_request(
     }
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(reply::invalid_argument)?;
     let nexus_header = request::header(&request.nexus_header, nexus).map_err(|error| match error {
-        BadHeader::Disallowed(name) => reply::invalid_argument(format!("nexus_header contains a disallowed key: {name:?}")),
+        BadHeader::Disallowed(name) => {
+            reply::invalid_argument(format!("nexus_header contains a disallowed key: {name:?}"))
+        }
         BadHeader::TooLarge => reply::invalid_argument("nexus_header exceeds size limit"),
     })?;
     check_attached(draft, request)?;

@@ -27,7 +27,10 @@ const OPERATION: &str = "SignalWithStartWorkflowExecution";
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if the payload is not the request in binary or JSON form.
-pub fn decode_input(input: Option<&Payload>, from_json: impl FnOnce(&[u8]) -> Result<Request, String>) -> Result<Request, Rejection> {
+pub fn decode_input(
+    input: Option<&Payload>,
+    from_json: impl FnOnce(&[u8]) -> Result<Request, String>,
+) -> Result<Request, Rejection> {
     let Some(input) = input else { return Err(reply::invalid_argument("Request is empty")) };
     let decoded = match input.metadata.get("encoding").map_or(&b""[..], |encoding| &encoding[..]) {
         b"binary/null" => return Err(reply::invalid_argument("Request is empty")),

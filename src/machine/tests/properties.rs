@@ -12,13 +12,22 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, TestRunner};
 
 use world::World;
-use world::ops::{Cmd, Op, StartOptions, ops};
+use world::ops::{Cmd, Op, StartOptions, ops, ops_with_nexus};
 
 proptest! {
     #![proptest_config(Config { max_shrink_iters: 4_000, failure_persistence: None, ..Config::default() })]
 
     #[test]
     fn random_operations_keep_invariants_and_terminate(ops in ops(80)) {
+        let mut world = World::default();
+        for op in &ops {
+            world.apply(op);
+        }
+        world.quiesce();
+    }
+
+    #[test]
+    fn nexus_operations_keep_invariants_and_terminate(ops in ops_with_nexus(60)) {
         let mut world = World::default();
         for op in &ops {
             world.apply(op);

@@ -141,8 +141,11 @@ struct Handler<'a> {
 
 impl Handler<'_> {
     async fn run(&mut self) -> anyhow::Result<()> {
-        let poll =
-            PollNexusTaskQueueRequest { namespace: self.tenant.name.clone(), task_queue: queue(), ..Default::default() };
+        let poll = PollNexusTaskQueueRequest {
+            namespace: self.tenant.name.clone(),
+            task_queue: queue(),
+            ..Default::default()
+        };
         loop {
             let task = self.api.poll_nexus_task_queue(timed(poll.clone())).await.map(tonic::Response::into_inner);
             let task = task.unwrap_or_default();

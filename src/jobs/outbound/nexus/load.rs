@@ -32,10 +32,16 @@ pub(super) struct Loaded {
 }
 
 /// Returns the operation of a call and the memory that an attempt needs, or `None` if its rows are missing.
-pub(super) fn load(rows: &dyn Read, slot: Slot, _: &EntityId, key: &CallKey) -> Result<Option<(Loaded, usize)>, LoadError> {
+pub(super) fn load(
+    rows: &dyn Read,
+    slot: Slot,
+    _: &EntityId,
+    key: &CallKey,
+) -> Result<Option<(Loaded, usize)>, LoadError> {
     let row = rows.get(&Key::run(&key.run_id, RunRow::NexusOperation { event: key.number }).encode(slot))?;
     let (Some(row), Some(head)) = (row, loader::head(rows, slot, &key.run_id)?) else { return Ok(None) };
-    let operation = NexusOperation::decode(row).map_err(|error| LoadError::Corrupt(report_undecodable("run", &error)))?;
+    let operation =
+        NexusOperation::decode(row).map_err(|error| LoadError::Corrupt(report_undecodable("run", &error)))?;
     let Some(batch) = rows.get(&Key::history(&key.run_id, operation.scheduled_batch_id).encode(slot))? else {
         return Ok(None);
     };
@@ -43,7 +49,9 @@ pub(super) fn load(rows: &dyn Read, slot: Slot, _: &EntityId, key: &CallKey) -> 
     let bytes = ATTEMPT_BYTES + 2 * batch.len();
     let event = find_event(EventPage { batches: vec![batch], ..EventPage::default() }, key.number);
     let (input, header) = match event.map_err(|error| LoadError::Corrupt(report_undecodable("history", &error)))? {
-        Some(Attributes::NexusOperationScheduledEventAttributes(scheduled)) => (scheduled.input, scheduled.nexus_header),
+        Some(Attributes::NexusOperationScheduledEventAttributes(scheduled)) => {
+            (scheduled.input, scheduled.nexus_header)
+        }
         Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) => {
             (standalone::input(&started), head.standalone.map(|stored| stored.nexus_header).unwrap_or_default())
         }

@@ -38,7 +38,9 @@ impl Report {
                 let message = format!("invalid operation token: length exceeds allowed limit ({length}/{limit})");
                 Self::unusable(message, "invalid-operation-token")
             }
-            Reply::Started { token, links } => Self { links: kept(&links), ..Self::new(CallResult::Started(token), "pending") },
+            Reply::Started { token, links } => {
+                Self { links: kept(&links), ..Self::new(CallResult::Started(token), "pending") }
+            }
             Reply::Unsuccessful(error) => match error.cause() {
                 Ok(cause) => {
                     let outcome = NexusOutcome { result: None, failure: Some(cause), is_canceled: error.is_canceled };

@@ -42,7 +42,8 @@ async fn send(call: &Call<'_>, loaded: &Loaded, deadline: Instant) -> Result<Res
     let target = EntityId::new(&caller.namespace_id, &caller.namespace, EntityKind::Workflow, &request.workflow_id);
     let response = call.services.router.call(&target, request, deadline).await?;
     // The signal's event may still be buffered, so the link names the request instead of an event id.
-    let signal = RequestIdReference { request_id: request_id.clone(), event_type: EventType::WorkflowExecutionSignaled.into() };
+    let signal =
+        RequestIdReference { request_id: request_id.clone(), event_type: EventType::WorkflowExecutionSignaled.into() };
     let event = link::WorkflowEvent {
         namespace: target.namespace,
         workflow_id: target.encoded_id,

@@ -3,7 +3,9 @@
 use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record::{self, CallState, NexusCancellation};
 use bristlecone_proto::temporal::api::enums::v1::{NexusOperationExecutionStatus, WorkflowExecutionStatus as Status};
-use bristlecone_proto::temporal::api::nexus::v1::{NexusOperationExecutionCancellationInfo, NexusOperationExecutionInfo};
+use bristlecone_proto::temporal::api::nexus::v1::{
+    NexusOperationExecutionCancellationInfo, NexusOperationExecutionInfo,
+};
 use bristlecone_proto::temporal::api::workflow::v1::NexusOperationCancellationInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::describe_nexus_operation_execution_response::Outcome;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

@@ -32,7 +32,8 @@ struct EndRequest<'a> {
 /// Requests cancellation. The handler is asked once the operation has started, and decides how it ends. A retry with
 /// the same request id succeeds, even after the operation has closed.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelNexusOperationExecutionRequest) -> Step {
-    let RequestCancelNexusOperationExecutionRequest { operation_id, run_id, request_id, identity, reason, .. } = request;
+    let RequestCancelNexusOperationExecutionRequest { operation_id, run_id, request_id, identity, reason, .. } =
+        request;
     let run_id = match find(&draft, &EndRequest { operation_id, run_id, request_id, identity, reason }) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
@@ -87,8 +88,11 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateNexusOperationE
     }
     draft.begin_transition(&run_id);
     draft.run_mut(&run_id).head.standalone.get_or_insert_default().terminate_request_id.clone_from(request_id);
-    let attributes =
-        WorkflowExecutionTerminatedEventAttributes { reason: reason.clone(), identity: identity.clone(), details: None };
+    let attributes = WorkflowExecutionTerminatedEventAttributes {
+        reason: reason.clone(),
+        identity: identity.clone(),
+        details: None,
+    };
     draft.add(&run_id, Attributes::WorkflowExecutionTerminatedEventAttributes(attributes));
     draft.finish(reply::done())
 }

@@ -156,7 +156,8 @@ impl Commands {
 
     fn input(&mut self, step: &Step) -> Option<input::Kind> {
         let line = &step.command;
-        let other = self.standalone_input(line).or_else(|| self.nexus_input(line)).or_else(|| self.schedule_input(line));
+        let other =
+            self.standalone_input(line).or_else(|| self.nexus_input(line)).or_else(|| self.schedule_input(line));
         if let Some(kind) = other.or_else(|| self.client_input(line)) {
             return Some(kind);
         }

@@ -74,7 +74,8 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
     assert_rows("children", &run.children, &replayed.children);
     assert_rows("external signals", &run.external_signals, &replayed.external_signals);
     assert_rows("external cancels", &run.external_cancels, &replayed.external_cancels);
-    let operations = |run: &Run| run.nexus_operations.iter().map(|(_, op)| replayable_operation(op)).collect::<Vec<_>>();
+    let operations =
+        |run: &Run| run.nexus_operations.iter().map(|(_, op)| replayable_operation(op)).collect::<Vec<_>>();
     assert_eq!(operations(run), operations(&replayed), "Nexus operations");
     // If an update was admitted by a reset and later rejected, history records only its admission.
     let accepted = |run: &Run| {

@@ -9,8 +9,9 @@ use bristlecone_proto::temporal::api::command::v1::{
     CompleteWorkflowExecutionCommandAttributes, ContinueAsNewWorkflowExecutionCommandAttributes,
     FailWorkflowExecutionCommandAttributes, ModifyWorkflowPropertiesCommandAttributes, RecordMarkerCommandAttributes,
     RequestCancelActivityTaskCommandAttributes, RequestCancelExternalWorkflowExecutionCommandAttributes,
-    ScheduleActivityTaskCommandAttributes, SignalExternalWorkflowExecutionCommandAttributes,
-    StartChildWorkflowExecutionCommandAttributes, StartTimerCommandAttributes,
+    RequestCancelNexusOperationCommandAttributes, ScheduleActivityTaskCommandAttributes,
+    SignalExternalWorkflowExecutionCommandAttributes, StartChildWorkflowExecutionCommandAttributes,
+    StartTimerCommandAttributes,
 };
 use bristlecone_proto::temporal::api::common::v1::{
     ActivityType, Memo, Payload, Priority, RetryPolicy, WorkflowExecution, WorkflowType,
@@ -164,7 +165,8 @@ pub fn start(
     }
 }
 
-/// Builds a workflow command. `pending` holds the scheduled event ids of the activities that the worker knows about.
+/// Builds a workflow command. `pending` holds the scheduled event ids of the activities and Nexus operations that the
+/// worker knows about.
 pub fn command(cmd: &Cmd, pending: &[i64]) -> Command {
     let (command_type, attributes) = match cmd {
         Cmd::Activity { id, timeouts: [close, start, work, heartbeat], attempts, eager } => (
@@ -185,6 +187,16 @@ pub fn command(cmd: &Cmd, pending: &[i64]) -> Command {
         Cmd::CancelActivity { which } => (
             CommandType::RequestCancelActivityTask,
             Attributes::RequestCancelActivityTaskCommandAttributes(RequestCancelActivityTaskCommandAttributes {
+                scheduled_event_id: pick(pending, *which).copied().unwrap_or(i64::from(*which)),
+            }),
+        ),
+        Cmd::Nexus { timeouts } => (
+            CommandType::ScheduleNexusOperation,
+            Attributes::ScheduleNexusOperationCommandAttributes(super::nexus::schedule(*timeouts)),
+        ),
+        Cmd::CancelNexus { which } => (
+            CommandType::RequestCancelNexusOperation,
+            Attributes::RequestCancelNexusOperationCommandAttributes(RequestCancelNexusOperationCommandAttributes {
                 scheduled_event_id: pick(pending, *which).copied().unwrap_or(i64::from(*which)),
             }),
         ),

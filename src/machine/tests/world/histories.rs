@@ -87,6 +87,10 @@ fn references(attributes: &A) -> Option<References> {
         A::ActivityTaskFailedEventAttributes(a) => activity(a.scheduled_event_id, a.started_event_id, Always),
         A::ActivityTaskTimedOutEventAttributes(a) => activity(a.scheduled_event_id, a.started_event_id, IfAny),
         A::ActivityTaskCanceledEventAttributes(a) => activity(a.scheduled_event_id, a.started_event_id, IfAny),
+        A::NexusOperationCompletedEventAttributes(a) => alone(a.scheduled_event_id, E::NexusOperationScheduled),
+        A::NexusOperationFailedEventAttributes(a) => alone(a.scheduled_event_id, E::NexusOperationScheduled),
+        A::NexusOperationCanceledEventAttributes(a) => alone(a.scheduled_event_id, E::NexusOperationScheduled),
+        A::NexusOperationTimedOutEventAttributes(a) => alone(a.scheduled_event_id, E::NexusOperationScheduled),
         A::TimerFiredEventAttributes(a) => alone(a.started_event_id, E::TimerStarted),
         A::TimerCanceledEventAttributes(a) => alone(a.started_event_id, E::TimerStarted),
         A::StartChildWorkflowExecutionFailedEventAttributes(a) => {

@@ -9,6 +9,7 @@ pub mod commands;
 mod histories;
 mod invalid_inputs;
 mod invariants;
+mod nexus;
 pub mod ops;
 mod updates;
 
@@ -46,6 +47,7 @@ pub struct World {
     /// Every token that was ever issued. Used ones are kept, to model late and duplicate responses.
     workflow_tokens: Vec<WorkflowTaskToken>,
     activity_tokens: Vec<ActivityTaskToken>,
+    nexus_operations: Vec<nexus::Seen>,
     /// Replies to outbox messages that are in flight: sender, sequence number, target and reply.
     replies: Vec<(String, u64, String, Reply)>,
     old_replies: Vec<(String, OutboxReply)>,
@@ -154,6 +156,9 @@ impl World {
                         self.end_activity(&token, *how, false);
                     }
                 }
+            }
+            Op::ReportNexus { which, report, is_cancel, attempt } => {
+                self.report_nexus(*which, *report, *is_cancel, *attempt);
             }
             Op::UndoActivity { which } => self.undo_activity(*which),
             Op::UndoWorkflow { workflow } => self.undo_workflow(&name(*workflow)),
@@ -641,7 +646,7 @@ fn execution(workflow: u8) -> WorkflowExecution {
 }
 
 fn pending(run: &Run) -> Vec<i64> {
-    run.activities.iter().map(|(id, _)| *id).collect()
+    run.activities.iter().map(|(id, _)| *id).chain(run.nexus_operations.iter().map(|(id, _)| *id)).collect()
 }
 
 fn sticky_attributes() -> StickyExecutionAttributes {

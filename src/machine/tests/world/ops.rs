@@ -107,6 +107,13 @@ pub enum Op {
         which: u8,
         how: End,
     },
+    /// Reports on the `which`-th Nexus operation that was ever pending. For a completion, `is_cancel` means canceled.
+    ReportNexus {
+        which: u8,
+        report: Report,
+        is_cancel: bool,
+        attempt: i32,
+    },
     /// Advances time and wakes the entities that are due.
     AdvanceTime {
         ms: u32,
@@ -165,6 +172,8 @@ pub enum Cmd {
     Child { workflow: u8, policy: i32, reuse: i32, run_timeout_s: i64, retries: bool },
     Signal { workflow: u8, child_only: bool },
     Cancel { workflow: u8, child_only: bool },
+    Nexus { timeouts: [i64; 3] },
+    CancelNexus { which: u8 },
     Marker,
     UpsertMemo { key: u8 },
     Complete,
@@ -181,9 +190,45 @@ pub enum End {
     Heartbeat,
 }
 
+/// The result of a Nexus call, or a handler's completion.
+#[derive(Debug, Clone, Copy)]
+pub enum Report {
+    Started,
+    Retry,
+    OutOfTime,
+    Outcome { fails: bool },
+    Completion { fails: bool },
+}
+
 /// Generates one or two starts, followed by fewer than `most` operations.
 pub fn ops(most: usize) -> impl Strategy<Value = Vec<Op>> {
     (vec(start(), 1..3), vec(op(), 1..most)).prop_map(|(starts, ops)| starts.into_iter().chain(ops).collect())
+}
+
+/// Like [`ops`], but about half of the operations are about Nexus.
+pub fn ops_with_nexus(most: usize) -> impl Strategy<Value = Vec<Op>> {
+    let timeout = || select(vec![0_i64, 0, 0, 2, 30]);
+    let command = prop_oneof![
+        3 => [timeout(), timeout(), timeout()].prop_map(|timeouts| Cmd::Nexus { timeouts }),
+        2 => any::<u8>().prop_map(|which| Cmd::CancelNexus { which }),
+    ];
+    let report = prop_oneof![
+        5 => Just(Report::Started),
+        1 => Just(Report::Retry),
+        1 => Just(Report::OutOfTime),
+        3 => any::<bool>().prop_map(|fails| Report::Outcome { fails }),
+        2 => any::<bool>().prop_map(|fails| Report::Completion { fails }),
+    ];
+    let mixed = prop_oneof![
+        10 => op(),
+        1 => (id(), any::<u8>(), 0..20_u8)
+            .prop_map(|(workflow, point, request)| Op::Reset { workflow, point, request, former: false }),
+        5 => (any::<u8>(), vec(command, 1..3), any::<bool>())
+            .prop_map(|(which, commands, force)| Op::Work { which, commands, force, sticky: false }),
+        7 => (any::<u8>(), report, prop::bool::weighted(0.4), select(vec![0, 0, 0, 1]))
+            .prop_map(|(which, report, is_cancel, attempt)| Op::ReportNexus { which, report, is_cancel, attempt }),
+    ];
+    (start(), vec(mixed, 1..most)).prop_map(|(start, ops)| [start].into_iter().chain(ops).collect())
 }
 
 fn op() -> impl Strategy<Value = Op> {

@@ -25,8 +25,8 @@ use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
 
 use crate::entity::draft::Draft;
-use crate::{nexus, reply};
 use crate::workflow::event;
+use crate::{nexus, reply};
 
 /// The kinds of events that the request excludes from being reapplied.
 struct Excluded {
