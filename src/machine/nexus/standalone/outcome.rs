@@ -21,12 +21,12 @@ pub(crate) fn record_event(draft: &mut Draft<'_>, run_id: &str, mut event: Histo
     let run = draft.run_mut(run_id);
     run.head.standalone.get_or_insert_default().attached_links.append(&mut event.links);
     // The failure that wraps the cause only names the operation, which the client already knows.
-    let cause = |failure: Option<Failure>| Err(*failure.and_then(|failure| failure.cause).unwrap_or_default());
+    let cause = |failure: Option<Failure>| *failure.and_then(|failure| failure.cause).unwrap_or_default();
     let (status, outcome) = match event.attributes {
         Some(A::NexusOperationCompletedEventAttributes(a)) => (Status::Completed, Ok(a.result)),
-        Some(A::NexusOperationFailedEventAttributes(a)) => (Status::Failed, cause(a.failure)),
-        Some(A::NexusOperationCanceledEventAttributes(a)) => (Status::Canceled, cause(a.failure)),
-        Some(A::NexusOperationTimedOutEventAttributes(a)) => (Status::TimedOut, cause(a.failure)),
+        Some(A::NexusOperationFailedEventAttributes(a)) => (Status::Failed, Err(cause(a.failure))),
+        Some(A::NexusOperationCanceledEventAttributes(a)) => (Status::Canceled, Err(cause(a.failure))),
+        Some(A::NexusOperationTimedOutEventAttributes(a)) => (Status::TimedOut, Err(cause(a.failure))),
         Some(A::WorkflowExecutionTerminatedEventAttributes(a)) => {
             let info = FailureInfo::TerminatedFailureInfo(TerminatedFailureInfo { identity: a.identity });
             (Status::Terminated, Err(Failure { message: a.reason, failure_info: Some(info), ..Failure::default() }))
