@@ -12,9 +12,10 @@
 //! namespace. Tokens are not encrypted.
 //!
 //! A restored cluster keeps the key of its source, but has a *timeline* of its own. A token that the source issued
-//! after the restore point could match a different history here, so only activity tokens are valid across timelines.
+//! after the restore point could match a different history here, so only the tokens of activities and of Nexus
+//! completions are valid across timelines.
 
-use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
+use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken};
 use bristlecone_storage::planted::{self, Bug};
 use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, KeyInit, Mac};
@@ -46,6 +47,10 @@ impl Token for ActivityTaskToken {
 
 impl Token for QueryTaskToken {
     const KIND: u8 = 3;
+}
+
+impl Token for NexusTaskToken {
+    const KIND: u8 = 30;
 }
 
 impl Token for HistoryPageToken {

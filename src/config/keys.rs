@@ -384,6 +384,10 @@ keys! {
     "system.enableEagerWorkflowStart": Namespace, flag, frontend.eager_start;
     /// Whether `ShutdownWorker` ends the worker's outstanding polls.
     "frontend.enableCancelWorkerPollsOnShutdown": Namespace, flag, frontend.polls_end_at_shutdown;
+    /// Lower-case names of the Nexus request headers that workers do not receive. `*` matches any substring.
+    "frontend.nexusRequestHeadersBlacklist": Cluster, names, nexus_tasks.denied_headers;
+    /// How long before its caller's deadline a Nexus task times out.
+    "component.nexusoperations.limit.dispatch.task.timeout.min": Namespace, milliseconds, nexus_tasks.deadline_margin_ms;
     /// Whether the workflow rule APIs are enabled. Existing rules apply either way.
     "frontend.workflowRulesAPIsEnabled": Namespace, flag, frontend.workflow_rules;
     /// Maximum workflow rules per namespace.

@@ -13,6 +13,7 @@ mod file;
 mod http;
 mod keys;
 mod names;
+mod nexus_tasks;
 mod problem;
 mod protocol;
 mod read;
@@ -37,6 +38,7 @@ use self::file::{Entry, File};
 pub use self::http::HttpSettings;
 pub use self::keys::{KEYS, Key, Scope, Setting, apply, set_all};
 pub use self::names::nearest;
+pub use self::nexus_tasks::NexusTaskSettings;
 pub use self::problem::{Problem, Severity};
 pub use self::protocol::ProtocolSettings;
 pub use self::read::read_file;
@@ -53,6 +55,8 @@ pub struct Settings {
     pub http: HttpSettings,
     /// Optional features of the protocol with SDKs.
     pub protocol: ProtocolSettings,
+    /// Settings for the Nexus tasks that workers receive.
+    pub nexus_tasks: NexusTaskSettings,
     /// Sizes above which a warning is logged.
     pub warn: WarnThresholds,
     /// Settings for the checks that lead to self-repair.

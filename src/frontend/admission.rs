@@ -186,7 +186,7 @@ impl AdmittedCall {
         let is_cli = call.is_cli();
         let adapt = |rejection| if is_cli { final_if_quorum_lost(&frontend, rejection) } else { rejection };
         if hold::applies(&frontend, rpc) {
-            Box::pin(hold::check(&frontend, rpc, &call, is_cli)).await.map_err(adapt)?;
+            Box::pin(hold::check(&frontend, rpc.while_held, &call, is_cli)).await.map_err(adapt)?;
         }
         let freshness = Freshness::before(policy.metadata, &frontend, name).await.map_err(adapt)?;
         let waits_in = name

@@ -136,7 +136,8 @@ async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejecti
     reply::plain(code::UNAVAILABLE, format!("namespace {name} has just changed; retry"))
 }
 
-fn detail<M: Message + Name + Default>(rejection: &Rejection) -> Option<M> {
+/// Decodes a rejection's detail, if it is an `M`.
+pub(super) fn detail<M: Message + Name + Default>(rejection: &Rejection) -> Option<M> {
     let detail = rejection.detail.as_ref().filter(|detail| detail.type_url.ends_with(M::NAME))?;
     M::decode(detail.value.as_slice()).ok()
 }

@@ -27,9 +27,9 @@ pub(super) fn applies(frontend: &Frontend, rpc: &Rpc) -> bool {
 ///
 /// # Errors
 /// `UNAVAILABLE`, which SDKs retry. The `temporal` CLI gets `FAILED_PRECONDITION`, so that it shows the message.
-pub(super) async fn check(frontend: &Frontend, rpc: &Rpc, call: &Call, is_cli: bool) -> Result<()> {
+pub(super) async fn check(frontend: &Frontend, while_held: WhileHeld, call: &Call, is_cli: bool) -> Result<()> {
     frontend.metadata().catch_up().await?;
-    if !is_cli && rpc.while_held == WhileHeld::Waits {
+    if !is_cli && while_held == WhileHeld::Waits {
         let left = call.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let wait = left.map_or(WORKER_WAIT_MAX, |left| WORKER_WAIT_MAX.min(left / 2));
         let mut view = frontend.metadata().watch();

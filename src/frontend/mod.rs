@@ -27,6 +27,7 @@ mod history;
 mod hold;
 mod namespaces;
 mod nexus_operations;
+pub(crate) mod nexus_gateway;
 pub(crate) mod observe;
 mod operator_service;
 mod pages;

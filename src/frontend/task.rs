@@ -3,7 +3,7 @@
 use bristlecone_machine::reply;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{
-    ActivityRef, ActivityTaskToken, EntityId, QueryTaskToken, Rejection, WorkflowTaskToken,
+    ActivityRef, ActivityTaskToken, EntityId, NexusTaskToken, QueryTaskToken, Rejection, WorkflowTaskToken,
 };
 
 use super::namespaces::entity_id;
@@ -30,11 +30,13 @@ impl Frontend {
         let tokens = self.tokens();
         let is_task_token = tokens.is_authentic::<WorkflowTaskToken>(token)
             || tokens.is_authentic::<ActivityTaskToken>(token)
+            || tokens.is_authentic::<NexusTaskToken>(token)
             || tokens.is_authentic::<QueryTaskToken>(token);
         match T::KIND {
             _ if !is_task_token => errors::bad_task_token(),
             WorkflowTaskToken::KIND => reply::workflow_task_not_found(),
             ActivityTaskToken::KIND => reply::activity_not_found(),
+            NexusTaskToken::KIND => reply::nexus_task_not_found(),
             _ => reply::not_found("query task not found, or already expired"),
         }
     }

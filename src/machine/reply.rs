@@ -124,6 +124,11 @@ pub fn activity_not_found() -> Rejection {
     not_found("invalid activityID or activity already timed out or invoking workflow is completed")
 }
 
+/// `NOT_FOUND`: the Nexus task has a result already, or its caller no longer waits.
+pub fn nexus_task_not_found() -> Rejection {
+    not_found("Nexus task not found or already expired")
+}
+
 /// Returns `FAILED_PRECONDITION` for a workflow that cannot handle the request yet.
 pub fn workflow_not_ready(message: impl Into<String>) -> Rejection {
     with_detail(code::FAILED_PRECONDITION, message, &errordetails::WorkflowNotReadyFailure::default())

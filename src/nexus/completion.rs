@@ -79,6 +79,11 @@ impl Completion {
         client::post(&client::parse_url(url)?, headers, body)
     }
 
+    /// Returns whether the body of a request to a callback route is a result, rather than a failure.
+    pub fn is_success(headers: &HeaderMap) -> bool {
+        header::text(headers, header::OPERATION_STATE) == SUCCEEDED
+    }
+
     /// Decodes a request to a callback route. The caller checks its token ([`header::CALLBACK_TOKEN`]).
     ///
     /// # Errors

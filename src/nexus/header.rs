@@ -51,6 +51,11 @@ pub fn text(headers: &HeaderMap, name: &str) -> String {
     headers.get(name).map(lossy).unwrap_or_default()
 }
 
+/// Converts the names in a header map to lower case.
+pub fn lower_case(header: &mut BTreeMap<String, String>) {
+    *header = std::mem::take(header).into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
+}
+
 /// Returns the headers whose names start with `prefix`, without that prefix.
 pub(super) fn with_prefix(headers: &HeaderMap, prefix: &str) -> BTreeMap<String, String> {
     let names = headers.keys().filter_map(|name| Some((name.as_str().strip_prefix(prefix)?, name.as_str())));

@@ -95,7 +95,8 @@ pub fn error_response(error: &HandlerError, request_headers: &HeaderMap) -> Resp
     failure_response(status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), headers, &error.failure, request_headers)
 }
 
-pub(super) fn bad_request(message: impl Into<String>) -> HandlerError {
+/// Creates the error for an invalid request.
+pub fn bad_request(message: impl Into<String>) -> HandlerError {
     HandlerError::new(ErrorType::BadRequest, message)
 }
 

@@ -122,15 +122,6 @@ impl TaskDispatcher {
         }
     }
 
-    /// Waits until the poll ends. The server does not produce Nexus tasks.
-    ///
-    /// # Errors
-    /// `RESOURCE_EXHAUSTED` if this node has too many polls.
-    pub async fn poll_nexus_task(&self, namespace: &record::Namespace, poll: Poll, deadline: Instant) -> Result<()> {
-        self.poll(namespace, TaskKind::Nexus, poll, deadline).await?;
-        Ok(())
-    }
-
     /// Returns a task queue's pollers and backlog, as reported by its broker.
     ///
     /// # Errors

@@ -38,6 +38,11 @@ impl HistoryClient {
         Self { router, store, memory }
     }
 
+    /// Returns the node's memory budget.
+    pub(super) fn memory(&self) -> &Budget {
+        &self.memory
+    }
+
     /// Returns where a run's history ends. With `wait_after`, this is a long poll: it returns once `next_event_id`
     /// exceeds that value, the run closes, or the deadline passes.
     ///

@@ -153,6 +153,7 @@ fn tenant_of(request: &request::Kind) -> Option<(&str, Priority)> {
         request::Kind::Entity(call) => of(call.entity.as_ref(), Priority::of_input(call.input.as_ref()?)),
         request::Kind::AwaitHistory(head) => of(head.entity.as_ref(), Priority::of_reader(head.wait_after_event_id)),
         request::Kind::History(read) => of(read.entity.as_ref(), Priority::Normal),
+        request::Kind::NexusTaskResult(result) => Some((&result.token.as_ref()?.namespace_id, Priority::Completion)),
         request::Kind::List(list) => Some((&list.namespace_id, Priority::Normal)),
         request::Kind::ListRemains(list) => Some((&list.namespace_id, Priority::Normal)),
         request::Kind::ListWorkers(list) => Some((&list.namespace_id, Priority::Normal)),
@@ -251,7 +252,7 @@ impl PeerService {
             request::Kind::DescribeQueue(describe) => response::Kind::Queue(self.queues.describe(describe)),
             request::Kind::DescribeLimits(_) => response::Kind::Failed(reply::not_understood("request")),
             request::Kind::QueryTaskResult(answer) => self.dispatcher.serve_query_result(answer).await,
-            request::Kind::NexusTaskResult(_) => response::Kind::Failed(reply::not_understood("request")),
+            request::Kind::NexusTaskResult(result) => self.dispatcher.serve_nexus_result(*result),
             request::Kind::ListWorkers(list) => self.workers.serve_list_workers(&list.namespace_id),
             request::Kind::WorkerShutdown(shut) => {
                 self.workers.serve_worker_shutdown(&shut);

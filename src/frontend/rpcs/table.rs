@@ -552,9 +552,21 @@ rpcs! {
             scope: Namespace, quota: Execution(4), priority: Normal, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
+        RespondNexusTaskCompleted {
+            types: RespondNexusTaskCompletedRequest => RespondNexusTaskCompletedResponse,
+            handler: respond_nexus_task_completed, status: Served,
+            permission: NamespaceWrite, target: nexus_task(task_token),
+            scope: Namespace, quota: Execution(1), priority: Completion, metadata: Cached, long_poll: Never,
+        }
+        RespondNexusTaskFailed {
+            types: RespondNexusTaskFailedRequest => RespondNexusTaskFailedResponse,
+            handler: respond_nexus_task_failed, status: Served,
+            permission: NamespaceWrite, target: nexus_task(task_token),
+            scope: Namespace, quota: Execution(3), priority: Completion, metadata: Cached, long_poll: Never,
+        }
         PollNexusTaskQueue {
             types: PollNexusTaskQueueRequest => PollNexusTaskQueueResponse,
-            handler: poll_nexus_task_queue, status: Partly("always empty: there are no Nexus tasks"),
+            handler: poll_nexus_task_queue, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(4), priority: Poll, metadata: Cached, long_poll: Task,
             held: Accepted,
@@ -750,8 +762,6 @@ rpcs! {
         ValidateWorkerDeploymentVersionComputeConfig: NamespaceRead;
         UpdateWorkerDeploymentVersionMetadata: NamespaceWrite;
         SetWorkerDeploymentManager: NamespaceWrite;
-        RespondNexusTaskCompleted: NamespaceWrite;
-        RespondNexusTaskFailed: NamespaceWrite;
         PollWorkflowExecutionTimeSkipping: NamespaceRead;
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The `target` column of the RPC table names one of these functions, which adds to the request's namespace field.
 
-use bristlecone_proto::entity::{ActivityTaskToken, QueryTaskToken, WorkflowTaskToken};
+use bristlecone_proto::entity::{ActivityTaskToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::nexus::v1::EndpointSpec;
 use bristlecone_proto::temporal::api::operatorservice::v1::{
@@ -40,6 +40,10 @@ pub(super) fn activity_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
 
 pub(super) fn query_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
     Target { id: tokens.open::<QueryTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
+}
+
+pub(super) fn nexus_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
+    Target { id: tokens.open::<NexusTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
 }
 
 pub(super) fn commands<'a>(request: &'a RespondWorkflowTaskCompletedRequest, tokens: &Tokens) -> Target<'a> {

@@ -71,6 +71,8 @@ pub mod respond_activity_task_completed;
 pub mod respond_activity_task_completed_by_id;
 pub mod respond_activity_task_failed;
 pub mod respond_activity_task_failed_by_id;
+pub mod respond_nexus_task_completed;
+pub mod respond_nexus_task_failed;
 pub mod respond_query_task_completed;
 pub mod respond_workflow_task_completed;
 pub mod respond_workflow_task_failed;

@@ -1,5 +1,5 @@
-//! `PollNexusTaskQueue` waits and returns an empty response, because this server has no Nexus tasks. Workers still poll
-//! it, and send their heartbeats with the poll.
+//! `PollNexusTaskQueue` waits for a Nexus task or a worker command. The response is empty if none arrives in time.
+//! Workers also send their heartbeats with this poll.
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{PollNexusTaskQueueRequest, PollNexusTaskQueueResponse};
 
@@ -29,6 +29,6 @@ pub async fn handle(
     let namespace = &waiting.namespace.record;
     // A failure to record the heartbeats must not fail the poll.
     drop(frontend.record_workers(namespace, request.worker_heartbeat));
-    frontend.dispatcher().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
-    Ok(PollNexusTaskQueueResponse::default())
+    let task = frontend.dispatcher().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
+    Ok(task.unwrap_or_default())
 }

@@ -1,0 +1,240 @@
+//! The Nexus tasks whose callers wait on this node.
+//!
+//! # Contract
+//! A Nexus task is never persisted. It stays in the memory of its caller's node, which acts as the task's shard: it
+//! offers the task to the queue's broker, decides claims, and delivers the task to the poll's node. The worker's result
+//! returns here, from whichever node the worker calls.
+//!
+//! A broker holds only offers, so losing one loses no task. A task that may not have reached its worker is offered
+//! again. A task can therefore be delivered twice, and the first result counts.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bristlecone_machine::time::timestamp;
+use bristlecone_proto::entity::NexusTaskToken;
+use bristlecone_proto::node::claim_result::Outcome as ClaimOutcome;
+use bristlecone_proto::node::nexus_task_result::Outcome;
+use bristlecone_proto::node::{
+    Claim, Deliver, LevelBacklog, NexusDelivery, Offer, OfferedTask, QueueKey, Undelivered, deliver, notice,
+};
+use bristlecone_proto::temporal::api::nexus::v1::Request;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::Queues;
+use super::broker::LEVEL_DEFAULT;
+use crate::nexus::header;
+
+/// Stands in for a shard's group id in offers and claims. No Raft group has this id.
+const NO_GROUP: u64 = u64::MAX;
+/// Older Java SDKs look for the request timeout under this spelling.
+const REQUEST_TIMEOUT_CAPITALIZED: &str = "Request-Timeout";
+
+/// A request for a worker, with its time limits.
+#[derive(Debug)]
+pub struct NexusTask {
+    /// The request, as the worker receives it apart from its scheduled time and its timeout headers.
+    pub request: Request,
+    /// When the caller stops waiting for the worker's result.
+    pub deadline: Instant,
+    /// When the caller stops waiting for the operation, if it says so.
+    pub operation_deadline: Option<Instant>,
+}
+
+/// A task that waits for its result. Dropping it withdraws the task.
+#[derive(Debug)]
+pub struct PendingNexusTask {
+    queues: Queues,
+    id: u64,
+    result: oneshot::Receiver<Outcome>,
+}
+
+/// The tasks on this node, by id.
+#[derive(Debug)]
+pub(super) struct NexusTasks {
+    waiting: Mutex<BTreeMap<u64, Box<Waiting>>>,
+    last_id: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    queue: QueueKey,
+    offered: OfferedTask,
+    task: NexusTask,
+    /// The node id and poll id of the poll that the task was delivered to.
+    claimed_by: Option<(u64, u64)>,
+    result: oneshot::Sender<Outcome>,
+}
+
+impl Queues {
+    /// Offers a task to the workers of `queue`. The caller accounts for its memory.
+    pub fn add_nexus_task(&self, queue: QueueKey, mut task: NexusTask) -> PendingNexusTask {
+        let tasks = &self.inner.nexus;
+        let id = tasks.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let now = timestamp(self.inner.clock.wall());
+        task.request.scheduled_time = Some(now);
+        let offered = OfferedTask {
+            // Brokers identify a task by these fields, and ids are unique only within a node.
+            run_id: self.inner.me.to_string(),
+            query_id: id,
+            priority: LEVEL_DEFAULT,
+            scheduled_time: Some(now),
+            ..OfferedTask::default()
+        };
+        let (sender, result) = oneshot::channel();
+        let waiting = Box::new(Waiting { queue, offered, task, claimed_by: None, result: sender });
+        let offer = waiting.offer(1);
+        tasks.waiting.lock().insert(id, waiting);
+        self.offer(offer);
+        PendingNexusTask { queues: self.clone(), id, result }
+    }
+
+    /// Passes a worker's result to the task's caller. Returns `false` if no such task is waiting on this node.
+    pub fn complete_nexus_task(&self, task_id: u64, outcome: Outcome) -> bool {
+        self.remove_nexus_task(task_id).is_some_and(|result| result.send(outcome).is_ok())
+    }
+
+    /// Returns the number of Nexus tasks that wait on this node, for a worker or for its result.
+    pub fn nexus_tasks_len(&self) -> usize {
+        self.inner.nexus.waiting.lock().len()
+    }
+
+    /// Decides a claim and delivers its task, or returns `None` if the claim is for a shard's task.
+    pub(super) fn decide_nexus_claim(&self, claim: &Claim) -> Option<ClaimOutcome> {
+        (claim.group_id == NO_GROUP).then(|| match self.inner.nexus.claim(self.inner.me, claim) {
+            Ok((node, delivery)) => {
+                self.deliver(node, delivery);
+                ClaimOutcome::Started
+            }
+            Err(outcome) => outcome,
+        })
+    }
+
+    /// Returns a task that did not reach a worker to its source, which is a shard or a caller on this node.
+    pub(super) fn undelivered(&self, undelivered: Box<Undelivered>) {
+        if undelivered.entity.is_some() {
+            return self.inner.shards.undelivered(undelivered);
+        }
+        let offer = self.inner.nexus.waiting.lock().get_mut(&undelivered.query_id).map(|waiting| {
+            waiting.claimed_by = None;
+            waiting.offer(0)
+        });
+        if let Some(offer) = offer {
+            self.offer(offer);
+        }
+    }
+
+    /// Offers all tasks on this node again, because the brokers may have changed or lost them.
+    pub(super) fn reoffer(&self) {
+        self.inner.shards.reoffer();
+        self.reoffer_nexus_tasks(|_| true);
+    }
+
+    /// Offers the unclaimed Nexus tasks of the selected queues again.
+    pub(super) fn reoffer_nexus_tasks(&self, selects: impl Fn(&QueueKey) -> bool) {
+        let offers: Vec<Offer> = {
+            let waiting = self.inner.nexus.waiting.lock();
+            let unclaimed = waiting.values().filter(|waiting| waiting.claimed_by.is_none() && selects(&waiting.queue));
+            unclaimed.map(|waiting| waiting.offer(0)).collect()
+        };
+        for offer in offers {
+            self.offer(offer);
+        }
+    }
+
+    /// Removes a task, and returns the channel to its caller.
+    fn remove_nexus_task(&self, id: u64) -> Option<oneshot::Sender<Outcome>> {
+        let waiting = self.inner.nexus.waiting.lock().remove(&id)?;
+        if waiting.claimed_by.is_none() {
+            self.withdraw_offer(waiting.offer(0));
+        }
+        Some(waiting.result)
+    }
+
+    /// Keeps a queue without workers from filling up with dead offers. If the notice is lost, a claim finds them stale.
+    fn withdraw_offer(&self, offer: Offer) {
+        if let Some(queue) = &offer.queue {
+            self.send_notice(self.broker_of(queue), notice::Kind::OfferWithdrawn(offer));
+        }
+    }
+}
+
+impl PendingNexusTask {
+    /// Waits for the worker's result, without a time limit. Cancel-safe.
+    pub async fn result(&mut self) -> Option<Outcome> {
+        (&mut self.result).await.ok()
+    }
+}
+
+impl Drop for PendingNexusTask {
+    fn drop(&mut self) {
+        self.queues.remove_nexus_task(self.id);
+    }
+}
+
+impl NexusTasks {
+    /// Creates an empty set. `first_id` must differ at each start of the node, because workers may still hold tokens of
+    /// the previous process.
+    pub(super) fn new(first_id: u64) -> Self {
+        Self { waiting: Mutex::default(), last_id: AtomicU64::new(first_id) }
+    }
+
+    /// Assigns a task to the claim's poll, and returns the poll's node and the delivery. Otherwise returns the outcome
+    /// of a claim that needs no delivery.
+    fn claim(&self, me: u64, claim: &Claim) -> Result<(u64, Box<Deliver>), ClaimOutcome> {
+        let (Some(offered), Some(poll)) = (&claim.task, &claim.poll) else { return Err(ClaimOutcome::Stale) };
+        let (now, claimant) = (Instant::now(), (poll.node_id, poll.poll_id));
+        let mut tasks = self.waiting.lock();
+        let waiting = tasks.get_mut(&offered.query_id).ok_or(ClaimOutcome::Stale)?;
+        // The broker repeats a claim whose response it has missed.
+        if waiting.claimed_by == Some(claimant) {
+            return Err(ClaimOutcome::Started);
+        }
+        if waiting.claimed_by.is_some() || waiting.offered != *offered || waiting.task.deadline <= now {
+            return Err(ClaimOutcome::Stale);
+        }
+        waiting.claimed_by = Some(claimant);
+        let namespace_id = waiting.queue.namespace_id.clone();
+        let token = NexusTaskToken { namespace_id, node_id: me, task_id: offered.query_id };
+        let task = NexusDelivery { token: Some(token), request: Some(waiting.task.request_at(now)) };
+        let delivery = Deliver {
+            poll_id: poll.poll_id,
+            task: Some(deliver::Task::Nexus(Box::new(task))),
+            query_id: offered.query_id,
+            poller_delta: claim.poller_delta,
+            ..Deliver::default()
+        };
+        Ok((poll.node_id, Box::new(delivery)))
+    }
+}
+
+impl NexusTask {
+    /// Returns the request with the time that is left at `now` in its timeout headers.
+    fn request_at(&self, now: Instant) -> Request {
+        let mut request = self.request.clone();
+        let mut set = |name: &str, until: Instant| {
+            request.header.insert(name.to_owned(), header::format_duration(until.saturating_duration_since(now)));
+        };
+        set(header::REQUEST_TIMEOUT, self.deadline);
+        set(REQUEST_TIMEOUT_CAPITALIZED, self.deadline);
+        if let Some(until) = self.operation_deadline {
+            set(header::OPERATION_TIMEOUT, until);
+        }
+        request
+    }
+}
+
+impl Waiting {
+    /// Builds the task's offer. `added` is 1 the first time, so that the queue's statistics count the task once. As in
+    /// Temporal, Nexus tasks are not reported as backlog.
+    fn offer(&self, added: u32) -> Offer {
+        Offer {
+            queue: Some(self.queue.clone()),
+            group_id: NO_GROUP,
+            tasks: vec![self.offered.clone()],
+            backlog: [(LEVEL_DEFAULT, LevelBacklog { added, ..LevelBacklog::default() })].into(),
+        }
+    }
+}
