@@ -143,7 +143,7 @@ impl NexusCall {
     /// `BAD_REQUEST` if the completion exceeds a limit, `NOT_FOUND` if the operation has ended, or a retryable error.
     pub async fn complete(&self, target: &Admitted, completion: Completion) -> NexusResult<()> {
         let namespace = &target.namespace.record;
-        let token = target.token.clone().ok_or_else(invalid_token)?;
+        let token = target.token.as_ref().ok_or_else(invalid_token)?;
         let settings = self.frontend.settings_of(&namespace.name);
         check_operation_token(&completion.operation_token, &settings).map_err(|error| HandlerError::exposing(&error))?;
         if matches!(&completion.outcome, Outcome::Succeeded(result) if result.encoded_len() > settings.core.blob_bytes_max) {

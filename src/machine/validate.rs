@@ -12,6 +12,8 @@ pub(crate) mod json;
 pub(crate) mod retry_policy;
 pub(crate) mod search_attributes;
 
+pub use callback_url::matches_glob;
+
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;

@@ -38,6 +38,7 @@ use crate::memory::CacheShare;
 use crate::metadata::QueueConfigs;
 use crate::rate_limit::RateLimiter;
 use capacity::Capacity;
+pub(super) use describe::LEVEL_DEFAULT;
 use hints::Recall;
 use poll_queue::Waiting;
 use pool::Pool;
@@ -493,7 +494,7 @@ impl Queue {
     /// Returns the meters of a level. Queries (priority 0) are counted under the default priority.
     fn throughput(&mut self, (key_version, priority): LevelKey, now: Instant) -> &mut Throughput {
         self.throughput
-            .entry((key_version, if priority == 0 { describe::LEVEL_DEFAULT } else { priority }))
+            .entry((key_version, if priority == 0 { LEVEL_DEFAULT } else { priority }))
             .or_insert_with(|| Box::new(Throughput { added: Meter::new(now), dispatched: Meter::new(now) }))
     }
 

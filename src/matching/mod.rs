@@ -14,6 +14,7 @@
 mod broker;
 mod fair;
 mod local_shards;
+mod nexus;
 mod polls;
 mod rendezvous;
 mod scaling;
@@ -36,6 +37,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 pub use local_shards::LocalShards;
+pub use nexus::{NexusTask, PendingNexusTask};
 pub use polls::{Delivered, Parked};
 
 use crate::in_flight::{InFlight, Operation};
@@ -90,6 +92,7 @@ struct Inner {
     tasks: Tasks,
     clock: Arc<dyn Clock>,
     polls: polls::Polls,
+    nexus: nexus::NexusTasks,
     brokers: Mutex<broker::Brokers>,
     /// Recently delivered workflow tasks and queries, by destination node.
     delivered: Mutex<HashMap<u64, UnconfirmedDeliveries>>,
@@ -110,6 +113,7 @@ impl Queues {
         let polls = polls::Polls::new(clock.wall().unsigned_abs());
         let inner = Inner {
             me,
+            nexus: nexus::NexusTasks::new(clock.wall().unsigned_abs()),
             members: RwLock::new(stop::Members::alone(me)),
             withdrawn: RwLock::new(false),
             starts: InFlight::default(),
@@ -162,7 +166,7 @@ impl Queues {
                         }
                     }
                     self.register_all();
-                    self.inner.shards.reoffer();
+                    self.reoffer();
                     continue;
                 }
                 Ok(()) = meta.changed() => {
@@ -174,7 +178,7 @@ impl Queues {
             }
             self.inner.brokers.lock().expire(Instant::now());
             self.register_all();
-            self.inner.shards.reoffer();
+            self.reoffer();
         }
     }
 
@@ -249,7 +253,7 @@ impl Queues {
             let back = polls::give_back(&delivery);
             // Node `to` may have crashed, because brokers keep matching the polls of a crashed node for a while.
             if self.inner.peers.is_silent(to) {
-                return self.inner.shards.undelivered(back);
+                return self.undelivered(back);
             }
             let is_activity = matches!(delivery.task, Some(deliver::Task::Activity(_)));
             match self.inner.peers.notify(to, notice(notice::Kind::Deliver(delivery))) {
@@ -257,7 +261,7 @@ impl Queues {
                 Ok(()) => self.track_unconfirmed(to, back),
                 Err(error) => {
                     tracing::debug!(peer = to, %error, "failed to deliver a started task; undoing its start");
-                    self.inner.shards.undelivered(back);
+                    self.undelivered(back);
                 }
             }
         }
@@ -285,7 +289,7 @@ impl Queues {
         let delivered = self.inner.delivered.lock().remove(&node).unwrap_or_default();
         for (at, back) in delivered {
             if at.elapsed() <= DELIVERY_CONFIRM_TIME {
-                self.inner.shards.undelivered(back);
+                self.undelivered(back);
             }
         }
     }
@@ -297,7 +301,7 @@ impl Queues {
             if let Some(notice::Kind::Deliver(delivery)) = notice.kind
                 && delivery.task.is_some()
             {
-                self.inner.shards.undelivered(polls::give_back(&delivery));
+                self.undelivered(polls::give_back(&delivery));
             }
         }
     }
@@ -317,11 +321,12 @@ impl Queues {
             notice::Kind::PollRegister(register) => self.handle_registration(register),
             notice::Kind::PollCancel(cancel) => self.handle_cancel(from, cancel),
             notice::Kind::Offer(offer) => self.handle_offer(from, offer),
+            notice::Kind::OfferWithdrawn(offer) => self.inner.brokers.lock().withdraw_offer(&offer),
             notice::Kind::Deliver(delivery) => self.handle_delivery(from, delivery),
-            notice::Kind::Undelivered(undelivered) => self.inner.shards.undelivered(undelivered),
+            notice::Kind::Undelivered(undelivered) => self.undelivered(undelivered),
             notice::Kind::ClaimResult(result) => self.inner.shards.claim_result(result),
             notice::Kind::PollRejected(rejected) => self.inner.polls.reject(&rejected.poll_ids),
-            notice::Kind::Subscribe(subscribe) => self.inner.shards.reoffer_queue(&subscribe.queue.unwrap_or_default()),
+            notice::Kind::Subscribe(subscribe) => self.reoffer_queue(&subscribe.queue.unwrap_or_default()),
             notice::Kind::QueuesEvicted(evicted) => {
                 let polled = self.inner.brokers.lock().note_evicted(&evicted.namespace_ids, Instant::now());
                 for queue in polled {
@@ -330,7 +335,6 @@ impl Queues {
             }
             notice::Kind::CountPlaces(_) | notice::Kind::PlaceReport(_) => {}
             notice::Kind::LeaderHint(_)
-            | notice::Kind::OfferWithdrawn(_)
             | notice::Kind::WorkerHeartbeats(_)
             | notice::Kind::Clock(_)
             | notice::Kind::Runs(_) => {}
@@ -474,7 +478,7 @@ impl Queues {
     /// Undoes the start of a task whose poll on this node has ended. That poll can never get the task, so the undo is
     /// safe to retry. Retries are needed because `shard_node` may have lost leadership since it delivered the task.
     fn give_back(&self, shard_node: u64, undelivered: Box<Undelivered>) {
-        // An undelivered query (it has no `undo`) must go back to the node that delivered it, because it exists only
+        // A query or Nexus task (it has no `undo`) must go back to the node that delivered it, because it exists only
         // in that node's memory.
         let sender = self.inner.undo_sender.get().filter(|_| undelivered.undo.is_some());
         if let Some(sender) = sender {
@@ -562,6 +566,9 @@ impl Queues {
         // Register the start before the quorum check, so that either a stopping node waits for this claim, or the
         // check sees that the node is stopping.
         let _deciding = self.begin_start();
+        if let Some(outcome) = self.decide_nexus_claim(&claim) {
+            return outcome;
+        }
         if self.is_losing_quorum(claim.group_id) {
             return Outcome::Retry;
         }
@@ -626,7 +633,7 @@ mod tests {
         fn expected_here(&self, _: u64, _: &str) {}
     }
 
-    fn queues() -> (Queues, QueueKey) {
+    pub(super) fn queues() -> (Queues, QueueKey) {
         let tasks = Tasks::single_threaded();
         let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
         let key = QueueKey { namespace_id: "n".into(), name: "q".into(), kind: 1 };

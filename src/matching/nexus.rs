@@ -16,7 +16,7 @@ use bristlecone_proto::entity::NexusTaskToken;
 use bristlecone_proto::node::claim_result::Outcome as ClaimOutcome;
 use bristlecone_proto::node::nexus_task_result::Outcome;
 use bristlecone_proto::node::{
-    Claim, Deliver, LevelBacklog, NexusDelivery, Offer, OfferedTask, QueueKey, Undelivered, deliver, notice,
+    Claim, Deliver, LevelBacklog, NexusDelivery, Offer, OfferedTask, QueueKey, TaskKind, Undelivered, deliver, notice,
 };
 use bristlecone_proto::temporal::api::nexus::v1::Request;
 use parking_lot::Mutex;
@@ -69,8 +69,9 @@ struct Waiting {
 }
 
 impl Queues {
-    /// Offers a task to the workers of `queue`. The caller accounts for its memory.
-    pub fn add_nexus_task(&self, queue: QueueKey, mut task: NexusTask) -> PendingNexusTask {
+    /// Offers a task to the workers of `queue` that have `version`, which is empty for unversioned workers. The caller
+    /// accounts for the task's memory.
+    pub fn add_nexus_task(&self, queue: QueueKey, version: String, mut task: NexusTask) -> PendingNexusTask {
         let tasks = &self.inner.nexus;
         let id = tasks.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let now = timestamp(self.inner.clock.wall());
@@ -79,6 +80,7 @@ impl Queues {
             // Brokers identify a task by these fields, and ids are unique only within a node.
             run_id: self.inner.me.to_string(),
             query_id: id,
+            target_version: version,
             priority: LEVEL_DEFAULT,
             scheduled_time: Some(now),
             ..OfferedTask::default()
@@ -94,11 +96,6 @@ impl Queues {
     /// Passes a worker's result to the task's caller. Returns `false` if no such task is waiting on this node.
     pub fn complete_nexus_task(&self, task_id: u64, outcome: Outcome) -> bool {
         self.remove_nexus_task(task_id).is_some_and(|result| result.send(outcome).is_ok())
-    }
-
-    /// Returns the number of Nexus tasks that wait on this node, for a worker or for its result.
-    pub fn nexus_tasks_len(&self) -> usize {
-        self.inner.nexus.waiting.lock().len()
     }
 
     /// Decides a claim and delivers its task, or returns `None` if the claim is for a shard's task.
@@ -117,13 +114,7 @@ impl Queues {
         if undelivered.entity.is_some() {
             return self.inner.shards.undelivered(undelivered);
         }
-        let offer = self.inner.nexus.waiting.lock().get_mut(&undelivered.query_id).map(|waiting| {
-            waiting.claimed_by = None;
-            waiting.offer(0)
-        });
-        if let Some(offer) = offer {
-            self.offer(offer);
-        }
+        self.change_nexus_task(undelivered.query_id, |waiting| waiting.claimed_by = None);
     }
 
     /// Offers all tasks on this node again, because the brokers may have changed or lost them.
@@ -132,14 +123,34 @@ impl Queues {
         self.reoffer_nexus_tasks(|_| true);
     }
 
+    /// Offers the tasks of one queue again, because its broker has dropped earlier offers.
+    pub(super) fn reoffer_queue(&self, queue: &QueueKey) {
+        if queue.kind() == TaskKind::Nexus {
+            self.reoffer_nexus_tasks(|key| key == queue);
+        } else {
+            self.inner.shards.reoffer_queue(queue);
+        }
+    }
+
     /// Offers the unclaimed Nexus tasks of the selected queues again.
-    pub(super) fn reoffer_nexus_tasks(&self, selects: impl Fn(&QueueKey) -> bool) {
+    fn reoffer_nexus_tasks(&self, selects: impl Fn(&QueueKey) -> bool) {
         let offers: Vec<Offer> = {
             let waiting = self.inner.nexus.waiting.lock();
             let unclaimed = waiting.values().filter(|waiting| waiting.claimed_by.is_none() && selects(&waiting.queue));
             unclaimed.map(|waiting| waiting.offer(0)).collect()
         };
         for offer in offers {
+            self.offer(offer);
+        }
+    }
+
+    /// Changes a task, and offers it again unless it is claimed.
+    fn change_nexus_task(&self, id: u64, change: impl FnOnce(&mut Waiting)) {
+        let offer = self.inner.nexus.waiting.lock().get_mut(&id).and_then(|waiting| {
+            change(waiting);
+            waiting.claimed_by.is_none().then(|| waiting.offer(0))
+        });
+        if let Some(offer) = offer {
             self.offer(offer);
         }
     }
@@ -162,6 +173,11 @@ impl Queues {
 }
 
 impl PendingNexusTask {
+    /// Moves the task to the workers of another version, unless it has been delivered.
+    pub fn reroute(&self, version: String) {
+        self.queues.change_nexus_task(self.id, |waiting| waiting.offered.target_version = version);
+    }
+
     /// Waits for the worker's result, without a time limit. Cancel-safe.
     pub async fn result(&mut self) -> Option<Outcome> {
         (&mut self.result).await.ok()
@@ -192,8 +208,12 @@ impl NexusTasks {
         if waiting.claimed_by == Some(claimant) {
             return Err(ClaimOutcome::Started);
         }
-        if waiting.claimed_by.is_some() || waiting.offered != *offered || waiting.task.deadline <= now {
+        if waiting.claimed_by.is_some() || waiting.task.deadline <= now {
             return Err(ClaimOutcome::Stale);
+        }
+        // The task was rerouted, and its new offer is on the way.
+        if waiting.offered.target_version != poll.worker_version {
+            return Err(ClaimOutcome::Misrouted);
         }
         waiting.claimed_by = Some(claimant);
         let namespace_id = waiting.queue.namespace_id.clone();
@@ -235,6 +255,75 @@ impl Waiting {
             group_id: NO_GROUP,
             tasks: vec![self.offered.clone()],
             backlog: [(LEVEL_DEFAULT, LevelBacklog { added, ..LevelBacklog::default() })].into(),
+            ..Offer::default()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bristlecone_proto::entity::Poll;
+    use bristlecone_proto::temporal::api::nexus::v1::Response;
+
+    use super::*;
+    use crate::matching::{Delivered, tests};
+
+    fn queues() -> (Queues, QueueKey) {
+        let (queues, key) = tests::queues();
+        (queues, QueueKey { kind: TaskKind::Nexus.into(), ..key })
+    }
+
+    fn add(queues: &Queues, key: &QueueKey, version: &str) -> PendingNexusTask {
+        let now = Instant::now();
+        let task =
+            NexusTask { request: Request::default(), deadline: now + Duration::from_secs(9), operation_deadline: Some(now) };
+        queues.add_nexus_task(key.clone(), version.into(), task)
+    }
+
+    async fn poll(queues: &Queues, key: &QueueKey, version: &str) -> Option<Delivered> {
+        let poll = Poll { worker_version: version.into(), ..Poll::default() };
+        queues.park(key.clone(), poll, Instant::now() + Duration::from_secs(1)).wait().await.unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_goes_to_one_poll_until_it_is_declined_and_its_first_result_counts() {
+        let (queues, key) = queues();
+        let mut pending = add(&queues, &key, "");
+        let delivered = poll(&queues, &key, "").await.unwrap();
+        queues.reoffer();
+        assert!(poll(&queues, &key, "").await.is_none());
+        queues.decline(delivered);
+        let deliver::Task::Nexus(task) = poll(&queues, &key, "").await.unwrap().task else { panic!("another kind") };
+        let header = task.request.unwrap().header;
+        assert_eq!((&*header["request-timeout"], &*header["operation-timeout"]), ("8000ms", "0ms"));
+
+        let (id, outcome) = (task.token.unwrap().task_id, Outcome::Response(Response::default()));
+        assert!(queues.complete_nexus_task(id, outcome.clone()));
+        assert!(!queues.complete_nexus_task(id, outcome.clone()));
+        assert_eq!(pending.result().await, Some(outcome));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_follows_its_version_and_ends_with_its_caller() {
+        let (queues, key) = queues();
+        let pending = add(&queues, &key, "d:1");
+        assert!(poll(&queues, &key, "").await.is_none());
+        pending.reroute("d:2".into());
+        assert!(poll(&queues, &key, "d:1").await.is_none());
+        assert!(poll(&queues, &key, "d:2").await.is_some());
+
+        drop(add(&queues, &key, ""));
+        assert!(poll(&queues, &key, "").await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_broker_gets_the_waiting_tasks() {
+        let (queues, key) = queues();
+        let _pending = add(&queues, &key, "");
+        *queues.inner.brokers.lock() = Default::default();
+        queues.reoffer();
+        assert!(poll(&queues, &key, "").await.is_some());
     }
 }

@@ -126,7 +126,7 @@ impl Queues {
         if changed {
             self.inner.brokers.lock().note_reassignment(Instant::now());
             self.register_all();
-            self.inner.shards.reoffer();
+            self.reoffer();
         }
     }
 

@@ -3,6 +3,7 @@
 mod audit;
 mod matrix;
 mod namespaces;
+mod nexus;
 
 use std::fmt::Debug;
 use std::time::Duration;

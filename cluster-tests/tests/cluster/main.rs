@@ -26,6 +26,7 @@ mod http_port;
 mod isolation;
 mod listeners;
 mod memory;
+mod nexus_failover;
 mod node_tls;
 mod object_stores;
 mod operations;

@@ -1,6 +1,7 @@
 //! `PollNexusTaskQueue` waits for a Nexus task or a worker command. The response is empty if none arrives in time.
 //! Workers also send their heartbeats with this poll.
 
+use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::workflowservice::v1::{PollNexusTaskQueueRequest, PollNexusTaskQueueResponse};
 
 use crate::config::TaskType;
@@ -13,6 +14,8 @@ pub async fn handle(
     call: Call,
     request: PollNexusTaskQueueRequest,
 ) -> Result<PollNexusTaskQueueResponse> {
+    // A control queue belongs to one process, so its commands are not routed by version.
+    let is_control = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::WorkerCommands);
     let waiting = frontend.accept_poll(
         &call,
         PollFields {
@@ -21,7 +24,7 @@ pub async fn handle(
             queue: request.task_queue,
             identity: request.identity,
             version: request.worker_version_capabilities,
-            deployment: request.deployment_options,
+            deployment: request.deployment_options.filter(|_| !is_control),
             worker_instance_key: request.worker_instance_key,
             tasks_per_second_max: None,
         },

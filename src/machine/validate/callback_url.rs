@@ -60,7 +60,7 @@ fn matches_host(url: &Url, pattern: &str) -> bool {
 }
 
 /// Returns whether all of `text` matches `pattern`, in which `*` matches any substring.
-fn matches_glob(text: &str, pattern: &str) -> bool {
+pub fn matches_glob(text: &str, pattern: &str) -> bool {
     let mut parts = pattern.split('*');
     let (Some(first), Some(last)) = (parts.next(), parts.next_back()) else { return text == pattern };
     let middle = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));

@@ -18,7 +18,7 @@ use super::{Brokers, IDLE_RETENTION, Queue, RECENT_POLL_WINDOW, config_of};
 use crate::matching::scaling::Meter;
 
 /// The default priority. Its statistics are always reported, even without tasks.
-pub(super) const LEVEL_DEFAULT: u32 = 3;
+pub const LEVEL_DEFAULT: u32 = 3;
 /// The rate, in tasks per second, that is reported when there is no limit.
 const RATE_MAX: f64 = 100_000.0;
 

@@ -1,8 +1,21 @@
-//! The broker's part in a graceful stop, either of this node or of a node whose polls it holds.
+//! Withdraws offers and polls: of tasks that have lost their callers, and in the graceful stop of a node.
 
-use super::Brokers;
+use bristlecone_proto::node::Offer;
+
+use super::{Brokers, TaskOrder};
 
 impl Brokers {
+    /// Drops the tasks of an earlier offer.
+    pub fn withdraw_offer(&mut self, offer: &Offer) {
+        let Some(queue) = offer.queue.as_ref().and_then(|key| self.queues.get_mut(key)) else { return };
+        for task in &offer.tasks {
+            let order = TaskOrder::of(task);
+            for pool in queue.pools.values_mut() {
+                pool.tasks.remove(task.priority, &task.fairness_key, &order);
+            }
+        }
+    }
+
     /// Stops making matches.
     pub fn close(&mut self) {
         self.closed = true;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bristlecone_machine::time::{self, Units};
+use bristlecone_machine::versioning::version_or_empty;
 use bristlecone_machine::{reply, validate};
 use bristlecone_proto::entity::{NexusTaskToken, Poll};
 use bristlecone_proto::node::nexus_task_result::Outcome;
@@ -17,8 +18,9 @@ use super::{TaskDispatcher, scaling};
 use crate::config::NexusTaskSettings;
 use crate::matching::NexusTask;
 use crate::memory::{Priority, Tenant, weigh};
+use crate::metadata::MetaView;
 use crate::nexus::{self, HandlerError, Reply, header};
-use crate::routing::Result;
+use crate::routing::{Result, new_id};
 use crate::routing::errors::peer_failure;
 use crate::transport::PeerError;
 
@@ -121,10 +123,30 @@ impl TaskDispatcher {
         }
     }
 
-    /// Offers a task and waits for its result.
+    /// Offers a task and waits for its result. Until a worker takes the task, it follows the queue's routing.
     async fn run_nexus_task(&self, namespace_id: &str, queue: &str, task: NexusTask) -> Option<Outcome> {
-        let key = QueueKey { namespace_id: namespace_id.to_owned(), name: queue.to_owned(), kind: TaskKind::Nexus.into() };
-        self.queues.add_nexus_task(key, task).result().await
+        // A task belongs to no workflow, so a random id decides on which side of a ramp it falls.
+        let ramp_id = new_id(&*self.entropy);
+        let target = |meta: &MetaView| {
+            let routing = meta.queue_routing(namespace_id, TaskKind::Nexus, queue);
+            version_or_empty(routing.and_then(|routing| routing.target(&ramp_id)))
+        };
+        let mut meta = self.router.metadata().watch();
+        let mut version = target(&meta.borrow_and_update());
+        let key = QueueKey { namespace_id: namespace_id.into(), name: queue.into(), kind: TaskKind::Nexus.into() };
+        let mut pending = self.queues.add_nexus_task(key, version.clone(), task);
+        loop {
+            tokio::select! {
+                biased;
+                outcome = pending.result() => return outcome,
+                Ok(()) = meta.changed() => {}
+            }
+            let latest = target(&meta.borrow_and_update());
+            if latest != version {
+                version = latest;
+                pending.reroute(version.clone());
+            }
+        }
     }
 }
 

@@ -18,6 +18,7 @@ mod frames;
 mod keys;
 mod log;
 mod mutate;
+mod nexus;
 mod rows;
 mod schedules;
 mod settings;

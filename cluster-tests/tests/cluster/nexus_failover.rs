@@ -1,0 +1,104 @@
+//! A Go workflow calls a Python Nexus handler in another namespace while nodes are killed.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::ensure;
+use bristlecone_cluster_tests::api::{Api, check_history, result};
+use bristlecone_cluster_tests::mode::{is_full, skip};
+use bristlecone_cluster_tests::{Cluster, until, within};
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::workflowservice::v1::CountWorkflowExecutionsRequest;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// The number of workflows that start just before each kill, and again just after it.
+const ORDERS_PER_BATCH: usize = 5;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_operation_has_one_outcome_while_nodes_are_killed() {
+    let (caller, python) = (tool("BRISTLECONE_GO_NEXUS"), tool("BRISTLECONE_PYTHON"));
+    let mut cluster = Cluster::unstarted("nexus-failover", 3);
+    for number in cluster.numbers() {
+        // Shorter timeouts, so that the test does not wait long for tasks that were lost with their node.
+        let settings = ["component.nexusoperations.request.timeout=4s", "history.defaultWorkflowTaskTimeout=3s"];
+        cluster.node(number).flags.extend(settings.map(|setting| format!("--set={setting}")));
+    }
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let (addresses, handler) = (cluster.addresses(), concat!(env!("CARGO_MANIFEST_DIR"), "/sdk/python/nexus_handler.py"));
+    let (mut caller, mut python) = (Command::new(caller), Command::new(python));
+    let _workers = tokio::join!(ready(caller.args(&addresses)), ready(python.arg(handler).args(&addresses)));
+
+    let api = Api::new(&addresses).with_timeouts(Duration::from_secs(5), TIMEOUT);
+    let mut orders = Vec::new();
+    start_batch(&api, &mut orders).await;
+    api.closed(&orders[0], "").await.expect("both workers are running");
+    for number in cluster.numbers().into_iter().cycle().take(if is_full() { 12 } else { 2 }) {
+        start_batch(&api, &mut orders).await;
+        cluster.node(number).kill();
+        start_batch(&api, &mut orders).await;
+        cluster.node(number).start().expect("spawn the server");
+        cluster.wait_healthy().await;
+    }
+
+    for order in &orders {
+        let outcomes: Vec<String> = result(&api.closed(order, "").await.expect("the order closes")).expect(order);
+        assert_eq!(outcomes, ["quoted", "shipped", "declined"].map(|outcome| format!("{outcome} {order}")));
+        let events = api.history(order, "").await.expect("the history is readable");
+        check_history(&events).expect(order);
+        assert_eq!(outcome_counts(&events).into_values().collect::<Vec<_>>(), [1, 1, 1], "{order}");
+    }
+    // However often a start was retried, the handler ran one workflow for each asynchronous operation.
+    let request = CountWorkflowExecutionsRequest { namespace: "warehouse".into(), query: String::new() };
+    until("the handler's workflows", TIMEOUT, || async {
+        let count = api.call(request.clone(), async |mut client, request| client.count_workflow_executions(request).await);
+        let count = count.await?.count;
+        ensure!(count == 2 * orders.len() as i64, "{count} workflows for {} orders", orders.len());
+        Ok(())
+    })
+    .await;
+}
+
+fn tool(variable: &str) -> OsString {
+    std::env::var_os(variable).unwrap_or_else(|| skip(format!("{variable} is not set: run the test with scripts/test")))
+}
+
+/// Starts a worker program, and waits until it reports that it is ready.
+async fn ready(command: &mut Command) -> Child {
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("spawn");
+    let mut lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+    let first = within("a worker program", TIMEOUT, lines.next_line()).await.expect("read its output");
+    assert_eq!(first.as_deref(), Some("ready"));
+    // Keep reading, so that the program's log does not hit a closed pipe.
+    tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
+    child
+}
+
+async fn start_batch(api: &Api, orders: &mut Vec<String>) {
+    let batch: Vec<String> = (0..ORDERS_PER_BATCH).map(|index| format!("order-{}", orders.len() + index)).collect();
+    let starts = batch.iter().map(|order| api.start(order, "Order", "nexus-caller", order, order));
+    futures::future::try_join_all(starts).await.expect("the orders start");
+    orders.extend(batch);
+}
+
+/// Returns the number of closing events of each operation, by its scheduled event id.
+fn outcome_counts(events: &[HistoryEvent]) -> BTreeMap<i64, usize> {
+    let mut counts = BTreeMap::new();
+    for event in events {
+        let (scheduled, closes) = match &event.attributes {
+            Some(Attributes::NexusOperationScheduledEventAttributes(_)) => (event.event_id, 0),
+            Some(Attributes::NexusOperationCompletedEventAttributes(closed)) => (closed.scheduled_event_id, 1),
+            Some(Attributes::NexusOperationFailedEventAttributes(closed)) => (closed.scheduled_event_id, 1),
+            Some(Attributes::NexusOperationCanceledEventAttributes(closed)) => (closed.scheduled_event_id, 1),
+            Some(Attributes::NexusOperationTimedOutEventAttributes(closed)) => (closed.scheduled_event_id, 1),
+            _ => continue,
+        };
+        *counts.entry(scheduled).or_default() += closes;
+    }
+    counts
+}
