@@ -48,6 +48,11 @@ impl Requirement {
         Some(Permission { scope, access })
     }
 
+    /// Returns whether a call can be authorized only once its namespace is known.
+    pub fn needs_namespace(self) -> bool {
+        self.permission().is_some_and(|permission| permission.scope == Scope::Namespace)
+    }
+
     /// Returns whether calls are recorded in the audit log even if they are allowed.
     pub fn is_administrative(self) -> bool {
         self.permission().is_some_and(|permission| permission.access == Access::Admin)

@@ -228,6 +228,22 @@ Exit codes:
   1  The command failed
   2  The index has inconsistencies (verify), or some could not be repaired (rebuild)";
 
+pub(super) const TASK_QUEUE_LIMIT: &str = "\
+Examples:
+  # At most 50 running activities, 5 for each fairness key, but 20 for the key acme
+  bristlecone task-queue limit set -n shop -t exports --max 50 --per-key 5 --key acme=20
+
+  # See what is running, and why tasks wait
+  bristlecone task-queue limit describe -n shop -t exports
+
+  bristlecone task-queue limit unset -n shop -t exports --key acme
+  bristlecone task-queue limit unset -n shop -t exports --all
+
+Exit codes:
+  0  Success
+  1  The command failed
+  2  A queue's broker did not respond, or is waiting for a shard (describe and list)";
+
 pub(super) const AUTH: &str = "\
 Examples:
   # Check which roles a key or a JWT has

@@ -32,6 +32,7 @@ mod serve;
 mod signals;
 mod start;
 mod start_dev;
+mod task_queue;
 mod version;
 mod visibility;
 
@@ -89,6 +90,9 @@ enum Command {
     /// Manage API keys, and check credentials.
     #[command(subcommand, after_help = help::AUTH)]
     Auth(auth::Command),
+    /// Manage the concurrency limits of task queues.
+    #[command(subcommand)]
+    TaskQueue(task_queue::Command),
     /// Verify or rebuild the visibility index.
     #[command(subcommand, after_help = help::VISIBILITY)]
     Visibility(visibility::Command),
@@ -179,6 +183,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::StartDev(args) | Command::Server(Server::StartDev(args)) => start_dev::run(args),
         Command::Cluster(command) => cluster::run(command),
         Command::Auth(command) => auth::run(command),
+        Command::TaskQueue(command) => task_queue::run(command),
         Command::Visibility(command) => visibility::run(command),
         Command::Archive(command) => archive::run(command),
         Command::Backup(command) => backup::run(command),

@@ -1,8 +1,9 @@
 //! Authorizes calls to the services outside Temporal's API: admin, health and reflection.
 //!
 //! # Contract
-//! These calls concern the whole cluster, so they are authorized before their request is read. While authorization is
-//! on, a path that is not declared here never reaches a service.
+//! A call that concerns the whole cluster is authorized before its request is read. One that concerns a namespace is only
+//! authenticated here, and `admin.rs` authorizes it. While authorization is on, a path that is not declared here never
+//! reaches a service.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -32,6 +33,9 @@ pub(super) async fn guarded<F: Future<Output = http::Response<Body>>>(
 ) -> http::Response<Body> {
     let (mut head, body) = request.into_parts();
     let admitted = match BY_PATH.get(head.uri.path()) {
+        Some(method) if method.requirement.needs_namespace() => {
+            guard.authenticate(*method, Origin::of(&head.headers, &head.extensions)).await
+        }
         Some(method) => guard.admit(*method, Origin::of(&head.headers, &head.extensions)).await,
         // Clients rely on this code to detect an older server.
         None if guard.is_enforcing() => return Status::unimplemented("").into_http(),

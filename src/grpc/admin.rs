@@ -2,7 +2,8 @@
 //!
 //! A row has the method's name, its messages, the caller's [`Requirement`], and the handler in `admin_service` with the
 //! fields of [`Arguments`] that it takes. `audit` lists the request fields that the audit log records, which must never
-//! include a secret. An RPC without a row does not compile, because the service's trait requires all methods.
+//! include a secret. An RPC that needs a role in a namespace is authorized in the one that its audited `namespace` field
+//! names. An RPC without a row does not compile, because the service's trait requires all methods.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,8 @@ macro_rules! admin_rpcs {
         #[tonic::async_trait]
         impl AdminService for Admin {$(
             async fn $handler(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let ids = vec![$($((stringify!($audited), audit_text(&request.get_ref().$audited))),*)?];
+                let ids: TargetIds = vec![$($((stringify!($audited), audit_text(&request.get_ref().$audited))),*)?];
+                authorize_namespace(request.extensions().get::<Arc<Caller>>().cloned(), &ids).await?;
                 let _arguments = begin(request, ids);
                 let outcome = admin_service::$handler(self, $(_arguments.$argument),*).await;
                 outcome.map(Response::new).map_err(status::of)
@@ -91,13 +93,13 @@ admin_rpcs! {
     ReleaseWorkflow(ReleaseWorkflowRequest) -> ReleaseWorkflowResponse: ClusterAdmin,
         release_workflow(request, deadline), audit [namespace, workflow_id];
     SetConcurrencyLimit(SetConcurrencyLimitRequest) -> SetConcurrencyLimitResponse: NamespaceAdmin,
-        set_concurrency_limit(), audit [namespace, task_queue, queue_max, key_default_max, key_max];
+        set_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, key_max];
     UnsetConcurrencyLimit(UnsetConcurrencyLimitRequest) -> UnsetConcurrencyLimitResponse: NamespaceAdmin,
-        unset_concurrency_limit(), audit [namespace, task_queue, queue_max, key_default_max, keys, all];
+        unset_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, keys, all];
     DescribeConcurrencyLimit(DescribeConcurrencyLimitRequest) -> DescribeConcurrencyLimitResponse: NamespaceRead,
-        describe_concurrency_limit(), audit [namespace];
+        describe_concurrency_limit(request, claims), audit [namespace];
     ListConcurrencyLimits(ListConcurrencyLimitsRequest) -> ListConcurrencyLimitsResponse: NamespaceRead,
-        list_concurrency_limits(), audit [namespace];
+        list_concurrency_limits(request, claims), audit [namespace];
 }
 
 /// An argument that a handler can take after the service itself.
@@ -107,6 +109,13 @@ pub(super) struct Arguments<Q> {
     deadline: Instant,
     /// `None` if authorization is off.
     claims: Option<Arc<Claims>>,
+}
+
+/// Authorizes a call that needs a role in a namespace. All other calls were authorized before their request was read.
+async fn authorize_namespace(caller: Option<Arc<Caller>>, ids: &TargetIds) -> Result<(), Status> {
+    let Some(caller) = caller.filter(|caller| caller.method().requirement.needs_namespace()) else { return Ok(()) };
+    let namespace = ids.iter().find(|(field, _)| *field == "namespace").map_or("", |(_, name)| name.as_str());
+    caller.authorize(namespace).await.map_err(|refusal| status::of(refusal.into()))
 }
 
 /// Begins the call's audit record, and unpacks the call.

@@ -78,6 +78,11 @@ pub trait NamespaceLookup: core::fmt::Debug {
         true
     }
 
+    /// Returns whether an activity task queue has a concurrency limit. Only its broker may then start attempts.
+    fn has_concurrency_limit(&self, _namespace_id: &str, _task_queue: &str) -> bool {
+        false
+    }
+
     /// Returns the namespace with this id, for validating a child workflow that starts in it. `None` is treated as a
     /// namespace without custom search attributes.
     fn by_id(&self, _id: &str) -> Option<&Namespace> {

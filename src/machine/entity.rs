@@ -14,6 +14,7 @@ pub(crate) mod draft;
 pub(crate) mod ids;
 pub mod load;
 pub(crate) mod outbox;
+pub(crate) mod places;
 pub mod row;
 pub mod rows;
 pub(crate) mod tasks;

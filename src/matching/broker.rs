@@ -11,6 +11,7 @@
 mod capacity;
 mod describe;
 mod hints;
+mod limits;
 mod memory;
 mod poll_queue;
 mod pool;
@@ -25,7 +26,7 @@ use std::time::Duration;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister, QueueKey};
+use bristlecone_proto::node::{LevelBacklog, LimitHold, Offer, OfferedTask, PollRegister, QueueKey, Ticket};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueueConfig};
 use bristlecone_storage::runtime::UnixNanos;
@@ -33,6 +34,7 @@ use tokio::time::Instant;
 
 use super::OFFERED_PER_QUEUE_MAX;
 use super::fair::{Next, WEIGHT_MIN};
+use super::ledger::Ledger;
 use super::scaling::Meter;
 use crate::memory::CacheShare;
 use crate::metadata::QueueConfigs;
@@ -40,6 +42,7 @@ use crate::rate_limit::RateLimiter;
 use capacity::Capacity;
 pub(super) use describe::LEVEL_DEFAULT;
 use hints::Recall;
+use limits::Ledgers;
 use poll_queue::Waiting;
 use pool::Pool;
 
@@ -80,6 +83,7 @@ pub struct Brokers {
     undecided: Vec<Undecided>,
     /// The task queue configurations that operators have set.
     configs: QueueConfigs,
+    ledgers: Ledgers,
     /// When the assignment of queues to nodes last changed.
     since: Option<Instant>,
     capacity: Capacity,
@@ -198,6 +202,8 @@ pub struct Match {
     pub backlog_count: i64,
     /// The suggested change in the worker's number of pollers; 0 for no suggestion.
     pub poller_delta: i32,
+    /// The place that the task takes, if the queue has a concurrency limit.
+    pub ticket: Option<Ticket>,
     claims: u32,
     since: Instant,
     until: Instant,
@@ -287,7 +293,11 @@ impl Brokers {
 
     fn matches(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
         let Some(queue) = self.queues.get_mut(key).filter(|_| !self.closed) else { return Vec::new() };
-        let (matches, pause) = queue.matches(key, now);
+        let is_limited = self.ledgers.is_limited(key);
+        let (matches, pause) = match self.ledgers.get_mut(key) {
+            None if is_limited => return Vec::new(),
+            ledger => queue.matches(key, ledger, now),
+        };
         for matched in &matches {
             *self.unsettled.entry(matched.poll.node_id).or_default() += 1;
         }
@@ -524,8 +534,8 @@ impl Queue {
         }
     }
 
-    /// Removes and returns a version's most urgent task whose fairness key is within its rate limit.
-    fn next(&mut self, version: &str, now: Instant) -> Next<TaskOrder, Offered> {
+    /// Removes and returns a version's most urgent task whose fairness key is within its rate and concurrency limits.
+    fn next(&mut self, version: &str, ledger: Option<&Ledger>, now: Instant) -> Next<TaskOrder, Offered> {
         let Some(pool) = self.pools.get_mut(version) else { return Next::Empty };
         let config = self.config.clone().unwrap_or_default();
         let per_key = rate_of(config.fairness_keys_rate_limit_default.as_ref());
@@ -535,7 +545,8 @@ impl Queue {
             _ => 1.0,
         };
         let rates = &mut self.key_rates;
-        let next = pool.tasks.next(weight, |key, offered| {
+        let has_room = |key: &str| ledger.is_none_or(|ledger| ledger.has_room_for(key));
+        let next = pool.tasks.next(has_room, weight, |key, offered| {
             let per_second = per_key? * weight(key, offered);
             let rate = rates.entry(key.to_owned()).or_insert_with(|| RateLimiter::new(per_second, now));
             // Tasks with the same key may have different weights.
@@ -556,16 +567,23 @@ impl Queue {
 
     /// Pairs polls with tasks. If the next task is rate limited and no existing timer fires in time for it, also
     /// returns the delay for a new timer.
-    fn matches(&mut self, key: &QueueKey, now: Instant) -> (Vec<Match>, Option<Duration>) {
+    fn matches(
+        &mut self,
+        key: &QueueKey,
+        mut ledger: Option<&mut Ledger>,
+        now: Instant,
+    ) -> (Vec<Match>, Option<Duration>) {
         let (mut matches, mut blocked, mut pauses) = (Vec::new(), Vec::new(), Vec::new());
-        while let Some(version) = self.next_version(&blocked) {
+        while ledger.as_deref().is_none_or(|ledger| ledger.queue_hold() == LimitHold::None)
+            && let Some(version) = self.next_version(&blocked)
+        {
             let Some(waiting) = self.pool(&version, now).polls.pop() else { break };
             if waiting.until <= now {
                 continue;
             }
             let next = match self.rate.as_mut().and_then(|rate| rate.delay(now)) {
                 Some(pause) => Next::Throttled(pause),
-                None => self.next(&version, now),
+                None => self.next(&version, ledger.as_deref(), now),
             };
             if let Next::Throttled(pause) = &next {
                 self.limited = Some(now);
@@ -576,6 +594,14 @@ impl Queue {
                 blocked.push(version);
                 continue;
             };
+            if let Some(ledger) = ledger.as_deref().filter(|ledger| !ledger.trusts(offered.group_id)) {
+                // The shard offers its tasks again when it responds to the recount.
+                let pool = self.pool(&version, now);
+                pool.tasks.retain(|offered| ledger.trusts(offered.group_id));
+                pool.polls.push_front(waiting);
+                continue;
+            }
+            let ticket = ledger.as_deref_mut().map(|ledger| ledger.issue(offered.group_id, &offered.task.fairness_key));
             if let Some(rate) = &mut self.rate
                 && let Err(pause) = rate.take(now)
             {
@@ -583,7 +609,7 @@ impl Queue {
             }
             self.claimed_polls.insert((waiting.poll.node_id, waiting.poll.poll_id));
             self.claimed_tasks.insert(order, None);
-            let (backlog_count, poller_delta) = self.advise(&offered.task, waiting.since, now);
+            let (backlog_count, poller_delta) = self.advise(&offered.task, ledger.as_deref(), waiting.since, now);
             matches.push(Match {
                 queue: key.clone(),
                 poll: waiting.poll,
@@ -592,6 +618,7 @@ impl Queue {
                 group_id: offered.group_id,
                 backlog_count,
                 poller_delta,
+                ticket,
                 claims: offered.claims,
                 since: waiting.since,
                 until: waiting.until,

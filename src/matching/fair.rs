@@ -26,7 +26,7 @@ pub enum Next<K, V> {
     Task(K, V),
     /// All tasks are rate limited, and the first becomes available after this delay.
     Throttled(Duration),
-    /// There are no tasks.
+    /// There are no tasks, or none with an admitted key.
     Empty,
 }
 
@@ -86,20 +86,23 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
         is_new
     }
 
-    /// Removes and returns the next task. Given a fairness key and its oldest task, `weight` returns the key's weight,
-    /// and `hold` returns how long the key must wait if it is rate limited.
+    /// Removes and returns the next task. Only the fairness keys that `admits` accepts are considered. Given such a key
+    /// and its oldest task, `weight` returns the key's weight, and `hold` returns how long the key must wait if it is
+    /// rate limited.
     pub fn next(
         &mut self,
+        admits: impl Fn(&str) -> bool,
         weight: impl Fn(&str, &V) -> f64,
         mut hold: impl FnMut(&str, &V) -> Option<Duration>,
     ) -> Next<K, V> {
         let mut wait: Option<Duration> = None;
         for level in self.levels.values_mut() {
             // The first key is usually not rate limited, which avoids sorting what may be thousands of keys.
-            let first = level.candidates().min_by(by_pass).filter(|(name, _, (_, task))| hold(name, task).is_none());
+            let first =
+                level.candidates(&admits).min_by(by_pass).filter(|(name, _, (_, task))| hold(name, task).is_none());
             let mut chosen = first.map(|(name, ..)| name.clone());
             if chosen.is_none() {
-                let mut candidates: Vec<_> = level.candidates().collect();
+                let mut candidates: Vec<_> = level.candidates(&admits).collect();
                 candidates.sort_by(by_pass);
                 for (name, _, (_, task)) in candidates {
                     match hold(name, task) {
@@ -187,9 +190,26 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
         keys.flat_map(|key| key.tasks.into_values()).map(|task| *task).collect()
     }
 
-    /// Returns the sort key of each fairness key's oldest task, in no particular order.
-    pub fn heads(&self) -> impl Iterator<Item = &K> {
-        self.levels.values().flat_map(|level| level.keys.values()).filter_map(|key| key.tasks.keys().next())
+    /// Drops the tasks that `keeps` rejects.
+    pub fn retain(&mut self, keeps: impl Fn(&V) -> bool) {
+        for level in self.levels.values_mut() {
+            level.keys.values_mut().for_each(|key| key.tasks.retain(|_, task| keeps(task)));
+            level.len = level.keys.values().map(|key| key.tasks.len()).sum();
+        }
+        self.levels.retain(|_, level| level.len > 0);
+        self.len = self.levels.values().map(|level| level.len).sum();
+    }
+
+    /// Returns each fairness key of each priority with the sort key of its oldest task, in no particular order.
+    pub fn heads(&self) -> impl Iterator<Item = (&str, &K)> {
+        let keys = self.levels.values().flat_map(|level| &level.keys);
+        keys.filter_map(|(name, key)| Some((name.as_str(), key.tasks.keys().next()?)))
+    }
+
+    /// Returns each fairness key of each priority with its number of tasks, unless that is 0.
+    pub fn keys(&self) -> impl Iterator<Item = (&str, usize)> {
+        let keys = self.levels.values().flat_map(|level| &level.keys);
+        keys.map(|(name, key)| (name.as_str(), key.tasks.len())).filter(|(_, tasks)| *tasks > 0)
     }
 }
 
@@ -201,9 +221,9 @@ fn by_pass<K: Ord, V>(a: &Candidate<'_, K, V>, b: &Candidate<'_, K, V>) -> Order
 }
 
 impl<K: Ord + Clone, V> Level<K, V> {
-    /// Returns the keys that have tasks.
-    fn candidates(&self) -> impl Iterator<Item = Candidate<'_, K, V>> {
-        self.keys.iter().filter_map(|(name, key)| {
+    /// Returns the keys that have tasks, and that `admits` accepts.
+    fn candidates(&self, admits: impl Fn(&str) -> bool) -> impl Iterator<Item = Candidate<'_, K, V>> {
+        self.keys.iter().filter(move |(name, _)| admits(name)).filter_map(|(name, key)| {
             key.tasks.first_key_value().map(|(order, task)| (name, key.pass, (order, &**task)))
         })
     }
@@ -213,7 +233,8 @@ impl<K: Ord + Clone, V> Level<K, V> {
         let (order, task) = key.tasks.pop_first()?;
         self.len -= 1;
         self.clock = self.clock.max(key.pass);
-        key.pass += 1.0 / weight(name, &task).max(WEIGHT_MIN);
+        // A key that a limit has held back gains no credit for that time.
+        key.pass = self.clock + 1.0 / weight(name, &task).max(WEIGHT_MIN);
         let clock = self.clock;
         // Forget empty keys that are not ahead of the clock, because very many keys can appear over time.
         let remembers = self.keys.len() <= self.len + IDLE_KEYS_MAX;
@@ -229,7 +250,7 @@ mod tests {
     fn served(fair: &mut FairScheduler<u32, f64>, count: usize) -> Vec<u32> {
         let mut order = Vec::new();
         while order.len() < count {
-            match fair.next(|_, weight| *weight, |_, _| None) {
+            match fair.next(|_| true, |_, weight| *weight, |_, _| None) {
                 Next::Task(task, _) => order.push(task),
                 _ => break,
             }
@@ -279,9 +300,9 @@ mod tests {
         fair.insert(3, "fast", 2, 1.0);
         let pause = Duration::from_millis(5);
         let hold = |key: &str, _: &f64| (key == "slow").then_some(pause);
-        assert_eq!(fair.next(|_, _| 1.0, hold), Next::Task(2, 1.0));
-        assert_eq!(fair.next(|_, _| 1.0, hold), Next::Throttled(pause));
+        assert_eq!(fair.next(|_| true, |_, _| 1.0, hold), Next::Task(2, 1.0));
+        assert_eq!(fair.next(|_| true, |_, _| 1.0, hold), Next::Throttled(pause));
         fair.pop_last();
-        assert_eq!(fair.next(|_, _| 1.0, hold), Next::Empty);
+        assert_eq!(fair.next(|_| true, |_, _| 1.0, hold), Next::Empty);
     }
 }

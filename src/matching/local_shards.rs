@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{Claim, ClaimResult, QueueKey, Undelivered};
+use bristlecone_proto::node::{Claim, ClaimResult, CountPlaces, QueueKey, Undelivered};
 use bristlecone_raft::Group;
 use tokio::sync::oneshot;
 
@@ -17,6 +17,9 @@ pub trait LocalShards: Debug + Send + Sync {
 
     /// Asks the shards that this node leads to offer one queue again, because its broker dropped earlier offers.
     fn reoffer_queue(&self, queue: &QueueKey);
+
+    /// Passes a broker's request to count running attempts to those of its shards that this node leads.
+    fn count_places(&self, request: &CountPlaces);
 
     /// Asks a shard to start a task that a broker matched with a poll. Returns the channel for the outcome, or `None`
     /// if the shard did not accept the claim. Both `None` and a closed channel mean that the claim must be retried.
@@ -43,6 +46,8 @@ impl LocalShards for NoShards {
     fn reoffer(&self) {}
 
     fn reoffer_queue(&self, _: &QueueKey) {}
+
+    fn count_places(&self, _: &CountPlaces) {}
 
     fn submit_claim(&self, _: Claim) -> Option<oneshot::Receiver<Outcome>> {
         None

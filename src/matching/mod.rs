@@ -4,7 +4,7 @@
 //! # Contract
 //! Nothing here is persisted. A queue's broker is the live member that ranks first by rendezvous hashing. It is safe
 //! for two nodes to broker the same queue, because a match only leads to a claim. The shard that owns the task decides
-//! whether the claim succeeds.
+//! whether the claim succeeds. For a queue with a concurrency limit, shards accept only one broker (`ledger.rs`).
 //!
 //! Polls are re-registered and tasks are offered again whenever the live members change, and every ten seconds. This
 //! recovers from any lost message.
@@ -13,6 +13,8 @@
 
 mod broker;
 mod fair;
+mod ledger;
+mod limits;
 mod local_shards;
 mod nexus;
 mod polls;
@@ -33,9 +35,12 @@ use bristlecone_proto::node::{
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Clock, Tasks};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
+#[cfg(test)]
+pub(crate) use ledger::Ledger;
+pub use ledger::{LimitedQueue, RUNNING_MAX, rank};
 pub use local_shards::LocalShards;
 pub use nexus::{NexusTask, PendingNexusTask};
 pub use polls::{Delivered, Parked};
@@ -94,6 +99,8 @@ struct Inner {
     polls: polls::Polls,
     nexus: nexus::NexusTasks,
     brokers: Mutex<broker::Brokers>,
+    /// Wakes [`Queues::run_limits`] when a ledger needs a recount, or the brokers have changed.
+    ledger_work: Notify,
     /// Recently delivered workflow tasks and queries, by destination node.
     delivered: Mutex<HashMap<u64, UnconfirmedDeliveries>>,
     /// Receives the ids of namespaces that have tasks for the server's internal workers.
@@ -125,6 +132,7 @@ impl Queues {
             clock,
             polls,
             brokers: Mutex::new(broker::Brokers::new(memory)),
+            ledger_work: Notify::new(),
             delivered: Mutex::default(),
             internal_work: OnceLock::new(),
         };
@@ -333,7 +341,8 @@ impl Queues {
                     self.send_notice(from, notice::Kind::Subscribe(Subscribe { queue: Some(queue) }));
                 }
             }
-            notice::Kind::CountPlaces(_) | notice::Kind::PlaceReport(_) => {}
+            notice::Kind::CountPlaces(request) => self.inner.shards.count_places(&request),
+            notice::Kind::PlaceReport(report) => self.handle_place_report(report),
             notice::Kind::LeaderHint(_)
             | notice::Kind::WorkerHeartbeats(_)
             | notice::Kind::Clock(_)
@@ -536,7 +545,9 @@ impl Queues {
             poller_delta: matched.poller_delta,
             ticket: None,
         };
-        let mut outcome = self.ask(matched.node, claim.clone()).await;
+        // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
+        let mut outcome = self.ask(matched.node, Claim { ticket: matched.ticket, ..claim.clone() }).await;
+        self.settle_ticket(&matched, outcome);
         if outcome == Outcome::Unspecified {
             // The task may have started for this poll, in which case no other poll can get it. Repeat the claim at the
             // shard's current leader until the outcome is known.
@@ -550,6 +561,9 @@ impl Queues {
             if outcome == Outcome::Unspecified {
                 outcome = Outcome::Retry;
             }
+        }
+        if outcome == Outcome::NoPlace {
+            outcome = Outcome::Retry;
         }
         let (matches, undecided) = {
             let mut brokers = self.inner.brokers.lock();

@@ -125,6 +125,7 @@ impl Queues {
         };
         if changed {
             self.inner.brokers.lock().note_reassignment(Instant::now());
+            self.inner.ledger_work.notify_one();
             self.register_all();
             self.reoffer();
         }

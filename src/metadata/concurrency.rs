@@ -151,3 +151,62 @@ fn check_new(view: &MetaView, namespace_id: &str) -> Result<(), Rejection> {
 fn row<'a>(namespace_id: &'a str, queue: &'a str) -> Key<'a> {
     Key::ConcurrencyLimit { namespace: Id::new(namespace_id), queue: queue.into() }
 }
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::node::meta_call::Kind;
+    use bristlecone_proto::record::{Cluster, Member, Namespace};
+    use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+
+    use super::*;
+    use crate::metadata::decide::{bootstrap_rows, decide};
+
+    fn apply(view: &MetaView, call: Kind) -> Result<MetaView, i32> {
+        let (rows, _) = decide(view, call, 7).map_err(|rejection| rejection.code)?;
+        Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))
+    }
+
+    fn namespace() -> Namespace {
+        Namespace { id: "n".into(), name: "shop".into(), ..Namespace::default() }
+    }
+
+    fn cluster(feature_level: u32) -> MetaView {
+        let rows = bootstrap_rows(&Cluster { feature_level, ..Cluster::default() }, &Member::default(), &[]);
+        let view = MetaView::default().after(1, &rows.finish().expect("small")).expect("own rows");
+        apply(&view, Kind::PutNamespace(namespace())).expect("registered")
+    }
+
+    fn set(name: &str, queue_max: u32) -> Kind {
+        Kind::ChangeConcurrencyLimit(ChangeConcurrencyLimit {
+            queue: Some(QueueKey { namespace_id: "n".into(), name: name.into(), kind: TaskKind::Activity.into() }),
+            set: Some(ConcurrencyLimit { queue_max: Some(queue_max), ..ConcurrencyLimit::default() }),
+            ..ChangeConcurrencyLimit::default()
+        })
+    }
+
+    #[test]
+    fn only_a_real_change_gets_a_new_version() {
+        let mut view = cluster(1);
+        for (queue_max, version) in [(5, 7), (5, 7), (6, 8)] {
+            view = apply(&view, set("q", queue_max)).expect("set");
+            let limit = view.concurrency_limits().get("n", "q").expect("stored");
+            assert_eq!((limit.generation, limit.version), (7, version));
+        }
+    }
+
+    #[test]
+    fn needs_the_feature_level() {
+        assert_eq!(apply(&cluster(0), set("q", 1)).err(), Some(code::FAILED_PRECONDITION));
+    }
+
+    #[test]
+    fn the_limits_of_a_namespace_are_bounded_and_are_removed_with_it() {
+        let add = |view: MetaView, number: usize| apply(&view, set(&number.to_string(), 1)).expect("set");
+        let view = (0..NAMESPACE_QUEUES_MAX).fold(cluster(1), add);
+        assert_eq!(apply(&view, set("another", 1)).err(), Some(code::RESOURCE_EXHAUSTED));
+        let deleted = Namespace { state: NamespaceState::Deleted.into(), version: 1, ..namespace() };
+        let view = apply(&view, Kind::PutNamespace(deleted)).expect("deleted");
+        assert_eq!(apply(&view, set("0", 2)).err(), Some(code::NOT_FOUND));
+        assert!(apply(&view, Kind::RemoveNamespace("n".into())).expect("removed").concurrency_limits().is_empty());
+    }
+}

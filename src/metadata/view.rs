@@ -278,7 +278,7 @@ impl MetaView {
                 self.deployments.set_version(&namespace.to_string(), &name, &build, None)?;
             }
             Key::ConcurrencyLimit { namespace, queue } => {
-                self.concurrency_limits.remove(&namespace.to_string(), &queue)
+                self.concurrency_limits.remove(&namespace.to_string(), &queue);
             }
             Key::ApiKey { id } => {
                 Arc::make_mut(&mut self.api_keys).remove(id.as_ref());

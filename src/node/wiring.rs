@@ -157,8 +157,16 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         queues.clone(),
         clocks.clone(),
     );
-    let admin =
-        Admin::new(meta.clone(), router.clone(), visibility.clone(), control.clone(), backup, env.clock.clone());
+    let admin = Admin::new(
+        meta.clone(),
+        router.clone(),
+        dispatcher.clone(),
+        namespace_data.clone(),
+        visibility.clone(),
+        control.clone(),
+        backup,
+        env.clock.clone(),
+    );
     let namespace_deletion =
         NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
     let frontend = Frontend::new(Backends {

@@ -1,6 +1,7 @@
 //! Hands tasks to workers. It holds each poll until a task arrives, attaches history to the task, and signs its token.
 
 mod commands;
+mod limits;
 mod nexus;
 mod queries;
 mod undo;

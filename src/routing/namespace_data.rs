@@ -54,7 +54,7 @@ impl NamespaceData {
             };
             if rejection.code != code::UNAVAILABLE || Instant::now() + FENCE_RETRY_PAUSE >= deadline {
                 let (group, reason) = (shard.group_id, rejection.message);
-                return Err(unavailable(&format!("shard {group} has not confirmed the deletion: {reason}")));
+                return Err(unavailable(&format!("shard {group} has not confirmed the change: {reason}")));
             }
             tokio::time::sleep(FENCE_RETRY_PAUSE).await;
         }

@@ -250,7 +250,7 @@ impl PeerService {
             request::Kind::Promise(_) => response::Kind::Failed(unavailable("the node is in a cluster already")),
             request::Kind::Status(_) => response::Kind::Status(self.control.local_status()),
             request::Kind::DescribeQueue(describe) => response::Kind::Queue(self.queues.describe(describe)),
-            request::Kind::DescribeLimits(_) => response::Kind::Failed(reply::not_understood("request")),
+            request::Kind::DescribeLimits(describe) => response::Kind::Limits(self.queues.describe_limits(&describe)),
             request::Kind::QueryTaskResult(answer) => self.dispatcher.serve_query_result(answer).await,
             request::Kind::NexusTaskResult(result) => self.dispatcher.serve_nexus_result(*result),
             request::Kind::ListWorkers(list) => self.workers.serve_list_workers(&list.namespace_id),

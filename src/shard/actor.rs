@@ -6,6 +6,7 @@
 
 mod barrier;
 mod commit;
+mod concurrency;
 mod decide;
 mod erasure;
 mod isolate;
@@ -40,6 +41,7 @@ use super::mailbox::{Body, Lane, Mailbox, QueryEvent, ReplyTo, ShardMessage, exp
 use super::memory::CacheBudget;
 use super::outbox::Outbox;
 use super::pending::PendingBatch;
+use super::places::Places;
 use super::proposer::Proposer;
 use super::quarantine::QuarantineCounter;
 use super::queries::{PollerCheck, Queries};
@@ -91,6 +93,7 @@ pub struct Actor {
     // Mirrors of stored rows, rebuilt in every epoch.
     deadlines: Deadlines,
     backlog: Backlog,
+    places: Places,
     outbox: Outbox,
     due_runs: Arc<DueRuns>,
 
@@ -123,6 +126,7 @@ impl Actor {
             return EpochEndReason::Unknown;
         }
         self.proposer.confirmed(began_at);
+        self.refresh_places();
         loop {
             self.monitor.iteration_began();
             if *self.stop.borrow() {
@@ -429,6 +433,10 @@ impl Actor {
 
     fn offer_again(&mut self) {
         let wanted = self.reoffer.take();
+        if wanted.all {
+            self.refresh_places();
+        }
+        self.count_places(wanted.counts);
         if !planted::has(Bug::OfferedOnce) {
             if wanted.all {
                 self.backlog.reoffer();

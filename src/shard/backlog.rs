@@ -11,6 +11,9 @@
 //! Each offer names the deployment version that the task goes to. When the routing changes, [`Backlog::reroute`] offers
 //! the affected tasks again. No row is rewritten.
 //!
+//! A queue with a concurrency limit offers all of its priorities at once, and gives keys with many tasks their own
+//! flows. Otherwise the tasks of a key that is at its limit would keep those of other keys from reaching the broker.
+//!
 //! Re-offering the whole backlog (a *round*) is rate limited, so that a shard with many queues does not flood its
 //! broker connections. A round serves namespaces round-robin, and never delays new tasks.
 
@@ -36,6 +39,7 @@ use super::rows::task_kind;
 use crate::matching::OFFERED_PER_QUEUE_MAX;
 use crate::memory::CacheShare;
 use crate::metadata::MetaView;
+use crate::metadata::concurrency::ConcurrencyLimits;
 use evict::Evicted;
 use level::Level;
 pub use read::Refill;
@@ -65,6 +69,7 @@ pub struct Backlog {
     round_at: Option<Instant>,
     share: CacheShare,
     evicted: Evicted,
+    limits: ConcurrencyLimits,
     /// Whether a round has begun since [`Backlog::take_announcement`].
     announces: bool,
     /// A logical clock for LRU eviction, incremented whenever a queue is used.
@@ -178,6 +183,11 @@ impl Backlog {
         true
     }
 
+    /// Sets the queues that have a concurrency limit.
+    pub fn set_limits(&mut self, limits: &ConcurrencyLimits) {
+        self.limits = limits.clone();
+    }
+
     /// Schedules a round that re-offers everything, because brokers may have lost their offers. The round is spread
     /// over as many calls of [`Backlog::take_work`] as it needs.
     pub fn reoffer(&mut self) {
@@ -254,7 +264,7 @@ impl Backlog {
                 }
                 continue;
             }
-            offers.extend(queue.offer(&key, group_id));
+            offers.extend(queue.offer(&key, group_id, self.limits.of_queue(&key).is_some()));
             for (level_key, level) in &mut queue.levels {
                 let ramp_percentage = level.ramp_percentage();
                 refills.extend(level.begin_reading().map(|flows| Refill {
@@ -314,7 +324,7 @@ impl Backlog {
 impl Queue {
     /// Builds an offer with the tasks that fit the offer window. If none fit but the backlog has grown, the offer
     /// carries only the new counts.
-    fn offer(&mut self, key: &QueueKey, group_id: u64) -> Option<Offer> {
+    fn offer(&mut self, key: &QueueKey, group_id: u64, is_limited: bool) -> Option<Offer> {
         let mut tasks = Vec::new();
         for is_ramped in [false, true] {
             // The key version that has a more urgent task outside the window.
@@ -323,10 +333,15 @@ impl Queue {
                 if blocked == Some(&level_key.version) {
                     continue;
                 }
-                level.offer(is_ramped, |position, task, target| {
-                    tasks.push(offered(&key.namespace_id, level_key, position, task, target));
-                });
-                blocked = (!level.is_all_offered(is_ramped)).then_some(&level_key.version);
+                loop {
+                    level.offer(is_ramped, |position, task, target| {
+                        tasks.push(offered(&key.namespace_id, level_key, position, task, target));
+                    });
+                    if !(is_limited && level.separate_crowding_key(is_ramped)) {
+                        break;
+                    }
+                }
+                blocked = (!is_limited && !level.is_all_offered(is_ramped)).then_some(&level_key.version);
             }
         }
         if tasks.is_empty() && !self.levels.values().any(|level| level.has_grown()) {

@@ -87,6 +87,10 @@ impl NamespaceLookup for Lookup<'_> {
         proto_json::from_slice(json)
     }
 
+    fn has_concurrency_limit(&self, namespace_id: &str, task_queue: &str) -> bool {
+        self.view.concurrency_limits().get(namespace_id, task_queue).is_some()
+    }
+
     fn note_missing(&self) {
         self.missed.set(true);
     }

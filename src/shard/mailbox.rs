@@ -172,6 +172,8 @@ pub struct Claim {
     pub backlog_count_hint: i64,
     /// The suggested change in the number of pollers, passed on to the worker.
     pub poller_delta: i32,
+    /// The broker's permission to start the task, if the queue has a concurrency limit.
+    pub ticket: Option<node::Ticket>,
     /// Reports the outcome to the broker.
     pub done: oneshot::Sender<node::claim_result::Outcome>,
 }

@@ -21,6 +21,7 @@ mod clock;
 mod delivery;
 mod fetch;
 mod pending;
+mod places;
 mod proposer;
 mod wakes;
 
@@ -53,7 +54,7 @@ use std::sync::Arc;
 
 use bristlecone_proto::entity::{EntityId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, QueueKey, Undelivered};
+use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, CountPlaces, QueueKey, Undelivered};
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_raft::Group;
@@ -384,6 +385,13 @@ impl LocalShards for Shards {
         }
     }
 
+    fn count_places(&self, request: &CountPlaces) {
+        let shards = request.group_ids.iter().filter_map(|group_id| self.get(*group_id));
+        for shard in shards.filter(|shard| *shard.leads.borrow()) {
+            shard.reoffer.request_count(request);
+        }
+    }
+
     /// Asks a shard to start a task that a broker matched with a poll.
     fn submit_claim(&self, claim: Claim) -> Option<oneshot::Receiver<Outcome>> {
         let (Some(shard), Some(queue), Some(task), Some(poll)) =
@@ -394,7 +402,15 @@ impl LocalShards for Shards {
         let (done, outcome) = oneshot::channel();
         let entity = task.entity.clone().unwrap_or_default();
         let (backlog_count_hint, poller_delta) = (claim.backlog_count_hint, claim.poller_delta);
-        let claim = Box::new(mailbox::Claim { queue, task, poll, backlog_count_hint, poller_delta, done });
+        let claim = Box::new(mailbox::Claim {
+            queue,
+            task,
+            poll,
+            backlog_count_hint,
+            poller_delta,
+            ticket: claim.ticket,
+            done,
+        });
         let input = Box::new(claim.input());
         let body = Body::Input { input, respond: ReplyTo::Claim(claim) };
         shard.send(entity, body, None).ok().map(|()| outcome)

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use bristlecone_proto::node::QueueKey;
+use bristlecone_proto::node::{CountPlaces, QueueKey};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -23,6 +23,8 @@ pub struct Requested {
     pub all: bool,
     /// Re-offer these queues.
     pub queues: HashSet<QueueKey>,
+    /// Count the running attempts of these limited queues, and then re-offer them.
+    pub counts: Vec<CountPlaces>,
 }
 
 impl ReofferRequests {
@@ -39,6 +41,15 @@ impl ReofferRequests {
             requested.queues.insert(queue.clone());
         } else {
             requested.all = true;
+        }
+        self.notify.notify_one();
+    }
+
+    /// Requests a count of a limited queue's running attempts. The broker repeats a request that does not fit.
+    pub fn request_count(&self, request: &CountPlaces) {
+        let mut requested = self.requested.lock();
+        if requested.counts.len() < QUEUES_MAX {
+            requested.counts.push(request.clone());
         }
         self.notify.notify_one();
     }

@@ -102,6 +102,11 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
         Row::Task { key, task } => {
             put_or_delete(slot, &task_key(&id.namespace_id, key), task.as_ref(), batch);
         }
+        Row::Place { run_id, scheduled_event_id: event, place } => {
+            let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
+            let key = Key::Place { namespace, workflow, run: Id::new(run_id), event: *event };
+            put_or_delete(slot, &key, place.as_ref(), batch);
+        }
         Row::Deadline { due, armed } => {
             let key = Key::Deadline {
                 due: *due,

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::invariants::b2_replicas::{self, Replicas};
 use super::invariants::{
     b1_durable, b2_visibility, b3_liveness, b3_rows, b4_once, b4_schedules, b5_linear, b6_timers, b12_shutdown,
-    b13_levels,
+    b13_levels, b25_concurrency,
 };
 use super::ledger;
 use super::options::Options;
@@ -90,6 +90,8 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     }
     world.trace.line("the cluster has formed");
     let replicas = Arc::new(Replicas::default());
+    let limit = b25_concurrency::begin(world).await;
+    let limit_watch = limit.map(|max| tokio::spawn(b25_concurrency::watch(Arc::clone(world), max)));
     let watch = tokio::spawn({
         let (world, replicas) = (Arc::clone(world), Arc::clone(&replicas));
         async move {
@@ -116,6 +118,12 @@ async fn phases(world: &Arc<World>) -> Option<String> {
         }
         world.ledger.known.lock().healed_since = Some(Instant::now());
         b3_liveness::wait(world).await;
+    }
+    if let Some(limit_watch) = limit_watch {
+        limit_watch.abort();
+        if !world.ledger.has_failed() {
+            b25_concurrency::finish(world).await;
+        }
     }
     while !tenants.is_finished() && !world.ledger.has_failed() {
         sleep(Duration::from_millis(250)).await;

@@ -12,6 +12,7 @@ mod batch;
 mod bench;
 mod bootstrap;
 mod compatibility;
+mod concurrency;
 mod configuration;
 mod connections;
 mod copies;

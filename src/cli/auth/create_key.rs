@@ -4,10 +4,10 @@ use anyhow::Context;
 use bristlecone_machine::time::{Units, duration, parse_duration};
 use bristlecone_proto::admin::CreateApiKeyRequest;
 
-use super::keys::{call_with_retries, time, to_json};
+use super::keys::{time, to_json};
 use crate::auth::api_key;
 use crate::cli::cluster::Output;
-use crate::cli::cluster::client::Target;
+use crate::cli::cluster::client::{Target, call_with_retries};
 use crate::cli::output::print_line;
 use crate::stdio;
 

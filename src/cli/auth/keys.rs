@@ -1,24 +1,15 @@
 //! `bristlecone auth key list` and `revoke`, and what the key commands share.
 
-use std::time::Duration;
-
 use anyhow::{Context, ensure};
 use bristlecone_proto::admin::{ApiKeyInfo, ListApiKeysRequest, RevokeApiKeyRequest};
 use prost_types::Timestamp;
 use serde_json::{Value, json};
-use tonic::{Code, Response, Status};
 
 use crate::auth::api_key;
-use crate::cli::cluster::client::{Admin, REQUEST_TIMEOUT, Target, rpc_error};
+use crate::cli::cluster::client::{Target, call_with_retries};
 use crate::cli::cluster::{Output, table};
 use crate::cli::output::print_line;
 use crate::tls::format_time;
-
-/// Number of attempts of a call. Together they outlast an election.
-const ATTEMPTS: u32 = 4;
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Room for the largest number of keys, each with the largest number of namespaces.
-const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct ListArgs {
@@ -63,24 +54,6 @@ pub(super) async fn revoke(RevokeArgs { key, target }: RevokeArgs) -> anyhow::Re
         Output::Table => print_line(format_args!("key {} ({}) is revoked", key.id, key.name)),
     }
     Ok(())
-}
-
-/// Makes an idempotent call, and repeats it if the cluster is briefly unavailable or the outcome is unknown.
-pub(super) async fn call_with_retries<T>(
-    target: &Target,
-    call: impl AsyncFn(&mut Admin) -> Result<Response<T>, Status>,
-) -> anyhow::Result<T> {
-    let mut admin = target.connect(REQUEST_TIMEOUT).await?.max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let mut outcome = call(&mut admin).await;
-    for _ in 1..ATTEMPTS {
-        let code = outcome.as_ref().err().map(Status::code);
-        if !matches!(code, Some(Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)) {
-            break;
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-        outcome = call(&mut admin).await;
-    }
-    outcome.map(Response::into_inner).map_err(rpc_error)
 }
 
 /// Describes a key. `text` is the key itself, which is known only when it is created.

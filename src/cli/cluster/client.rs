@@ -8,7 +8,7 @@ use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
 use prost::Message;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use super::super::Outcome;
 use super::Output;
@@ -18,6 +18,11 @@ use crate::tls::client::ApiChannel;
 
 /// Timeout for quick requests. Commands that can take long set their own.
 pub(in crate::cli) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of attempts of a call. Together they outlast an election.
+const ATTEMPTS: u32 = 4;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Room for the largest number of API keys, each with the largest number of namespaces.
+const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 /// A connected client of the admin service.
 pub(in crate::cli) type Admin = AdminServiceClient<ApiChannel>;
@@ -36,6 +41,14 @@ pub(in crate::cli) struct Target {
 }
 
 impl Target {
+    /// Returns the namespace of the selected profile, if it has one.
+    ///
+    /// # Errors
+    /// The connection settings are invalid.
+    pub(in crate::cli) fn profile_namespace(&self) -> anyhow::Result<Option<String>> {
+        Ok(self.connection.resolve(&self.address)?.namespace)
+    }
+
     /// Connects to the first reachable node. `timeout` applies to each request on the connection.
     ///
     /// # Errors
@@ -59,6 +72,24 @@ pub(in crate::cli) fn with_deadline<T>(message: T, timeout: Duration) -> tonic::
     let mut request = tonic::Request::new(message);
     request.set_timeout(timeout);
     request
+}
+
+/// Makes an idempotent call, and repeats it if the cluster is briefly unavailable or the outcome is unknown.
+pub(in crate::cli) async fn call_with_retries<T>(
+    target: &Target,
+    call: impl AsyncFn(&mut Admin) -> Result<Response<T>, Status>,
+) -> anyhow::Result<T> {
+    let mut admin = target.connect(REQUEST_TIMEOUT).await?.max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let mut outcome = call(&mut admin).await;
+    for _ in 1..ATTEMPTS {
+        let code = outcome.as_ref().err().map(Status::code);
+        if !matches!(code, Some(Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)) {
+            break;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+        outcome = call(&mut admin).await;
+    }
+    outcome.map(Response::into_inner).map_err(rpc_error)
 }
 
 /// Fetches the cluster status as the connected node sees it.

@@ -79,7 +79,8 @@ fn namespace_id(view: &MetaView, name: &str) -> Result<String> {
     namespace.map(|namespace| namespace.record.id.clone()).ok_or_else(|| reply::namespace_not_found(name))
 }
 
-fn creator(caller: &Claims) -> String {
+/// Returns how stored records name the caller that wrote them.
+pub(super) fn creator(caller: &Claims) -> String {
     let name = format!("{}:{}", caller.method, caller.subject);
     name.chars().filter(|character| !character.is_control()).take(CREATOR_CHARS_MAX).collect()
 }

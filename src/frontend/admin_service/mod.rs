@@ -46,7 +46,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Result;
 use crate::metadata::Meta;
-use crate::routing::{BackupAgent, ClusterControl, Router, VisibilityClient};
+use crate::routing::{BackupAgent, ClusterControl, NamespaceData, Router, TaskDispatcher, VisibilityClient};
 
 pub(crate) use archive_status::archive_status;
 pub(crate) use backup_status::backup_status;
@@ -93,6 +93,8 @@ const SELF_REMOVAL_GRACE: Duration = Duration::from_secs(1);
 pub struct Admin {
     meta: Meta,
     router: Router,
+    dispatcher: TaskDispatcher,
+    namespace_data: Arc<NamespaceData>,
     visibility: Arc<VisibilityClient>,
     control: Arc<ClusterControl>,
     backup: Arc<BackupAgent>,
@@ -101,15 +103,18 @@ pub struct Admin {
 
 impl Admin {
     /// Creates the service for a node that belongs to a cluster.
+    #[expect(clippy::too_many_arguments, reason = "one argument for each component that the handlers use")]
     pub fn new(
         meta: Meta,
         router: Router,
+        dispatcher: TaskDispatcher,
+        namespace_data: Arc<NamespaceData>,
         visibility: Arc<VisibilityClient>,
         control: Arc<ClusterControl>,
         backup: Arc<BackupAgent>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { meta, router, visibility, control, backup, clock }
+        Self { meta, router, dispatcher, namespace_data, visibility, control, backup, clock }
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {

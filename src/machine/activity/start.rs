@@ -44,6 +44,9 @@ pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Ste
         return draft.finish(reply::rejected(stale()));
     }
     mark_started(&mut draft, run_id, id, poll);
+    if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&id) {
+        activity.place = input.place.clone().map(Into::into);
+    }
     match started(&draft, run_id, id, None) {
         Some(response) => draft.finish(reply::of(ReplyKind::ActivityStarted(response.into()))),
         None => draft.reject(reply::activity_not_found()),
@@ -78,7 +81,7 @@ fn stale() -> Rejection {
 }
 
 /// Eagerly starts an activity that was scheduled in this step, on the worker that scheduled it. Returns `None` if the
-/// activity is no longer pending or is paused. The transition must have begun.
+/// activity is no longer pending, is paused, or has a concurrency limit. The transition must have begun.
 ///
 /// `request_id` is the request id of the workflow task's start, which [`started_eagerly`] uses to find the activity.
 pub(crate) fn start_eagerly(
@@ -91,6 +94,9 @@ pub(crate) fn start_eagerly(
     let run = draft.run(run_id);
     let activity = run.activities.get(&scheduled_event_id)?;
     if !run.is_running() || run.is_paused() || is_started(activity) {
+        return None;
+    }
+    if draft.ctx().namespaces.has_concurrency_limit(&draft.id().namespace_id, &activity.task_queue) {
         return None;
     }
     let scheduled = match draft.new_event(run_id, scheduled_event_id)?.attributes.as_ref()? {
@@ -130,6 +136,7 @@ pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStar
     draft.begin_transition(run_id);
     if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&id) {
         activity.started_time = None;
+        activity.place = None;
         activity.request_id.clear();
         activity.identity.clear();
         activity.offered = !activity.paused;

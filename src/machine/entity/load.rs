@@ -249,6 +249,7 @@ impl Loader {
             | Row::CallbackResult { .. }
             | Row::Call { .. }
             | Row::Task { .. }
+            | Row::Place { .. }
             | Row::Deadline { .. }
             | Row::Visibility { .. }
             | Row::ArchiveDue { .. }

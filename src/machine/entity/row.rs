@@ -172,6 +172,15 @@ pub enum Row {
         /// The new value.
         task: Option<record::Task>,
     },
+    /// A running attempt that counts towards a concurrency limit.
+    Place {
+        /// The run that owns the activity.
+        run_id: String,
+        /// The event that scheduled the activity.
+        scheduled_event_id: i64,
+        /// The new value.
+        place: Option<record::Place>,
+    },
     /// The entity's wake-up time.
     Deadline {
         /// When the shard must wake the entity.

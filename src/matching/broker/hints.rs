@@ -13,10 +13,11 @@
 
 use std::time::Duration;
 
-use bristlecone_proto::node::OfferedTask;
+use bristlecone_proto::node::{LimitHold, OfferedTask};
 use tokio::time::Instant;
 
 use super::{Queue, Throughput, pool};
+use crate::matching::ledger::Ledger;
 use crate::matching::scaling::{BACKLOG_AGE_MIN, Demand, Meter};
 
 /// Idle time before the first recall. Recalls repeat, with the pause doubling up to the maximum, because the empty
@@ -34,10 +35,17 @@ pub(super) struct Recall {
 
 impl Queue {
     /// Returns the backlog hint and the poller delta for a poll that has waited since `since` and now gets `task`. Both
-    /// depend only on the demand for the poll's own version.
-    pub(super) fn advise(&mut self, task: &OfferedTask, since: Instant, now: Instant) -> (i64, i32) {
+    /// depend only on the demand for the poll's own version, without the tasks that `ledger` holds back.
+    pub(super) fn advise(
+        &mut self,
+        task: &OfferedTask,
+        ledger: Option<&Ledger>,
+        since: Instant,
+        now: Instant,
+    ) -> (i64, i32) {
         let (version, sticky) = (pool::of_task(task), task.sticky);
-        let (backlog, backlog_age) = (self.backlog_left(version), self.backlog_age(version, now));
+        let (backlog, backlog_age) = (self.backlog_left(version), self.backlog_age(version, ledger, now));
+        let backlog = if ledger.is_some() && backlog_age.is_none() { 0 } else { backlog };
         let is_burst = sticky && backlog_age.is_none_or(|age| age <= BACKLOG_AGE_MIN);
         let hint = if is_burst { 0 } else { backlog };
         self.note_hint(sticky, hint, now);
@@ -49,9 +57,11 @@ impl Queue {
             waited: now.saturating_duration_since(since),
             has_backlog: backlog > 0,
             backlog_age,
-            // The rates cover all versions, so with several of them they count only if this one has a backlog.
+            // The rates cover all versions, so with several of them they count only if this one has a backlog. They also
+            // cover the tasks that a concurrency limit holds back.
             outpaced: count(|throughput| &throughput.added) * 5 > dispatched * 6
-                && (self.pools.len() == 1 || backlog > 0),
+                && (self.pools.len() == 1 || backlog > 0)
+                && ledger.is_none(),
             rate_limited: self.limited.is_some_and(|at| at >= since),
         };
         let workers = self.pollers.len();
@@ -96,11 +106,17 @@ impl Queue {
         i64::try_from(left.saturating_sub(pool.polls.len() as u64)).unwrap_or(i64::MAX)
     }
 
-    /// Returns the age of a version's oldest waiting task.
-    fn backlog_age(&self, version: &str, now: Instant) -> Option<Duration> {
+    /// Returns the age of a version's oldest waiting task. Under a concurrency limit, a task counts only if nothing but
+    /// a poll is missing for it to start.
+    fn backlog_age(&self, version: &str, ledger: Option<&Ledger>, now: Instant) -> Option<Duration> {
         let (at, wall) = self.clock;
         let passed = i64::try_from(now.saturating_duration_since(at).as_nanos()).unwrap_or(i64::MAX);
-        let oldest = self.pools.get(version)?.tasks.heads().map(|order| order.scheduled).min()?;
+        let pool = self.pools.get(version)?;
+        if ledger.is_some_and(|ledger| ledger.queue_hold() != LimitHold::None || !pool.polls.is_empty()) {
+            return None;
+        }
+        let heads = pool.tasks.heads().filter(|(key, _)| ledger.is_none_or(|ledger| ledger.has_room_for(key)));
+        let oldest = heads.map(|(_, order)| order.scheduled).min()?;
         Some(Duration::from_nanos(u64::try_from(wall.saturating_add(passed) - oldest).unwrap_or(0)))
     }
 }

@@ -94,6 +94,7 @@ impl Actor {
         if self.is_held {
             return;
         }
+        self.report_places();
         self.dispatch_backlog();
         let now = self.now();
         for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {

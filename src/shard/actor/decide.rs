@@ -139,7 +139,7 @@ impl Actor {
         deadline: Option<Instant>,
     ) {
         if let ReplyTo::Claim(claim) = respond {
-            return self.decide_claim(key, entity, *claim, &input);
+            return self.decide_claim(key, entity, *claim, input);
         }
         if matches!(input.kind, Some(input::Kind::Wake(_))) {
             self.wakes.finished();
@@ -331,6 +331,9 @@ impl Actor {
             }
             match &row {
                 Row::Task { key, task } => self.backlog.on_row(&id.namespace_id, key, task.clone()),
+                Row::Place { run_id, scheduled_event_id, place } => {
+                    self.places.on_row(key, run_id, *scheduled_event_id, place.clone());
+                }
                 Row::Deadline { due, armed } => self.deadlines.on_row(slot, key, *due, *armed),
                 Row::Send { sequence, send: Some(send) } => self.outbox.added(key, *sequence, (**send).clone()),
                 Row::Send { sequence, send: None } => {

@@ -122,6 +122,7 @@ impl Actor {
         if let Some(left) = left {
             cached.entity = left;
             cached.faults.corrupt = None;
+            self.free_places(key);
             self.quarantine_ended(key);
         }
     }

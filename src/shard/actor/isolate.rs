@@ -115,6 +115,7 @@ impl Actor {
         cached.enter_quarantine(key, reason, limits, self.pending.rows());
         let tasks = machine::waiting_tasks(&cached.entity).into_iter().map(|(task, _)| task).collect();
         self.remove_tasks(key, tasks);
+        self.free_places(key);
         self.cache_budget.reweigh(&mut self.entities, key, 0, 0);
         self.deadlines.set_soft(key, None);
         self.pending.touch(key);

@@ -27,6 +27,7 @@ use crate::shard::due_runs::DueRuns;
 use crate::shard::mailbox::{Mailbox, ShardMessage};
 use crate::shard::memory::CacheBudget;
 use crate::shard::outbox::Outbox;
+use crate::shard::places::Places;
 use crate::shard::proposer::Proposer;
 use crate::shard::queries::Queries;
 use crate::shard::reoffer::ReofferRequests;
@@ -91,6 +92,7 @@ impl Actor {
             deadlines,
             wakes: WakeThrottle::after_failover(),
             backlog: recovered.backlog,
+            places: recovered.places,
             outbox,
             update_waits: Default::default(),
             sweeper: Sweeper::after_failover(Arc::clone(&ctx.dynamic)),
@@ -115,6 +117,7 @@ impl Actor {
 
 struct Recovered {
     backlog: Backlog,
+    places: Places,
     deadlines: deadlines::ScanResult,
     sends: Vec<(EntityKey, u64, bristlecone_proto::entity::Send)>,
     /// Entities with an outbox row that cannot be decoded.
@@ -130,6 +133,7 @@ impl Recovered {
     ) -> Result<Self, Error> {
         let slots: Vec<Slot> = slots.collect();
         let backlog = Backlog::read(store, &slots, share)?;
+        let places = Places::read(store, &slots)?;
         let deadlines = scan.read(store)?;
         let (mut sends, mut corrupt_senders) = (Vec::new(), BTreeSet::new());
         for slot in slots {
@@ -149,6 +153,6 @@ impl Recovered {
         }
         // A sender's other messages must not overtake the corrupt one.
         sends.retain(|(sender, ..)| !corrupt_senders.contains(sender));
-        Ok(Self { backlog, deadlines, sends, corrupt_senders })
+        Ok(Self { backlog, places, deadlines, sends, corrupt_senders })
     }
 }

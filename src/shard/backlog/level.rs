@@ -9,6 +9,8 @@
 //! A flow's *frontier* is the position from which it has yet to read rows from the store. Every row is either held in
 //! memory, or lies at or after the frontier of a flow that will read it.
 
+mod crowding;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 

@@ -337,3 +337,32 @@ fn a_queue_that_never_fits_is_drained_by_its_claims() {
     }
     assert_eq!(claimed, BTreeSet::from_iter(0..=1_500));
 }
+
+#[test]
+fn a_key_at_its_concurrency_limit_blocks_neither_lower_priorities_nor_the_overflow_flow() {
+    let mut shard = Shard::new();
+    let mut limits = ConcurrencyLimits::default();
+    limits.put("n".into(), "q".into(), record::ConcurrencyLimit::default());
+    shard.backlog.set_limits(&limits);
+    let write = |shard: &mut Shard, priority, number, name: Option<String>| {
+        let task = name.map(|fairness_key| record::Task { fairness_key, ..record::Task::default() });
+        shard.write_in("n", TaskKey { kind: TaskKind::Activity, ..key(priority, number) }, task);
+    };
+    let flows = FLOWS_MAX as i64;
+    (0..flows).for_each(|number| write(&mut shard, 1, number, Some(format!("key-{number}"))));
+    (flows..MANY).for_each(|number| write(&mut shard, 1, number, Some("saturated".into())));
+    write(&mut shard, 1, MANY, Some("late".into()));
+    write(&mut shard, 2, MANY + 1, Some("less urgent".into()));
+
+    let mut offered = shard.offers();
+    assert!([MANY, MANY + 1].iter().all(|number| offered.iter().any(|task| task.scheduled_event_id == *number)));
+    assert!(shard.held() < WAITING_MAX);
+    let mut left: BTreeSet<i64> = (0..MANY + 2).collect();
+    while !offered.is_empty() {
+        for task in offered.iter().filter(|task| left.remove(&task.scheduled_event_id)) {
+            write(&mut shard, task.priority as u8, task.scheduled_event_id, None);
+        }
+        offered = shard.offers();
+    }
+    assert!(left.is_empty(), "{} tasks were never offered", left.len());
+}

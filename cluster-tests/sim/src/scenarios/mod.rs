@@ -9,6 +9,7 @@ mod archival;
 mod batch;
 mod bootstrap;
 mod clock_jump;
+mod concurrency;
 mod isolated_leader;
 mod metadata;
 mod nexus;
@@ -41,11 +42,13 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 30] = [
+pub const ALL: [(&str, Option<Bug>); 32] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
     ("clock-jump", Some(Bug::WallClock)),
+    ("limit-across-failovers", Some(Bug::PlacesForgotten)),
+    ("limit-across-failovers", Some(Bug::SilentShardUncounted)),
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
     ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
@@ -94,6 +97,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 isolated_leader::acknowledges_no_write(&TestCluster::new(seed, 1).await?).await
             }
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
+            "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
             "archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 1).await?).await,

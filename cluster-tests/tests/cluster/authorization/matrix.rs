@@ -44,6 +44,8 @@ fn expected(service: &str, method: &str) -> &'static str {
         (_, "RegisterNamespace" | "UpdateNamespace" | "DeprecateNamespace" | "DeleteNamespace") => ADMINS,
         (_, "AddSearchAttributes" | "RemoveSearchAttributes") => ADMINS,
         (_, "ListSearchAttributes") => READERS,
+        (_, "SetConcurrencyLimit" | "UnsetConcurrencyLimit") => ADMINS,
+        (_, "DescribeConcurrencyLimit" | "ListConcurrencyLimits") => READERS,
         ("AdminService" | "OperatorService", _) => CLUSTER_ADMINS,
         _ if method.starts_with("Poll") && !method.ends_with("TaskQueue") => READERS,
         _ if READING_VERBS.iter().any(|verb| method.starts_with(verb)) => READERS,

@@ -13,7 +13,7 @@ use bristlecone_proto::record;
 use super::{Draft, PendingHistory};
 use crate::entity::row::Row;
 use crate::entity::{Due, DueKind, Run, Schedule};
-use crate::entity::{archival, calls, deadline, tasks, visibility};
+use crate::entity::{archival, calls, deadline, places, tasks, visibility};
 use crate::time::nanos;
 use crate::{activity, nexus, schedule};
 
@@ -155,6 +155,7 @@ impl Draft<'_> {
             rows.push(Row::Update { run_id: run_id(), update_id: update_id.clone(), update });
         }
         self.task_rows(before, run, rows);
+        places::change(before, run, rows);
         self.visibility_row(before, run, rows);
         archive_due_rows(&run.id, before.map_or(0, |run| run.head.archive_due), run.head.archive_due, rows);
     }
@@ -203,6 +204,7 @@ impl Draft<'_> {
             for (_, operation) in run.nexus_operations.iter() {
                 calls::change(nexus::pending_call(run, operation), None, rows);
             }
+            places::free_all(run, rows);
             archive_due_rows(&run_id, run.head.archive_due, 0, rows);
             rows.push(Row::Visibility {
                 run_id: run_id.clone(),

@@ -29,7 +29,8 @@
 //!   queue without pollers.
 //! - `complete p1`, `fail p1`: respond to a workflow task. Indented lines are the worker's commands.
 //!   `page=1` numbers a page of a completion, and `more` makes it an intermediate one.
-//! - `take-activity q as=a1`, `undo-activity a1`: start an activity task, and undo the start.
+//! - `take-activity q as=a1`, `undo-activity a1`: start an activity task, and undo the start. The queue `limited`
+//!   has a concurrency limit.
 //! - `activity-complete a1`, `activity-fail a1`, `activity-cancel a1`, `heartbeat a1`: respond to an activity task.
 //!   Use `activity=` instead of the poll's name to respond by id.
 //!
@@ -259,7 +260,8 @@ impl Commands {
         let poll = Some(self.poll(line));
         let (key, task) = self.offered(line, TaskKind::Activity);
         input::Kind::StartActivity(StartActivity {
-            place: None,
+            place: (key.queue == "limited")
+                .then(|| record::Place { task_queue: key.queue.clone(), fairness_key: task.fairness_key.clone() }),
             run_id: key.run_id,
             scheduled_event_id: key.scheduled_event_id,
             attempt: task.attempt,

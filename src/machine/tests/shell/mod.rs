@@ -45,6 +45,10 @@ const OTHER: &str = "other/";
 struct TwoNamespaces;
 
 impl NamespaceLookup for TwoNamespaces {
+    fn has_concurrency_limit(&self, _: &str, task_queue: &str) -> bool {
+        task_queue == "limited"
+    }
+
     fn id_of(&self, name: &str) -> Option<String> {
         let id = match name {
             "default" => "namespace-id",

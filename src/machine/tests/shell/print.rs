@@ -269,6 +269,10 @@ fn row_lines(row: &Row) -> Vec<String> {
             };
             vec![format!("visibility {} → {}", status(before), status(now))]
         }
+        Row::Place { scheduled_event_id, place: Some(place), .. } => {
+            vec![format!("+place {scheduled_event_id} {} {:?}", place.task_queue, place.fairness_key)]
+        }
+        Row::Place { scheduled_event_id, place: None, .. } => vec![format!("-place {scheduled_event_id}")],
         Row::ArchiveDue { run_id, is_due, .. } => vec![format!("{}archive {run_id}", if *is_due { '+' } else { '-' })],
         Row::DropRunCounts => vec!["-counts".to_string()],
         Row::PurgeRun { run_id } => vec![format!("purge {run_id}")],

@@ -39,6 +39,7 @@ enum Key {
 pub struct Store {
     rows: BTreeMap<(String, Key), Row>,
     pub tasks: BTreeMap<TaskKey, record::Task>,
+    places: BTreeSet<(String, i64)>,
     pub deadlines: BTreeSet<i64>,
     pub calls: BTreeSet<CallKey>,
     pub visibility: BTreeMap<String, record::Visibility>,
@@ -58,6 +59,11 @@ impl Store {
                 self.tasks.insert(key.clone(), task.clone());
             }
             Row::Task { key, task: None } => assert!(self.tasks.remove(key).is_some(), "no such task: {key:?}"),
+            Row::Place { run_id, scheduled_event_id, place } => {
+                let key = (run_id.clone(), *scheduled_event_id);
+                let changed = if place.is_some() { self.places.insert(key) } else { self.places.remove(&key) };
+                assert!(changed, "a place was taken or freed twice: {row:?}");
+            }
             Row::Deadline { due, armed: true } => assert!(self.deadlines.insert(*due), "armed twice: {due}"),
             Row::Deadline { due, armed: false } => assert!(self.deadlines.remove(due), "not armed: {due}"),
             Row::Call { key, is_due: true } => assert!(self.calls.insert(key.clone()), "due twice: {key:?}"),
@@ -70,7 +76,10 @@ impl Store {
                 assert_eq!(visibility, *before, "the previous visibility record does not match");
             }
             Row::ArchiveDue { .. } | Row::DropRunCounts => {}
-            Row::PurgeRun { run_id } => self.rows.retain(|(run, _), _| run != run_id),
+            Row::PurgeRun { run_id } => {
+                assert!(self.places.iter().all(|(run, _)| run != run_id), "a purged run holds a place");
+                self.rows.retain(|(run, _), _| run != run_id);
+            }
             row => {
                 let (run_id, key, is_put) = locate(row);
                 if is_put {
@@ -128,6 +137,9 @@ impl Store {
             let activities: BTreeSet<i64> =
                 run.activities.iter().filter(|(_, it)| it.offered && !run.holds_back(it)).map(|(id, _)| *id).collect();
             assert_eq!(offered(TaskKind::Activity).collect::<BTreeSet<_>>(), activities);
+            let holds = |it: &record::Activity| run.is_running() && it.started_time.is_some() && it.place.is_some();
+            let holders = run.activities.iter().filter(|(_, it)| holds(it)).map(|(id, _)| id);
+            assert!(self.places.iter().filter(|(id, _)| *id == run.id).map(|(_, id)| id).eq(holders), "wrong places");
         }
     }
 }
@@ -174,6 +186,7 @@ fn locate(row: &Row) -> (String, Key, bool) {
             (String::new(), Key::CallbackResult(run_id.clone(), *number), result.is_some())
         }
         Row::Task { .. }
+        | Row::Place { .. }
         | Row::Call { .. }
         | Row::Deadline { .. }
         | Row::Visibility { .. }

@@ -17,15 +17,19 @@ use crate::shard::{CallError, EntityKey};
 
 impl Actor {
     /// Starts the claimed task. The outcome and the delivery wait for the batch to commit.
-    pub(super) fn decide_claim(&mut self, key: &EntityKey, entity: EntityId, claim: Claim, input: &Input) {
+    pub(super) fn decide_claim(&mut self, key: &EntityKey, entity: EntityId, claim: Claim, mut input: Input) {
         if claim.task.query_id != 0 {
             return self.claim_query(key, claim);
         }
         self.backlog.on_poll(&claim.queue);
-        let reply = match self.step(key, &entity, input, 0) {
+        if !self.admit_claim(key, &claim, &mut input) {
+            let outcome = Outcome::NoPlace;
+            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+        }
+        let reply = match self.step(key, &entity, &input, 0) {
             Ok((reply, _)) => reply,
             Err(CallError::StaleMetadata) => {
-                let body = Body::Input { input: Box::new(input.clone()), respond: ReplyTo::Claim(Box::new(claim)) };
+                let body = Body::Input { input: Box::new(input), respond: ReplyTo::Claim(Box::new(claim)) };
                 return self.await_barrier(key, ShardMessage { entity, body, deadline: None });
             }
             Err(_) => {
@@ -33,6 +37,7 @@ impl Actor {
                 return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
             }
         };
+        self.redeem_ticket(&claim, &input);
         let (outcome, delivery) = match reply.kind {
             Some(ReplyKind::WorkflowTaskStarted(started)) => {
                 self.backlog.take(&entity.namespace_id, claim.task_key(), || {

@@ -1,0 +1,180 @@
+//! `bristlecone task-queue limit`: changes and shows the concurrency limits of task queues.
+
+mod view;
+
+use anyhow::Context;
+use bristlecone_proto::admin::{
+    DescribeConcurrencyLimitRequest, ListConcurrencyLimitsRequest, SetConcurrencyLimitRequest,
+    UnsetConcurrencyLimitRequest,
+};
+use clap::{ArgGroup, Subcommand};
+
+use super::cluster::client::{Target, call_with_retries};
+use super::{Outcome, help};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Limit how many activity attempts of a task queue run at the same time, across all workers.
+    #[command(subcommand, after_help = help::TASK_QUEUE_LIMIT)]
+    Limit(LimitCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum LimitCommand {
+    /// Set limits, and keep the queue's other limits. Requires the namespace's admin role.
+    ///
+    /// A limit of 0 stops dispatch. Running attempts are never interrupted, and those that started while the queue had
+    /// no limit are not counted.
+    Set(SetArgs),
+    /// Remove limits. Requires the namespace's admin role.
+    Unset(UnsetArgs),
+    /// Show a queue's limits, its running and waiting activities, and the keys that are at their limit.
+    Describe(DescribeArgs),
+    /// List the task queues of a namespace that have limits.
+    List(Scope),
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Scope {
+    /// The namespace [default: default].
+    #[arg(long, short, env = "TEMPORAL_NAMESPACE", value_name = "NAME")]
+    namespace: Option<String>,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct QueueArgs {
+    /// The task queue.
+    #[arg(long, short, value_name = "NAME")]
+    task_queue: String,
+    #[command(flatten)]
+    scope: Scope,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group(ArgGroup::new("limits").required(true).multiple(true)))]
+pub(super) struct SetArgs {
+    /// Limit for the whole queue.
+    #[arg(long, value_name = "COUNT", group = "limits")]
+    max: Option<u32>,
+    /// Limit for each fairness key that has no limit of its own. Activities without a key share one such limit.
+    #[arg(long, value_name = "COUNT", group = "limits")]
+    per_key: Option<u32>,
+    /// Limit for one fairness key. Repeatable. An empty KEY stands for the activities without a key.
+    #[arg(long, value_name = "KEY=COUNT", value_parser = parse_key_limit, group = "limits")]
+    key: Vec<(String, u32)>,
+    /// A note that `describe` shows until the next change.
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    queue: QueueArgs,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group(ArgGroup::new("limits").required(true).multiple(true)))]
+pub(super) struct UnsetArgs {
+    /// Remove all limits of the queue.
+    #[arg(long, group = "limits", conflicts_with_all = ["max", "per_key", "key"])]
+    all: bool,
+    /// Remove the limit for the whole queue.
+    #[arg(long, group = "limits")]
+    max: bool,
+    /// Remove the limit for fairness keys that have no limit of their own.
+    #[arg(long, group = "limits")]
+    per_key: bool,
+    /// Remove the limit of one fairness key. Repeatable.
+    #[arg(long, value_name = "KEY", group = "limits")]
+    key: Vec<String>,
+    /// A note that `describe` shows until the next change.
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    queue: QueueArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct DescribeArgs {
+    /// Show this fairness key instead of the 100 busiest. Repeatable.
+    #[arg(long, value_name = "KEY")]
+    key: Vec<String>,
+    #[command(flatten)]
+    queue: QueueArgs,
+}
+
+pub(super) fn run(Command::Limit(command): Command) -> anyhow::Result<Outcome> {
+    super::serve::block_on(async {
+        match command {
+            LimitCommand::Set(args) => set(args).await,
+            LimitCommand::Unset(args) => unset(args).await,
+            LimitCommand::Describe(args) => describe(args).await,
+            LimitCommand::List(scope) => list(scope).await,
+        }
+    })
+}
+
+async fn set(args: SetArgs) -> anyhow::Result<Outcome> {
+    let QueueArgs { task_queue, scope } = args.queue;
+    let request = SetConcurrencyLimitRequest {
+        namespace: scope.namespace()?,
+        task_queue,
+        queue_max: args.max,
+        key_default_max: args.per_key,
+        key_max: args.key.into_iter().collect(),
+        reason: args.reason.unwrap_or_default(),
+    };
+    let set =
+        call_with_retries(&scope.target, async |admin| admin.set_concurrency_limit(request.clone()).await).await?;
+    view::print_limit(scope.target.output, &request.task_queue, set.limit.as_ref());
+    Ok(Outcome::Done)
+}
+
+async fn unset(args: UnsetArgs) -> anyhow::Result<Outcome> {
+    let QueueArgs { task_queue, scope } = args.queue;
+    let request = UnsetConcurrencyLimitRequest {
+        namespace: scope.namespace()?,
+        task_queue,
+        queue_max: args.max,
+        key_default_max: args.per_key,
+        keys: args.key,
+        all: args.all,
+        reason: args.reason.unwrap_or_default(),
+    };
+    let left =
+        call_with_retries(&scope.target, async |admin| admin.unset_concurrency_limit(request.clone()).await).await?;
+    view::print_limit(scope.target.output, &request.task_queue, left.limit.as_ref());
+    Ok(Outcome::Done)
+}
+
+async fn describe(args: DescribeArgs) -> anyhow::Result<Outcome> {
+    let QueueArgs { task_queue, scope } = args.queue;
+    let request =
+        DescribeConcurrencyLimitRequest { namespace: scope.namespace()?, task_queue, fairness_keys: args.key };
+    let described =
+        call_with_retries(&scope.target, async |admin| admin.describe_concurrency_limit(request.clone()).await).await?;
+    match &described.queue {
+        Some(queue) => view::print_queue(scope.target.output, queue),
+        None => view::print_limit(scope.target.output, &request.task_queue, None),
+    }
+    Ok(view::outcome(described.queue.as_slice()))
+}
+
+async fn list(scope: Scope) -> anyhow::Result<Outcome> {
+    let request = ListConcurrencyLimitsRequest { namespace: scope.namespace()? };
+    let listed =
+        call_with_retries(&scope.target, async |admin| admin.list_concurrency_limits(request.clone()).await).await?;
+    view::print_list(scope.target.output, &listed.queues);
+    Ok(view::outcome(&listed.queues))
+}
+
+impl Scope {
+    fn namespace(&self) -> anyhow::Result<String> {
+        Ok(self.namespace.clone().or(self.target.profile_namespace()?).unwrap_or_else(|| "default".to_owned()))
+    }
+}
+
+/// Parses `KEY=COUNT`. The key may itself contain `=`.
+fn parse_key_limit(text: &str) -> anyhow::Result<(String, u32)> {
+    let (key, count) = text.rsplit_once('=').context("expected KEY=COUNT")?;
+    Ok((key.to_owned(), count.parse().context("COUNT must be a whole number")?))
+}

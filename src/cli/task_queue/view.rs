@@ -1,0 +1,177 @@
+//! Prints concurrency limits and their use, as text or as JSON.
+
+use bristlecone_proto::admin::LimitedQueue;
+use bristlecone_proto::node::{KeyStatus, LimitHold, LimitStatus};
+use bristlecone_proto::record::ConcurrencyLimit;
+use serde_json::{Value, json};
+
+use crate::cli::Outcome;
+use crate::cli::cluster::{Output, table};
+use crate::cli::output::print_line;
+use crate::tls::format_time;
+
+/// Returns `Unhealthy` unless the counts of all queues are known.
+pub(super) fn outcome(queues: &[LimitedQueue]) -> Outcome {
+    let is_counted = |status: &LimitStatus| status.hold() != LimitHold::Counting && status.uncounted_shards.is_empty();
+    if queues.iter().all(|queue| queue.status.as_ref().is_some_and(is_counted)) {
+        Outcome::Done
+    } else {
+        Outcome::Unhealthy
+    }
+}
+
+/// Prints a queue's limits, without their use.
+pub(super) fn print_limit(output: Output, task_queue: &str, limit: Option<&ConcurrencyLimit>) {
+    match (output, limit) {
+        (Output::Json, _) => {
+            print_line(format_args!("{:#}", json!({ "task_queue": task_queue, "limit": limit.map(limit_json) })));
+        }
+        (Output::Table, None) => print_line(format_args!("task queue {task_queue} has no concurrency limit")),
+        (Output::Table, Some(limit)) => {
+            print_fields(limit_fields(task_queue, limit));
+            if !limit.key_max.is_empty() {
+                let mut rows = table(&["KEY", "LIMIT"]);
+                rows.add_rows(limit.key_max.iter().map(|(key, max)| [key_text(key), max.to_string()]));
+                print_line(format_args!("\n{rows}"));
+            }
+        }
+    }
+}
+
+/// Prints a queue's limits and their use.
+pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
+    if output == Output::Json {
+        return print_line(format_args!("{:#}", queue_json(queue)));
+    }
+    let mut fields = limit_fields(&queue.task_queue, &queue.limit.clone().unwrap_or_default());
+    fields.push(("State", state_text(queue.status.as_ref())));
+    let Some(status) = &queue.status else { return print_fields(fields) };
+    fields.push(("Running", status.running.to_string()));
+    fields.push(("Waiting", status.waiting.to_string()));
+    fields.push(("Keys at limit", status.keys_at_limit.to_string()));
+    fields.push(("Broker", format!("node {}", status.broker)));
+    print_fields(fields);
+    if !status.keys.is_empty() {
+        let mut rows = table(&["KEY", "LIMIT", "RUNNING", "WAITING (AT LEAST)", "HELD BY"]);
+        rows.add_rows(status.keys.iter().map(|key| {
+            let (running, waiting) = (key.running.to_string(), key.waiting.to_string());
+            [
+                key_text(&key.fairness_key),
+                max_text(key.max),
+                running,
+                waiting,
+                hold_name(key.hold()).unwrap_or("-").into(),
+            ]
+        }));
+        print_line(format_args!("\n{rows}"));
+    }
+}
+
+/// Prints one line for each queue.
+pub(super) fn print_list(output: Output, queues: &[LimitedQueue]) {
+    if output == Output::Json {
+        return print_line(format_args!("{:#}", queues.iter().map(queue_json).collect::<Value>()));
+    }
+    let mut rows =
+        table(&["TASK QUEUE", "MAX", "PER KEY", "NAMED KEYS", "RUNNING", "WAITING", "KEYS AT LIMIT", "STATE"]);
+    for LimitedQueue { task_queue, limit, status } in queues {
+        let limit = limit.clone().unwrap_or_default();
+        let count = |of: fn(&LimitStatus) -> u64| status.as_ref().map_or("?".to_owned(), |it| of(it).to_string());
+        rows.add_row([
+            task_queue.escape_debug().to_string(),
+            max_text(limit.queue_max),
+            max_text(limit.key_default_max),
+            limit.key_max.len().to_string(),
+            count(|status| status.running),
+            count(|status| status.waiting),
+            count(|status| status.keys_at_limit),
+            state_text(status.as_ref()),
+        ]);
+    }
+    print_line(&rows);
+}
+
+fn limit_fields(task_queue: &str, limit: &ConcurrencyLimit) -> Vec<(&'static str, String)> {
+    vec![
+        ("Task queue", task_queue.to_owned()),
+        ("Max", max_text(limit.queue_max)),
+        ("Per key", max_text(limit.key_default_max)),
+        ("Updated", updated(limit)),
+        ("Updated by", limit.updated_by.clone()),
+        ("Reason", limit.reason.clone()),
+    ]
+}
+
+fn print_fields(fields: Vec<(&str, String)>) {
+    for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_empty()) {
+        print_line(format_args!("{name:<15}{value}"));
+    }
+}
+
+fn state_text(status: Option<&LimitStatus>) -> String {
+    let Some(status) = status else { return "unknown: the queue's broker did not respond".to_owned() };
+    let state = match status.hold() {
+        LimitHold::Counting => "stopped until running attempts are counted",
+        LimitHold::Queue => "at its limit",
+        LimitHold::None | LimitHold::Key => "has free places",
+    };
+    let shards: Vec<String> = status.uncounted_shards.iter().map(u64::to_string).collect();
+    if shards.is_empty() { state.to_owned() } else { format!("{state}; waiting for shard {}", shards.join(", ")) }
+}
+
+fn queue_json(queue: &LimitedQueue) -> Value {
+    let key = |key: &KeyStatus| {
+        json!({
+            "key": key.fairness_key,
+            "max": key.max,
+            "running": key.running,
+            "waiting_at_least": key.waiting,
+            "held_by": hold_name(key.hold()),
+        })
+    };
+    let status = queue.status.as_ref().map(|status| {
+        json!({
+            "broker": status.broker,
+            "running": status.running,
+            "waiting": status.waiting,
+            "held_by": hold_name(status.hold()),
+            "uncounted_shards": status.uncounted_shards,
+            "keys_at_limit": status.keys_at_limit,
+            "keys": status.keys.iter().map(key).collect::<Value>(),
+        })
+    });
+    json!({ "task_queue": queue.task_queue, "limit": queue.limit.as_ref().map(limit_json), "status": status })
+}
+
+fn limit_json(limit: &ConcurrencyLimit) -> Value {
+    json!({
+        "max": limit.queue_max,
+        "per_key": limit.key_default_max,
+        "keys": limit.key_max,
+        "updated": updated(limit),
+        "updated_by": limit.updated_by,
+        "reason": limit.reason,
+    })
+}
+
+fn hold_name(hold: LimitHold) -> Option<&'static str> {
+    match hold {
+        LimitHold::None => None,
+        LimitHold::Queue => Some("queue-limit"),
+        LimitHold::Key => Some("key-limit"),
+        LimitHold::Counting => Some("counting"),
+    }
+}
+
+fn updated(limit: &ConcurrencyLimit) -> String {
+    format_time((limit.version / 1_000_000_000).cast_signed())
+}
+
+fn max_text(max: Option<u32>) -> String {
+    max.map_or_else(|| "-".to_owned(), |max| max.to_string())
+}
+
+/// Applications choose fairness keys, so they may contain control characters.
+fn key_text(key: &str) -> String {
+    if key.is_empty() { "(no key)".to_owned() } else { key.escape_debug().to_string() }
+}

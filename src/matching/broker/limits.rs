@@ -1,0 +1,152 @@
+//! The brokers' ledgers, one for each limited queue that is assigned to this node. See `matching::ledger`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::node::{CountPlaces, LimitHold, LimitStatus, PlaceReport, QueueKey};
+use bristlecone_proto::record::Ballot;
+use bristlecone_storage::runtime::UnixNanos;
+use tokio::time::Instant;
+
+use super::{Brokers, Match};
+use crate::matching::ledger::{Ledger, LimitedQueue};
+use crate::metadata::concurrency::ConcurrencyLimits;
+
+/// The concurrency limits of all queues, and the ledgers of this node's queues.
+#[derive(Debug, Default)]
+pub(super) struct Ledgers {
+    limits: ConcurrencyLimits,
+    by_queue: BTreeMap<LimitedQueue, Ledger>,
+    /// The highest term of any dropped ledger. A ballot must not be used twice.
+    term: u64,
+}
+
+/// The result of [`Brokers::maintain_ledgers`].
+#[derive(Debug, Default)]
+pub struct LedgerWork {
+    /// The matches that changed limits allow.
+    pub matches: Vec<Match>,
+    /// The requests to send to all members.
+    pub requests: Vec<CountPlaces>,
+    /// When the next request is due.
+    pub request_at: Option<Instant>,
+    /// The queues whose limit was removed. Shards must offer them again, because a ledger may drop offers.
+    pub released: Vec<QueueKey>,
+}
+
+impl Ledgers {
+    /// Returns whether a queue has a limit.
+    pub fn is_limited(&self, key: &QueueKey) -> bool {
+        self.limits.of_queue(key).is_some()
+    }
+
+    /// Returns a queue's ledger. A limited queue has none unless this node considers itself the broker.
+    pub fn get_mut(&mut self, key: &QueueKey) -> Option<&mut Ledger> {
+        self.limits.of_queue(key)?;
+        self.by_queue.get_mut(&LimitedQueue::of(key))
+    }
+}
+
+impl Brokers {
+    /// Applies `limits`, and keeps ledgers for exactly the queues in `mine`. A new ledger covers the shards `groups`,
+    /// and has at least the given ballot.
+    pub fn maintain_ledgers(
+        &mut self,
+        limits: &ConcurrencyLimits,
+        mine: Vec<LimitedQueue>,
+        groups: &[u64],
+        ballot: Ballot,
+        now: Instant,
+    ) -> LedgerWork {
+        let (mut work, mut changed) = (LedgerWork::default(), Vec::new());
+        self.ledgers.limits = limits.clone();
+        let mut before = std::mem::take(&mut self.ledgers.by_queue);
+        self.ledgers.term = before.values().map(Ledger::term).fold(self.ledgers.term, u64::max);
+        let ballot = Ballot { term: ballot.term.max(self.ledgers.term.saturating_add(1)), ..ballot };
+        for queue in mine {
+            let Some(limit) = limits.get(&queue.namespace_id, &queue.name) else { continue };
+            let known = before.remove(&queue);
+            if known.as_ref().is_some_and(|ledger| ledger.limit().version != limit.version) {
+                changed.push(queue.key());
+            }
+            let kept = known.and_then(|mut ledger| ledger.update(limit, groups).then_some(ledger));
+            let mut ledger = kept.unwrap_or_else(|| Ledger::new(Arc::clone(limit), ballot, groups, now));
+            work.requests.extend(ledger.take_request(&queue, now));
+            work.request_at = work.request_at.into_iter().chain(ledger.next_request()).min();
+            self.ledgers.by_queue.insert(queue, ledger);
+        }
+        work.released = before.keys().map(LimitedQueue::key).filter(|key| !self.ledgers.is_limited(key)).collect();
+        work.matches = changed.iter().chain(&work.released).flat_map(|key| self.matches(key, now)).collect();
+        work
+    }
+
+    /// Applies a shard's report. Returns the new matches, and whether the ledger has a count request to send.
+    pub fn on_place_report(&mut self, mut report: PlaceReport, now: Instant) -> (Vec<Match>, bool) {
+        let key = report.queue.take().unwrap_or_default();
+        let Some(ledger) = self.ledgers.get_mut(&key) else { return (Vec::new(), false) };
+        let before = ledger.next_request();
+        ledger.on_report(report, now);
+        let has_new_request = ledger.next_request().is_some_and(|at| before != Some(at));
+        (self.matches(&key, now), has_new_request)
+    }
+
+    /// Applies the outcome of the claim that carried a match's ticket. Returns whether that requires a recount.
+    pub fn settle_ticket(&mut self, matched: &Match, outcome: Outcome) -> bool {
+        let Some((ledger, ticket)) = self.ledgers.get_mut(&matched.queue).zip(matched.ticket) else { return false };
+        match outcome {
+            // The shard's report replaces the ticket with a count.
+            Outcome::Started => {}
+            Outcome::Stale | Outcome::Misrouted => ledger.refund(&ticket),
+            Outcome::Retry | Outcome::Unspecified | Outcome::NoPlace | Outcome::NoPollers => {
+                ledger.recount(matched.group_id);
+            }
+        }
+        !ledger.trusts(matched.group_id)
+    }
+
+    /// Returns the queues that have a ledger.
+    pub fn limited_queues(&self) -> Vec<QueueKey> {
+        self.ledgers.by_queue.keys().map(LimitedQueue::key).collect()
+    }
+
+    /// Describes a limited queue with the fairness keys in `named`, followed by up to `more` others: those at their
+    /// limit first, then the busiest.
+    pub fn describe_limit(
+        &self,
+        key: &QueueKey,
+        named: &[String],
+        more: usize,
+        now: Instant,
+        wall: UnixNanos,
+    ) -> LimitStatus {
+        let backlog = self.describe_version(key, None, now, wall).stats.unwrap_or_default().approximate_backlog_count;
+        let mut status = LimitStatus { waiting: backlog.unsigned_abs(), ..LimitStatus::default() };
+        let Some(ledger) = self.ledgers.by_queue.get(&LimitedQueue::of(key)) else {
+            status.set_hold(LimitHold::Counting);
+            return status;
+        };
+        let mut waiting: BTreeMap<&str, usize> = ledger.keys().map(|name| (name, 0)).collect();
+        let pools = self.queues.get(key).into_iter().flat_map(|queue| queue.pools.values());
+        for (name, tasks) in pools.flat_map(|pool| pool.tasks.keys()) {
+            *waiting.entry(name).or_default() += tasks;
+        }
+        status.running = ledger.used().into();
+        status.set_hold(ledger.queue_hold());
+        status.uncounted_shards = ledger.uncounted_shards();
+        status.keys_at_limit = waiting.keys().filter(|name| !ledger.has_room_for(name)).count() as u64;
+        let describe = |name: &str| ledger.describe_key(name, waiting.get(name).copied().unwrap_or(0));
+        status.keys = named.iter().map(|name| describe(name)).collect();
+        if more > 0 {
+            let others = waiting.keys().filter(|name| !named.iter().any(|known| known == *name));
+            let mut others: Vec<_> = others.map(|name| describe(name)).collect();
+            others.sort_by_key(|key| Reverse((key.hold() == LimitHold::Key, key.waiting, key.running)));
+            status.keys.extend(others.into_iter().take(more));
+        }
+        status
+    }
+}
+
+#[cfg(test)]
+mod tests;
