@@ -253,7 +253,7 @@ proptest! {
         prop_assert_eq!(from(*priority, *scheduled), same);
         prop_assert_eq!(from(0, i64::MIN), same);
         if let Some(later) = scheduled.checked_add(1) {
-            prop_assert_eq!(from(*priority, later), same && !v.is_empty());
+            prop_assert!(!from(*priority, later));
         }
         prop_assert!(tasks(3).contains(&bytes));
     }
