@@ -9,6 +9,7 @@
 //! expected result). A lost, duplicated or wrong workflow fails the run.
 
 mod client;
+mod deployment;
 mod ledger;
 mod load;
 mod nexus;
@@ -27,6 +28,7 @@ use anyhow::{Context, ensure};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNexusEndpointRequest;
 use tokio::time::Instant;
 
+pub use deployment::Versioning;
 pub use plan::Scenario;
 pub use report::Report;
 
@@ -65,6 +67,8 @@ pub struct Config {
     pub eager: bool,
     /// Whether workers cache runs and use a sticky task queue.
     pub sticky: bool,
+    /// If set, workers belong to a deployment version, and workflows have this behavior.
+    pub versioning: Option<Versioning>,
     /// Timer duration in the scenarios that use timers.
     pub timer: Duration,
     /// Number of priority levels. Starts cycle through them, beginning at 1.
@@ -150,6 +154,9 @@ impl Pass {
         if scenario == Scenario::Nexus {
             let created = nexus::create_endpoint(&self.client, &self.plan).await;
             self.endpoint = Some(created.context("cannot create a Nexus endpoint")?);
+        }
+        if self.config.versioning.is_some() {
+            deployment::make_current(&self.client, &self.plan).await?;
         }
         if scenario.has_workers() {
             self.start_workers();

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
-use bristlecone_proto::temporal::api::enums::v1::{TaskQueueKind, WorkflowTaskFailedCause};
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentOptions;
+use bristlecone_proto::temporal::api::enums::v1::{TaskQueueKind, VersioningBehavior, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::taskqueue::v1::{StickyExecutionAttributes, TaskQueue};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -22,7 +23,7 @@ use super::Config;
 use super::client::Client;
 use super::ledger::Ledger;
 use super::plan::{Plan, Progress, Scenario};
-use super::{nexus, update};
+use super::{deployment, nexus, update};
 
 /// The long poll timeout that the SDKs use.
 pub const POLL_TIMEOUT: Duration = Duration::from_secs(70);
@@ -45,6 +46,8 @@ struct Worker {
     cache: Option<Arc<Mutex<HashMap<String, Progress>>>>,
     sticky_queue: String,
     identity: String,
+    deployment: Option<WorkerDeploymentOptions>,
+    behavior: VersioningBehavior,
     /// Maximum number of tasks in flight from the server to this worker.
     concurrency: u64,
 }
@@ -67,6 +70,8 @@ impl Workers {
             cache: config.sticky.then(Arc::default),
             sticky_queue: format!("{}-sticky", plan.queue),
             identity: format!("bristlecone-bench-{}", plan.run),
+            deployment: config.versioning.map(|_| deployment::options(plan)),
+            behavior: config.versioning.map(VersioningBehavior::from).unwrap_or_default(),
             concurrency: config.pollers as u64,
         };
         let (stop, stopping) = watch::channel(false);
@@ -121,6 +126,7 @@ impl Worker {
             namespace: self.client.namespace(),
             task_queue: Some(TaskQueue { name: queue.to_string(), kind: kind.into(), normal_name }),
             identity: self.identity.clone(),
+            deployment_options: self.deployment.clone(),
             ..PollWorkflowTaskQueueRequest::default()
         });
         request.set_timeout(POLL_TIMEOUT);
@@ -159,6 +165,7 @@ impl Worker {
             commands: decision.commands,
             messages: responses.messages,
             return_new_workflow_task: true,
+            versioning_behavior: self.behavior.into(),
             sticky_attributes: self.cache.as_ref().filter(|_| !decision.completes).map(|_| StickyExecutionAttributes {
                 worker_task_queue: Some(TaskQueue {
                     name: self.sticky_queue.clone(),
@@ -167,6 +174,7 @@ impl Worker {
                 }),
                 schedule_to_start_timeout: prost_types::Duration::try_from(STICKY_TIMEOUT).ok(),
             }),
+            deployment_options: self.deployment.clone(),
             ..RespondWorkflowTaskCompletedRequest::default()
         };
         if let Some(cache) = &self.cache {
@@ -280,6 +288,7 @@ impl Worker {
             namespace: self.client.namespace(),
             task_queue: Some(self.plan.task_queue()),
             identity: self.identity.clone(),
+            deployment_options: self.deployment.clone(),
             ..PollActivityTaskQueueRequest::default()
         });
         request.set_timeout(POLL_TIMEOUT);

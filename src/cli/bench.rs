@@ -42,6 +42,9 @@ pub(super) struct Args {
     /// Disable sticky queues, so that every workflow task carries the full history.
     #[arg(long)]
     no_sticky: bool,
+    /// Run the workers as a new current version of the deployment `bristlecone-bench`, with this versioning behavior.
+    #[arg(long, value_enum, value_name = "BEHAVIOR")]
+    versioned: Option<bench::Versioning>,
     /// Timer duration in the `timer` and `open` scenarios, in milliseconds [default: 1000, or one day for `open`].
     #[arg(long, value_name = "MS")]
     timer_ms: Option<u64>,
@@ -93,6 +96,7 @@ impl Args {
             pollers: self.pollers,
             eager: !self.no_eager,
             sticky: !self.no_sticky,
+            versioning: self.versioned,
             timer,
             priorities: self.priorities,
             lead: Duration::from_secs(self.lead.unwrap_or(10 + self.count / 1_000)),

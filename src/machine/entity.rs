@@ -29,7 +29,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use bristlecone_proto::entity::{EntityId, Send};
+use bristlecone_proto::entity::{EntityId, RoutedStart, Send};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Link;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
@@ -317,4 +317,6 @@ pub struct SoftStart {
     pub persist_by: UnixNanos,
     /// Transition count of the run when the task was started.
     pub transitions: i64,
+    /// The deployment versions, which may begin a version transition when the start is persisted.
+    pub routed: Option<Box<RoutedStart>>,
 }

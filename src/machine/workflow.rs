@@ -17,6 +17,7 @@ pub(crate) mod query;
 pub(crate) mod rebuild;
 pub(crate) mod reset;
 pub(crate) mod retry;
+pub(crate) mod routing;
 pub(crate) mod signal;
 pub(crate) mod signal_with_start;
 pub(crate) mod start;

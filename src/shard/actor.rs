@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine as machine;
-use bristlecone_proto::entity::{EntityId, PersistTaskStart, Wake, input};
+use bristlecone_proto::entity::{PersistTaskStart, Wake, input};
 use bristlecone_proto::node::VersionFilter;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;

@@ -33,6 +33,7 @@ use bristlecone_machine::versioning::Route;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey, VersionBacklog};
 use bristlecone_proto::record;
+use bristlecone_storage::planted::{self, Bug};
 use tokio::time::Instant;
 
 use super::rows::task_kind;
@@ -373,7 +374,8 @@ impl TaskPosition {
 }
 
 fn route(meta: &MetaView, queue: &QueueKey, level: &LevelKey) -> Route {
-    Route::of_tasks(meta, &queue.namespace_id, queue.kind(), &queue.name, &level.version)
+    let key_version = if planted::has(Bug::PinIgnored) { "" } else { level.version.as_str() };
+    Route::of_tasks(meta, &queue.namespace_id, queue.kind(), &queue.name, key_version)
 }
 
 fn offered(

@@ -18,6 +18,7 @@ use bristlecone_proto::entity::{EntityId, Input, Poll, Reply, StartActivity, Sta
 use bristlecone_proto::node;
 use bristlecone_proto::node::{OfferedTask, QueueKey};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
+use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::keys::Slot;
 use parking_lot::Mutex;
 use prost::Message;
@@ -182,7 +183,11 @@ impl Claim {
     /// Builds the input that starts the task.
     pub fn input(&self) -> Input {
         let task = &self.task;
-        let poll = Some(self.poll.clone());
+        let mut poll = self.poll.clone();
+        if planted::has(Bug::PinIgnored) && !task.key_version.is_empty() {
+            poll.worker_version.clone_from(&task.key_version);
+        }
+        let poll = Some(poll);
         let kind = if self.queue.kind() == node::TaskKind::Activity {
             input::Kind::StartActivity(StartActivity {
                 place: None,

@@ -1,8 +1,9 @@
-//! `DescribeTaskQueue` returns a queue's pollers and backlog statistics.
+//! `DescribeTaskQueue` returns a queue's pollers, backlog statistics and deployment versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_machine::{Limits, reply};
+use bristlecone_machine::time::nanos;
+use bristlecone_machine::{Limits, reply, versioning};
 use bristlecone_proto::node::{QueueDescription, QueueKey, TaskKind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{
@@ -18,6 +19,7 @@ use prost_types::{Duration, Timestamp};
 
 use crate::frontend::call::Call;
 use crate::frontend::{Frontend, Result, check};
+use crate::metadata::{MetaView, QueueRouting};
 
 /// Maximum number of build ids in a request for task reachability.
 const BUILDS_MAX: usize = 5;
@@ -56,7 +58,8 @@ pub async fn handle(
     }
     let kind = kind_of(request.task_queue_type());
     let key = QueueKey { namespace_id: namespace.record.id.clone(), name: queue.name, kind: kind.into() };
-    let config = frontend.meta().queue_config(&key).map(|config| (**config).clone());
+    let meta = frontend.meta();
+    let config = meta.queue_config(&key).map(|config| (**config).clone());
     let effective = described.rate.map(|requests_per_second| EffectiveRateLimit {
         requests_per_second,
         rate_limit_source: described.rate_source,
@@ -73,7 +76,7 @@ pub async fn handle(
         stats_by_priority_key: if request.report_stats { described.stats_by_priority } else { Default::default() },
         config: config.filter(|_| request.report_config),
         effective_rate_limit: effective,
-        versioning_info: (!is_sticky).then(unversioned),
+        versioning_info: (!is_sticky).then(|| versioning_info(meta.queue_routing(&key.namespace_id, kind, &key.name))),
         task_queue_status: request.include_task_queue_status.then_some(status),
         ..DescribeTaskQueueResponse::default()
     })
@@ -111,17 +114,26 @@ fn check_builds(request: &DescribeTaskQueueRequest) -> Result<()> {
     )))
 }
 
-/// Returns the versioning info of an unversioned queue. Its update time is Go's zero time.
-fn unversioned() -> TaskQueueVersioningInfo {
+/// Returns the queue's current and ramping version. The update time of a queue in no version is Go's zero time.
+fn versioning_info(routing: Option<&QueueRouting>) -> TaskQueueVersioningInfo {
     const FIRST_DAY: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
+    let ramp = routing.filter(|routing| routing.is_ramping());
+    let current = routing.and_then(|routing| routing.current.as_ref());
+    let changes = [routing.and_then(|it| it.current_changed_time), ramp.and_then(|it| it.ramping_changed_time)];
+    // Temporal converts an unset time to the Unix epoch once the queue belongs to a version.
+    let default_time = if routing.is_some() { Timestamp::default() } else { FIRST_DAY };
     TaskQueueVersioningInfo {
-        current_version: "__unversioned__".into(),
-        update_time: Some(FIRST_DAY),
-        ..TaskQueueVersioningInfo::default()
+        current_version: versioning::legacy_string(current),
+        current_deployment_version: current.cloned(),
+        ramping_version: ramp.map(|ramp| versioning::legacy_string(ramp.ramping.as_ref())).unwrap_or_default(),
+        ramping_deployment_version: ramp.and_then(|ramp| ramp.ramping.clone()),
+        ramping_version_percentage: ramp.map_or(0.0, |ramp| ramp.ramp_percentage),
+        update_time: Some(changes.into_iter().flatten().max_by_key(nanos).unwrap_or(default_time)),
     }
 }
 
-/// Describes a queue by build id. All tasks count as unversioned, and each poller belongs to the build that it reports.
+/// Describes a queue by deployment version or build id. A build id has no tasks, because the build id APIs are off,
+/// but it has the pollers that report it.
 async fn by_version(
     frontend: &Frontend,
     call: &Call,
@@ -129,20 +141,27 @@ async fn by_version(
     queue: &str,
     request: &DescribeTaskQueueRequest,
 ) -> Result<DescribeTaskQueueResponse> {
-    let asked: Vec<TaskQueueType> = request.task_queue_types().collect();
-    let types = if asked.is_empty() { vec![TaskQueueType::Workflow, TaskQueueType::Activity] } else { asked };
-    let mut infos: BTreeMap<String, TaskQueueVersionInfo> =
-        builds(request).into_iter().map(|build| (build, TaskQueueVersionInfo::default())).collect();
+    let asked: BTreeSet<TaskQueueType> = request.task_queue_types().collect();
+    let types = if asked.is_empty() { [TaskQueueType::Workflow, TaskQueueType::Activity].into() } else { asked };
+    let mut infos: BTreeMap<String, TaskQueueVersionInfo> = BTreeMap::new();
     for queue_type in types {
-        let described = describe(frontend, call, namespace, queue, queue_type).await?;
-        for (build, info) in &mut infos {
-            let stats = if build.is_empty() { described.stats } else { Some(empty_stats()) };
-            let of_build = described.pollers.iter().filter(|poller| build_of(poller) == build);
+        let kind = kind_of(queue_type).into();
+        let key = QueueKey { namespace_id: namespace.id.clone(), name: queue.to_owned(), kind };
+        let (dispatcher, deadline) = (frontend.dispatcher(), call.work_deadline());
+        let unversioned = dispatcher.describe_queue_version(key.clone(), "", deadline).await?;
+        for (name, is_active) in selected_versions(&frontend.meta(), &key, request) {
+            let (pollers, stats) = if is_active {
+                let described = dispatcher.describe_queue_version(key.clone(), &name, deadline).await?;
+                (described.pollers, described.stats)
+            } else {
+                let pollers = unversioned.pollers.iter().filter(|poller| build_of(poller) == name).cloned().collect();
+                (pollers, if name.is_empty() { unversioned.stats } else { Some(empty_stats()) })
+            };
             let of_type = TaskQueueTypeInfo {
-                pollers: if request.report_pollers { of_build.cloned().collect() } else { Vec::new() },
+                pollers: if request.report_pollers { pollers } else { Vec::new() },
                 stats: stats.filter(|_| request.report_stats),
             };
-            info.types_info.insert(queue_type.into(), of_type);
+            infos.entry(name).or_default().types_info.insert(queue_type.into(), of_type);
         }
     }
     if request.report_task_reachability {
@@ -157,10 +176,21 @@ async fn by_version(
     Ok(DescribeTaskQueueResponse { versions_info: infos.into_iter().collect(), ..DescribeTaskQueueResponse::default() })
 }
 
-/// Returns the requested build ids. The empty string means unversioned.
-fn builds(request: &DescribeTaskQueueRequest) -> BTreeSet<String> {
-    let Some(versions) = &request.versions else { return [String::new()].into() };
-    versions.build_ids.iter().cloned().chain(versions.unversioned.then(String::new)).collect()
+/// Returns the requested build ids and versions, each with whether it is a deployment version that has the queue. The
+/// empty string means unversioned. A version is named `name:build`, even if it was requested as `name.build`.
+fn selected_versions(meta: &MetaView, queue: &QueueKey, request: &DescribeTaskQueueRequest) -> BTreeMap<String, bool> {
+    let Some(selection) = &request.versions else { return [(String::new(), false)].into() };
+    let mut selected = BTreeMap::new();
+    for name in selection.build_ids.iter().map(String::as_str).chain(selection.unversioned.then_some("")) {
+        let has_queue = |version: &_| meta.version_has_queue(&queue.namespace_id, version, queue.kind(), &queue.name);
+        let version = versioning::parse_legacy(name).filter(has_queue);
+        selected.insert(version.as_ref().map_or_else(|| name.to_owned(), versioning::version_string), version.is_some());
+    }
+    if selection.all_active {
+        let active = meta.queue_versions(&queue.namespace_id, queue.kind(), &queue.name);
+        selected.extend(active.into_iter().map(|entry| (versioning::version_string(&entry.version), true)));
+    }
+    selected
 }
 
 fn build_of(poller: &PollerInfo) -> &str {

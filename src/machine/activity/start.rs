@@ -8,8 +8,6 @@ use bristlecone_proto::entity::{
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
-use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
-use bristlecone_proto::temporal::api::enums::v1::WorkerVersioningMode;
 use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
@@ -19,12 +17,14 @@ use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::entity::tasks;
 use crate::time::timestamp;
-use crate::{Step, reply};
+use crate::workflow::routing;
+use crate::{Step, reply, versioning};
 
 /// Claims the offered attempt for a poll. A retry with the same poll request id gets the same response.
 ///
 /// The claim is rejected if another poll has started the attempt, or if a workflow rule pauses the activity. The broker
-/// then drops the task.
+/// then drops the task. It is also rejected if the poll has the wrong version, or if the run must first move to the
+/// poll's version. The task is then offered again.
 pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Step {
     let Some(poll) = &input.poll else { return draft.reject(reply::invalid_argument("Request is nil.")) };
     let (run_id, id) = (&input.run_id, input.scheduled_event_id);
@@ -39,9 +39,23 @@ pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Ste
         }
         Ok(Claim::New) => {}
     }
+    let run = draft.run(run_id);
+    let queue = run.activities.get(&id).map_or("", |activity| &activity.task_queue);
+    let may_start = !run.is_changing_version() && routing::may_start_activity(&draft, run, queue, &poll.worker_version);
+    // A row from feature level 0 may lack its key version, which any write adds.
+    if !may_start && run.key_version() == routing::key_version(run, draft.ctx()) {
+        return draft.reject(routing::misrouted());
+    }
+    // This persists a soft start, which may begin a version transition.
     draft.begin_transition(run_id);
     if rules::pause_if_matched(&mut draft, run_id, id) {
         return draft.finish(reply::rejected(stale()));
+    }
+    if may_start {
+        routing::follow_activity(&mut draft, run_id, &poll.worker_version);
+    }
+    if !may_start || draft.run(run_id).is_changing_version() {
+        return draft.finish(reply::rejected(routing::misrouted()));
     }
     mark_started(&mut draft, run_id, id, poll);
     if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&id) {
@@ -157,22 +171,13 @@ fn mark_started(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64, po
     activity.identity.clone_from(&poll.identity);
     activity.control_queue.clone_from(&poll.control_queue);
     activity.offered = false;
-    if let Some(version) = deployment_version(poll) {
+    if let Some(version) = versioning::of_options(poll.deployment.as_ref()) {
         activity.last_deployment_version = Some(version);
     }
     activity.last_worker_version = poll.version.as_ref().map(|version| WorkerVersionStamp {
         build_id: version.build_id.clone(),
         use_versioning: version.use_versioning,
     });
-}
-
-fn deployment_version(poll: &Poll) -> Option<WorkerDeploymentVersion> {
-    let options = poll.deployment.as_ref()?;
-    let versioned = options.worker_versioning_mode() == WorkerVersioningMode::Versioned;
-    versioned.then(|| WorkerDeploymentVersion {
-        build_id: options.build_id.clone(),
-        deployment_name: options.deployment_name.clone(),
-    })
 }
 
 /// Returns the token of the activity's current attempt.

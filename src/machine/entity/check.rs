@@ -91,6 +91,7 @@ fn check_task(run: &Run) -> Result<(), String> {
     ensure(run.buffered.is_empty() || run.has_started_task(), "events are buffered without a started workflow task")?;
     let Some(task) = &run.head.workflow_task else {
         let task = run.speculative.is_some();
+        ensure(!run.is_changing_version() || run.is_paused(), "version transition has no workflow task")?;
         ensure(task || run.soft_start.is_none(), "soft start has no workflow task")?;
         ensure(task || run.admitted.is_empty() || run.is_paused(), "admitted updates have no workflow task")?;
         return check_speculative(run);

@@ -51,7 +51,7 @@ use crate::time::UnixNanos;
 use crate::workflow::new_run::NewRun;
 use crate::workflow::update::UpdateStateChange;
 use crate::workflow::workflow_task::pages;
-use crate::workflow::{event, external_payloads, fold, terminate};
+use crate::workflow::{event, external_payloads, fold, routing, terminate};
 use crate::{Step, budget, nexus, reply};
 
 /// The working state of one step.
@@ -575,10 +575,12 @@ impl<'a> Draft<'a> {
         let touched: Vec<String> = self.writing.keys().cloned().collect();
         for run_id in touched {
             self.end_updates(&run_id);
+            let ctx = self.ctx;
             let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);
             fold::activity::update_pause_info_if_changed(run);
             pages::drop_stale(run);
+            routing::store_key_version(run, ctx);
         }
         self.record_search_types();
         self.update_state_sizes();

@@ -29,7 +29,7 @@ use prost::Message;
 use crate::entity::draft::Draft;
 use crate::entity::row::Row;
 use crate::entity::{Entity, ReceiptKey, Run};
-use crate::workflow::{child, external};
+use crate::workflow::{child, external, options};
 use crate::{Step, reply, schedule};
 
 // ---------------------------------------------------------------- receiving
@@ -181,4 +181,5 @@ pub fn needs_redelivery(reply: &Reply) -> bool {
 fn is_retryable(rejection: &Rejection) -> bool {
     use reply::code;
     !matches!(rejection.code, code::NOT_FOUND | code::ALREADY_EXISTS | code::INVALID_ARGUMENT | code::PERMISSION_DENIED)
+        && !options::is_version_not_in_queue(rejection)
 }

@@ -49,7 +49,8 @@ use crate::entity::draft::Draft;
 use crate::entity::outbox;
 use crate::workflow::cancel::{self, Cancel};
 use crate::workflow::start::policy::{self, Decision};
-use crate::workflow::{event, new_run, start, terminate, time_skipping};
+use crate::workflow::routing::inherit;
+use crate::workflow::{event, new_run, options, start, terminate, time_skipping};
 use crate::{Step, reply};
 
 // ---------------------------------------------------------------- child side
@@ -111,6 +112,9 @@ fn create(
         Some(WorkflowExecution { workflow_id: parent_id.encoded_id, run_id: parent.run_id.clone() });
     new.attributes.parent_initiated_event_id = input.initiated_event_id;
     new.attributes.root_workflow_execution.clone_from(&input.root);
+    if let Some(inherited) = input.inherited.as_deref() {
+        inherit::apply(inherited.clone(), &mut new.attributes);
+    }
     draft.create_run(new);
     draft.run_mut(&run_id).head.awaits_parent = true;
     let response = ChildStarted { run_id: run_id.clone(), first_run_id: run_id };
@@ -292,6 +296,8 @@ fn add_started(draft: &mut Draft<'_>, run_id: &str, child: &record::Child, child
 fn add_failed(draft: &mut Draft<'_>, run_id: &str, child: &record::Child, message: &StartChild, rejection: &Rejection) {
     let cause = if outbox::is_namespace_not_found(rejection) {
         FailedCause::NamespaceNotFound
+    } else if options::is_version_not_in_queue(rejection) {
+        FailedCause::InvalidVersioningOverride
     } else {
         FailedCause::WorkflowAlreadyExists
     };

@@ -28,7 +28,8 @@ use crate::entity::Run;
 use crate::entity::deadline;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::time::{duration, duration_nanos, nanos, timestamp};
-use crate::workflow::{options, retry, successor, time_skipping};
+use crate::versioning::legacy_string;
+use crate::workflow::{fold, options, retry, successor, time_skipping};
 use crate::{Step, activity, nexus, reply};
 
 /// The expiration time reported for a run with no timeout: Go's zero `time.Time`, which Go clients treat as unset.
@@ -83,7 +84,6 @@ fn info(entity: &EntityId, run: &Run) -> WorkflowExecutionInfo {
     let execution_time = successor::execution_time(run);
     let close_time = run.head.close_time.as_ref();
     let versioning = run.head.versioning.as_ref();
-    let (_, version) = options::effective(versioning);
     WorkflowExecutionInfo {
         root_execution: run.started.root_workflow_execution.clone().or_else(|| Some(this.clone())),
         execution: Some(this),
@@ -107,7 +107,7 @@ fn info(entity: &EntityId, run: &Run) -> WorkflowExecutionInfo {
         inherited_build_id: run.started.inherited_build_id.clone(),
         first_run_id: run.started.first_execution_run_id.clone(),
         versioning_info: versioning.map(options::for_description),
-        worker_deployment_name: version.map(|version| version.deployment_name).unwrap_or_default(),
+        worker_deployment_name: fold::deployment_name(run),
         priority: run.head.priority.clone(),
         external_payload_size_bytes: run.head.external_payload_bytes,
         external_payload_count: run.head.external_payload_count,
@@ -179,6 +179,7 @@ fn pending_activity(run: &Run, pending: &record::Activity, ctx: &StepContext<'_>
     let schedule_to_close = duration_nanos(pending.schedule_to_close_timeout.as_ref());
     let first = pending.first_scheduled_time.as_ref().map_or(0, nanos);
     let worker = if pending.identity.is_empty() { &pending.last_worker_identity } else { &pending.identity };
+    let version = pending.last_deployment_version.as_ref();
     PendingActivityInfo {
         activity_id: pending.activity_id.clone(),
         activity_type: Some(ActivityType { name: pending.activity_type.clone() }),
@@ -197,6 +198,7 @@ fn pending_activity(run: &Run, pending: &record::Activity, ctx: &StepContext<'_>
         next_attempt_schedule_time: if in_backoff { pending.scheduled_time } else { None },
         paused: pending.paused,
         last_deployment_version: pending.last_deployment_version.clone(),
+        last_worker_deployment_version: version.map(|version| legacy_string(Some(version))).unwrap_or_default(),
         priority: pending.priority.clone(),
         pause_info: pause(pending, &ctx.namespace.rules),
         activity_options: Some(options(pending, policy)),

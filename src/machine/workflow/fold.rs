@@ -29,6 +29,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as 
 use crate::context::Limits;
 use crate::entity::Run;
 
+pub(crate) use builds::deployment_name;
 pub(crate) use deferred::Deferred;
 pub(crate) use fields::{is_nil, merge};
 

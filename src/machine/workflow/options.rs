@@ -8,7 +8,9 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 
+use bristlecone_proto::Feature;
 use bristlecone_proto::entity::{Rejection, reply::Kind as ReplyKind};
+use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::VersioningBehavior;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -24,11 +26,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use crate::entity::Run;
-use crate::entity::draft::Draft;
+use crate::context::StepContext;
+use crate::entity::draft::{Draft, normal_queue};
+use crate::versioning::{legacy_string, parse_legacy, version_string};
 use crate::time::timestamp;
-use crate::workflow::{event, time_skipping};
+use crate::workflow::{event, routing, time_skipping};
 use crate::{Step, reply, validate};
 
+const NOT_IN_QUEUE: &str = "is not present in task queue";
 const TIME_SKIPPING_PATH: &str = "time_skipping_config";
 
 /// Handles UpdateWorkflowExecutionOptions.
@@ -91,7 +96,7 @@ pub(crate) fn apply(
     let run = draft.run(run_id);
     default_pinned_version(run, &workflow_id, &mut requested)?;
     if let Some(versioning_override) = &requested.versioning_override {
-        check_override(versioning_override).map_err(reply::invalid_argument)?;
+        check_override(draft, versioning_override, normal_queue(run))?;
     }
     let current = current_options(run);
     let merged = merged(current.clone(), &requested, paths)
@@ -138,7 +143,7 @@ fn default_pinned_version(
     if pinned.behavior() == PinnedOverrideBehavior::Unspecified || pinned.version.is_some() {
         return Ok(());
     }
-    let (behavior, version) = effective(run.head.versioning.as_ref());
+    let (behavior, version) = routing::effective(run);
     if behavior != VersioningBehavior::Pinned {
         return Err(reply::failed_precondition(format!(
             "must specify a specific pinned override version because workflow with id {workflow_id} has behavior \
@@ -149,8 +154,8 @@ fn default_pinned_version(
     Ok(())
 }
 
-/// Returns the run's effective versioning behavior and version. An override takes precedence over the values that the
-/// worker reported with its last workflow task.
+/// Returns the run's versioning behavior and version, ignoring any transition. An override takes precedence over the
+/// values that the worker reported with its last workflow task.
 pub(crate) fn effective(
     versioning: Option<&WorkflowExecutionVersioningInfo>,
 ) -> (VersioningBehavior, Option<WorkerDeploymentVersion>) {
@@ -158,6 +163,7 @@ pub(crate) fn effective(
     let own = versioning.deployment_version.clone();
     match versioning.versioning_override.as_ref().map(|requested| in_new_fields(requested).r#override) {
         Some(Some(Override::Pinned(pinned))) => (VersioningBehavior::Pinned, pinned.version),
+        Some(Some(Override::OneTime(once))) => (VersioningBehavior::Pinned, once.target_deployment_version),
         Some(Some(Override::AutoUpgrade(true))) => (VersioningBehavior::AutoUpgrade, own),
         _ => (versioning.behavior(), own),
     }
@@ -176,8 +182,8 @@ pub(crate) fn in_new_fields(requested: &VersioningOverride) -> VersioningOverrid
     if let Some(deployment) = &requested.deployment {
         now = Some(pinned(&deployment.series_name, &deployment.build_id));
     }
-    if let Some((deployment_name, build_id)) = requested.pinned_version.split_once('.') {
-        now = Some(pinned(deployment_name, build_id));
+    if let Some(version) = parse_legacy(&requested.pinned_version) {
+        now = Some(pinned(&version.deployment_name, &version.build_id));
     }
     VersioningOverride { r#override: now, ..VersioningOverride::default() }
 }
@@ -190,10 +196,13 @@ pub(crate) fn for_event(sent: &VersioningOverride) -> Option<VersioningOverride>
 
 /// Returns the versioning info for a describe response, including the deprecated fields that older clients read.
 pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> WorkflowExecutionVersioningInfo {
-    let text = |version: &WorkerDeploymentVersion| format!("{}.{}", version.deployment_name, version.build_id);
+    let text = |version: &WorkerDeploymentVersion| legacy_string(Some(version));
     let mut info = stored.clone();
     if let Some(version) = info.deployment_version.as_ref().filter(|_| info.version.is_empty()) {
         info.version = text(version);
+    }
+    if let Some(transition) = &mut info.version_transition {
+        transition.version = legacy_string(transition.deployment_version.as_ref());
     }
     // Runs started by earlier server versions store the override exactly as it was sent.
     info.versioning_override = stored.versioning_override.as_ref().and_then(for_event);
@@ -210,16 +219,50 @@ pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> Workf
     info
 }
 
+/// Checks an override for a run on `queue`.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if it is malformed, and `FAILED_PRECONDITION` if its version has never polled the queue.
+pub(crate) fn check_override(draft: &Draft<'_>, requested: &VersioningOverride, queue: &str) -> Result<(), Rejection> {
+    let ctx = draft.ctx();
+    check_override_fields(requested, ctx).map_err(reply::invalid_argument)?;
+    // As in Temporal, the oldest form of an override may name any version.
+    if !routing::is_enabled(ctx) || (requested.r#override.is_none() && requested.deployment.is_some()) {
+        return Ok(());
+    }
+    let version = match for_event(requested).and_then(|current| current.r#override) {
+        Some(Override::Pinned(pinned)) => pinned.version,
+        Some(Override::OneTime(once)) => once.target_deployment_version,
+        Some(Override::AutoUpgrade(_)) | None => None,
+    };
+    let namespace_id = &draft.id().namespace_id;
+    let missing = version.filter(|it| !ctx.namespaces.version_has_queue(namespace_id, it, TaskKind::Workflow, queue));
+    let Some(version) = missing.as_ref().map(version_string) else { return Ok(()) };
+    ctx.namespaces.note_missing();
+    Err(reply::failed_precondition(format!("Pinned version '{version}' {NOT_IN_QUEUE} '{queue}' of type 'Workflow'")))
+}
+
+/// Returns whether [`check_override`] rejected a version because it has never polled the queue.
+pub(crate) fn is_version_not_in_queue(rejection: &Rejection) -> bool {
+    rejection.code == reply::code::FAILED_PRECONDITION && rejection.message.contains(NOT_IN_QUEUE)
+}
+
 /// Checks that an override is complete and consistent.
-fn check_override(requested: &VersioningOverride) -> Result<(), String> {
+pub(crate) fn check_override_fields(requested: &VersioningOverride, ctx: &StepContext<'_>) -> Result<(), String> {
     match &requested.r#override {
+        Some(Override::OneTime(_)) if !routing::is_enabled(ctx) => {
+            return Err(format!("a one-time override requires feature level {}", Feature::WorkerDeployments.level()));
+        }
+        Some(Override::OneTime(once)) if once.target_deployment_version.is_none() => {
+            return Err("must provide target deployment version if override is one-time.".into());
+        }
         Some(Override::Pinned(pinned)) if pinned.version.is_none() => {
             return Err("must provide version if override is pinned.".into());
         }
         Some(Override::Pinned(pinned)) if pinned.behavior() == PinnedOverrideBehavior::Unspecified => {
             return Err("must specify pinned override behavior if override is pinned.".into());
         }
-        Some(Override::Pinned(_) | Override::AutoUpgrade(true)) => return Ok(()),
+        Some(Override::Pinned(_) | Override::OneTime(_) | Override::AutoUpgrade(true)) => return Ok(()),
         _ => {}
     }
     let (deployment, version) = (requested.deployment.as_ref(), requested.pinned_version.as_str());
@@ -234,7 +277,7 @@ fn check_override(requested: &VersioningOverride) -> Result<(), String> {
             None if version.is_empty() => {
                 Err("must provide deployment (deprecated) or pinned version if behavior is 'PINNED'".into())
             }
-            None if !version.contains('.') => {
+            None if parse_legacy(version).is_none() => {
                 Err(format!("invalid version string {version:?}, expected format is \"<deployment_name>.<build_id>\""))
             }
             None => Ok(()),
@@ -305,6 +348,8 @@ fn unknown_path_error(paths: &[String]) -> Option<String> {
         "versioning_override.pinned.version.deployment_name",
         "versioning_override.pinned.version.build_id",
         "versioning_override.auto_upgrade",
+        "versioning_override.one_time",
+        "versioning_override.one_time.target_deployment_version",
         "priority",
         "priority.priority_key",
         "priority.fairness_key",

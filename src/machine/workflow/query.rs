@@ -9,6 +9,7 @@ use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::time::nanos;
+use crate::workflow::routing;
 use crate::{Step, reply};
 
 /// Validates the query and replies with its [`QueryRoute`]. Changes no state.
@@ -24,7 +25,7 @@ pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
     }
     let routed = draft.find(request.execution.as_ref()).and_then(|run_id| {
         let run = draft.run(&run_id);
-        let route = route(run, request.query_reject_condition(), draft.ctx())?;
+        let route = route(run, request.query_reject_condition(), &draft)?;
         Ok(QueryRoute { run_id: run.id.clone(), route: Some(route) })
     });
     match routed {
@@ -33,7 +34,7 @@ pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
     }
 }
 
-fn route(run: &Run, condition: QueryRejectCondition, ctx: &StepContext<'_>) -> Result<Route, Rejection> {
+fn route(run: &Run, condition: QueryRejectCondition, draft: &Draft<'_>) -> Result<Route, Rejection> {
     const FAILING_ATTEMPT: i32 = 3;
     let status = run.head.status();
     let rejected = match condition {
@@ -51,14 +52,14 @@ fn route(run: &Run, condition: QueryRejectCondition, ctx: &StepContext<'_>) -> R
         return Err(reply::workflow_not_ready(message));
     }
     if task.is_none() && !has_completed_task {
-        return not_ready_yet(run, ctx);
+        return not_ready_yet(run, draft.ctx());
     }
     if task.map_or(run.head.next_workflow_task_attempt, |task| task.attempt) >= FAILING_ATTEMPT {
         let message = "Unable to query workflow due to Workflow Task in failed state.";
         return Err(reply::workflow_not_ready(message));
     }
     if has_completed_task && (!run.is_running() || task.is_none()) {
-        return Ok(Route::Direct(direct(run)));
+        return Ok(Route::Direct(direct(draft, run)));
     }
     Ok(Route::Buffered(true))
 }
@@ -76,8 +77,8 @@ fn not_ready_yet(run: &Run, ctx: &StepContext<'_>) -> Result<Route, Rejection> {
     Ok(Route::NotReadyYet(true))
 }
 
-fn direct(run: &Run) -> DirectQuery {
-    let sticky = run.head.sticky.as_ref();
+fn direct(draft: &Draft<'_>, run: &Run) -> DirectQuery {
+    let sticky = run.head.sticky.as_ref().filter(|_| !routing::is_sticky_outdated(draft, run));
     DirectQuery {
         workflow_type: run.started.workflow_type.clone(),
         sticky_queue: sticky.map(|sticky| sticky.queue.clone()).unwrap_or_default(),
@@ -86,6 +87,6 @@ fn direct(run: &Run) -> DirectQuery {
         previous_started_event_id: run.head.previous_started_event_id,
         next_event_id: run.head.next_event_id,
         priority: run.head.priority.clone(),
-        key_version: run.key_version().into(),
+        key_version: routing::key_version(run, draft.ctx()),
     }
 }

@@ -42,7 +42,7 @@ use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::time::timestamp;
 use crate::workflow::terminate::{self, Terminate};
-use crate::workflow::workflow_task::start::start_now;
+use crate::workflow::workflow_task::start::{Worker, start_now};
 use crate::workflow::{child, event, fold, options, rebuild};
 use crate::{Step, activity, reply};
 
@@ -336,7 +336,8 @@ fn fail_workflow_task(
         draft.schedule_workflow_task(new_run_id);
     }
     if !draft.run(new_run_id).has_started_task() {
-        start_now(draft, new_run_id, NO_REQUEST, event::SERVER, None);
+        let server = Worker { request_id: NO_REQUEST, identity: event::SERVER, stamp: None, version: None };
+        start_now(draft, new_run_id, server);
     }
     let Some(task) = draft.run(new_run_id).head.workflow_task.clone() else {
         return Err(reply::invalid_argument(format!(

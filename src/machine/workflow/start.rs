@@ -18,12 +18,14 @@ use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, EventType, WorkflowIdConflictPolicy};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
     WorkflowExecutionOptionsUpdatedEventAttributes, WorkflowExecutionStartedEventAttributes,
 };
+use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 use prost::Message;
 
@@ -32,8 +34,8 @@ use crate::schedule::cron;
 use crate::time::{duration, duration_nanos};
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::workflow_task::start as task_start;
-use crate::workflow::{event, terminate};
-use crate::{Step, payload, reply};
+use crate::workflow::{event, options, routing, terminate};
+use crate::{Step, payload, reply, versioning};
 use policy::Decision;
 pub(crate) use request::{check_callbacks_and_links, checked};
 pub(crate) use response::{existing, newly_started};
@@ -80,7 +82,7 @@ pub(crate) fn create_run(
         terminate_existing(draft, existing, &run_id);
     }
     let backoff = first_backoff(draft, &request);
-    let eager = request.request_eager_execution && backoff == 0;
+    let eager = request.request_eager_execution && backoff == 0 && is_for_eager_worker(draft, &request);
     let new = new_run(draft, request, run_id.clone(), backoff, eager);
     draft.create_run(new);
     new_run::first_task(draft, &run_id);
@@ -90,16 +92,34 @@ pub(crate) fn create_run(
 fn create(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, terminated: Option<String>) -> Step {
     let identity = request.identity.clone();
     let request_id = request.request_id.clone();
+    let version = Some(eager_worker_version(&request));
     let run_id = create_run(&mut draft, request, terminated.as_deref());
     let eager = draft.run(&run_id).started.eager_execution_accepted;
     if !eager {
         let reply = response::started(&draft, &run_id, None);
         return draft.finish(reply);
     }
-    task_start::start_now(&mut draft, &run_id, &request_id, &identity, None);
+    let worker = task_start::Worker { request_id: &request_id, identity: &identity, stamp: None, version };
+    task_start::start_now(&mut draft, &run_id, worker);
     let events = draft.new_events(&run_id).cloned().collect();
     let reply = response::started(&draft, &run_id, Some(events));
     draft.finish(reply)
+}
+
+/// Returns whether the first workflow task would go to the version of the worker that asks to run it eagerly.
+fn is_for_eager_worker(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> bool {
+    if !routing::is_enabled(draft.ctx()) {
+        return true;
+    }
+    let versioning_override = request.versioning_override.clone();
+    let (_, pinned) = options::effective(Some(&WorkflowExecutionVersioningInfo { versioning_override, ..Default::default() }));
+    let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
+    let target = routing::target(draft, TaskKind::Workflow, queue, &versioning::version_or_empty(pinned.as_ref()));
+    target.version == eager_worker_version(request)
+}
+
+fn eager_worker_version(request: &StartWorkflowExecutionRequest) -> String {
+    versioning::version_or_empty(versioning::of_options(request.eager_worker_deployment_options.as_ref()).as_ref())
 }
 
 /// Terminates an open run so that a new one, which starts in real time, can replace it.
@@ -154,7 +174,7 @@ pub(crate) fn new_run(
         header: request.header,
         workflow_id: request.workflow_id,
         completion_callbacks: request.completion_callbacks,
-        versioning_override: request.versioning_override.as_ref().and_then(crate::workflow::options::for_event),
+        versioning_override: request.versioning_override.as_ref().and_then(options::for_event),
         priority: request.priority,
         eager_execution_accepted: eager,
         time_skipping_config: request.time_skipping_config,

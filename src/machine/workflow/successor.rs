@@ -9,11 +9,10 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::temporal::api::command::v1::ContinueAsNewWorkflowExecutionCommandAttributes;
 use bristlecone_proto::temporal::api::common::v1::{Callback, Payloads, WorkerVersionStamp};
-use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, RetryState, VersioningBehavior};
+use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, RetryState};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionStartedEventAttributes;
-use bristlecone_proto::temporal::api::workflow::v1::versioning_override::Override;
-use bristlecone_proto::temporal::api::workflow::v1::{ResetPoints, VersioningOverride};
+use bristlecone_proto::temporal::api::workflow::v1::ResetPoints;
 use prost_types::Duration;
 
 use crate::entity::Run;
@@ -22,6 +21,7 @@ use crate::entity::draft::Draft;
 use crate::schedule::cron;
 use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run::{self, NewRun};
+use crate::workflow::routing::inherit;
 use crate::workflow::{retry, time_skipping};
 
 /// A retry or cron run that the server starts after a run closes.
@@ -66,7 +66,7 @@ pub(crate) fn start_again(
     let run = draft.run(closed_run_id);
     let started = &run.started;
     let is_retry = plan.initiator == ContinueAsNewInitiator::Retry;
-    let attributes = WorkflowExecutionStartedEventAttributes {
+    let mut attributes = WorkflowExecutionStartedEventAttributes {
         workflow_type: started.workflow_type.clone(),
         task_queue: started.task_queue.clone(),
         input: started.input.clone(),
@@ -85,10 +85,10 @@ pub(crate) fn start_again(
         source_version_stamp: if is_retry { versioned(run) } else { None },
         completion_callbacks: if is_retry { callbacks(run) } else { Vec::new() },
         inherited_build_id: started.inherited_build_id.clone(),
-        versioning_override: pinned_override(run),
         priority: started.priority.clone(),
         ..inherited(draft, run, &new_run_id)
     };
+    inherit::apply(if is_retry { inherit::for_retry(draft, run) } else { inherit::for_cron(run) }, &mut attributes);
     create(draft, closed_run_id, new_run_id, attributes);
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn continue_as_new(
 ) {
     let run = draft.run(closed_run_id);
     let is_retry = command.initiator() == ContinueAsNewInitiator::Retry;
-    let attributes = WorkflowExecutionStartedEventAttributes {
+    let mut attributes = WorkflowExecutionStartedEventAttributes {
         workflow_type: command.workflow_type.clone(),
         task_queue: command.task_queue.clone(),
         input: command.input.clone(),
@@ -120,10 +120,11 @@ pub(crate) fn continue_as_new(
         header: command.header.clone(),
         source_version_stamp: if command.inherit_build_id { versioned(run) } else { None },
         completion_callbacks: callbacks(run),
-        versioning_override: pinned_override(run),
         priority: run.head.priority.clone(),
         ..inherited(draft, run, &new_run_id)
     };
+    let (queue, initial) = (command.task_queue.as_ref(), command.initial_versioning_behavior());
+    inherit::apply(inherit::for_continue_as_new(draft, run, queue, initial), &mut attributes);
     create(draft, closed_run_id, new_run_id, attributes);
 }
 
@@ -213,12 +214,4 @@ fn callbacks(run: &Run) -> Vec<Callback> {
 /// Returns the worker's version stamp if the run uses build id versioning.
 fn versioned(run: &Run) -> Option<WorkerVersionStamp> {
     run.head.worker_version.clone().filter(|version| version.use_versioning)
-}
-
-/// Returns the run's versioning override if it is pinned. Successors inherit only pinned overrides.
-fn pinned_override(run: &Run) -> Option<VersioningOverride> {
-    let versioning_override = run.head.versioning.as_ref()?.versioning_override.clone()?;
-    let is_pinned = matches!(versioning_override.r#override, Some(Override::Pinned(_)))
-        || versioning_override.behavior == VersioningBehavior::Pinned as i32;
-    is_pinned.then_some(versioning_override)
 }

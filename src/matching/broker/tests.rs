@@ -2,6 +2,7 @@
 
 use super::*;
 use bristlecone_machine::time::timestamp;
+use bristlecone_proto::node::{VersionBacklog, VersionFilter};
 use bristlecone_proto::temporal::api::taskqueue::v1::RateLimit;
 
 fn key() -> QueueKey {
@@ -47,6 +48,64 @@ fn urgent_tasks_go_first_and_the_longest_waiting_poll_gets_them() {
         }
     }
     assert_eq!(served, [(1, "urgent".into()), (2, "early".into()), (3, "late".into())]);
+}
+
+fn poll_by(id: u64, version: &str) -> PollRegister {
+    let mut register = poll(id, 60_000);
+    register.poll.as_mut().expect("a poll").worker_version = version.into();
+    register
+}
+
+fn task_for(run: &str, version: &str) -> OfferedTask {
+    OfferedTask { target_version: version.into(), ..task(run, 3, 1) }
+}
+
+#[test]
+fn a_task_goes_only_to_the_version_of_its_latest_offer() {
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
+    brokers.offer(1, offer(vec![task_for("a", "shop:1"), task_for("b", "shop:2")]), now);
+    assert!(brokers.register(poll_by(1, ""), now, 0).is_empty());
+    brokers.offer(1, offer(vec![task_for("a", "shop:3")]), now);
+    assert!(brokers.register(poll_by(2, "shop:1"), now, 0).is_empty());
+    let [matched] = <[Match; 1]>::try_from(brokers.register(poll_by(3, "shop:2"), now, 0)).expect("one match");
+    // The shard's new offer overtakes its rejection of the claim.
+    assert!(brokers.offer(1, offer(vec![task_for("b", "shop:1")]), now).0.is_empty());
+    let [matched] = <[Match; 1]>::try_from(brokers.settle(matched, Outcome::Misrouted, now)).expect("one match");
+    assert_eq!((matched.poll.poll_id, matched.task.run_id.as_str()), (2, "b"));
+}
+
+#[test]
+fn the_backlog_of_another_version_adds_no_pollers() {
+    const SECOND: i64 = 1_000_000_000;
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
+    let stuck = (0..10).map(|number| task_for(&number.to_string(), "shop:1"));
+    brokers.offer(1, offer(stuck.chain([task_for("a", "shop:2")]).collect()), now);
+    let mut advice = |id, version| {
+        let matches = brokers.register(poll_by(id, version), now, SECOND);
+        matches.iter().map(|matched| (matched.backlog_count, matched.poller_delta)).collect::<Vec<_>>()
+    };
+    assert_eq!(advice(1, "shop:2"), [(0, 0)]);
+    assert_eq!(advice(2, "shop:1"), [(9, 1)]);
+}
+
+#[test]
+fn a_version_has_its_pinned_tasks_and_its_share_of_the_others() {
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
+    let backlog = Some(LevelBacklog { count: 4, oldest: 0, added: 4 });
+    let version_backlogs = vec![VersionBacklog { key_version: "shop:1".into(), priority: 3, backlog }];
+    let unpinned = (0..10).map(|number| task_for(&number.to_string(), "shop:1")).collect();
+    brokers.offer(1, Offer { version_backlogs, ..offer(unpinned) }, now);
+    brokers.register(poll_by(1, "shop:2"), now, 0);
+    let describe = |filter: Option<(&str, f32)>| {
+        let filter = filter.map(|(version, unpinned_percentage)| VersionFilter { version: version.into(), unpinned_percentage });
+        let described = brokers.describe_version(&key(), filter.as_ref(), now, 0);
+        (described.stats.expect("statistics").approximate_backlog_count, described.pollers.len())
+    };
+    let filters = [None, Some(("shop:1", 75.0)), Some(("shop:2", 25.0)), Some(("", 0.0))];
+    assert_eq!(filters.map(describe), [(14, 1), (12, 0), (3, 1), (0, 0)]);
 }
 
 #[test]

@@ -5,13 +5,16 @@ use std::collections::BTreeSet;
 use bristlecone_machine::Row;
 use bristlecone_machine::entity::row::TaskKind;
 use bristlecone_proto::node::LevelBacklog;
-use bristlecone_storage::state::keys::Slot;
+use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
+use bristlecone_proto::temporal::api::deployment::v1::{RoutingConfig, WorkerDeploymentVersionInfo};
+use bristlecone_storage::state::keys::{Id, Key, META_SLOT, Slot};
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::level::{FLOWS_MAX, OFFERED_MAX, WAITING_MAX};
 use super::*;
+use crate::metadata::deployments::is_in_ramp;
 use crate::shard::rows;
 
 const SLOTS: Slot = 7;
@@ -114,6 +117,64 @@ impl Shard {
 
     fn held(&self) -> usize {
         self.backlog.queues.values().flat_map(|queue| queue.levels.values()).map(|level| level.held()).sum()
+    }
+}
+
+/// Returns metadata in which the queue's current version is `shop:1`, and `shop:2` ramps at `percentage`.
+fn ramp(percentage: f32) -> Arc<MetaView> {
+    let version = |build: &str| bristlecone_machine::versioning::of_parts(("shop", build));
+    let routing = RoutingConfig {
+        current_deployment_version: version("1"),
+        current_version_changed_time: Some(timestamp(1)),
+        ramping_deployment_version: version("2"),
+        ramping_version_percentage: percentage,
+        ramping_version_percentage_changed_time: Some(timestamp(1)),
+        ..RoutingConfig::default()
+    };
+    let queue = VersionTaskQueueInfo { name: "q".into(), r#type: task_kind(TaskKind::Workflow).into() };
+    let info = Some(WorkerDeploymentVersionInfo { task_queue_infos: vec![queue], ..Default::default() });
+    let mut batch = BatchBuilder::new();
+    let deployment = record::Deployment { routing: Some(routing), ..Default::default() };
+    batch.put_row(META_SLOT, &Key::Deployment { namespace: Id::new("n"), name: "shop".into() }, &deployment);
+    for build in ["1", "2"] {
+        let key = Key::DeploymentVersion { namespace: Id::new("n"), name: "shop".into(), build: build.into() };
+        batch.put_row(META_SLOT, &key, &record::DeploymentVersion { info: info.clone(), ..Default::default() });
+    }
+    Arc::new(MetaView::default().after(1, &batch.finish().unwrap()).unwrap())
+}
+
+#[test]
+fn a_version_without_workers_delays_no_other() {
+    for fails_over in [false, true] {
+        let mut shard = Shard::new();
+        shard.backlog.reroute(&ramp(0.0));
+        let task = |number: i64| Some(record::Task { workflow_id: number.to_string(), ..record::Task::default() });
+        let pinned = |number| TaskKey { version: "shop:0".into(), ..key(1, number) };
+        (0..600).for_each(|number| shard.write_in("n", pinned(number), task(number)));
+        (600..MANY).for_each(|number| shard.write_in("n", key(3, number), task(number)));
+        if fails_over {
+            shard.fail_over();
+        }
+        // Only the ramping version has workers. The last change arrives while rows are being read.
+        let mut served = BTreeSet::new();
+        for percentage in [1.0, 60.0, 99.0] {
+            shard.backlog.reroute(&ramp(percentage));
+            loop {
+                shard.backlog.reoffer_queue(&queue("n", "q"));
+                let mut tasks = shard.step();
+                tasks.retain(|task| task.target_version == "shop:2");
+                for task in &tasks {
+                    assert!(served.insert(task.scheduled_event_id));
+                    shard.write(3, task.scheduled_event_id, None);
+                }
+                let is_reading = !shard.in_flight_refills.is_empty();
+                if (percentage == 60.0 && is_reading) || (tasks.is_empty() && !is_reading) {
+                    break;
+                }
+            }
+            let in_ramp = (600..MANY).filter(|number| is_in_ramp(&number.to_string(), percentage));
+            assert!(percentage == 60.0 || served.iter().copied().eq(in_ramp), "{percentage} %");
+        }
     }
 }
 

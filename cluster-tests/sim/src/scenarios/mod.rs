@@ -18,6 +18,7 @@ mod redelivery;
 mod repair;
 mod restore;
 mod upgrade;
+mod versions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +43,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 32] = [
+pub const ALL: [(&str, Option<Bug>); 33] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -51,6 +52,7 @@ pub const ALL: [(&str, Option<Bug>); 32] = [
     ("limit-across-failovers", Some(Bug::SilentShardUncounted)),
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
+    ("version-rollout", Some(Bug::PinIgnored)),
     ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
     ("sharded-archival-under-faults", Some(Bug::FailedUploadIgnored)),
     ("archival-rate", None),
@@ -99,6 +101,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
             "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
+            "version-rollout" => versions::rollout(&TestCluster::new(seed, 2).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
             "archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 1).await?).await,
             "sharded-archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 3).await?).await,

@@ -60,6 +60,7 @@ impl Draft<'_> {
             ..record::WorkflowTask::default()
         };
         self.soft_mut(run_id).speculative = Some(Box::new(task));
+        self.leave_outdated_sticky_queue(run_id);
     }
 
     /// Persists the speculative task, if any, as a normal workflow task. The transition must have begun.

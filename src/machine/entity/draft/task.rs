@@ -17,7 +17,7 @@ use super::Draft;
 use crate::context::Limits;
 use crate::entity::{Run, SoftStart};
 use crate::time::{duration, duration_nanos, timestamp};
-use crate::workflow::{event, fold};
+use crate::workflow::{event, fold, routing, workflow_task};
 
 impl Draft<'_> {
     /// Schedules a workflow task, unless one is pending or the run is closed, paused or not a workflow's.
@@ -66,6 +66,15 @@ impl Draft<'_> {
         if let (Some(original), Some(task)) = (original, &mut self.run_mut(run_id).head.workflow_task) {
             task.original_scheduled_time = Some(original);
         }
+        self.leave_outdated_sticky_queue(run_id);
+    }
+
+    /// Moves a new workflow task to the normal queue if it must go to another version than the sticky worker's. That
+    /// worker may be gone, in which case the task would wait for the sticky timeout.
+    pub(super) fn leave_outdated_sticky_queue(&mut self, run_id: &str) {
+        if routing::is_sticky_outdated(self, self.run(run_id)) {
+            workflow_task::move_to_normal_queue(self, run_id);
+        }
     }
 
     /// Flushes any buffered events, and if there were some, resets the next workflow task to attempt 1.
@@ -86,7 +95,11 @@ impl Draft<'_> {
     /// Persists `soft` as the start of the pending workflow task. The started event is written exactly as the worker
     /// saw it, and ends the batch. A retry is only marked as started; its events are written when it completes.
     pub fn persist_task_start_with(&mut self, run_id: &str, soft: SoftStart) {
+        let limits = self.ctx.limits;
         let run = self.run_mut(run_id);
+        if let Some(routed) = soft.routed.as_deref().filter(|_| run.head.workflow_task.is_some()) {
+            routing::apply_start(run, routed, limits);
+        }
         let Some(task) = &mut run.head.workflow_task else { return };
         if task.attempt > 1 {
             task.started_event_id = soft.started_event.event_id;

@@ -42,6 +42,9 @@
 //! - `rule slow type=Work`, `no-rule slow`: add and remove a workflow rule. See `rules.rs`.
 //! - `bad-binary sum reason=broken`: marks a worker binary as bad.
 //!
+//! # Deployment versions
+//! See `versions.rs`.
+//!
 //! # Outbox
 //! - `deliver`: delivers messages and their replies until all outboxes are empty.
 //! - `deliver-only wf [to=child]`: delivers an entity's oldest message, but not the reply.
@@ -53,6 +56,7 @@ mod nexus;
 mod rules;
 mod schedules;
 mod standalone;
+mod versions;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -104,6 +108,7 @@ impl Commands {
                 self.shell.fail_over();
                 "memory dropped\n".into()
             }
+            "current" | "ramp" | "not-polled" | "versions" | "feature-level" => self.versions(line),
             "limit" => self.limit(line),
             "bad-binary" => {
                 let bad_binaries = &mut self.shell.namespace.bad_binaries;
@@ -228,6 +233,8 @@ impl Commands {
             request_id: line.or("request", line.value("as").unwrap_or("poll")),
             identity: line.or("identity", "worker"),
             queue: Some(TaskQueue { name: line.or("poll", line.arg()), kind: kind.into(), ..TaskQueue::default() }),
+            deployment: versions::worker_options(line),
+            worker_version: line.or("version", ""),
             ..Poll::default()
         }
     }

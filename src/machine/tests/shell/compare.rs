@@ -108,8 +108,13 @@ fn replayable_head(run: &Run) -> record::Head {
         reset_start_time: None,
         last_reset_time: None,
         scheduled_by: None,
+        routing: None,
         ..(*run.head).clone()
     };
+    if let Some(versioning) = &mut head.versioning {
+        (versioning.version_transition, versioning.revision_number) = (None, 0);
+    }
+    head.versioning.take_if(|versioning| *versioning == Default::default());
     head.request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionOptionsUpdated as i32);
     // The events of a retried workflow task are written only when it completes.
     head.workflow_task = head.workflow_task.filter(|task| task.attempt == 1).map(|task| record::WorkflowTask {

@@ -12,12 +12,12 @@
 #![allow(clippy::indexing_slicing, reason = "a panic fails the test")]
 
 pub mod compare;
+pub mod lookup;
 pub mod print;
 pub mod store;
 
 use std::collections::BTreeMap;
 
-use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::entity::load::{Loader, runs_needed};
 use bristlecone_machine::entity::row::TaskKey;
@@ -41,34 +41,14 @@ pub const START: i64 = 1_767_225_600 * SECOND;
 
 const OTHER: &str = "other/";
 
-#[derive(Debug)]
-struct TwoNamespaces;
-
-impl NamespaceLookup for TwoNamespaces {
-    fn has_concurrency_limit(&self, _: &str, task_queue: &str) -> bool {
-        task_queue == "limited"
-    }
-
-    fn id_of(&self, name: &str) -> Option<String> {
-        let id = match name {
-            "default" => "namespace-id",
-            "other" => "other-namespace-id",
-            _ => return None,
-        };
-        Some(id.to_string())
-    }
-
-    fn endpoint_id(&self, name: &str) -> Option<String> {
-        (name == "payments").then(|| "endpoint-id".to_string())
-    }
-}
-
 /// Holds all entities, by workflow id. Ids in the namespace `other` have the prefix `other/`.
 #[derive(Debug)]
 pub struct Shell {
     pub now: i64,
     pub limits: Limits,
     pub namespace: Namespace,
+    pub lookup: lookup::Lookup,
+    pub feature_level: u32,
     pub caller_timeout_ms: u64,
     inputs: u128,
     entities: BTreeMap<String, EntitySlot>,
@@ -108,6 +88,8 @@ impl Default for Shell {
                 retention: 3 * 24 * 3_600 * SECOND,
                 ..Namespace::default()
             },
+            lookup: lookup::Lookup::default(),
+            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
             caller_timeout_ms: 0,
             inputs: 0,
             entities: BTreeMap::new(),
@@ -132,10 +114,10 @@ impl Shell {
             seed: self.inputs,
             limits: &self.limits,
             namespace: if workflow_id.starts_with(OTHER) { &other } else { &self.namespace },
-            namespaces: &TwoNamespaces,
+            namespaces: &self.lookup,
             caller_timeout_ms: self.caller_timeout_ms,
             schedule_starts_max: usize::MAX,
-            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
+            feature_level: self.feature_level,
             request_id_version: 0,
         };
         let step = step(&slot.entity, &input, &ctx);

@@ -227,7 +227,8 @@ fn row_lines(row: &Row) -> Vec<String> {
             let attempt = task.as_ref().map(|task| format!(" attempt {}", task.attempt)).unwrap_or_default();
             let priority = if key.priority == 3 { String::new() } else { format!(" priority {}", key.priority) };
             let id = key.scheduled_event_id;
-            vec![format!("{}task {kind} {id} on {}{attempt}{priority}", sign(task.is_some()), key.queue)]
+            let version = if key.version.is_empty() { String::new() } else { format!(" for {}", key.version) };
+            vec![format!("{}task {kind} {id} on {}{version}{attempt}{priority}", sign(task.is_some()), key.queue)]
         }
         Row::Call { key, is_due } => {
             vec![format!(

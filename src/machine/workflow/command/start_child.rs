@@ -22,7 +22,8 @@ use crate::entity::draft::Draft;
 use crate::entity::{ids, tasks};
 use crate::schedule::cron;
 use crate::validate;
-use crate::workflow::{new_run, time_skipping};
+use crate::workflow::routing::inherit;
+use crate::workflow::{new_run, options, time_skipping};
 
 const CAUSE: Cause = Cause::BadStartChildExecutionAttributes;
 
@@ -74,7 +75,7 @@ pub(crate) fn send(
         user_metadata,
         request_id: ids::derived(draft.ctx(), run_id, initiated_event_id),
         priority: tasks::merge(run.head.priority.as_ref(), initiated.priority.as_ref()),
-        inherited: None,
+        inherited: inherit::for_child(draft, run, &initiated),
         attributes: Some(initiated),
     };
     draft.send(run_id, target, Input { kind: Some(input::Kind::StartChild(message.into())), ..Input::default() });
@@ -154,6 +155,9 @@ fn check(
         CommandFailure::new(Cause::BadSearchAttributes, message)
     })?;
     validate::versioning_override(command.versioning_override.as_ref(), step_ctx.limits).map_err(bad)?;
+    if let Some(requested) = &command.versioning_override {
+        options::check_override_fields(requested, step_ctx).map_err(bad)?;
+    }
     validate::priority(command.priority.as_ref()).map_err(|error| bad(error.into()))?;
 
     let run = draft.run(&ctx.run_id);

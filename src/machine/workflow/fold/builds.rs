@@ -11,13 +11,13 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, WorkerVersionStamp};
-use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::VersioningBehavior;
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskCompletedEventAttributes;
 
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::payload;
+use crate::versioning::version_string;
 use crate::workflow::options::effective;
 
 const BUILD_IDS: &str = "BuildIds";
@@ -55,7 +55,7 @@ impl Builds {
         }
     }
 
-    /// Updates the attributes after the run's versioning override has changed.
+    /// Updates the attributes after the run has inherited a version, or its versioning override has changed.
     pub(super) fn record_override(&mut self, run: &Run, limits: &Limits) {
         self.record_worker(run, None, "", limits);
     }
@@ -112,6 +112,12 @@ impl Builds {
             if behavior == VersioningBehavior::Unspecified { String::new() } else { format!("{behavior:?}") };
         self.deployment = Some([name, version.as_ref().map(version_string).unwrap_or_default(), behavior]);
     }
+}
+
+/// Returns the name of the run's deployment. Unversioned workers may report one too.
+pub fn deployment_name(run: &Run) -> String {
+    let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(DEPLOYMENT));
+    known.and_then(|name| payload::words(name).pop()).unwrap_or_default()
 }
 
 /// A decoded keyword list, oldest entry first.
@@ -175,10 +181,6 @@ fn build_entry(stamp: &WorkerVersionStamp) -> String {
 
 fn encode<'a>(entries: impl IntoIterator<Item = &'a String>) -> Payload {
     payload::keyword_list(&entries.into_iter().map(String::as_str).collect::<Vec<_>>())
-}
-
-fn version_string(version: &WorkerDeploymentVersion) -> String {
-    format!("{}:{}", version.deployment_name, version.build_id)
 }
 
 /// Sets a search attribute, or removes it if `value` is `None`.

@@ -1,7 +1,7 @@
 //! Folds the event that changes an open run's options or attaches a start request to it.
 
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::enums::v1::{EventType, VersioningBehavior};
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes};
 
 use super::Deferred;
@@ -34,12 +34,13 @@ pub fn updated(
     } else if let Some(wanted) = &a.versioning_override {
         run.head.versioning.get_or_insert_default().versioning_override = Some(in_new_fields(wanted));
     }
-    let version_changed = effective(run.head.versioning.as_ref()) != before;
+    let after = effective(run.head.versioning.as_ref());
+    let version_changed = after != before;
     if version_changed {
         // The run's tasks now go to different workers.
         run.head.sticky = None;
-        if let Some(versioning) = &mut run.head.versioning {
-            versioning.deployment_transition = None;
+        // Pinning ends a transition, which is how an operator rescues a run from a version that fails its tasks.
+        if let (VersioningBehavior::Pinned, Some(versioning)) = (after.0, &mut run.head.versioning) {
             versioning.version_transition = None;
         }
         deferred.builds.record_override(run, limits);

@@ -1,11 +1,12 @@
 //! Creates a run from its WorkflowExecutionStarted event.
 
+use alloc::boxed::Box;
 use alloc::string::ToString;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
+use bristlecone_proto::temporal::api::enums::v1::{VersioningBehavior, WorkflowExecutionStatus};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningInfo;
@@ -33,6 +34,7 @@ pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
         first_task_backoff_until: (backoff > 0).then(|| timestamp(start_time.saturating_add(backoff))),
         priority: started.priority.clone(),
         versioning: versioning(started),
+        routing: routing(started),
         worker_version: started.source_version_stamp.clone(),
         time_skipping: super::time_skipping::started(started, start_time),
         ..record::Head::default()
@@ -43,7 +45,7 @@ pub fn run(id: &str, event: &HistoryEvent, limits: &Limits) -> Option<Run> {
         ..record::Fields::default()
     };
     let mut run = assemble(id, event, head.into(), Arc::new(fields))?;
-    if started.versioning_override.is_some() {
+    if run.head.versioning.is_some() {
         let mut builds = Builds::default();
         builds.record_override(&run, limits);
         builds.store(&mut run);
@@ -101,10 +103,25 @@ pub fn first_event(run: &Run) -> HistoryEvent {
     }
 }
 
+/// Returns the run's override and the version that it inherited, if it has either.
 fn versioning(started: &WorkflowExecutionStartedEventAttributes) -> Option<WorkflowExecutionVersioningInfo> {
-    let versioning_override = started.versioning_override.clone()?;
-    Some(WorkflowExecutionVersioningInfo {
-        versioning_override: Some(versioning_override),
-        ..WorkflowExecutionVersioningInfo::default()
-    })
+    let versioning_override = started.versioning_override.clone();
+    let mut info = WorkflowExecutionVersioningInfo { versioning_override, ..Default::default() };
+    if let Some(pinned) = &started.inherited_pinned_version {
+        info.set_behavior(VersioningBehavior::Pinned);
+        info.deployment_version = Some(pinned.clone());
+    }
+    if let Some(source) = &started.inherited_auto_upgrade_info {
+        info.set_behavior(VersioningBehavior::AutoUpgrade);
+        info.deployment_version.clone_from(&source.source_deployment_version);
+        info.revision_number = source.source_deployment_revision_number;
+        info.continue_as_new_initial_versioning_behavior = source.continue_as_new_initial_versioning_behavior;
+    }
+    (info != WorkflowExecutionVersioningInfo::default()).then_some(info)
+}
+
+/// Returns the upgrade that the previous run declined, which matters only if this run stays on the same version.
+fn routing(started: &WorkflowExecutionStartedEventAttributes) -> Option<Box<record::RunRouting>> {
+    let declined = started.declined_target_version_upgrade.clone().filter(|_| started.inherited_pinned_version.is_some())?;
+    Some(Box::new(record::RunRouting { declined_target: Some(declined), ..Default::default() }))
 }

@@ -14,6 +14,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     WorkflowTaskScheduledEventAttributes, WorkflowTaskStartedEventAttributes, WorkflowTaskTimedOutEventAttributes,
 };
 use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
+use bristlecone_proto::temporal::api::workflow::v1::versioning_override::Override;
 
 use super::builds::Builds;
 use crate::context::Limits;
@@ -78,8 +79,16 @@ pub fn completed(
     }
 }
 
-/// Copies the versioning behavior and deployment that the worker reported to the run.
+/// Copies the versioning behavior and deployment that the worker reported to the run. Ends a transition to that
+/// version, and a one-time override that names it.
 fn copy_versioning(head: &mut record::Head, a: &WorkflowTaskCompletedEventAttributes) {
+    if let Some(versioning) = &mut head.versioning {
+        versioning.version_transition.take_if(|transition| transition.deployment_version == a.deployment_version);
+        versioning.versioning_override.take_if(|current| {
+            let Some(Override::OneTime(once)) = &current.r#override else { return false };
+            once.target_deployment_version == a.deployment_version
+        });
+    }
     if a.versioning_behavior == VersioningBehavior::Unspecified as i32 {
         if let Some(versioning) = &mut head.versioning {
             versioning.behavior = a.versioning_behavior;

@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutio
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
-use crate::workflow::{new_run, time_skipping};
+use crate::workflow::{new_run, options, time_skipping};
 use crate::{reply, validate};
 
 /// Validates the request and returns a copy with its defaults filled in. An empty request id is allowed, and is left
@@ -20,7 +20,7 @@ use crate::{reply, validate};
 ///
 /// # Errors
 /// Fails with `INVALID_ARGUMENT` if a field is invalid or too large, and with `UNIMPLEMENTED` if a callback has an
-/// unknown variant.
+/// unknown variant. Fails with `FAILED_PRECONDITION` if an override names a version that does not have the task queue.
 pub(crate) fn checked(
     draft: &Draft<'_>,
     request: &StartWorkflowExecutionRequest,
@@ -39,6 +39,9 @@ pub(crate) fn checked(
     }
     if !validate::memo_fits(request.memo.as_ref(), limits) {
         return Err(reply::invalid_argument(validate::MEMO_TOO_LARGE));
+    }
+    if let (Some(requested), Some(queue)) = (&request.versioning_override, &request.task_queue) {
+        options::check_override(draft, requested, &queue.name)?;
     }
     Ok(request)
 }

@@ -19,13 +19,12 @@ use bristlecone_proto::entity::{
     CompleteWorkflowTask, Rejection, WorkflowTaskCompleted, WorkflowTaskStarted, WorkflowTaskToken, reply::Kind,
 };
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{
     VersioningBehavior, WorkerVersioningMode, WorkflowTaskFailedCause as Cause,
 };
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskCompletedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_proto::temporal::api::taskqueue::v1::StickyExecutionAttributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest as Request;
 use prost::Message;
 use prost_types::Timestamp;
@@ -37,8 +36,8 @@ use crate::entity::draft::Draft;
 use crate::time::nanos;
 use crate::validate::{self, failure};
 use crate::workflow::command::{self, CommandContext, CommandFailure};
-use crate::workflow::{terminate, update};
-use crate::{Step, activity, reply};
+use crate::workflow::{routing, terminate, update};
+use crate::{Step, activity, reply, versioning};
 
 /// The events of a paged completion are split into batches of about this size, because a page of history never splits
 /// a batch, and must fit into a response.
@@ -202,10 +201,10 @@ fn heartbeat_limit_exceeded(draft: &Draft<'_>, task: &record::WorkflowTask) -> b
 /// worker receives the task, so it has to time out. Temporal behaves the same way.
 fn heartbeat_timeout(mut draft: Draft<'_>, run_id: &str, request: &Request) -> Step {
     timeout::start_to_close(&mut draft, run_id);
-    set_sticky(&mut draft, run_id, request.sticky_attributes.as_ref());
+    set_sticky(&mut draft, run_id, request);
     draft.schedule_workflow_task(run_id);
-    if request.return_new_workflow_task {
-        start::start_now(&mut draft, run_id, NEXT_REQUEST_ID, &request.identity, unversioned(request));
+    if returns_next_task(&draft, run_id, request) {
+        start::start_now(&mut draft, run_id, worker(request));
     }
     let failed = Some(reply::not_found("workflow task heartbeat timeout"));
     let completed = WorkflowTaskCompleted { failed, another_task: true, run_id: run_id.into(), ..Default::default() };
@@ -222,8 +221,12 @@ fn apply_completion(
     let run_id = &token.run_id;
     let (scheduled_event_id, started_event_id) = write_virtual_events(draft, run_id, task);
     let attributes = completed_attributes(request, scheduled_event_id, started_event_id);
+    let was_changing_version = draft.run(run_id).is_changing_version();
     let completed_event_id = draft.add(run_id, Attributes::WorkflowTaskCompletedEventAttributes(attributes));
-    set_sticky(draft, run_id, request.sticky_attributes.as_ref());
+    let held_for = (was_changing_version && !draft.run(run_id).is_changing_version())
+        .then(|| draft.now().saturating_sub(task.scheduled_time.as_ref().map_or(0, nanos)));
+    routing::note_completion(draft, run_id, &worker_version(request), held_for);
+    set_sticky(draft, run_id, request);
     if draft.ctx().namespace.bad_binaries.contains_key(&request.binary_checksum) {
         let message = format!("binary {} is marked as bad deployment", request.binary_checksum);
         return Err(CommandFailure::new(Cause::BadBinary, message));
@@ -295,7 +298,7 @@ fn drop_speculative(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &R
     }
     draft.reject_unprocessed_updates(run_id);
     draft.drop_speculative_task(run_id);
-    set_sticky(&mut draft, run_id, request.sticky_attributes.as_ref());
+    set_sticky(&mut draft, run_id, request);
     let next = next_for_updates(&mut draft, run_id, request);
     let completed = WorkflowTaskCompleted {
         next,
@@ -330,18 +333,8 @@ fn completed_attributes(
     scheduled_event_id: i64,
     started_event_id: i64,
 ) -> WorkflowTaskCompletedEventAttributes {
-    use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
     let options = request.deployment_options.as_ref();
     let is_versioned = options.is_some_and(|o| o.worker_versioning_mode() == WorkerVersioningMode::Versioned);
-    let deployment_version = match (&request.deployment, options.filter(|_| is_versioned)) {
-        (_, Some(options)) => Some((&options.deployment_name, &options.build_id)),
-        (Some(deployment), None) => Some((&deployment.series_name, &deployment.build_id)),
-        (None, None) => None,
-    };
-    // Some SDKs report a build id for a worker that has no deployment.
-    let deployment_version = deployment_version
-        .filter(|(name, build_id)| !name.is_empty() && !build_id.is_empty())
-        .map(|(name, build_id)| WorkerDeploymentVersion { deployment_name: name.clone(), build_id: build_id.clone() });
     let deployment_name = options.map(|o| &o.deployment_name).filter(|name| !name.is_empty());
     let series_name = request.deployment.as_ref().map(|deployment| &deployment.series_name);
     // Some SDKs report a default versioning behavior even for an unversioned worker.
@@ -356,14 +349,28 @@ fn completed_attributes(
         metering_metadata: request.metering_metadata,
         versioning_behavior: if ignores_behavior { 0 } else { request.versioning_behavior },
         worker_deployment_name: deployment_name.or(series_name).cloned().unwrap_or_default(),
-        deployment_version,
+        deployment_version: deployment_version(request),
         ..WorkflowTaskCompletedEventAttributes::default()
     }
 }
 
-/// Routes later workflow tasks to the worker's sticky queue, or to the normal queue if it has none. Writes nothing if
-/// the routing is unchanged.
-fn set_sticky(draft: &mut Draft<'_>, run_id: &str, attributes: Option<&StickyExecutionAttributes>) {
+/// Returns the deployment version of the worker. Some SDKs report a build id for a worker that has no deployment.
+fn deployment_version(request: &Request) -> Option<WorkerDeploymentVersion> {
+    versioning::of_options(request.deployment_options.as_ref()).or_else(|| {
+        let deployment = request.deployment.as_ref()?;
+        versioning::of_parts((&deployment.series_name, &deployment.build_id))
+    })
+}
+
+fn worker_version(request: &Request) -> String {
+    versioning::version_or_empty(deployment_version(request).as_ref())
+}
+
+/// Routes later workflow tasks to the worker's sticky queue, or to the normal queue if it has none or the run has
+/// moved to another version. Writes nothing if the routing is unchanged.
+fn set_sticky(draft: &mut Draft<'_>, run_id: &str, request: &Request) {
+    let stays = routing::stays_with(draft, draft.run(run_id), &worker_version(request));
+    let attributes = request.sticky_attributes.as_ref().filter(|_| stays);
     let queue = attributes.and_then(|a| a.worker_task_queue.as_ref()).filter(|queue| !queue.name.is_empty());
     let sticky = queue.map(|queue| record::Sticky {
         queue: queue.name.clone(),
@@ -386,6 +393,11 @@ fn finish_completion(
     let run_id = &ctx.run_id;
     let mut eager_activities = Vec::new();
     for scheduled_event_id in &ctx.eager_activities {
+        let run = draft.run(run_id);
+        let queue = run.activities.get(scheduled_event_id).map_or("", |activity| &activity.task_queue);
+        if !routing::may_start_eagerly(&draft, run, queue, &worker_version(request)) {
+            continue;
+        }
         let started = activity::start_eagerly(&mut draft, run_id, *scheduled_event_id, &ctx.identity, start_request_id);
         eager_activities.extend(started);
     }
@@ -394,9 +406,9 @@ fn finish_completion(
     let run = draft.run(run_id);
     let mut next = None;
     if run.is_running() && !run.is_paused() {
-        if wants_task {
+        if wants_task || run.is_changing_version() {
             draft.schedule_workflow_task_of(run_id, original_scheduled_time);
-            if request.return_new_workflow_task {
+            if returns_next_task(&draft, run_id, request) {
                 next = start_next(&mut draft, run_id, request);
             }
         } else if !run.admitted.is_empty() {
@@ -422,9 +434,18 @@ pub(crate) fn started_by_completion(run: &Run) -> bool {
     run.soft_start.as_ref().is_some_and(|soft| soft.request_id == NEXT_REQUEST_ID)
 }
 
+/// Returns whether the response carries the next workflow task: the worker has asked for it, and its version may start
+/// it. A worker that forces the task is still running local activities, so a change of the routing waits for it.
+fn returns_next_task(draft: &Draft<'_>, run_id: &str, request: &Request) -> bool {
+    let (run, version) = (draft.run(run_id), worker_version(request));
+    request.return_new_workflow_task
+        && routing::stays_with(draft, run, &version)
+        && (request.force_create_new_workflow_task || routing::may_start_workflow_task(draft, run, &version))
+}
+
 /// Starts the next workflow task for delivery in the response. It omits the history that the worker already has.
 fn start_next(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> Option<WorkflowTaskStarted> {
-    start::start_now(draft, run_id, NEXT_REQUEST_ID, &request.identity, unversioned(request));
+    start::start_now(draft, run_id, worker(request));
     let run = draft.run(run_id);
     let mut started = response::for_durable_start(draft.id(), run)?;
     started.first_event_id = run.head.previous_started_event_id + 1;
@@ -439,20 +460,21 @@ fn next_for_updates(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> O
     if draft.run(run_id).admitted.is_empty() {
         return None;
     }
-    if !request.return_new_workflow_task {
+    if !returns_next_task(draft, run_id, request) {
         draft.begin_transition(run_id);
         draft.schedule_workflow_task(run_id);
         return None;
     }
     draft.schedule_task_for_updates(run_id);
-    let mut started = start::soft_start(draft, run_id, NEXT_REQUEST_ID, &request.identity, unversioned(request))?;
+    let mut started = start::soft_start(draft, run_id, worker(request))?;
     started.first_event_id = draft.run(run_id).head.previous_started_event_id + 1;
     Some(started)
 }
 
-/// Returns the worker's version stamp, unless it uses build id versioning.
-fn unversioned(request: &Request) -> Option<WorkerVersionStamp> {
-    request.worker_version_stamp.clone().filter(|version| !version.use_versioning)
+/// Describes the worker that gets the next task in the response. Its stamp is omitted if it uses build id versioning.
+fn worker(request: &Request) -> start::Worker<'_> {
+    let stamp = request.worker_version_stamp.clone().filter(|version| !version.use_versioning);
+    start::Worker { request_id: NEXT_REQUEST_ID, identity: &request.identity, stamp, version: Some(worker_version(request)) }
 }
 
 /// Fails the workflow task because of an invalid completion.

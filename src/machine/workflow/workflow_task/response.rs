@@ -17,7 +17,9 @@ use crate::workflow::event;
 /// Returns the response for a soft start, or `None` if no task is pending.
 pub(crate) fn for_soft_start(entity: &EntityId, run: &Run, soft: &SoftStart) -> Option<WorkflowTaskStarted> {
     let task = run.pending_task()?;
-    Some(build(entity, run, task, &soft.started_event, true))
+    let mut started = build(entity, run, task, &soft.started_event, true);
+    started.token.as_mut()?.routed.clone_from(&soft.routed);
+    Some(started)
 }
 
 /// Returns the response for a durable start, or `None` if there is none.

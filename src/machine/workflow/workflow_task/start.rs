@@ -2,11 +2,12 @@
 //!
 //! # Contract
 //! A start that changes nothing else is soft: it writes no rows. A retried claim for the same poll gets the same
-//! response. Any other claim for a started task is rejected, and the broker drops the task.
+//! response. Any other claim for a started task is rejected, and the broker drops the task. A claim by the wrong
+//! deployment version is rejected too, and the shard offers the task again.
 
-use alloc::string::ToString;
+use alloc::string::{String, ToString};
 
-use bristlecone_proto::entity::{Poll, Rejection, Reply, StartWorkflowTask, WorkflowTaskStarted, reply::Kind};
+use bristlecone_proto::entity::{Poll, Rejection, Reply, RoutedStart, StartWorkflowTask, WorkflowTaskStarted, reply::Kind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
 use bristlecone_proto::temporal::api::enums::v1::{SuggestContinueAsNewReason, TaskQueueKind, WorkerVersioningMode};
@@ -14,12 +15,31 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowTaskStartedEventAttributes};
 
 use super::response::{for_durable_start, for_soft_start};
+use super::undo;
 use crate::context::StepContext;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, SoftStart};
 use crate::time::duration_nanos;
-use crate::workflow::{event, update};
+use crate::workflow::{event, routing, update};
 use crate::{Step, reply};
+
+/// The worker that a workflow task is started for.
+pub(crate) struct Worker<'a> {
+    /// Identifies the start, so that a retry gets the same response.
+    pub request_id: &'a str,
+    pub identity: &'a str,
+    /// The build to record in the started event.
+    pub stamp: Option<WorkerVersionStamp>,
+    /// The deployment version, which is empty for an unversioned worker. `None` if the task goes to no worker.
+    pub version: Option<String>,
+}
+
+impl<'a> Worker<'a> {
+    fn of_poll(poll: &'a Poll) -> Self {
+        let (stamp, version) = (version_of(poll), Some(poll.worker_version.clone()));
+        Self { request_id: &poll.request_id, identity: &poll.identity, stamp, version }
+    }
+}
 
 /// Handles a broker's claim of a workflow task.
 pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -> Step {
@@ -44,6 +64,9 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
     if from_sticky && run.head.sticky.is_none() {
         return draft.reject(reply::not_found("rejecting sticky poller because workflow has moved to normal queue"));
     }
+    if !routing::may_start_workflow_task(&draft, run, &poll.worker_version) {
+        return reject_misrouted(draft, &input.run_id, &task);
+    }
     let ids_moved = task.attempt > 1 && task.scheduled_event_id != run.head.next_event_id;
     if moves_to_normal_queue || ids_moved {
         return start_durably(draft, input, poll, &task, ids_moved);
@@ -67,6 +90,20 @@ fn claimed_task<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&
     Ok(task)
 }
 
+/// Rejects a claim by the wrong version, and moves the task if it waits where the right version cannot get it.
+fn reject_misrouted(mut draft: Draft<'_>, run_id: &str, task: &record::WorkflowTask) -> Step {
+    let run = draft.run(run_id);
+    if super::response::is_sticky(task) {
+        undo::move_to_normal_queue(&mut draft, run_id);
+    } else if run.key_version() == routing::key_version(run, draft.ctx()) {
+        return draft.reject(routing::misrouted());
+    } else {
+        // The row is from feature level 0. Any write gives it its key version.
+        draft.begin_transition(run_id);
+    }
+    draft.finish(reply::rejected(routing::misrouted()))
+}
+
 fn respond_to_retry(draft: Draft<'_>, run_id: &str, started: Option<WorkflowTaskStarted>) -> Step {
     match started {
         Some(mut started) => {
@@ -78,7 +115,7 @@ fn respond_to_retry(draft: Draft<'_>, run_id: &str, started: Option<WorkflowTask
 }
 
 fn start_in_memory(mut draft: Draft<'_>, input: &StartWorkflowTask, poll: &Poll) -> Step {
-    match soft_start(&mut draft, &input.run_id, &poll.request_id, &poll.identity, version_of(poll)) {
+    match soft_start(&mut draft, &input.run_id, Worker::of_poll(poll)) {
         Some(started) => draft.finish(reply::of(Kind::WorkflowTaskStarted(started.into()))),
         None => draft.reject(reply::workflow_task_not_found()),
     }
@@ -88,9 +125,7 @@ fn start_in_memory(mut draft: Draft<'_>, input: &StartWorkflowTask, poll: &Poll)
 pub(crate) fn soft_start(
     draft: &mut Draft<'_>,
     run_id: &str,
-    request_id: &str,
-    identity: &str,
-    version: Option<WorkerVersionStamp>,
+    worker: Worker<'_>,
 ) -> Option<WorkflowTaskStarted> {
     const NANOS_PER_MS: i64 = 1_000_000;
     let now = draft.now();
@@ -101,14 +136,7 @@ pub(crate) fn soft_start(
         None => draft.ctx().limits.soft_start_ms_max.saturating_mul(NANOS_PER_MS),
     };
     let persist_by = now.saturating_add(soft_nanos);
-    let soft = SoftStart {
-        started_event: started_event(draft.ctx(), run, request_id, identity, version),
-        request_id: request_id.to_string(),
-        identity: identity.to_string(),
-        at: now,
-        persist_by,
-        transitions: run.head.transitions,
-    };
+    let soft = SoftStart { persist_by, ..new_start(draft, run, worker) };
     let mut started = for_soft_start(draft.id(), run, &soft)?;
     draft.soft_mut(run_id).soft_start = Some(soft);
     started.messages = update::send(draft, run_id, started.started_event_id, false);
@@ -135,7 +163,7 @@ fn start_durably(
         head.next_workflow_task_attempt = 1;
         draft.schedule_workflow_task_of(run_id, original);
     }
-    start_now(&mut draft, run_id, &poll.request_id, &poll.identity, version_of(poll));
+    start_now(&mut draft, run_id, Worker::of_poll(poll));
     let started = durable_start_reply(&mut draft, run_id);
     draft.finish(started)
 }
@@ -155,34 +183,31 @@ fn durable_start_reply(draft: &mut Draft<'_>, run_id: &str) -> Reply {
 pub(crate) fn start_now(
     draft: &mut Draft<'_>,
     run_id: &str,
-    request_id: &str,
-    identity: &str,
-    version: Option<WorkerVersionStamp>,
+    worker: Worker<'_>,
 ) {
-    let ctx = draft.ctx();
     let run = draft.run(run_id);
-    if run.head.workflow_task.is_none() {
-        return;
+    if run.head.workflow_task.is_some() {
+        let start = new_start(draft, run, worker);
+        draft.persist_task_start_with(run_id, start);
     }
-    let soft = SoftStart {
-        started_event: started_event(ctx, run, request_id, identity, version),
-        request_id: request_id.to_string(),
-        identity: identity.to_string(),
+}
+
+/// Builds a start of the pending workflow task that is due to be persisted now.
+fn new_start(draft: &Draft<'_>, run: &Run, worker: Worker<'_>) -> SoftStart {
+    let routed = worker.version.as_ref().and_then(|version| routing::routed_start(draft, run, version));
+    SoftStart {
+        request_id: worker.request_id.to_string(),
+        identity: worker.identity.to_string(),
+        started_event: started_event(draft.ctx(), run, worker, routed.as_deref()),
         at: draft.now(),
         persist_by: draft.now(),
         transitions: run.head.transitions,
-    };
-    draft.persist_task_start_with(run_id, soft);
+        routed,
+    }
 }
 
 /// Builds the started event of the pending workflow task, with the id that it will have in history.
-fn started_event(
-    ctx: &StepContext<'_>,
-    run: &Run,
-    request_id: &str,
-    identity: &str,
-    worker_version: Option<WorkerVersionStamp>,
-) -> HistoryEvent {
+fn started_event(ctx: &StepContext<'_>, run: &Run, worker: Worker<'_>, routed: Option<&RoutedStart>) -> HistoryEvent {
     let task = run.pending_task();
     let scheduled_event_id = task.map_or(0, |task| task.scheduled_event_id);
     let is_virtual = run.speculative.is_some() || task.is_some_and(|task| task.attempt > 1);
@@ -200,12 +225,14 @@ fn started_event(
     }
     let attributes = WorkflowTaskStartedEventAttributes {
         scheduled_event_id,
-        identity: identity.to_string(),
-        request_id: request_id.to_string(),
+        identity: worker.identity.to_string(),
+        request_id: worker.request_id.to_string(),
         suggest_continue_as_new: !reasons.is_empty(),
         suggest_continue_as_new_reasons: reasons,
         history_size_bytes: run.head.history_size,
-        worker_version,
+        worker_version: worker.stamp,
+        target_worker_deployment_version_changed: routed
+            .is_some_and(|routed| routing::reports_new_target(run, routed, ctx.limits)),
         ..WorkflowTaskStartedEventAttributes::default()
     };
     HistoryEvent {

@@ -74,5 +74,6 @@ fn soft_start_of(run: &Run, token: &WorkflowTaskToken) -> Option<SoftStart> {
         at: event.event_time.as_ref().map_or(0, nanos),
         persist_by: 0,
         transitions: token.transitions,
+        routed: token.routed.clone(),
     })
 }

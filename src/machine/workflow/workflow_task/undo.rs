@@ -63,13 +63,18 @@ pub(crate) fn sticky_unavailable(mut draft: Draft<'_>, input: &StickyUnavailable
     if !is_waiting || run.soft_start.is_some() {
         return draft.unchanged(reply::done());
     }
-    if run.speculative.is_some() {
-        offer_speculative_on_normal_queue(&mut draft, run_id);
-        return draft.finish(reply::done());
-    }
-    draft.begin_transition(run_id);
-    leave_sticky_queue(&mut draft, run_id);
+    move_to_normal_queue(&mut draft, run_id);
     draft.finish(reply::done())
+}
+
+/// Moves the unstarted workflow task from the sticky queue to the normal queue, without an event.
+pub(crate) fn move_to_normal_queue(draft: &mut Draft<'_>, run_id: &str) {
+    if draft.run(run_id).speculative.is_some() {
+        offer_speculative_on_normal_queue(draft, run_id);
+    } else {
+        draft.begin_transition(run_id);
+        leave_sticky_queue(draft, run_id);
+    }
 }
 
 /// Moves the speculative task in memory only. The run keeps its sticky queue.
@@ -99,7 +104,7 @@ pub(crate) fn reset_sticky(mut draft: Draft<'_>, request: &ResetStickyTaskQueueR
 
 /// Clears the sticky queue and moves an unstarted task to the normal queue. The task keeps its schedule-to-start
 /// timeout, which is still recorded in history if no worker starts it in time.
-fn leave_sticky_queue(draft: &mut Draft<'_>, run_id: &str) {
+pub(crate) fn leave_sticky_queue(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run_mut(run_id);
     run.head.sticky = None;
     let normal = current_queue(run);

@@ -5,7 +5,6 @@ use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::common::v1::{
     Callback, Link, Memo, Priority, RetryPolicy, SearchAttributes, WorkflowExecution, WorkflowType, callback, link,
 };
-use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{
     QueryRejectCondition, ResetReapplyExcludeType, TaskQueueKind, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
 };
@@ -13,10 +12,7 @@ use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::update::v1::UpdateRef;
-use bristlecone_proto::temporal::api::workflow::v1::versioning_override::{
-    Override, PinnedOverride, PinnedOverrideBehavior,
-};
-use bristlecone_proto::temporal::api::workflow::v1::{OnConflictOptions, VersioningOverride, WorkflowExecutionOptions};
+use bristlecone_proto::temporal::api::workflow::v1::{OnConflictOptions, WorkflowExecutionOptions};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteWorkflowExecutionRequest, DescribeWorkflowExecutionRequest, PauseActivityRequest,
     PauseWorkflowExecutionRequest, PollWorkflowExecutionUpdateRequest, QueryWorkflowRequest,
@@ -29,7 +25,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost_types::FieldMask;
 
-use super::{Commands, Line, duration, payload, payloads, update_request};
+use super::{versions, Commands, Line, duration, payload, payloads, update_request};
 
 impl Commands {
     pub fn client_input(&mut self, line: &Line) -> Option<Kind> {
@@ -222,6 +218,8 @@ impl Commands {
                 indexed_fields: [("Word".into(), payload(&format!("\"{text}\"")))].into(),
             }),
             request_eager_execution: line.has("eager"),
+            eager_worker_deployment_options: versions::worker_options(line),
+            versioning_override: versions::versioning_override(line),
             workflow_start_delay: duration(line.nanos("delay")),
             completion_callbacks: callbacks.into_iter().collect(),
             user_metadata: line
@@ -278,18 +276,8 @@ fn activity_options(execution: Option<WorkflowExecution>, line: &Line) -> Update
 }
 
 fn workflow_options(execution: Option<WorkflowExecution>, line: &Line) -> UpdateWorkflowExecutionOptionsRequest {
-    let pinned = |version: &str| {
-        let version = version.split_once('.').map(|(name, build_id)| WorkerDeploymentVersion {
-            deployment_name: name.into(),
-            build_id: build_id.into(),
-        });
-        Override::Pinned(PinnedOverride { behavior: PinnedOverrideBehavior::Pinned.into(), version })
-    };
-    let moved =
-        line.value("pin").map(pinned).or_else(|| line.has("auto-upgrade").then_some(Override::AutoUpgrade(true)));
     let options = WorkflowExecutionOptions {
-        versioning_override: moved
-            .map(|moved| VersioningOverride { r#override: Some(moved), ..VersioningOverride::default() }),
+        versioning_override: versions::versioning_override(line),
         priority: line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() }),
         ..WorkflowExecutionOptions::default()
     };

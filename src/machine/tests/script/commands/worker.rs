@@ -44,7 +44,7 @@ use prost::{Message as _, Name};
 use prost_types::Any;
 
 use super::clients::{retry_policy, reuse};
-use super::{Commands, Line, Step, duration, payload, payloads, update_request};
+use super::{versions, Commands, Line, Step, duration, payload, payloads, update_request};
 
 impl Commands {
     pub fn complete(&mut self, step: &Step) -> Kind {
@@ -70,6 +70,8 @@ impl Commands {
                 build_id: build_id.into(),
                 use_versioning: line.has("versioned"),
             }),
+            deployment_options: versions::worker_options(line),
+            versioning_behavior: versions::behavior(line).into(),
             ..RespondWorkflowTaskCompletedRequest::default()
         };
         let token = self.tasks.get(line.arg()).cloned();
@@ -202,6 +204,7 @@ impl Commands {
                     workflow_run_timeout: duration(line.nanos("run-timeout")),
                     backoff_start_interval: duration(line.nanos("backoff")),
                     memo: line.value("note").map(|text| Memo { fields: [("note".into(), payload(text))].into() }),
+                    initial_versioning_behavior: versions::initial_behavior(line).into(),
                     ..ContinueAsNewWorkflowExecutionCommandAttributes::default()
                 }),
             ),
@@ -259,6 +262,7 @@ impl Commands {
             workflow_id_reuse_policy: reuse(&line.or("reuse", "")).into(),
             retry_policy: retry_policy(line),
             cron_schedule: line.or("cron", ""),
+            versioning_override: versions::versioning_override(line),
             ..StartChildWorkflowExecutionCommandAttributes::default()
         }
     }

@@ -1,0 +1,55 @@
+//! The cluster metadata of the test shell: two namespaces, and the deployment routing that scripts set.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bristlecone_machine::context::NamespaceLookup;
+use bristlecone_machine::versioning::{Route, version_string};
+use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
+
+/// Has the namespaces `default` and `other`. A ramp above 50 % includes every workflow, and any other includes none.
+#[derive(Debug, Default)]
+pub struct Lookup {
+    /// By queue name, for all kinds of task.
+    pub routes: BTreeMap<String, Route>,
+    /// The pairs of a version and a queue that it does not have. A version has all other queues.
+    pub missing_queues: BTreeSet<(String, String)>,
+    /// How often a step has required the metadata to be confirmed as current.
+    pub confirmations: Cell<u32>,
+}
+
+impl NamespaceLookup for Lookup {
+    fn id_of(&self, name: &str) -> Option<String> {
+        let id = match name {
+            "default" => "namespace-id",
+            "other" => "other-namespace-id",
+            _ => return None,
+        };
+        Some(id.to_string())
+    }
+
+    fn endpoint_id(&self, name: &str) -> Option<String> {
+        (name == "payments").then(|| "endpoint-id".to_string())
+    }
+
+    fn has_concurrency_limit(&self, _: &str, task_queue: &str) -> bool {
+        task_queue == "limited"
+    }
+
+    fn note_missing(&self) {
+        self.confirmations.set(self.confirmations.get() + 1);
+    }
+
+    fn queue_route(&self, _: &str, _: TaskKind, queue: &str) -> Route {
+        self.routes.get(queue).cloned().unwrap_or_default()
+    }
+
+    fn is_in_ramp(&self, _: &str, percentage: f32) -> bool {
+        percentage > 50.0
+    }
+
+    fn version_has_queue(&self, _: &str, version: &WorkerDeploymentVersion, _: TaskKind, queue: &str) -> bool {
+        !self.missing_queues.contains(&(version_string(version), queue.to_owned()))
+    }
+}
