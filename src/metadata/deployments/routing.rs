@@ -109,5 +109,51 @@ fn latest<'a>(
 /// Returns the percentage, below 100, from which a ramp includes a workflow id. Temporal uses the same hash, so a
 /// workflow that moves between the two servers stays on its side of the ramp.
 fn ramp_threshold(workflow_id: &str) -> f64 {
-    100.0 * (f64::from(farmhash::fingerprint32(workflow_id.as_bytes())) / (f64::from(u32::MAX) + 1.0))
+    100.0 * (f64::from(fingerprint(workflow_id.as_bytes())) / (f64::from(u32::MAX) + 1.0))
+}
+
+/// Returns FarmHash's Fingerprint32. The `farmhash` crate reads inputs of up to four bytes as unsigned, whereas the
+/// algorithm reads them as signed, so those are hashed here.
+fn fingerprint(bytes: &[u8]) -> u32 {
+    const C1: u32 = 0xcc9e_2d51;
+    const C2: u32 = 0x1b87_3593;
+    if bytes.len() > 4 {
+        return farmhash::fingerprint32(bytes);
+    }
+    let combine = |word: u32, hash: u32| {
+        let word = word.wrapping_mul(C1).rotate_right(17).wrapping_mul(C2);
+        (hash ^ word).rotate_right(19).wrapping_mul(5).wrapping_add(0xe654_6b64)
+    };
+    let (sum, parity) = bytes.iter().fold((0u32, 9u32), |(sum, parity), byte| {
+        let sum = sum.wrapping_mul(C1).wrapping_add_signed(byte.cast_signed().into());
+        (sum, parity ^ sum)
+    });
+    let hash = combine(sum, combine(bytes.len() as u32, parity));
+    let hash = (hash ^ (hash >> 16)).wrapping_mul(0x85eb_ca6b);
+    let hash = (hash ^ (hash >> 13)).wrapping_mul(0xc2b2_ae35);
+    hash ^ (hash >> 16)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The values are those of Temporal's library, `go-farm`, for each of the algorithm's four classes of length.
+    #[test]
+    fn the_ramp_hash_is_temporals() {
+        let known = [
+            ("a", 1_016_544_589),
+            ("é", 1_973_972_843),
+            ("wf-1", 3_907_881_833),
+            ("order-12", 2_609_429_384),
+            ("заказ-7", 651_346_994),
+            ("order-1234567890-abcd", 845_549_367),
+            ("注文-0123456789-注文", 3_056_628_253),
+            ("6f1c2b0e-8a57-4c1d-9e3a-0b7d5f4a2c19", 1_978_094_796),
+            (&"ÿ".repeat(33), 3_980_321_653),
+        ];
+        for (workflow_id, hash) in known {
+            assert_eq!(fingerprint(workflow_id.as_bytes()), hash, "{workflow_id}");
+        }
+    }
 }
