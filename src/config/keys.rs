@@ -294,6 +294,24 @@ keys! {
     "frontend.maxBadBinaries": Namespace, number, frontend.bad_binaries_max;
     /// Maximum length of a worker's build id.
     "limit.workerBuildIdSize": Cluster, number, frontend.build_id_bytes_max;
+    /// Whether polls register deployment versions, and the worker deployment RPCs are served.
+    "system.enableDeploymentVersions": Namespace, flag, deployments.enabled;
+    /// Maximum worker deployments per namespace.
+    "matching.maxDeployments": Namespace, number, deployments.deployments_max;
+    /// Maximum versions per deployment. A new version replaces the oldest one that is unused and has no pollers.
+    "matching.maxVersionsInDeployment": Namespace, number, deployments.versions_max;
+    /// Maximum task queue names per deployment version.
+    "matching.maxTaskQueuesInDeploymentVersion": Namespace, number, deployments.queues_per_version_max;
+    /// Maximum deployment versions per task queue.
+    "matching.maxVersionsInTaskQueue": Namespace, number, deployments.versions_per_queue_max;
+    /// How long a version must have no open pinned workflows to be drained.
+    "matching.wv.VersionDrainageStatusVisibilityGracePeriod": Namespace, milliseconds, deployments.drainage_grace_ms;
+    /// Pause between the checks of a draining version that still has open pinned workflows.
+    "matching.wv.VersionDrainageStatusRefreshInterval": Namespace, milliseconds, deployments.drainage_refresh_ms;
+    /// Whether pinning a workflow to a drained or inactive version makes that version drain again.
+    "history.enableVersionReactivationSignals": Cluster, flag, deployments.reactivation;
+    /// Cluster-wide limit on requests per second that describe a namespace's deployments, or 0 for no limit.
+    "frontend.globalNamespaceWorkerDeploymentReadRPS": Namespace, rate, deployments.read_rps.cluster;
     /// Age at which a client connection is sent GOAWAY, with 10% jitter, or 0 for no limit.
     "frontend.keepAliveMaxConnectionAge": Cluster, milliseconds, frontend.connections.age_ms;
     /// Time that in-flight calls have to finish after a connection reaches its maximum age, or 0 for no limit.

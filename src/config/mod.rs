@@ -8,6 +8,7 @@
 
 mod backup;
 mod connections;
+mod deployments;
 mod display;
 mod file;
 mod http;
@@ -33,6 +34,7 @@ use tokio::sync::Notify;
 
 pub use self::backup::BackupSettings;
 pub use self::connections::ConnectionSettings;
+pub use self::deployments::DeploymentSettings;
 pub use self::file::TaskType;
 use self::file::{Entry, File};
 pub use self::http::HttpSettings;
@@ -57,6 +59,8 @@ pub struct Settings {
     pub protocol: ProtocolSettings,
     /// Settings for the Nexus tasks that workers receive.
     pub nexus_tasks: NexusTaskSettings,
+    /// Settings for worker deployments.
+    pub deployments: DeploymentSettings,
     /// Sizes above which a warning is logged.
     pub warn: WarnThresholds,
     /// Settings for the checks that lead to self-repair.

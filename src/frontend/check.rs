@@ -110,31 +110,8 @@ pub fn versioning(
     if options.deployment_name.is_empty() || options.build_id.is_empty() {
         return invalid("Both deployment name and build id must be set when versioning is enabled.");
     }
-    deployment_version(&options.deployment_name, &options.build_id, settings.core.id_bytes_max)
+    validate::deployment::version_names(&options.deployment_name, &options.build_id, &settings.core)
         .map_err(reply::invalid_argument)
-}
-
-/// Validates a deployment version. Its name and build id are joined with a dot or a colon elsewhere, so the name must
-/// contain neither.
-fn deployment_version(name: &str, build_id: &str, id_bytes_max: usize) -> std::result::Result<(), String> {
-    const ID_PREFIX_BYTES: usize = "temporal-sys-worker-deployment-version:".len();
-    let max = id_bytes_max.saturating_sub(ID_PREFIX_BYTES) / 2;
-    if name.len() > max {
-        return Err("size of WorkerDeploymentName larger than the maximum allowed".into());
-    }
-    if let Some(sign) = ['.', ':'].into_iter().find(|sign| name.contains(*sign)) {
-        return Err(format!("worker deployment name cannot contain '{sign}'"));
-    }
-    if name.starts_with("__") {
-        return Err("WorkerDeploymentName cannot start with '__'".into());
-    }
-    if build_id.len() > max {
-        return Err("size of BuildID larger than the maximum allowed".into());
-    }
-    if build_id.starts_with("__") {
-        return Err("BuildID cannot start with '__'".into());
-    }
-    Ok(())
 }
 
 /// Adds the registered type to each search attribute value that lacks one, because history readers need the type for

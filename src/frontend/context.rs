@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::authorization::Confinement;
+use super::deployments::ChangeGates;
 use super::freshness::PacedBarriers;
 use super::rates::{Quota, Rates, Tokens};
 use super::starts::{Start, Starts};
@@ -58,14 +59,15 @@ struct Inner {
     waits: WaitLimiter,
     starts: Starts,
     barriers: PacedBarriers,
+    change_gates: ChangeGates,
 }
 
 impl Frontend {
     /// Creates a frontend with its own rate limits and counters.
     pub fn new(backends: Backends) -> Self {
         let draining = watch::Sender::new(false);
-        let (rates, waits, starts, barriers) = Default::default();
-        Self { inner: Arc::new(Inner { backends, draining, rates, waits, starts, barriers }), call: None }
+        let (rates, waits, starts, barriers, change_gates) = Default::default();
+        Self { inner: Arc::new(Inner { backends, draining, rates, waits, starts, barriers, change_gates }), call: None }
     }
 
     /// Returns a handle for a new client call, which has not been counted against any limit yet.
@@ -180,6 +182,20 @@ impl Frontend {
             return Err(errors::overloaded(reason));
         };
         self.take_tokens(Some(namespace)).map(|()| Some(start))
+    }
+
+    /// Counts a call against the namespace's limit on describing deployments and their versions.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if the limit is reached.
+    pub(super) fn admit_deployment_read(&self, namespace: &str) -> Result<()> {
+        let rate = self.settings_of(namespace).deployments.read_rps.per_node(|| self.nodes());
+        rate.map_or(Ok(()), |rate| self.inner.rates.admit_deployment_read(namespace, rate))
+            .inspect_err(|_| self.refund())
+    }
+
+    pub(super) fn change_gates(&self) -> &ChangeGates {
+        &self.inner.change_gates
     }
 
     pub(super) fn paced_barriers(&self) -> &PacedBarriers {

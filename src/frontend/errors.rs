@@ -66,6 +66,11 @@ pub fn service_rate_exceeded() -> Rejection {
     rate_exceeded(ResourceExhaustedScope::System, "service rate limit exceeded")
 }
 
+pub fn deployment_read_rate_exceeded(namespace: &str) -> Rejection {
+    let message = format!("Worker Deployment Read API rate limit exceeded for namespace {namespace:?}");
+    rate_exceeded(ResourceExhaustedScope::Unspecified, &message)
+}
+
 fn rate_exceeded(scope: ResourceExhaustedScope, message: &str) -> Rejection {
     let detail = ResourceExhaustedFailure { cause: ResourceExhaustedCause::RpsLimit.into(), scope: scope.into() };
     with_detail(code::RESOURCE_EXHAUSTED, message, &detail)

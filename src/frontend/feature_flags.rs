@@ -14,6 +14,11 @@ impl Frontend {
         self.check_enabled(namespace, |settings| settings.core.batch_enabled, || permission_denied(rejection))
     }
 
+    pub(super) fn check_deployments(&self, namespace: &str) -> Result<()> {
+        let rejection = "Worker Deployment Versions are disabled on this namespace.";
+        self.check_enabled(namespace, |settings| settings.deployments.enabled, || permission_denied(rejection))
+    }
+
     pub(super) fn check_schedules(&self, namespace: &str) -> Result<()> {
         let rejection = "Schedules are disabled on this namespace.";
         self.check_enabled(namespace, |settings| settings.frontend.schedules, || permission_denied(rejection))

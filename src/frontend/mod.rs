@@ -19,6 +19,7 @@ pub(crate) mod batch;
 mod call;
 mod check;
 mod context;
+pub(crate) mod deployments;
 pub(crate) mod encoded;
 pub(crate) mod errors;
 mod feature_flags;

@@ -6,6 +6,7 @@
 //! | `frontend.rps` | All calls on this node |
 //! | `frontend.namespaceRPS.visibility` | A namespace's list and count calls |
 //! | `frontend.namespaceRPS.namespaceReplicationInducingAPIs` | Changes to a namespace or its task queue limits |
+//! | `frontend.globalNamespaceWorkerDeploymentReadRPS` | Describing deployments, in addition to the next limit |
 //! | `frontend.namespaceRPS` | A namespace's other calls; `frontend.namespaceBurstRatio` is the burst in seconds |
 //!
 //! The default rate is 0, which means no limit. The `global` variants (`frontend.globalRPS`,
@@ -32,8 +33,8 @@ use crate::rate_limit::{Rate, TokenBucket};
 
 /// Number of priority levels. Level 0 is the most urgent.
 const LEVELS: usize = 6;
-/// Number of buckets: one for each level, one for visibility and one for metadata.
-const BUCKETS: usize = LEVELS + 2;
+/// Number of buckets: one for each level, and one each for visibility, metadata and describing deployments.
+const BUCKETS: usize = LEVELS + 3;
 /// The node's burst in seconds, the same as a namespace's default.
 const NODE_BURST: f64 = 2.0;
 /// Maximum number of namespaces with buckets. When it is reached, all buckets are reset.
@@ -48,6 +49,8 @@ pub(super) enum Quota {
     Visibility,
     /// The limit on metadata changes, which are replicated to all nodes.
     Metadata,
+    /// The additional limit on describing deployments.
+    DeploymentRead,
 }
 
 impl Quota {
@@ -59,7 +62,8 @@ impl Quota {
         match self {
             Self::Execution(level) => level..LEVELS,
             Self::Visibility => LEVELS..LEVELS + 1,
-            Self::Metadata => LEVELS + 1..BUCKETS,
+            Self::Metadata => LEVELS + 1..LEVELS + 2,
+            Self::DeploymentRead => LEVELS + 2..BUCKETS,
         }
     }
 }
@@ -107,7 +111,7 @@ impl Rates {
         nodes: impl Fn() -> usize,
     ) -> Result<Tokens> {
         let (rate, burst, node_quota) = match quota {
-            Quota::Execution(_) => (settings.namespace_rps, settings.namespace_burst, quota),
+            Quota::Execution(_) | Quota::DeploymentRead => (settings.namespace_rps, settings.namespace_burst, quota),
             Quota::Visibility => (settings.visibility_rps, settings.visibility_burst, Quota::Execution(1)),
             Quota::Metadata => (settings.metadata_rps, settings.metadata_burst, Quota::Execution(1)),
         };
@@ -125,6 +129,17 @@ impl Rates {
             return Err(errors::service_rate_exceeded());
         };
         Ok(Tokens([of_namespace, Some(of_node)]))
+    }
+
+    /// Counts a call against a namespace's limit of `rate` deployment descriptions per second.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if the limit is reached.
+    pub fn admit_deployment_read(&self, namespace: &str, rate: f64) -> Result<()> {
+        self.take(self.buckets(namespace), Quota::DeploymentRead, rate, NODE_BURST).map(drop).ok_or_else(|| {
+            metrics::counter!("service_rate_limited", "scope" => "namespace").increment(1);
+            errors::deployment_read_rate_exceeded(namespace)
+        })
     }
 
     /// Takes a call's tokens from `buckets`, or returns `None` if the call is rejected. `rate` is per second. A bucket

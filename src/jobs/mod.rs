@@ -3,5 +3,6 @@
 pub mod archival;
 pub mod backup;
 pub mod batch;
+pub mod deployments;
 pub mod namespace_deletion;
 pub mod outbound;

@@ -133,7 +133,9 @@ impl NamespaceDeletion {
             return Ok(false);
         }
         self.meta.call(meta_call::Kind::RemoveNamespace(namespace.id.clone()), call_deadline()).await?;
-        tracing::info!(namespace = namespace.name, "namespace removal completed");
+        if self.meta.view().namespace_by_id(&namespace.id).is_none() {
+            tracing::info!(namespace = namespace.name, "namespace removal completed");
+        }
         Ok(false)
     }
 

@@ -7,6 +7,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod callback_url;
+pub mod deployment;
 pub(crate) mod failure;
 pub(crate) mod json;
 pub(crate) mod retry_policy;

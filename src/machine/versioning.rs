@@ -18,6 +18,8 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentOptions, WorkerDeploymentVersion};
 use bristlecone_proto::temporal::api::enums::v1::WorkerVersioningMode;
+use bristlecone_proto::temporal::api::workflow::v1::VersioningOverride;
+use bristlecone_proto::temporal::api::workflow::v1::versioning_override::Override;
 
 use crate::context::NamespaceLookup;
 use crate::reply;
@@ -111,6 +113,19 @@ pub fn parse(text: &str) -> Option<WorkerDeploymentVersion> {
 /// Parses one of the API's deprecated version strings. The name ends at the first `.` or `:`.
 pub fn parse_legacy(text: &str) -> Option<WorkerDeploymentVersion> {
     text.split_once(['.', ':']).and_then(of_parts)
+}
+
+/// Returns the version to which an override sends a workflow, if it names one. The oldest form, `deployment`, does not
+/// count, because Temporal does not look it up either.
+pub fn of_override(requested: &VersioningOverride) -> Option<WorkerDeploymentVersion> {
+    match &requested.r#override {
+        Some(Override::Pinned(pinned)) => pinned.version.clone(),
+        Some(Override::OneTime(one_time)) => one_time.target_deployment_version.clone(),
+        Some(Override::AutoUpgrade(true)) => None,
+        Some(Override::AutoUpgrade(false)) | None => {
+            parse_legacy(&requested.pinned_version).filter(|_| requested.deployment.is_none())
+        }
+    }
 }
 
 /// Returns the version of a worker, or `None` if the worker is unversioned.

@@ -15,7 +15,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
-use super::{api_keys, backup, endpoints, feature_level, peer_credentials, rules, size};
+use super::{api_keys, backup, deployments, endpoints, feature_level, peer_credentials, rules, size};
 
 /// Maximum number of members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;
@@ -54,7 +54,9 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         }
         meta_call::Kind::PeerCredentials(change) => peer_credentials::change(view, &mut rows, change, now)?,
         meta_call::Kind::Backup(change) => reply.backup_run = backup::change(view, &mut rows, *change, now)?,
-        meta_call::Kind::Deployment(_) => return Err(reply::not_understood("deployment change")),
+        meta_call::Kind::Deployment(change) => {
+            reply.deployment = Some(Box::new(deployments::change(view, &mut rows, &change, now)?));
+        }
         meta_call::Kind::CreateRule(create) => {
             reply.namespace = Some(rules::create(view, &mut rows, create, now)?);
         }
@@ -266,11 +268,15 @@ fn put_named(
     Ok(put_next_version(rows, namespace))
 }
 
-/// Removes the record of a deleted namespace whose data is gone. Idempotent.
+/// Removes the record of a deleted namespace whose data is gone. Idempotent. If the namespace has very many worker
+/// deployments, a call removes only some of them, and keeps the record.
 fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<(), Rejection> {
     let Some(known) = view.namespace_by_id(id) else { return Ok(()) };
     if known.record.state() != NamespaceState::Deleted {
         return Err(reply::failed_precondition("only a deleted namespace can be removed"));
+    }
+    if !deployments::remove_some(view, rows, id) {
+        return Ok(());
     }
     rows.delete(&Key::NamespaceName { name: known.record.name.as_str().into() }.encode(META_SLOT));
     rows.delete(&Key::Namespace { namespace: Id::new(id) }.encode(META_SLOT));

@@ -377,6 +377,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
     repair::spawn_checks(&reconciler, &env);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
+    env.tasks.spawn_service("worker deployments", crate::jobs::deployments::run(frontend.clone()));
     env.tasks.spawn_service("backup", backup_job.run());
     env.tasks.spawn_service("archiver", archiver);
     env.tasks.spawn(dynamic.watch(env.tasks.clone()));

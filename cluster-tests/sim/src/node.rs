@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bristlecone::blob::{ModelBlobs, Stores};
-use bristlecone::config::Settings;
+use bristlecone::config::{DeploymentSettings, Settings};
 use bristlecone::grpc::ApiService;
 use bristlecone::node::Internals;
 use bristlecone::node::{Ending, Env, NodeConfig, Restart, Role, Tuning};
@@ -397,6 +397,8 @@ impl SimNode {
             limits.history_events_suggest = 8;
             limits.soft_start_ms_max = 100;
         }
+        let deployments =
+            DeploymentSettings { drainage_grace_ms: 6_000, drainage_refresh_ms: 2_000, ..usual.settings.deployments };
         let mut repair = usual.settings.repair.clone();
         // Any repair of a sound node is a violation, so this looks for false alarms. With a planted bug, a repair would
         // end the run before the invariant that is meant to find the bug.
@@ -409,7 +411,7 @@ impl SimNode {
             internal_listen: address(7234),
             role: self.role.lock().clone().unwrap_or(role),
             replace_after: Some(Duration::from_secs(3)),
-            settings: Settings { core: limits, repair, ..usual.settings.clone() },
+            settings: Settings { core: limits, deployments, repair, ..usual.settings.clone() },
             shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),
             feature_level_max: self.installed_level.load(Ordering::Relaxed),
             memory,

@@ -670,6 +670,98 @@ rpcs! {
             permission: NamespaceRead,
             scope: Namespace, quota: Execution(3), priority: Normal, metadata: Cached, long_poll: Never,
         }
+        CreateWorkerDeployment {
+            types: CreateWorkerDeploymentRequest => CreateWorkerDeploymentResponse,
+            handler: create_worker_deployment, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
+        }
+        CreateWorkerDeploymentVersion {
+            types: CreateWorkerDeploymentVersionRequest => CreateWorkerDeploymentVersionResponse,
+            handler: create_worker_deployment_version,
+            status: Partly("compute providers that launch workers are rejected"),
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
+        }
+        DescribeWorkerDeployment {
+            types: DescribeWorkerDeploymentRequest => DescribeWorkerDeploymentResponse,
+            handler: describe_worker_deployment, status: Served,
+            permission: NamespaceRead,
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Read, long_poll: Never,
+        }
+        DescribeWorkerDeploymentVersion {
+            types: DescribeWorkerDeploymentVersionRequest => DescribeWorkerDeploymentVersionResponse,
+            handler: describe_worker_deployment_version, status: Served,
+            permission: NamespaceRead,
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Read, long_poll: Never,
+        }
+        ListWorkerDeployments {
+            types: ListWorkerDeploymentsRequest => ListWorkerDeploymentsResponse,
+            handler: list_worker_deployments, status: Served,
+            permission: NamespaceRead,
+            scope: Namespace, quota: Visibility, priority: Normal, metadata: Read, long_poll: Never,
+        }
+        SetWorkerDeploymentCurrentVersion {
+            types: SetWorkerDeploymentCurrentVersionRequest => SetWorkerDeploymentCurrentVersionResponse,
+            handler: set_worker_deployment_current_version, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
+        }
+        SetWorkerDeploymentRampingVersion {
+            types: SetWorkerDeploymentRampingVersionRequest => SetWorkerDeploymentRampingVersionResponse,
+            handler: set_worker_deployment_ramping_version, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
+        }
+        SetWorkerDeploymentManager {
+            types: SetWorkerDeploymentManagerRequest => SetWorkerDeploymentManagerResponse,
+            handler: set_worker_deployment_manager, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
+        }
+        UpdateWorkerDeploymentVersionMetadata {
+            types: UpdateWorkerDeploymentVersionMetadataRequest => UpdateWorkerDeploymentVersionMetadataResponse,
+            handler: update_worker_deployment_version_metadata, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
+        }
+        UpdateWorkerDeploymentVersionComputeConfig {
+            types: UpdateWorkerDeploymentVersionComputeConfigRequest
+                => UpdateWorkerDeploymentVersionComputeConfigResponse,
+            handler: update_worker_deployment_version_compute_config,
+            status: Partly("compute providers that launch workers are rejected"),
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
+        }
+        ValidateWorkerDeploymentVersionComputeConfig {
+            types: ValidateWorkerDeploymentVersionComputeConfigRequest
+                => ValidateWorkerDeploymentVersionComputeConfigResponse,
+            handler: validate_worker_deployment_version_compute_config,
+            status: Partly("compute providers that launch workers are rejected"),
+            permission: NamespaceRead,
+            scope: Namespace, quota: Execution(3), priority: Normal, metadata: Read, long_poll: Never,
+        }
+        DeleteWorkerDeploymentVersion {
+            types: DeleteWorkerDeploymentVersionRequest => DeleteWorkerDeploymentVersionResponse,
+            handler: delete_worker_deployment_version, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
+        }
+        DeleteWorkerDeployment {
+            types: DeleteWorkerDeploymentRequest => DeleteWorkerDeploymentResponse,
+            handler: delete_worker_deployment, status: Served,
+            permission: NamespaceWrite,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+            held: Accepted,
+        }
         UpdateTaskQueueConfig {
             types: UpdateTaskQueueConfigRequest => UpdateTaskQueueConfigResponse,
             handler: update_task_queue_config, status: Served,
@@ -749,19 +841,6 @@ rpcs! {
         UpdateWorkerConfig: NamespaceWrite, worker_commands;
         TriggerWorkflowRule: NamespaceWrite, not_supported;
     } unimplemented {
-        DescribeWorkerDeploymentVersion: NamespaceRead;
-        SetWorkerDeploymentCurrentVersion: NamespaceWrite;
-        DescribeWorkerDeployment: NamespaceRead;
-        DeleteWorkerDeployment: NamespaceWrite;
-        DeleteWorkerDeploymentVersion: NamespaceWrite;
-        SetWorkerDeploymentRampingVersion: NamespaceWrite;
-        ListWorkerDeployments: NamespaceRead;
-        CreateWorkerDeployment: NamespaceWrite;
-        CreateWorkerDeploymentVersion: NamespaceWrite;
-        UpdateWorkerDeploymentVersionComputeConfig: NamespaceWrite;
-        ValidateWorkerDeploymentVersionComputeConfig: NamespaceRead;
-        UpdateWorkerDeploymentVersionMetadata: NamespaceWrite;
-        SetWorkerDeploymentManager: NamespaceWrite;
         PollWorkflowExecutionTimeSkipping: NamespaceRead;
     }
 

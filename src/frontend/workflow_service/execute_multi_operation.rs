@@ -42,10 +42,16 @@ pub async fn handle(
     }
     check::annotate_types(start.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &start.workflow_id);
+    let pinned_to = frontend.version_to_reactivate(&namespace.record, start.versioning_override.as_ref());
     let both = UpdateWithStart { start: Some(start), update: Some(update) };
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let execute = |both| frontend.workflows().update_with_start(&entity, both, call.work_deadline());
-    frontend.wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait()).await
+    let outcome = frontend
+        .wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait())
+        .await;
+    // The workflow may have started even if the update failed.
+    frontend.reactivate(&namespace.record, pinned_to).await;
+    outcome
 }
 
 fn start_and_update(

@@ -1,5 +1,6 @@
 //! `PollActivityTaskQueue` waits for an activity task. The response is empty if none arrives in time.
 
+use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueRequest, PollActivityTaskQueueResponse,
 };
@@ -29,6 +30,7 @@ pub async fn handle(
         },
     )?;
     waiting.poll.control_queue = control_queue;
+    frontend.register_poller(&waiting, TaskKind::Activity).await?;
     let task = frontend.dispatcher().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

@@ -1,6 +1,7 @@
 //! `PollNexusTaskQueue` waits for a Nexus task or a worker command. The response is empty if none arrives in time.
 //! Workers also send their heartbeats with this poll.
 
+use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::workflowservice::v1::{PollNexusTaskQueueRequest, PollNexusTaskQueueResponse};
 
@@ -32,6 +33,7 @@ pub async fn handle(
     let namespace = &waiting.namespace.record;
     // A failure to record the heartbeats must not fail the poll.
     drop(frontend.record_workers(namespace, request.worker_heartbeat));
+    frontend.register_poller(&waiting, TaskKind::Nexus).await?;
     let task = frontend.dispatcher().poll_nexus_task(namespace, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

@@ -1,6 +1,7 @@
 //! `PollWorkflowTaskQueue` waits for a workflow task. The response is empty if none arrives in time.
 
 use bristlecone_machine::reply;
+use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse,
 };
@@ -33,6 +34,7 @@ pub async fn handle(
         let message = format!("Binary {} already marked as bad deployment.", request.binary_checksum);
         return Err(reply::invalid_argument(message));
     }
+    frontend.register_poller(&waiting, TaskKind::Workflow).await?;
     let task = frontend.dispatcher().poll_workflow_task(namespace, waiting.poll, waiting.until).await?;
     Ok(task.unwrap_or_default())
 }

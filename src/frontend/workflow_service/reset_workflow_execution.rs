@@ -3,6 +3,7 @@
 use bristlecone_machine::reply;
 use bristlecone_machine::validate;
 use bristlecone_proto::temporal::api::enums::v1::ResetReapplyType;
+use bristlecone_proto::temporal::api::workflow::v1::post_reset_operation::Variant;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
@@ -30,5 +31,12 @@ pub async fn handle(
         return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
     }
     let entity = entity_id(&namespace.record, &execution.workflow_id);
-    frontend.workflows().reset_workflow(&entity, request, call.work_deadline()).await
+    let pinned_to = request.post_reset_operations.iter().rev().find_map(|operation| {
+        let Some(Variant::UpdateWorkflowOptions(update)) = &operation.variant else { return None };
+        let requested = update.workflow_execution_options.as_ref()?.versioning_override.as_ref();
+        frontend.version_to_reactivate(&namespace.record, requested)
+    });
+    let response = frontend.workflows().reset_workflow(&entity, request, call.work_deadline()).await?;
+    frontend.reactivate(&namespace.record, pinned_to).await;
+    Ok(response)
 }

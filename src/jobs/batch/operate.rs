@@ -149,7 +149,13 @@ impl Executor<'_> {
                     update_mask: operation.update_mask.clone(),
                     identity: operation.identity.clone(),
                 };
-                api::update_workflow_execution_options::handle(frontend, call, update).await?;
+                match api::update_workflow_execution_options::handle(frontend, call, update).await {
+                    // The override names a version that the workflow's task queue lacks, or no version at all.
+                    Err(rejection) if rejection.code == code::FAILED_PRECONDITION => {
+                        return Err(OperationError::Permanent(rejection.message));
+                    }
+                    outcome => drop(outcome?),
+                }
             }
             Operation::UnpauseActivitiesOperation(operation) => {
                 api::unpause_activity::handle(frontend, call, unpause(operation, namespace, workflow_execution))

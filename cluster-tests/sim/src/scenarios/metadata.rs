@@ -128,7 +128,7 @@ async fn start_is_not_lost(
     Ok(())
 }
 
-async fn until_removed(node: &SimNode, tenant: &Tenant) -> anyhow::Result<()> {
+pub(super) async fn until_removed(node: &SimNode, tenant: &Tenant) -> anyhow::Result<()> {
     let internals = internals(node)?;
     until("the removal", async || internals.meta.view().namespace_by_id(&tenant.id).is_none()).await?;
     let left = internals.namespace_data.remains(&tenant.id, 10, Instant::now() + super::WAIT_TIMEOUT).await;
@@ -149,7 +149,7 @@ pub(super) async fn register(cluster: &TestCluster, node: &Arc<SimNode>) -> anyh
     Ok(Tenant { name: NAMESPACE.into(), id: record(node)?.id })
 }
 
-async fn delete(cluster: &TestCluster, node: &Arc<SimNode>) -> Result<(), Status> {
+pub(super) async fn delete(cluster: &TestCluster, node: &Arc<SimNode>) -> Result<(), Status> {
     let wire = Wire { node: Arc::clone(node), call_faults: Arc::clone(&cluster.world.call_faults) };
     let request = DeleteNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() };
     OperatorServiceClient::new(wire).delete_namespace(request).await.map(drop)

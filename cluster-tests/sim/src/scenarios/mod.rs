@@ -10,6 +10,7 @@ mod batch;
 mod bootstrap;
 mod clock_jump;
 mod concurrency;
+mod deployments;
 mod isolated_leader;
 mod metadata;
 mod nexus;
@@ -43,7 +44,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 33] = [
+pub const ALL: [(&str, Option<Bug>); 35] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -58,6 +59,8 @@ pub const ALL: [(&str, Option<Bug>); 33] = [
     ("archival-rate", None),
     ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
     ("deletion-before-stale-leader", Some(Bug::FenceForgotten)),
+    ("routing-with-stale-leader", Some(Bug::RoutingNotFenced)),
+    ("drainage-with-late-pin", Some(Bug::DrainedAtFirstCount)),
     ("key-created-behind-partition", Some(Bug::StaleKeyDenied)),
     ("key-revoked-behind-partition", Some(Bug::StaleKeyAccepted)),
     ("key-created-again", Some(Bug::RevokedKeyRecreated)),
@@ -112,6 +115,8 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "deletion-before-stale-leader" => {
                 metadata::deletion_before_stale_leader(&TestCluster::new(seed, 1).await?).await
             }
+            "routing-with-stale-leader" => deployments::stale_leader(&TestCluster::new(seed, 1).await?).await,
+            "drainage-with-late-pin" => deployments::late_pin(&TestCluster::new(seed, 1).await?).await,
             "key-created-behind-partition" => {
                 api_keys::created_behind_a_partition(&TestCluster::new(seed, 1).await?).await
             }

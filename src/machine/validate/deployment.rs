@@ -1,0 +1,41 @@
+//! Validates the names of worker deployments and of their versions.
+
+use alloc::format;
+use alloc::string::String;
+
+use crate::context::Limits;
+
+/// Validates the deployment name and the build id of a version.
+///
+/// # Errors
+/// As [`deployment_name`]. A build id may contain dots and colons.
+pub fn version_names(name: &str, build_id: &str, limits: &Limits) -> Result<(), String> {
+    deployment_name(name, limits)?;
+    version_field("BuildID", build_id, &[], limits)
+}
+
+/// Validates a deployment's name.
+///
+/// # Errors
+/// It is empty, too long, starts with `__`, or contains a dot or a colon, which join it with a build id.
+pub fn deployment_name(name: &str, limits: &Limits) -> Result<(), String> {
+    version_field("WorkerDeploymentName", name, &['.', ':'], limits)
+}
+
+fn version_field(what: &str, value: &str, separators: &[char], limits: &Limits) -> Result<(), String> {
+    // Temporal builds a workflow id from this prefix and both fields.
+    const ID_PREFIX_BYTES: usize = "temporal-sys-worker-deployment-version:".len();
+    if value.is_empty() {
+        return Err(format!("{what} cannot be empty"));
+    }
+    if value.len() > limits.id_bytes_max.saturating_sub(ID_PREFIX_BYTES) / 2 {
+        return Err(format!("size of {what} larger than the maximum allowed"));
+    }
+    if let Some(separator) = separators.iter().find(|separator| value.contains(**separator)) {
+        return Err(format!("worker deployment name cannot contain '{separator}'"));
+    }
+    if value.starts_with("__") {
+        return Err(format!("{what} cannot start with '__'"));
+    }
+    Ok(())
+}
