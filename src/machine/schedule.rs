@@ -50,8 +50,8 @@ use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Entity, Schedule};
 use crate::time::{duration, duration_nanos, nanos, timestamp};
-use crate::workflow::new_run;
-use crate::{Step, budget, reply, validate};
+use crate::workflow::{new_run, options};
+use crate::{Step, budget, reply, validate, versioning};
 
 pub(crate) use action::{closed, notify_closed, start, started, watch, watched};
 pub use advance::Missed;
@@ -369,6 +369,14 @@ fn normalize_action(draft: &Draft<'_>, requested: &ApiSchedule) -> Result<Schedu
         _ => return Err(reply::invalid_argument("Scheduled workflow must not contain WorkflowIDReusePolicy")),
     }
     validate::versioning_override(workflow.versioning_override.as_ref(), limits).map_err(invalid)?;
+    // The override's version is looked up only when a workflow starts.
+    if let Some(requested) = &workflow.versioning_override {
+        options::check_override_fields(requested, draft.ctx()).map_err(invalid)?;
+        if let Some(version) = versioning::of_override(requested) {
+            validate::deployment::version_names(&version.deployment_name, &version.build_id, limits)
+                .map_err(invalid)?;
+        }
+    }
     let attributes = workflow.search_attributes.as_ref();
     validate::search_attributes::check(attributes, draft.ctx()).map_err(invalid)?;
     validate::search_attributes::check_size(attributes, limits).map_err(invalid)?;

@@ -272,7 +272,7 @@ impl MetaView {
                 self.node_requests.remove(request.as_ref());
             }
             Key::Deployment { namespace, name } => {
-                self.deployments.set_deployment(&namespace.to_string(), &name, None)?
+                self.deployments.set_deployment(&namespace.to_string(), &name, None)?;
             }
             Key::DeploymentVersion { namespace, name, build } => {
                 self.deployments.set_version(&namespace.to_string(), &name, &build, None)?;

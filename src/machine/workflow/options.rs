@@ -25,11 +25,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionOptionsRequest, UpdateWorkflowExecutionOptionsResponse,
 };
 
-use crate::entity::Run;
 use crate::context::StepContext;
+use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::versioning::{legacy_string, parse_legacy, version_string};
 use crate::time::timestamp;
+use crate::versioning::{legacy_string, of_override, parse_legacy, version_string};
 use crate::workflow::{event, routing, time_skipping};
 use crate::{Step, reply, validate};
 
@@ -226,15 +226,7 @@ pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> Workf
 pub(crate) fn check_override(draft: &Draft<'_>, requested: &VersioningOverride, queue: &str) -> Result<(), Rejection> {
     let ctx = draft.ctx();
     check_override_fields(requested, ctx).map_err(reply::invalid_argument)?;
-    // As in Temporal, the oldest form of an override may name any version.
-    if !routing::is_enabled(ctx) || (requested.r#override.is_none() && requested.deployment.is_some()) {
-        return Ok(());
-    }
-    let version = match for_event(requested).and_then(|current| current.r#override) {
-        Some(Override::Pinned(pinned)) => pinned.version,
-        Some(Override::OneTime(once)) => once.target_deployment_version,
-        Some(Override::AutoUpgrade(_)) | None => None,
-    };
+    let version = of_override(requested).filter(|_| routing::is_enabled(ctx));
     let namespace_id = &draft.id().namespace_id;
     let missing = version.filter(|it| !ctx.namespaces.version_has_queue(namespace_id, it, TaskKind::Workflow, queue));
     let Some(version) = missing.as_ref().map(version_string) else { return Ok(()) };

@@ -35,16 +35,7 @@ pub struct QueueRouting {
 impl QueueRouting {
     /// Returns the version that receives the tasks of a workflow id.
     pub fn target(&self, workflow_id: &str) -> Option<&WorkerDeploymentVersion> {
-        self.target_and_revision(workflow_id).0
-    }
-
-    /// Returns [`QueueRouting::target`] and the routing revision that chose it.
-    pub fn target_and_revision(&self, workflow_id: &str) -> (Option<&WorkerDeploymentVersion>, i64) {
-        if is_in_ramp(workflow_id, self.ramp_percentage) {
-            (self.ramping.as_ref(), self.ramping_revision)
-        } else {
-            (self.current.as_ref(), self.current_revision)
-        }
+        if is_in_ramp(workflow_id, self.ramp_percentage) { self.ramping.as_ref() } else { self.current.as_ref() }
     }
 
     /// Returns the routing in the form that shards use.
