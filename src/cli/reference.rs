@@ -57,6 +57,7 @@ fn configuration_reference_is_current() {
             Scope::Cluster => "cluster",
             Scope::Namespace => "namespace",
             Scope::Queue => "task queue",
+            Scope::Destination => "destination",
         };
         page += &format!("| `{}` | {scope} | `{}` | {} |\n", key.name, key.default_value(), key.description);
     }

@@ -3,6 +3,8 @@
 use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
 use serde_json::{Value, json};
 
+pub(super) use super::outbound::display::{breaker, networks, path};
+
 pub(super) fn number(value: &impl ToString) -> String {
     let text = value.to_string();
     if text == usize::MAX.to_string() { "unlimited".to_string() } else { text }

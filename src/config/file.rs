@@ -22,7 +22,7 @@ use super::{Settings, value};
 /// Maximum unknown keys per file for which a similar key is suggested. Each suggestion takes about a millisecond.
 const SUGGESTIONS_MAX: usize = 100;
 /// Constraints that Temporal uses only for keys that have no effect here.
-const OTHER_CONSTRAINTS: [&str; 5] = ["namespaceid", "historytasktype", "shardid", "destination", "chasmtasktype"];
+const OTHER_CONSTRAINTS: [&str; 4] = ["namespaceid", "historytasktype", "shardid", "chasmtasktype"];
 
 /// A parsed file.
 #[derive(Debug, Default)]
@@ -47,6 +47,7 @@ pub struct Constraints {
     pub namespace: Option<String>,
     pub task_queue: Option<String>,
     pub task_type: Option<TaskType>,
+    pub destination: Option<String>,
 }
 
 /// The type of a task queue, as in the `taskType` constraint.
@@ -71,6 +72,12 @@ impl Entry {
     pub fn applies_to(&self, namespace: Option<&str>, task_type: TaskType) -> bool {
         self.constraints.namespace.as_deref().is_none_or(|only| Some(only) == namespace)
             && self.constraints.task_type.is_none_or(|only| only == task_type)
+    }
+
+    /// Returns whether the entry is for this destination, in this namespace or in all.
+    pub fn applies_to_destination(&self, namespace: &str, destination: &str) -> bool {
+        self.constraints.destination.as_deref() == Some(destination)
+            && self.constraints.namespace.as_deref().is_none_or(|only| only == namespace)
     }
 }
 
@@ -189,6 +196,7 @@ impl Reader {
             match (name.to_ascii_lowercase().as_str(), text, task_type(&value)) {
                 ("namespace", Some(text), _) => constraints.namespace = text,
                 ("taskqueuename", Some(text), _) => constraints.task_queue = text,
+                ("destination", Some(text), _) => constraints.destination = text,
                 ("tasktype", _, Some(task_type)) => constraints.task_type = Some(task_type),
                 (lower, ..) => {
                     can_match = false;
@@ -201,7 +209,7 @@ impl Reader {
 
     fn unusable_constraint(&mut self, line: usize, name: &str, lower: &str, value: &Value) {
         match lower {
-            "namespace" | "taskqueuename" => self.reject(line, format_args!("constraint {name} must be a string")),
+            "namespace" | "taskqueuename" | "destination" => self.reject(line, format_args!("constraint {name} must be a string")),
             "tasktype" if value.as_u64().is_some_and(|number| number > 0) => {
                 self.warn(line, format_args!("entry ignored: there is no task type {value}"));
             }
@@ -261,8 +269,14 @@ impl Reader {
 
 /// Returns the reason, if any, why Temporal would never select an entry of `key` with these constraints.
 fn never_matches(key: &Key, constraints: &Constraints) -> Option<&'static str> {
-    let Constraints { namespace, task_queue, task_type } = constraints;
+    let Constraints { namespace, task_queue, task_type, destination } = constraints;
     match key.scope {
+        scope if destination.is_some() && scope != Scope::Destination => {
+            Some("constraint destination does not apply to this key")
+        }
+        Scope::Destination if task_queue.is_some() || task_type.is_some() => {
+            Some("this key takes only the namespace and destination constraints")
+        }
         Scope::Cluster if *constraints != Constraints::default() => {
             Some("this key applies to the whole cluster and takes no constraints")
         }
@@ -272,7 +286,7 @@ fn never_matches(key: &Key, constraints: &Constraints) -> Option<&'static str> {
         Scope::Queue if task_type.is_some() && (namespace.is_none() || task_queue.is_none()) => {
             Some("taskType needs both namespace and taskQueueName")
         }
-        Scope::Cluster | Scope::Namespace | Scope::Queue => None,
+        Scope::Cluster | Scope::Namespace | Scope::Queue | Scope::Destination => None,
     }
 }
 

@@ -7,6 +7,7 @@ use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
 use bristlecone_machine::nexus;
 use serde_json::Value;
 
+use super::outbound::{breaker, networks, path};
 use super::problem::{self, Problem, Severity};
 use super::{Settings, display, names, value};
 use crate::query::parse_duration;
@@ -20,6 +21,8 @@ pub enum Scope {
     Namespace,
     /// A value per task queue and task type.
     Queue,
+    /// A value per namespace and destination of outbound calls.
+    Destination,
 }
 
 /// A supported key.
@@ -78,6 +81,7 @@ pub fn find(name: &str) -> Option<&'static Key> {
 pub fn fields(key: &Key) -> Option<&'static [&'static str]> {
     match key.name {
         "component.callbacks.allowedAddresses" => Some(&["Pattern", "AllowInsecure"]),
+        "history.outboundQueue.circuitBreakerSettings" => Some(&["MaxRequests", "Interval", "Timeout"]),
         "history.defaultActivityRetryPolicy" | "history.defaultWorkflowRetryPolicy" => {
             Some(&["InitialIntervalInSeconds", "MaximumIntervalCoefficient", "BackoffCoefficient", "MaximumAttempts"])
         }
@@ -154,6 +158,38 @@ keys! {
     "frontend.callbackHeaderMaxLength": Namespace, number, core.callback_header_bytes_max;
     /// Allow-list of callback hosts. The first match applies.
     "component.callbacks.allowedAddresses": Namespace, addresses, core.callback_addresses;
+    /// Maximum number of callbacks of a standalone activity or Nexus operation.
+    "callback.maxPerExecution": Namespace, number, core.callbacks.per_execution_max;
+    /// Whether `callback.maxPerExecution` also limits the callbacks that are attached to a running workflow.
+    "history.enableCHASMCallbacks": Namespace, flag, core.callbacks.workflows_use_execution_max;
+    /// Maximum number of callbacks of one update.
+    "system.maxCallbacksPerUpdateID": Namespace, number, core.callbacks.per_update_max;
+    /// Whether standalone activities may have callbacks.
+    "activity.enableCallbacks": Namespace, flag, core.callbacks.on_activities;
+    /// Maximum size of the source context of a callback to a worker, in bytes.
+    "callback.nexusHandler.sourceContext.maxSize": Namespace, number, core.callbacks.context_bytes_max;
+    /// Maximum size of all source contexts of an execution, in bytes.
+    "callback.nexusHandler.sourceContext.aggregateMaxSize": Namespace, number, core.callbacks.contexts_bytes_max;
+    /// Delay before the first retry of a callback.
+    "component.callbacks.retryPolicy.initialInterval": Cluster, milliseconds, core.callbacks.retry_initial_ms;
+    /// Longest delay between the attempts of a callback.
+    "component.callbacks.retryPolicy.maxInterval": Cluster, milliseconds, core.callbacks.retry_ms_max;
+    /// Timeout of one attempt to deliver a callback.
+    "component.callbacks.request.timeout": Destination, milliseconds, outbound.callback_timeout_ms;
+    /// Age at which a failing callback is given up, once retention has removed its run.
+    "bristlecone.callbackExpiration": Namespace, milliseconds, outbound.callback_expiration_ms;
+    /// Maximum concurrent outbound calls of a namespace to one destination, per node.
+    "history.outboundQueue.groupLimiter.concurrency": Destination, number, outbound.destination_calls_max;
+    /// Maximum outbound calls per second of a namespace to one destination, per node, or 0 for no limit.
+    "history.outboundQueue.hostScheduler.maxTaskRPS": Destination, rate, outbound.destination_rps;
+    /// The circuit breaker of a destination of outbound calls.
+    "history.outboundQueue.circuitBreakerSettings": Destination, breaker, outbound.breaker;
+    /// Maximum concurrent outbound calls of a namespace, per node.
+    "bristlecone.outboundNamespaceConcurrency": Namespace, number, outbound.namespace_calls_max;
+    /// Networks that callbacks and Nexus requests may not connect to.
+    "bristlecone.outboundDeniedNetworks": Cluster, networks, outbound.denied_networks;
+    /// PEM file of CAs that callbacks and Nexus requests trust in addition to the system's.
+    "bristlecone.outboundCaFile": Cluster, path, outbound.ca_file;
     /// Maximum size of the user metadata summary, in bytes.
     "limit.userMetadataSummarySize": Namespace, number, core.summary_bytes_max;
     /// Maximum size of the user metadata details, in bytes.
@@ -464,7 +500,7 @@ keys! {
     "frontend.allowDeleteNamespaceIfNexusEndpointTarget": Cluster, flag, frontend.delete_endpoint_targets;
 }
 
-fn number<N: TryFrom<u64>>(limit: &mut N, value: &Value) -> anyhow::Result<()> {
+pub(super) fn number<N: TryFrom<u64>>(limit: &mut N, value: &Value) -> anyhow::Result<()> {
     let given = value.as_u64().ok_or_else(|| anyhow!("{value} is not a whole number"))?;
     *limit = N::try_from(given).map_err(|_| anyhow!("{given} is too large"))?;
     Ok(())
@@ -539,7 +575,7 @@ fn fraction(limit: &mut u32, value: &Value) -> anyhow::Result<()> {
 
 /// Parses a duration such as `500ms` or `1h30m` into milliseconds. A plain number, quoted or not, means seconds.
 /// Rounds up, because zero often means "disabled".
-fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
+pub(super) fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
     let bad = || anyhow!("{value} is not a duration such as \"30s\"");
     let seconds = match value {
         Value::String(text) => match text.parse() {

@@ -15,6 +15,7 @@ mod http;
 mod keys;
 mod names;
 mod nexus_tasks;
+mod outbound;
 mod problem;
 mod protocol;
 mod read;
@@ -41,6 +42,7 @@ pub use self::http::HttpSettings;
 pub use self::keys::{KEYS, Key, Scope, Setting, apply, set_all};
 pub use self::names::nearest;
 pub use self::nexus_tasks::NexusTaskSettings;
+pub use self::outbound::{BreakerSettings, OutboundSettings};
 pub use self::problem::{Problem, Severity};
 pub use self::protocol::ProtocolSettings;
 pub use self::read::read_file;
@@ -67,6 +69,8 @@ pub struct Settings {
     pub repair: RepairSettings,
     /// Settings for online backups.
     pub backup: BackupSettings,
+    /// Settings for callbacks and other outbound calls.
+    pub outbound: OutboundSettings,
     /// When closed runs are archived and purged.
     pub closed_runs: ClosedRunSettings,
 }
@@ -341,6 +345,8 @@ struct Snapshot {
     global: Arc<Settings>,
     namespaces: HashMap<String, Arc<Settings>>,
     queues: QueueEntries,
+    /// The entries that have a destination constraint. Later entries override earlier ones.
+    destinations: Vec<Entry>,
 }
 
 /// The entries that have a task queue constraint, by queue name. Later entries override earlier ones.
@@ -375,6 +381,16 @@ impl DynamicConfig {
         settings
     }
 
+    /// Returns the settings for a namespace's outbound calls to one destination.
+    pub fn for_destination(&self, namespace: &str, destination: &str) -> Arc<Settings> {
+        let current = self.current.read();
+        let mut settings = Arc::clone(current.namespaces.get(namespace).unwrap_or(&current.global));
+        for entry in current.destinations.iter().filter(|entry| entry.applies_to_destination(namespace, destination)) {
+            entry.set(Arc::make_mut(&mut settings));
+        }
+        settings
+    }
+
     /// Returns the long-poll timeout for a task queue.
     pub fn poll_timeout(&self, namespace: &str, queue: &str, task_type: TaskType) -> Duration {
         Duration::from_millis(self.for_task_queue(namespace, queue, task_type).frontend.poll_ms.unsigned_abs())
@@ -403,7 +419,10 @@ fn build_snapshot(base: &Settings, file: &File) -> Snapshot {
     let mut global = base.clone();
     let mut by_namespace: HashMap<&str, Vec<&Entry>> = HashMap::new();
     let mut queues = QueueEntries::new();
-    for entry in file.entries.iter().rev() {
+    let (mut destinations, others): (Vec<_>, Vec<_>) =
+        file.entries.iter().rev().cloned().partition(|entry| entry.constraints.destination.is_some());
+    destinations.sort_by_key(|entry| entry.constraints.namespace.is_some());
+    for entry in &others {
         // A namespace needs its own settings even if it appears only in task queue constraints.
         let of_namespace = entry.constraints.namespace.as_deref().map(|name| by_namespace.entry(name).or_default());
         match (&entry.constraints.task_queue, of_namespace) {
@@ -426,7 +445,7 @@ fn build_snapshot(base: &Settings, file: &File) -> Snapshot {
     let namespaces = by_namespace.into_iter().map(of_namespace).collect();
     set_queue_levels(&mut global, None, &queues);
     let warnings = file.problems.iter().filter(|problem| problem.severity == Severity::Warning).count();
-    Snapshot { warnings, global: Arc::new(global), namespaces, queues }
+    Snapshot { warnings, global: Arc::new(global), namespaces, queues, destinations }
 }
 
 /// Copies the per-queue priority levels into `settings`, because the state machine sees only its namespace's limits.
@@ -477,6 +496,16 @@ mod tests {
     fn long_polls_end_well_before_a_minute_by_default() {
         let frontend = FrontendSettings::default();
         assert_eq!([frontend.poll_ms, frontend.history_wait_ms, frontend.activity_wait_ms], [55_000, 20_000, 20_000]);
+    }
+
+    #[test]
+    fn outbound_concurrency_is_set_by_destination() {
+        let dynamic = dynamic(
+            "history.outboundQueue.groupLimiter.concurrency:\n- {value: 2, constraints: {namespace: a}}\n\
+             - {value: 3, constraints: {namespace: a, destination: d}}\n- {value: 4, constraints: {destination: d}}\n",
+        );
+        let of = |namespace, destination| dynamic.for_destination(namespace, destination).outbound.destination_calls_max;
+        assert_eq!([of("a", "e"), of("a", "d"), of("b", "d"), of("b", "e")], [2, 3, 4, 100]);
     }
 
     #[test]

@@ -11,15 +11,19 @@ const KNOWN: &str = include_str!("known.txt");
 const OTHER_RELEASES: &str = include_str!("other_releases.txt");
 
 /// Names that other Temporal releases use for a supported setting, each with its current name.
-const ALIASES: [(&str, &str); 4] = [
+const ALIASES: [(&str, &str); 8] = [
     ("callback.allowedAddresses", "component.callbacks.allowedAddresses"),
+    ("callback.request.timeout", "component.callbacks.request.timeout"),
+    ("callback.retryPolicy.initialInterval", "component.callbacks.retryPolicy.initialInterval"),
+    ("callback.retryPolicy.maxInterval", "component.callbacks.retryPolicy.maxInterval"),
+    ("system.maxCHASMCallbacksPerWorkflow", "callback.maxPerExecution"),
     ("chasm.callback.allowedAddresses", "component.callbacks.allowedAddresses"),
     ("frontend.maxCallbacksPerWorkflow", "system.maxCallbacksPerWorkflow"),
     ("history.continueAsNewMinInterval", "history.workflowIdReuseMinimalInterval"),
 ];
 
 /// Keys for features that are always enabled here, each with a description of the feature.
-const ALWAYS_ON: [(&str, &str); 10] = [
+const ALWAYS_ON: [(&str, &str); 11] = [
     ("activity.startDelayEnabled", "the start delay of activities"),
     ("frontend.activityAPIsEnabled", "pausing, resetting and updating activities"),
     ("frontend.enableExecuteMultiOperation", "update-with-start"),
@@ -27,6 +31,7 @@ const ALWAYS_ON: [(&str, &str); 10] = [
     ("history.allowResetWithPendingChildren", "resetting a workflow with pending children"),
     ("history.enableRequestIdRefLinks", "linking by request id"),
     ("history.enableStandaloneActivityOperatorCommands", "pausing, resetting and updating standalone activities"),
+    ("history.enableUpdateCallbacks", "completion callbacks of updates"),
     ("matching.enableFairness", "task queue fairness"),
     ("matching.useNewMatcher", "task queue priority"),
     ("system.forceSearchAttributesCacheRefreshOnRead", "immediate use of new search attributes"),

@@ -170,6 +170,7 @@ fn info(namespace: &record::Namespace, settings: &Settings, has_newer_requests: 
             eager_workflow_start: frontend.eager_start,
             sync_update: frontend.updates,
             async_update: frontend.async_updates,
+            workflow_update_callbacks: frontend.updates,
             worker_heartbeats: frontend.worker_heartbeats,
             reported_problems_search_attribute: limits.problems_reported_from > 0,
             poller_autoscaling: true,

@@ -28,6 +28,8 @@ pub struct FileBudget {
     pub internal: usize,
     /// Connections accepted on the metrics port.
     pub metrics: usize,
+    /// Connections for callbacks and Nexus requests.
+    pub outbound: usize,
     /// Connections accepted on the API port.
     pub api: usize,
 }
@@ -47,8 +49,10 @@ impl FileBudget {
         let peer_reserve = (total / 16).min(2_048);
         let internal = (total / 8).min(2_048);
         let metrics = (total / 16).min(64);
-        let api = (total - BASE - store - storage_reserve - peer_reserve - internal - metrics).min(10_000);
-        Self { limit, store, storage_reserve, peer_reserve, internal, metrics, api }
+        let rest = total - BASE - store - storage_reserve - peer_reserve - internal - metrics;
+        let outbound = (rest / 8).clamp(16, 3_072);
+        let api = (rest - outbound).min(10_000);
+        Self { limit, store, storage_reserve, peer_reserve, internal, metrics, outbound, api }
     }
 
     /// Logs a warning if the limit is low.
@@ -80,13 +84,14 @@ impl FileBudget {
         }
     }
 
-    fn shares(&self) -> [(&'static str, usize); 6] {
+    fn shares(&self) -> [(&'static str, usize); 7] {
         [
             ("store", self.store),
             ("storage_reserve", self.storage_reserve),
             ("peer_reserve", self.peer_reserve),
             ("internal", self.internal),
             ("metrics", self.metrics),
+            ("outbound", self.outbound),
             ("api", self.api),
         ]
     }
@@ -109,9 +114,9 @@ mod tests {
     #[test]
     fn the_shares_are_those_in_the_operations_guide() {
         let shares = |limit| FileBudget::of(limit).shares().map(|(_, files)| files);
-        assert_eq!(shares(1_024), [256, 170, 64, 128, 64, 318]);
-        assert_eq!(shares(4_096), [512, 682, 256, 512, 64, 2_046]);
-        assert_eq!(shares(65_536), [512, 4_096, 2_048, 2_048, 64, 10_000]);
+        assert_eq!(shares(1_024), [256, 170, 64, 128, 64, 39, 279]);
+        assert_eq!(shares(4_096), [512, 682, 256, 512, 64, 255, 1_791]);
+        assert_eq!(shares(65_536), [512, 4_096, 2_048, 2_048, 64, 3_072, 10_000]);
     }
 
     #[test]

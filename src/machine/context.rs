@@ -10,6 +10,7 @@ use bristlecone_proto::record::Head;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
 
+use crate::callback::CallbackLimits;
 use crate::activity::rules::Rule;
 use crate::nexus::NexusLimits;
 use crate::time::RealTime;
@@ -258,6 +259,8 @@ pub struct Limits {
     pub callback_header_bytes_max: usize,
     /// Allow-list of callback hosts. The first match applies (`component.callbacks.allowedAddresses`).
     pub callback_addresses: Vec<CallbackAddress>,
+    /// Further limits on callbacks, and their retry policy.
+    pub callbacks: CallbackLimits,
     /// Maximum size of the user metadata summary, in bytes (`limit.userMetadataSummarySize`). Unlimited by default:
     /// Temporal's nominal limit is 400, but it accepts more and workflows rely on that.
     pub summary_bytes_max: usize,
@@ -381,6 +384,7 @@ impl Default for Limits {
             callback_url_bytes_max: 1_000,
             callback_header_bytes_max: 8 * KIB,
             callback_addresses: Vec::new(),
+            callbacks: CallbackLimits::default(),
             summary_bytes_max: usize::MAX,
             details_bytes_max: usize::MAX,
             eager_activities: true,

@@ -20,7 +20,7 @@ use crate::workflow::{
     cancel, child, describe, external, history_head, options, pause, query, reset, signal, signal_with_start, start,
     terminate, time_skipping, update, workflow_task,
 };
-use crate::{Row, Step, activity, nexus, reply, schedule};
+use crate::{Row, Step, activity, callback, nexus, reply, schedule};
 
 /// Applies an input to the draft's entity.
 pub(crate) fn decide(draft: Draft<'_>, input: &Kind) -> Step {
@@ -176,6 +176,7 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::Wake(input) => wake::wake(draft, input),
         Kind::Release(_) => release(draft),
         Kind::Archived(input) => archival::archived(draft, input),
+        Kind::CallbackAttempted(input) => callback::attempted(draft, input),
         Kind::PurgeRun(input) => delete::purge(draft, input),
         // Namespace deletion sends these two to entities of every kind.
         Kind::Delete(input) => delete::delete(draft, input),

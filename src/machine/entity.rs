@@ -32,6 +32,7 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{EntityId, RoutedStart, Send};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Link;
+use bristlecone_proto::temporal::api::history::v1::workflow_execution_options_updated_event_attributes::WorkflowUpdateOptionsUpdate;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
 use bristlecone_proto::temporal::api::sdk::v1::UserMetadata;
 use bristlecone_proto::temporal::api::update::v1 as update;
@@ -299,6 +300,8 @@ pub struct Admitted {
     pub request: Arc<update::Request>,
     /// Whether the update has been sent to a worker with a workflow task.
     pub sent: bool,
+    /// The callbacks of later requests with the same update id.
+    pub attached: Vec<WorkflowUpdateOptionsUpdate>,
 }
 
 /// A workflow task start that has not been persisted yet. `workflow_task/start.rs` describes the rules.

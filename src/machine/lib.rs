@@ -24,6 +24,7 @@ extern crate alloc;
 
 pub mod activity;
 pub mod budget;
+pub mod callback;
 pub mod context;
 mod dispatch;
 pub mod entity;

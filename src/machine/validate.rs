@@ -6,7 +6,7 @@
 //! completed copy and do not modify their argument.
 
 pub(crate) mod activity;
-pub(crate) mod callback_url;
+pub mod callback_url;
 pub mod deployment;
 pub(crate) mod failure;
 pub(crate) mod json;

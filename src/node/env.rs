@@ -1,4 +1,4 @@
-//! A node's environment: network, file system, state store, object stores, clock, randomness and tasks.
+//! A node's environment: network, HTTP, file system, state store, object stores, clock, randomness and tasks.
 //!
 //! The simulation supplies its own implementation of each.
 
@@ -18,6 +18,7 @@ use super::identity::DataDir;
 use super::repair::{self, Repairable, RocksFiles, StoreFiles};
 use crate::blob::Stores;
 use crate::health::Disk;
+use crate::jobs::outbound::http::{HttpTransport, SystemHttp};
 use crate::listen::FileBudget;
 use crate::transport::{Network, TcpNetwork};
 
@@ -32,6 +33,8 @@ pub struct Env {
     pub state: Arc<dyn StateStore>,
     /// The object stores for archives and backups.
     pub blobs: Stores,
+    /// Carries the HTTP requests of callbacks and Nexus operations.
+    pub http: Arc<dyn HttpTransport>,
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
     /// The source of random ids and keys.
@@ -119,7 +122,7 @@ impl Env {
         Ok(Self { _lock: lock, repairable, ..env })
     }
 
-    /// Creates an environment from its parts, with default tuning, real object stores, and the API port enabled.
+    /// Creates an environment from its parts, with default tuning, real object stores and HTTP, and an API port.
     pub fn new(
         network: Arc<dyn Network>,
         vfs: Arc<dyn Vfs>,
@@ -133,6 +136,7 @@ impl Env {
             vfs,
             state,
             blobs: Stores::system(),
+            http: Arc::new(SystemHttp::default()),
             clock,
             entropy,
             tasks,

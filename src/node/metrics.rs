@@ -115,6 +115,7 @@ async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, ta
         for namespace in view.namespaces().filter(|namespace| namespace.record.deleted.is_none()) {
             crate::shard::announce_counters(&namespace.record.name);
         }
+        gauge!("outbound_circuits_open").set(sources.node.shard_context.open_circuits.count() as f64);
         archival.publish(&sources.node.shards, &view);
         sources.memory.publish();
         let handle = handle.clone();

@@ -342,6 +342,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         admin,
         namespace_deletion,
         archiver,
+        outbound,
         backup_job,
         readiness,
         reconciler,
@@ -380,6 +381,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     env.tasks.spawn_service("worker deployments", crate::jobs::deployments::run(frontend.clone()));
     env.tasks.spawn_service("backup", backup_job.run());
     env.tasks.spawn_service("archiver", archiver);
+    env.tasks.spawn_service("outbound calls", outbound);
     env.tasks.spawn(dynamic.watch(env.tasks.clone()));
     // Create the namespaces before serving the API, so that the first client finds them.
     namespaces::ensure(&config, &env, meta.clone()).await;

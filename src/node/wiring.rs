@@ -19,6 +19,8 @@ use crate::health::{Clocks, Disk, Health, ReadFailures};
 use crate::jobs::archival::Archiver;
 use crate::jobs::backup::BackupJob;
 use crate::jobs::namespace_deletion::NamespaceDeletion;
+use crate::jobs::outbound::http::HttpClient;
+use crate::jobs::outbound::{self, call::Services};
 use crate::matching::Queues;
 use crate::memory::{Budget, CacheShare};
 use crate::metadata::{META_GROUP, Meta, MetaActor, MetaView};
@@ -59,6 +61,7 @@ pub(super) struct Components {
     pub namespace_deletion: NamespaceDeletion,
     pub backup_job: BackupJob,
     pub archiver: BoxFuture<'static, ()>,
+    pub outbound: BoxFuture<'static, ()>,
     pub readiness: ReadinessContext,
     pub reconciler: Arc<ReconcilerContext>,
 }
@@ -128,6 +131,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
     let backup_job = BackupJob::new(backup.clone(), clocks.clone());
 
     let (new_epochs, epochs) = mpsc::unbounded_channel();
+    let (new_call_epochs, call_epochs) = mpsc::unbounded_channel();
     let shard_context = Arc::new(ShardContext {
         me,
         store: env.state.clone(),
@@ -143,8 +147,20 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         memory: memory.clone(),
         read_failures,
         archiver: new_epochs,
+        outbound: new_call_epochs,
+        open_circuits: Default::default(),
     });
     let archiver = Archiver::new(shard_context.clone(), shards.clone(), archive_locations.clone()).run(epochs).boxed();
+    let own_ports = [Some(config.listen), Some(config.internal_listen), config.metrics_listen];
+    let own_ports = own_ports.iter().flatten().map(|address| address.port()).collect();
+    let services = Services {
+        ctx: shard_context.clone(),
+        router: router.clone(),
+        dispatcher: dispatcher.clone(),
+        tokens: tokens.clone(),
+        http: HttpClient::new(env.http.clone(), dynamic.clone(), meta.watch(), own_ports),
+    };
+    let outbound = outbound::run(services, shards.clone(), call_epochs).boxed();
     let peer_service = PeerService::new(
         router.clone(),
         history.clone(),
@@ -207,6 +223,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         namespace_deletion,
         backup_job,
         archiver,
+        outbound,
         readiness,
         reconciler: Arc::new(reconciler),
     }

@@ -35,6 +35,7 @@ use super::backlog::Backlog;
 use super::cache::EntityCache;
 use super::clock::ShardTime;
 use super::deadlines::Deadlines;
+use super::due_calls::DueCalls;
 use super::due_runs::DueRuns;
 use super::fetch::{Fetcher, Loaded};
 use super::mailbox::{Body, Lane, Mailbox, QueryEvent, ReplyTo, ShardMessage, explicit_run, reject};
@@ -96,6 +97,7 @@ pub struct Actor {
     places: Places,
     outbox: Outbox,
     due_runs: Arc<DueRuns>,
+    due_calls: Arc<DueCalls>,
 
     // Waiting callers and periodic work.
     queries: Queries,
@@ -169,6 +171,11 @@ impl Actor {
                 return reason;
             }
         }
+    }
+
+    /// Returns the epoch's due calls, which the actor shares with the outbound job.
+    pub fn due_calls(&self) -> Arc<DueCalls> {
+        Arc::clone(&self.due_calls)
     }
 
     /// Returns the epoch's due runs, which the actor shares with the archiver.

@@ -190,6 +190,11 @@ impl DueRuns {
 }
 
 impl Floors {
+    /// Returns the floor of one slot.
+    pub fn of(slot: Slot, floor: UnixNanos) -> Self {
+        Self([(slot, floor)].into())
+    }
+
     /// Makes the slot's floor at most `floor`.
     pub fn lower(&mut self, slot: Slot, floor: UnixNanos) {
         let known = self.0.entry(slot).or_insert(floor);

@@ -4,11 +4,12 @@
 //! # Contract
 //! A reader task plans the deletion from the store while the entity's messages wait; the actor then adds the plan to
 //! a batch. No row needs to be decodable. Outbox rows and receipts that do decode are kept, so acknowledged messages
-//! are still delivered exactly once. Parents, children and schedules are not notified that the run has ended.
+//! are still delivered exactly once. Parents, children, schedules and callbacks are not told that the run has ended.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use bristlecone_machine::entity::calls::CallKind;
 use bristlecone_machine::entity::load::Loader;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Entity, Row};
@@ -166,6 +167,15 @@ impl ErasurePlan {
                 self.dues.push(due);
             }
         })?;
+        visit(store, &keys::calls_of_namespace(slot, namespace_id), |raw, key, _| {
+            // Callbacks belong to the entity.
+            if let Some(Key::Call { run, kind, .. }) = key
+                && kind != CallKind::Callback as u8
+                && self.run_ids.contains(&run.to_string())
+            {
+                self.rows.delete(raw);
+            }
+        })?;
         visit(store, &keys::tasks(slot), |raw, key, _| {
             if let Some(Key::Task { namespace, kind, queue, version, priority, scheduled, run, event }) = key
                 && namespace == Id::new(namespace_id)
@@ -197,6 +207,7 @@ impl ErasurePlan {
                 _ => self.rows.delete(raw),
             }
         })?;
+        self.plan_callbacks(store, slot, id)?;
         let mut last_kept = None;
         visit(store, &keys::outbox_of(slot, &id.namespace_id, &id.encoded_id), |raw, key, value| {
             let Some(Key::Outbox { sequence, .. }) = key else { return self.rows.delete(raw) };
@@ -231,6 +242,19 @@ impl ErasurePlan {
         }
         self.left = Some(left.finish());
         Ok(())
+    }
+
+    /// Deletes the calls and the results of the entity's due callbacks.
+    fn plan_callbacks(&mut self, store: &dyn Read, slot: Slot, id: &EntityId) -> Result<(), Error> {
+        visit(store, &keys::calls_of_namespace(slot, &id.namespace_id), |raw, key, _| {
+            if let Some(Key::Call { workflow, kind, .. }) = key
+                && kind == CallKind::Callback as u8
+                && workflow == id.encoded_id
+            {
+                self.rows.delete(raw);
+            }
+        })?;
+        visit(store, &keys::callback_results(slot, &id.namespace_id, &id.encoded_id), |raw, _, _| self.rows.delete(raw))
     }
 }
 

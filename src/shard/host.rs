@@ -11,6 +11,7 @@ use super::actor::{Actor, Channels};
 use super::freshness::is_behind_fence;
 use super::mailbox::{Mailbox, reject};
 use super::reoffer::ReofferRequests;
+use super::due_calls::CallEpoch;
 use super::status::{EpochEndReason, Monitor};
 use super::{CallError, Shard, ShardContext};
 
@@ -95,8 +96,10 @@ impl Host {
         self.channels.monitor.epoch_began();
         self.channels.monitor.set_due_runs(actor.due_runs());
         self.leads.send_replace(true);
-        // The archiver is gone only if the node is stopping.
+        // The jobs are gone only if the node is stopping.
         drop(self.ctx.archiver.send(actor.due_runs()));
+        let (_epoch_lasts, ended) = watch::channel(());
+        drop(self.ctx.outbound.send(CallEpoch { group_id: self.group.id(), calls: actor.due_calls(), ended }));
         tracing::info!(
             group = self.group.id(),
             term = epoch.id().term,

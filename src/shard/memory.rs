@@ -231,6 +231,7 @@ pub fn weigh_entity(entity: &Entity) -> usize {
         + entity.record.as_ref().map_or(0, Message::encoded_len)
         + weigh_rows(&entity.sends)
         + weigh_rows(&entity.receipts)
+        + weigh_rows(&entity.due_callbacks)
         + schedule.sum::<usize>()
         + entity.runs.values().map(|run| weigh_run(run)).sum::<usize>()
 }
@@ -243,6 +244,7 @@ pub fn weigh_run(run: &Run) -> usize {
         + weigh_flat_rows(&run.external_signals)
         + weigh_flat_rows(&run.external_cancels)
         + weigh_flat_rows(&run.updates)
+        + weigh_rows(&run.callbacks)
         + run.updates.iter().map(|(id, _)| id.len()).sum::<usize>()
         + run.signal_requests.iter().map(|(id, _)| ROW_BYTES + id.len()).sum::<usize>()
 }

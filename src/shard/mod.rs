@@ -27,6 +27,7 @@ mod wakes;
 
 mod deadlines;
 
+mod due_calls;
 mod due_runs;
 mod erase;
 pub(crate) mod freshness;
@@ -67,6 +68,7 @@ use tokio::time::Instant;
 
 pub use self::metrics::announce_counters;
 pub use client::ClusterClient;
+pub use due_calls::{CallEpoch, Destination, DueCalls, OpenCircuits};
 pub use due_runs::{DueRuns, Floors};
 pub use history::EventReader;
 
@@ -183,6 +185,10 @@ pub struct ShardContext {
     pub read_failures: ReadFailures,
     /// Gives the archiver the due runs of each epoch that begins.
     pub archiver: mpsc::UnboundedSender<Arc<DueRuns>>,
+    /// Gives the outbound job the due calls of each epoch that begins.
+    pub outbound: mpsc::UnboundedSender<CallEpoch>,
+    /// The destinations to which this node sends no calls for now.
+    pub open_circuits: OpenCircuits,
 }
 
 impl ShardContext {

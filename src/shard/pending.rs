@@ -8,6 +8,7 @@ use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_storage::state::BatchBuilder;
 
 use super::delivery::Delivery;
+use super::due_calls::NewCall;
 use super::due_runs::DueChange;
 use super::mailbox::{Claim, Responder, ShardMessage, reject};
 use super::metrics::BatchMetrics;
@@ -35,6 +36,8 @@ pub struct Effects {
     pub delivered: Vec<(EntityId, u64, EntityId)>,
     /// Due rows that the batch writes or deletes.
     pub due_changes: Vec<DueChange>,
+    /// Call rows that the batch writes.
+    pub calls: Vec<NewCall>,
     /// Counter increments to publish.
     pub metrics: BatchMetrics,
 }
@@ -115,6 +118,11 @@ impl PendingBatch {
     /// Records that the batch writes or deletes a due row.
     pub fn due_changed(&mut self, change: DueChange) {
         self.effects.due_changes.push(change);
+    }
+
+    /// Records that the batch writes a call row.
+    pub fn call_added(&mut self, call: NewCall) {
+        self.effects.calls.push(call);
     }
 
     /// Adds a step's counter increments.

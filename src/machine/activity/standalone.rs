@@ -37,6 +37,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, StartActivityExecutionResponse,
 };
 
+use crate::callback::{self, Subject};
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::time::{duration_nanos, timestamp};
@@ -92,6 +93,7 @@ fn activity_type(run: &Run) -> bristlecone_proto::temporal::api::common::v1::Act
 /// | open | attaches to that run if the conflict policy is `USE_EXISTING`, otherwise `ALREADY_EXISTS` |
 /// | closed | starts a new run if the reuse policy allows it, otherwise `ALREADY_EXISTS` |
 pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionRequest) -> Step {
+    let request = &mut request.clone();
     let command = match validate_request(&draft, request) {
         Ok(command) => command,
         Err(rejection) => return draft.reject(rejection),
@@ -104,8 +106,13 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
         }
         match decide(record, request) {
             Ok(false) => {
-                let options = request.on_conflict_options.unwrap_or_default();
-                let attachment = attach::Attachment { options, request_id: &request_id, links: &request.links };
+                let attachment = attach::Attachment {
+                    options: request.on_conflict_options.unwrap_or_default(),
+                    request_id: &request_id,
+                    links: &request.links,
+                    callbacks: &request.completion_callbacks,
+                    subject: Subject::Activity,
+                };
                 return attach::attach(draft, &current, attachment, started(current.clone(), false));
             }
             Ok(true) => {}
@@ -172,6 +179,7 @@ fn new_run(
         attempt: 1,
         search_attributes: new_run::search_attributes(request.search_attributes.clone()),
         priority: request.priority.clone(),
+        completion_callbacks: request.completion_callbacks.clone(),
         workflow_id: EntityKind::Activity.encode(&request.activity_id),
         ..WorkflowExecutionStartedEventAttributes::default()
     };
@@ -225,7 +233,7 @@ fn schedule(
 /// Validates the request and converts it to a command, with default timeouts and retry policy filled in.
 fn validate_request(
     draft: &Draft<'_>,
-    request: &StartActivityExecutionRequest,
+    request: &mut StartActivityExecutionRequest,
 ) -> Result<ScheduleActivityTaskCommandAttributes, Rejection> {
     let ctx = draft.ctx();
     let invalid = |text: String| reply::invalid_argument(text);
@@ -252,7 +260,7 @@ fn validate_request(
     validate::search_attributes::check(request.search_attributes.as_ref(), ctx).map_err(invalid)?;
     validate::search_attributes::check_size(request.search_attributes.as_ref(), ctx.limits).map_err(invalid)?;
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
-    validate::links(&request.links, ctx.limits).map_err(invalid)?;
+    callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Activity, ctx)?;
     if request.id_reuse_policy != request.id_reuse_policy() as i32 {
         return Err(reply::invalid_argument(format!("unsupported ID reuse policy: {}", request.id_reuse_policy)));
     }
@@ -262,7 +270,7 @@ fn validate_request(
     }
     let options = request.on_conflict_options.as_ref();
     if options.is_some_and(|options| options.attach_completion_callbacks && !options.attach_request_id) {
-        return Err(reply::invalid_argument("attaching request ID is required for attaching completion callbacks"));
+        return Err(reply::invalid_argument("on_conflict_options: attach_completion_callbacks requires attach_request_id to be set"));
     }
     Ok(command)
 }

@@ -12,10 +12,17 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use bristlecone_proto::entity::Reply;
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::record::CallState;
+use bristlecone_proto::temporal::api::common::v1::Callback;
+use bristlecone_proto::temporal::api::enums::v1::{
+    CallbackState, NexusOperationCancellationState, PendingNexusOperationState,
+};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use prost_types::Timestamp;
 
+use crate::callback;
 use crate::entity::draft::Draft;
 use crate::entity::row::Row;
 use crate::time::{UnixNanos, nanos, timestamp};
@@ -115,5 +122,51 @@ pub fn change(before: Option<CallKey>, now: Option<CallKey>, rows: &mut Vec<Row>
     if before != now {
         rows.extend(before.map(|key| Row::Call { key, is_due: false }));
         rows.extend(now.map(|key| Row::Call { key, is_due: true }));
+    }
+}
+
+/// Changes the state of each scheduled call in a description to blocked, if `is_blocked` selects its destination. Only
+/// the shard's leader knows which circuit breakers are open. Other replies are left unchanged.
+pub fn mark_blocked(reply: &mut Reply, is_blocked: impl Fn(&str) -> bool) {
+    let mark = |(state, reason): (&mut i32, &mut String), (scheduled, blocked): (i32, i32), destination: &str| {
+        if *state == scheduled && is_blocked(destination) {
+            (*state, *reason) = (blocked, "The circuit breaker is open.".into());
+        }
+    };
+    let mark_callback = |fields: (&mut i32, &mut String), callback: Option<&Callback>| {
+        let states = (CallbackState::Scheduled.into(), CallbackState::Blocked.into());
+        mark(fields, states, &callback.map(callback::destination).unwrap_or_default());
+    };
+    let start = (PendingNexusOperationState::Scheduled.into(), PendingNexusOperationState::Blocked.into());
+    let cancel = (NexusOperationCancellationState::Scheduled.into(), NexusOperationCancellationState::Blocked.into());
+    match &mut reply.kind {
+        Some(ReplyKind::Describe(workflow)) => {
+            for it in &mut workflow.callbacks {
+                mark_callback((&mut it.state, &mut it.blocked_reason), it.callback.as_ref());
+            }
+            for operation in &mut workflow.pending_nexus_operations {
+                mark((&mut operation.state, &mut operation.blocked_reason), start, &operation.endpoint);
+                if let Some(it) = &mut operation.cancellation_info {
+                    mark((&mut it.state, &mut it.blocked_reason), cancel, &operation.endpoint);
+                }
+            }
+        }
+        Some(ReplyKind::DescribeStandalone(activity)) => {
+            for it in activity.callbacks.iter_mut().filter_map(|callback| callback.info.as_mut()) {
+                mark_callback((&mut it.state, &mut it.blocked_reason), it.callback.as_ref());
+            }
+        }
+        Some(ReplyKind::DescribeNexus(described)) => {
+            for it in described.completion_callbacks.iter_mut().filter_map(|callback| callback.info.as_mut()) {
+                mark_callback((&mut it.state, &mut it.blocked_reason), it.callback.as_ref());
+            }
+            if let Some(operation) = &mut described.info {
+                mark((&mut operation.state, &mut operation.blocked_reason), start, &operation.endpoint);
+                if let Some(it) = &mut operation.cancellation_info {
+                    mark((&mut it.state, &mut it.blocked_reason), cancel, &operation.endpoint);
+                }
+            }
+        }
+        _ => {}
     }
 }

@@ -9,7 +9,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecuti
 use crate::entity::archival;
 use crate::entity::draft::Draft;
 use crate::workflow::terminate;
-use crate::{Step, reply, schedule};
+use crate::{Step, callback, reply, schedule};
 
 /// Deletes a run and all its rows. An open run is terminated first, so that its parent and children are notified.
 /// As in Temporal, the deletion does not wait for archival.
@@ -27,6 +27,7 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
         // `Draft::finish` skips purged runs, so callers that wait on this run's updates are notified here.
         draft.end_updates(&run_id);
     }
+    callback::before_delete(&mut draft, &run_id);
     draft.purge(&run_id);
     draft.finish(reply::done())
 }
@@ -48,8 +49,8 @@ pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     draft.finish(reply::done())
 }
 
-/// Removes an entity whose namespace has been deleted. Also drops the entity's undelivered outbox messages, and the
-/// namespace's run counters that are stored in the same slot as the entity.
+/// Removes an entity whose namespace has been deleted. Also drops the entity's undelivered messages and callbacks, and
+/// the namespace's run counters that are stored in the same slot as the entity.
 pub(crate) fn purge_entity(mut draft: Draft<'_>) -> Step {
     draft.drop_run_counts();
     if draft.record().is_none() && draft.entity().sends.is_empty() && draft.entity().receipts.is_empty() {
@@ -60,6 +61,7 @@ pub(crate) fn purge_entity(mut draft: Draft<'_>) -> Step {
         draft.purge(&run_id);
     }
     draft.drop_messages();
+    draft.drop_due_callbacks(|_| true);
     draft.set_schedule(None);
     let record = draft.record_mut();
     record.quarantined.clear();

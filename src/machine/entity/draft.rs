@@ -17,6 +17,7 @@
 //! | `finish`, `reject`, `unchanged` | end the step |
 
 mod buffer;
+mod callbacks;
 mod diff;
 mod search_types;
 mod size;
@@ -64,6 +65,8 @@ pub(crate) struct Draft<'a> {
     /// The runs that this step changes, with their new events.
     writing: BTreeMap<String, PendingHistory>,
     purged: Vec<String>,
+    /// The new results of callbacks.
+    callback_results: Vec<crate::Row>,
     drops_run_counts: bool,
     ids_made: u64,
     /// Set when a wake found nothing due, which allows the deadline row to move to a later time.
@@ -103,6 +106,7 @@ impl<'a> Draft<'a> {
             time_offset: before.current().filter(|run| run.is_running()).map_or(0, Run::time_offset),
             writing: BTreeMap::new(),
             purged: Vec::new(),
+            callback_results: Vec::new(),
             drops_run_counts: false,
             ids_made: 0,
             rewrite_deadline: false,
@@ -575,6 +579,7 @@ impl<'a> Draft<'a> {
         let touched: Vec<String> = self.writing.keys().cloned().collect();
         for run_id in touched {
             self.end_updates(&run_id);
+            crate::callback::trigger(self, &run_id);
             let ctx = self.ctx;
             let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);

@@ -32,12 +32,13 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use super::request::{self, BadHeader, Timeouts};
 use crate::activity::standalone::attach::{self, Attachment};
 use crate::activity::standalone::{check_length, start_request_id};
+use crate::callback::{self, Subject};
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, ids};
 use crate::time::NANOS_PER_MS;
 use crate::workflow::new_run::{self, NewRun};
-use crate::workflow::{fold, start};
+use crate::workflow::fold;
 use crate::{Step, payload, reply, validate};
 
 pub(crate) use describe::describe;
@@ -158,6 +159,8 @@ fn attachment(request: &Request) -> Attachment<'_> {
         },
         request_id: &request.request_id,
         links: &request.links,
+        callbacks: &request.completion_callbacks,
+        subject: Subject::NexusOperation,
     }
 }
 
@@ -245,7 +248,7 @@ fn check_attached(draft: &Draft<'_>, request: &mut Request) -> Result<(), Reject
     let (ctx, attributes) = (draft.ctx(), request.search_attributes.as_ref());
     validate::search_attributes::check(attributes, ctx).map_err(reply::invalid_argument)?;
     validate::search_attributes::check_size(attributes, ctx.limits).map_err(reply::invalid_argument)?;
-    start::check_callbacks_and_links(&mut request.completion_callbacks, &mut request.links, ctx.limits)?;
+    callback::check(&mut request.completion_callbacks, &mut request.links, Subject::NexusOperation, ctx)?;
     let options = request.on_conflict_options.unwrap_or_default();
     if options.attach_completion_callbacks && !options.attach_request_id {
         return Err(reply::invalid_argument("attaching request ID is required for attaching completion callbacks"));

@@ -8,7 +8,7 @@ use core::cell::Cell;
 
 use url::{ParseError, SyntaxViolation, Url};
 
-use crate::context::Limits;
+use crate::context::{CallbackAddress, Limits};
 
 /// URLs that address this cluster. They are always allowed.
 const INTERNAL_URLS: [&str; 2] = ["temporal://system", "temporal://internal"];
@@ -26,11 +26,16 @@ pub(crate) fn check(url: &str, limits: &Limits) -> Result<(), String> {
         return Ok(());
     }
     let parsed = parse_http_url(url)?;
-    match limits.callback_addresses.iter().find(|allowed| matches_host(&parsed, &allowed.pattern)) {
+    match matching_entry(&parsed, limits) {
         Some(allowed) if allowed.insecure || parsed.scheme() == "https" => Ok(()),
         Some(_) => Err(format!("invalid url: callback address does not allow insecure connections: {url}")),
         None => Err(format!("invalid url: url does not match any configured callback address: {url}")),
     }
+}
+
+/// Returns the first entry of the allow-list whose pattern matches `url`.
+pub fn matching_entry<'a>(url: &Url, limits: &'a Limits) -> Option<&'a CallbackAddress> {
+    limits.callback_addresses.iter().find(|allowed| matches_host(url, &allowed.pattern))
 }
 
 fn parse_http_url(url: &str) -> Result<Url, String> {
@@ -70,7 +75,6 @@ pub fn matches_glob(text: &str, pattern: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::CallbackAddress;
 
     fn error(url: &str) -> String {
         let allowed = [("hooks.*.*.test", false), ("plain.test:80", true), ("B", false), ("[::1]:*", true)];

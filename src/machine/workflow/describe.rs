@@ -7,15 +7,15 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
-use bristlecone_proto::temporal::api::common::v1::{ActivityType, Callback, RetryPolicy, WorkflowExecution};
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::{
-    CallbackState, EventType, PendingActivityState, PendingWorkflowTaskState, TaskQueueKind,
+    EventType, PendingActivityState, PendingWorkflowTaskState, TaskQueueKind,
 };
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::pending_activity_info::{PauseInfo, pause_info};
 use bristlecone_proto::temporal::api::workflow::v1::{
-    CallbackInfo, PendingActivityInfo, PendingChildExecutionInfo, PendingWorkflowTaskInfo, RequestIdInfo,
-    WorkflowExecutionConfig, WorkflowExecutionExtendedInfo, WorkflowExecutionInfo, callback_info,
+    PendingActivityInfo, PendingChildExecutionInfo, PendingWorkflowTaskInfo, RequestIdInfo,
+    WorkflowExecutionConfig, WorkflowExecutionExtendedInfo, WorkflowExecutionInfo,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, DescribeWorkflowExecutionResponse,
@@ -30,7 +30,7 @@ use crate::entity::draft::{Draft, normal_queue};
 use crate::time::{duration, duration_nanos, nanos, timestamp};
 use crate::versioning::legacy_string;
 use crate::workflow::{fold, options, retry, successor, time_skipping};
-use crate::{Step, activity, nexus, reply};
+use crate::{Step, activity, callback, nexus, reply};
 
 /// The expiration time reported for a run with no timeout: Go's zero `time.Time`, which Go clients treat as unset.
 const NO_EXPIRATION: Timestamp = Timestamp { seconds: -62_135_596_800, nanos: 0 };
@@ -47,7 +47,8 @@ pub(crate) fn describe(mut draft: Draft<'_>, request: &DescribeWorkflowExecution
     if persists_start {
         draft.begin_transition(&run_id);
     }
-    let response = response(draft.id(), draft.run(&run_id), draft.ctx());
+    let mut response = response(draft.id(), draft.run(&run_id), draft.ctx());
+    response.callbacks = callback::describe_workflow(&draft, &run_id);
     let reply = reply::of(Kind::Describe(response.into()));
     if persists_start { draft.finish(reply) } else { draft.unchanged(reply) }
 }
@@ -59,7 +60,7 @@ fn response(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> DescribeWork
         pending_activities: run.activities.iter().map(|(_, activity)| pending_activity(run, activity, ctx)).collect(),
         pending_children: run.children.iter().map(|(_, child)| pending_child(child)).collect(),
         pending_workflow_task: run.pending_task().map(|task| pending_task(run, task)),
-        callbacks: callbacks(run),
+        callbacks: Vec::new(),
         pending_nexus_operations: nexus::describe::all(run, ctx.now),
         workflow_extended_info: Some(extended_info(run, ctx)),
     }
@@ -257,21 +258,4 @@ fn options(pending: &record::Activity, policy: RetryPolicy) -> ActivityOptions {
         priority: pending.priority.clone(),
         ..ActivityOptions::default()
     }
-}
-
-/// Returns the completion callbacks of an open run. A closed run reports none.
-fn callbacks(run: &Run) -> Vec<CallbackInfo> {
-    if !run.is_running() {
-        return Vec::new();
-    }
-    let of = |callback: &Callback| CallbackInfo {
-        callback: Some(callback.clone()),
-        trigger: Some(callback_info::Trigger {
-            variant: Some(callback_info::trigger::Variant::WorkflowClosed(callback_info::WorkflowClosed {})),
-        }),
-        registration_time: Some(timestamp(run.start_time)),
-        state: CallbackState::Standby.into(),
-        ..CallbackInfo::default()
-    };
-    run.started.completion_callbacks.iter().chain(&run.head.attached_callbacks).map(of).collect()
 }

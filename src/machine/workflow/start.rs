@@ -29,6 +29,7 @@ use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionVersioningI
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 use prost::Message;
 
+use crate::callback::{self, Subject};
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
 use crate::time::{duration, duration_nanos};
@@ -37,7 +38,7 @@ use crate::workflow::workflow_task::start as task_start;
 use crate::workflow::{event, options, routing, terminate};
 use crate::{Step, payload, reply, versioning};
 use policy::Decision;
-pub(crate) use request::{check_callbacks_and_links, checked};
+pub(crate) use request::checked;
 pub(crate) use response::{existing, newly_started};
 
 /// Handles StartWorkflowExecution.
@@ -198,22 +199,6 @@ pub(crate) fn first_backoff(draft: &Draft<'_>, request: &StartWorkflowExecutionR
     cron::backoff(&request.cron_schedule, draft.now(), draft.now()).unwrap_or(0)
 }
 
-fn check_callback_count(
-    draft: &Draft<'_>,
-    run_id: &str,
-    request: &StartWorkflowExecutionRequest,
-) -> Result<(), Rejection> {
-    let run = draft.run(run_id);
-    let limit = draft.ctx().limits.callbacks_max;
-    let attached = run.started.completion_callbacks.len() + run.head.attached_callbacks.len();
-    if attached + request.completion_callbacks.len() <= limit {
-        return Ok(());
-    }
-    let text =
-        format!("cannot attach more than {limit} callbacks to a workflow ({attached} callbacks already attached)");
-    Err(reply::failed_precondition(text))
-}
-
 /// Checks that attaching the request keeps the run's head within the state size limit. Attached request ids and
 /// callbacks are stored in the head, which every later step rewrites.
 fn check_head_size(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
@@ -235,7 +220,7 @@ fn use_existing(mut draft: Draft<'_>, request: &StartWorkflowExecutionRequest, r
         return draft.unchanged(reply);
     };
     if options.attach_completion_callbacks
-        && let Err(rejection) = check_callback_count(&draft, run_id, request)
+        && let Err(rejection) = callback::check_room(draft.run(run_id), &request.completion_callbacks, Subject::Workflow, draft.ctx().limits)
     {
         return draft.reject(rejection);
     }

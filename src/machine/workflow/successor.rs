@@ -208,7 +208,7 @@ fn with_minimum_spacing(draft: &Draft<'_>, run: &Run, backoff: Option<Duration>)
 }
 
 fn callbacks(run: &Run) -> Vec<Callback> {
-    run.started.completion_callbacks.iter().chain(&run.head.attached_callbacks).cloned().collect()
+    crate::callback::of_close(run).cloned().collect()
 }
 
 /// Returns the worker's version stamp if the run uses build id versioning.

@@ -18,6 +18,7 @@
 //! Callers wait in the shard actor. [`crate::Step::update_changes`] reports how a step changed their updates.
 
 mod admit;
+mod callbacks;
 pub(crate) mod message;
 mod state_change;
 mod with_start;
@@ -132,7 +133,8 @@ fn failed(failure: Failure) -> Outcome {
     Outcome { value: Some(outcome::Value::Failure(failure)) }
 }
 
-fn run_closed() -> Failure {
+/// Returns the failure of an update whose run closed before completing it.
+pub(crate) fn run_closed() -> Failure {
     server_failure(
         "Workflow Update failed because the Workflow completed before the Update completed.",
         "AcceptedUpdateCompletedWorkflow",

@@ -56,9 +56,13 @@ impl Actor {
         }
     }
 
-    fn perform(&mut self, Effects { actions, touched, grown, delivered, due_changes, metrics }: Effects) {
+    fn perform(&mut self, Effects { actions, touched, grown, delivered, due_changes, calls, metrics }: Effects) {
         metrics.publish();
         self.due_runs.applied(due_changes);
+        if !calls.is_empty() {
+            let now = self.now();
+            self.due_calls.applied(calls, now);
+        }
         for key in touched {
             if let Some(cached) = self.entities.loaded(&key) {
                 cached.applied();

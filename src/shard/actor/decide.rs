@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::Actor;
 use crate::loader::WrittenHistory;
 use crate::metadata::NamespaceEntry;
+use crate::shard::due_calls::{Destination, NewCall};
 use crate::shard::due_runs::DueChange;
 use crate::shard::erase::Target;
 use crate::shard::freshness::Lookup;
@@ -254,7 +255,8 @@ impl Actor {
             }
             reason => reason.is_some(),
         };
-        let step = self.guarded_step(key, input, &context)?;
+        let mut step = self.guarded_step(key, input, &context)?;
+        self.ctx.open_circuits.mark_blocked(&id.namespace_id, &mut step.reply);
         self.ready.charge(step.work);
         if lookup.missed() && !self.passed_barrier {
             return Err(CallError::StaleMetadata);
@@ -340,6 +342,10 @@ impl Actor {
                     if let Some(target) = self.outbox.removed(key, *sequence) {
                         self.pending.delivered(id.clone(), *sequence, target);
                     }
+                }
+                Row::Call { key, is_due: true } => {
+                    let destination = Destination::new(&id.namespace_id, &key.destination);
+                    self.pending.call_added(NewCall { destination, slot, due: key.due });
                 }
                 &Row::ArchiveDue { due, is_due, .. } => {
                     self.pending.due_changed(DueChange { namespace_id: id.namespace_id.clone(), slot, due, is_due });

@@ -23,6 +23,7 @@ use crate::shard::backlog::Backlog;
 use crate::shard::cache::EntityCache;
 use crate::shard::clock::ShardTime;
 use crate::shard::deadlines::Deadlines;
+use crate::shard::due_calls::DueCalls;
 use crate::shard::due_runs::DueRuns;
 use crate::shard::mailbox::{Mailbox, ShardMessage};
 use crate::shard::memory::CacheBudget;
@@ -78,6 +79,7 @@ impl Actor {
             reoffer,
             stop,
             monitor,
+            due_calls: Arc::new(DueCalls::new(slots.clone(), now)),
             due_runs: Arc::new(DueRuns::new(group.id(), slots.clone(), now)),
             slots,
             time,

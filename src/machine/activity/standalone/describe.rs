@@ -1,9 +1,11 @@
 //! Handles `DescribeActivityExecution`.
 
+use alloc::vec::Vec;
+
 use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::activity::v1::{
-    ActivityExecutionInfo, ActivityExecutionOutcome, activity_execution_outcome::Value,
+    ActivityExecutionInfo, ActivityExecutionOutcome, CallbackInfo, activity_execution_outcome::Value, callback_info,
 };
 use bristlecone_proto::temporal::api::enums::v1::{
     ActivityExecutionStatus, PendingActivityState, WorkflowExecutionStatus as Status,
@@ -32,9 +34,17 @@ pub(crate) fn describe(draft: Draft<'_>, request: &DescribeActivityExecutionRequ
         info: Some(info(draft.id(), run)),
         input: run.started.input.clone().filter(|_| request.include_input),
         outcome: outcome(run).filter(|_| request.include_outcome),
+        callbacks: callbacks(&draft, &run_id),
         ..DescribeActivityExecutionResponse::default()
     };
     draft.unchanged(reply::of(Kind::DescribeStandalone(response.into())))
+}
+
+fn callbacks(draft: &Draft<'_>, run_id: &str) -> Vec<CallbackInfo> {
+    let variant = callback_info::trigger::Variant::ActivityClosed(callback_info::ActivityClosed {});
+    let trigger = Some(callback_info::Trigger { variant: Some(variant) });
+    let infos = crate::callback::describe(draft, run_id).into_iter();
+    infos.map(|(_, info)| CallbackInfo { trigger, info: Some(info) }).collect()
 }
 
 /// Returns the run's result or failure, or `None` while it is open.

@@ -104,6 +104,7 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteActivityExecutionRequ
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
+    crate::callback::before_delete(&mut draft, &run_id);
     draft.purge(&run_id);
     draft.finish(reply::done())
 }

@@ -31,6 +31,7 @@ impl Draft<'_> {
             self.purge_rows(run_id, &mut rows);
         }
         self.schedule_rows(&mut rows);
+        self.callback_rows(&mut rows);
         rows.extend(self.entity.sends.writes().map(|(sequence, send)| Row::Send { sequence: *sequence, send }));
         rows.extend(self.entity.receipts.writes().map(|(key, receipt)| Row::Receipt { key: key.clone(), receipt }));
         self.deadline_rows(&mut rows);
@@ -154,6 +155,9 @@ impl Draft<'_> {
         for (update_id, update) in run.updates.writes() {
             rows.push(Row::Update { run_id: run_id(), update_id: update_id.clone(), update });
         }
+        for (number, callback) in run.callbacks.writes() {
+            rows.push(Row::Callback { run_id: run_id(), number: *number, callback });
+        }
         self.task_rows(before, run, rows);
         places::change(before, run, rows);
         self.visibility_row(before, run, rows);
@@ -242,13 +246,14 @@ impl Draft<'_> {
         }
     }
 
-    /// Deletes the entity record if there is no current run, schedule, quarantine, outbox message or receipt.
+    /// Deletes the entity record if there is no current run, schedule, quarantine, message, receipt or due callback.
     fn drop_empty_record(&mut self) {
         let entity = &mut self.entity;
         let empty = |record: &record::Entity| record.current_run_id.is_empty() && record.quarantined.is_empty();
         if entity.schedule.is_none()
             && entity.sends.is_empty()
             && entity.receipts.is_empty()
+            && entity.due_callbacks.is_empty()
             && entity.record.as_ref().is_some_and(empty)
         {
             entity.record = None;

@@ -52,6 +52,7 @@ impl Draft<'_> {
             + growth(&run.nexus_operations)
             + growth(&run.buffered)
             + growth(&run.updates)
+            + growth(&run.callbacks)
             + requests.sum::<i64>()
             + fields
     }
@@ -76,6 +77,7 @@ pub(crate) fn state_size(run: &Run) -> i64 {
         + rows(&run.nexus_operations)
         + rows(&run.buffered)
         + rows(&run.updates)
+        + rows(&run.callbacks)
         + requests
         + bytes(run.fields.encoded_len())
 }

@@ -1,11 +1,14 @@
 //! Handles `DescribeNexusOperationExecution`.
 
+use alloc::vec::Vec;
+
 use bristlecone_proto::entity::{EntityId, reply::Kind};
 use bristlecone_proto::record::{self, CallState, NexusCancellation};
 use bristlecone_proto::temporal::api::enums::v1::{NexusOperationExecutionStatus, WorkflowExecutionStatus as Status};
 use bristlecone_proto::temporal::api::nexus::v1::{
     NexusOperationExecutionCancellationInfo, NexusOperationExecutionInfo,
 };
+use bristlecone_proto::temporal::api::nexusoperation::v1::{CallbackInfo, callback_info};
 use bristlecone_proto::temporal::api::workflow::v1::NexusOperationCancellationInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::describe_nexus_operation_execution_response::Outcome;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -18,7 +21,7 @@ use crate::entity::draft::Draft;
 use crate::entity::{Run, calls};
 use crate::nexus::describe::pending;
 use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
-use crate::{Step, reply};
+use crate::{Step, callback, reply};
 
 /// Converts the status of a run to the status of its standalone operation.
 pub fn status(status: Status) -> NexusOperationExecutionStatus {
@@ -45,10 +48,17 @@ pub(crate) fn describe(draft: Draft<'_>, request: &DescribeNexusOperationExecuti
         info: info(draft.id(), run, draft.now()),
         input: input(&run.started).filter(|_| request.include_input),
         outcome: run.head.standalone.as_deref().filter(|_| request.include_outcome).and_then(outcome),
+        completion_callbacks: callbacks(&draft, &run_id),
         run_id,
         ..DescribeNexusOperationExecutionResponse::default()
     };
     draft.unchanged(reply::of(Kind::DescribeNexus(response.into())))
+}
+
+fn callbacks(draft: &Draft<'_>, run_id: &str) -> Vec<CallbackInfo> {
+    let variant = callback_info::trigger::Variant::OperationCompleted(callback_info::OperationCompleted {});
+    let trigger = Some(callback_info::Trigger { variant: Some(variant) });
+    callback::describe(draft, run_id).into_iter().map(|(_, info)| CallbackInfo { trigger, info: Some(info) }).collect()
 }
 
 fn outcome(stored: &record::Standalone) -> Option<Outcome> {

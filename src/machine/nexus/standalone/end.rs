@@ -107,6 +107,7 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteNexusOperationExecuti
     if draft.run(&run_id).is_running() {
         crate::workflow::terminate::by_server(&mut draft, &run_id, super::DELETE_REASON);
     }
+    crate::callback::before_delete(&mut draft, &run_id);
     draft.purge(&run_id);
     draft.finish(reply::done())
 }

@@ -4,7 +4,8 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, VersioningBehavior};
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes};
 
-use super::Deferred;
+use super::{Deferred, update};
+use crate::callback;
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::workflow::options::{effective, in_new_fields};
@@ -25,7 +26,10 @@ pub fn updated(
         };
         run.head.request_ids.insert(a.attached_request_id.clone(), info);
     }
-    run.head.attached_callbacks.extend(a.attached_completion_callbacks.iter().cloned());
+    callback::attach_to_close(run, &a.attached_request_id, event.event_time, &a.attached_completion_callbacks);
+    for it in &a.workflow_update_options {
+        update::attach(run, event, (&it.update_id, &it.attached_request_id), &it.attached_completion_callbacks);
+    }
     let before = effective(run.head.versioning.as_ref());
     if a.unset_versioning_override {
         if let Some(versioning) = &mut run.head.versioning {
@@ -77,5 +81,8 @@ fn offer_again(run: &mut Run) {
 pub fn numbered(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionOptionsUpdatedEventAttributes) {
     if let Some(info) = run.head.request_ids.get_mut(&a.attached_request_id) {
         info.event_id = event.event_id;
+    }
+    for it in &a.workflow_update_options {
+        update::number_request(run, event, &it.attached_request_id);
     }
 }

@@ -2,13 +2,12 @@
 
 use alloc::format;
 use alloc::string::String;
-use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::temporal::api::common::v1::{Callback, Link, callback};
 use bristlecone_proto::temporal::api::enums::v1::{WorkflowIdConflictPolicy, WorkflowIdReusePolicy};
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 
+use crate::callback::{self, Subject};
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
@@ -127,55 +126,5 @@ fn check_attached(request: &mut StartWorkflowExecutionRequest, draft: &Draft<'_>
     validate::priority(request.priority.as_ref()).map_err(reply::invalid_argument)?;
     validate::versioning_override(request.versioning_override.as_ref(), ctx.limits).map_err(invalid)?;
     validate::user_metadata(request.user_metadata.as_ref(), ctx.limits).map_err(invalid)?;
-    check_callbacks_and_links(&mut request.completion_callbacks, &mut request.links, ctx.limits)
-}
-
-/// Validates and normalizes a request's callbacks and links. Removes the links that a callback already carries.
-///
-/// # Errors
-/// As [`checked`].
-pub(crate) fn check_callbacks_and_links(
-    callbacks: &mut [Callback],
-    links: &mut Vec<Link>,
-    limits: &Limits,
-) -> Result<(), Rejection> {
-    check_callbacks(callbacks, limits)?;
-    let from_callbacks = callbacks.iter().flat_map(|callback| &callback.links);
-    // Deduplication is quadratic. Skip it if the callbacks alone have too many links, as validation will fail anyway.
-    if from_callbacks.clone().count() <= limits.links_max {
-        *links = distinct_links(links, callbacks);
-    }
-    let all: Vec<Link> = links.iter().chain(from_callbacks).cloned().collect();
-    validate::links(&all, limits).map_err(reply::invalid_argument)
-}
-
-fn check_callbacks(callbacks: &mut [Callback], limits: &Limits) -> Result<(), Rejection> {
-    if callbacks.len() > limits.callbacks_max {
-        let message = format!("cannot attach more than {} callbacks to a workflow", limits.callbacks_max);
-        return Err(reply::invalid_argument(message));
-    }
-    for callback in callbacks {
-        match &mut callback.variant {
-            Some(callback::Variant::Nexus(nexus)) => {
-                validate::callback_url::check(&nexus.url, limits).map_err(reply::invalid_argument)?;
-                let limit = limits.callback_header_bytes_max;
-                if nexus.header.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > limit {
-                    let message = format!("invalid header: header size longer than max allowed size of {limit}");
-                    return Err(reply::invalid_argument(message));
-                }
-                let header = core::mem::take(&mut nexus.header);
-                nexus.header = header.into_iter().map(|(key, value)| (key.to_lowercase(), value)).collect();
-            }
-            Some(callback::Variant::Internal(_)) => {}
-            _ => return Err(reply::plain(reply::code::UNIMPLEMENTED, "unknown callback variant: <nil>")),
-        }
-    }
-    Ok(())
-}
-
-/// Returns the links that no Nexus callback already carries.
-fn distinct_links(links: &[Link], callbacks: &[Callback]) -> Vec<Link> {
-    let nexus = |callback: &&Callback| matches!(callback.variant, Some(callback::Variant::Nexus(_)));
-    let is_known = |link: &Link| callbacks.iter().filter(nexus).any(|callback| callback.links.contains(link));
-    links.iter().filter(|link| !is_known(link)).cloned().collect()
+    callback::check(&mut request.completion_callbacks, &mut request.links, Subject::Workflow, ctx)
 }

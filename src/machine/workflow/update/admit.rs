@@ -2,6 +2,7 @@
 
 use alloc::format;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, UpdateStatus, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
@@ -10,11 +11,11 @@ use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecutionRequest;
 use prost::Message;
 
-use super::{in_flight, status};
+use super::{callbacks, in_flight, status};
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Admitted, Run};
-use crate::{Step, reply, validate};
+use crate::{Step, callback, reply, validate};
 
 /// Handles UpdateWorkflowExecution.
 pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateWorkflowExecutionRequest) -> Step {
@@ -44,6 +45,7 @@ pub(super) fn admit(
     const FAILING_ATTEMPT: i32 = 3;
     let limits = draft.ctx().limits;
     let request = validate::update(request.request.as_ref(), limits).map_err(reply::invalid_argument)?;
+    let request = &*callbacks::checked(request, draft.ctx())?;
     let id = request.meta.as_ref().map_or("", |meta| &meta.update_id);
     let run = draft.run(run_id);
     if !run.is_running() {
@@ -60,10 +62,14 @@ pub(super) fn admit(
         return Err(reply::busy_workflow("workflow operation can not be applied because workflow is closing"));
     }
     if let Some(known) = status(run, id) {
+        if known.completed_event_id == 0 {
+            callbacks::attach(draft, run_id, id, request)?;
+        }
         return Ok(known);
     }
     check_limits(run, request, limits)?;
-    let admitted = Admitted { id: id.into(), request: Arc::new(request.clone()), sent: false };
+    callback::check_room_for_update(run, id, &request.completion_callbacks, limits)?;
+    let admitted = Admitted { id: id.into(), request: Arc::new(request.clone()), sent: false, attached: Vec::new() };
     draft.soft_mut(run_id).admitted.push(admitted);
     draft.schedule_task_for_updates(run_id);
     status(draft.run(run_id), id).ok_or_else(|| reply::plain(reply::code::INTERNAL, "the update was not admitted"))

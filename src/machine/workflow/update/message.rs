@@ -8,6 +8,7 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -15,16 +16,16 @@ use bristlecone_proto::temporal::api::history::v1::{
     WorkflowExecutionUpdateAcceptedEventAttributes, WorkflowExecutionUpdateCompletedEventAttributes,
 };
 use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
-use bristlecone_proto::temporal::api::update::v1::{Acceptance, Rejection, Request, Response};
+use bristlecone_proto::temporal::api::update::v1::{Acceptance, Rejection, Response};
 use prost::{Message, Name};
 use prost_types::Any;
 
 use super::admit::check_total;
-use super::{UpdateEvent, aborted_by_closing, failed, outgoing_id};
+use super::{UpdateEvent, aborted_by_closing, callbacks, failed, outgoing_id};
 use crate::entity::Admitted;
 use crate::entity::draft::Draft;
 use crate::workflow::command::{CommandContext, CommandFailure};
-use crate::{reply, validate};
+use crate::{callback, reply, validate};
 
 const CAUSE: Cause = Cause::BadUpdateWorkflowExecutionMessage;
 const PROTOCOL: &str = "temporal.api.update.v1";
@@ -161,7 +162,11 @@ fn readmit(draft: &mut Draft<'_>, run_id: &str, id: &str, body: &Body) -> Result
     // The id becomes part of a key, and this request has not been through admission.
     validate::length(id, "UpdateId", draft.ctx().limits).map_err(bad)?;
     check_total(draft.run(run_id), draft.ctx().limits).map_err(CommandFailure::rejected)?;
-    draft.soft_mut(run_id).admitted.push(Admitted { id: id.into(), request: Arc::new(request), sent: true });
+    let request = callbacks::checked(&request, draft.ctx()).map_err(|rejection| bad(rejection.message))?.into_owned();
+    callback::check_room_for_update(draft.run(run_id), id, &request.completion_callbacks, draft.ctx().limits)
+        .map_err(|rejection| bad(rejection.message))?;
+    let admitted = Admitted { id: id.into(), request: Arc::new(request), sent: true, attached: Vec::new() };
+    draft.soft_mut(run_id).admitted.push(admitted);
     Ok(())
 }
 
@@ -181,13 +186,19 @@ fn accept(
     if acceptance.accepted_request_message_id.is_empty() {
         return Err(bad("invalid *update.Acceptance: accepted_request_message_id is not set"));
     }
+    let admitted = remove_admitted(draft, run_id, id);
+    let (accepted_request, attached) = admitted.map(|it| (Arc::unwrap_or_clone(it.request), it.attached)).unzip();
+    let links = callbacks::links(accepted_request.as_ref());
     let attributes = WorkflowExecutionUpdateAcceptedEventAttributes {
         protocol_instance_id: id.to_string(),
         accepted_request_message_id: outgoing_id(id),
         accepted_request_sequencing_event_id: acceptance.accepted_request_sequencing_event_id,
-        accepted_request: remove_admitted(draft, run_id, id),
+        accepted_request,
     };
-    draft.add(run_id, Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(attributes));
+    draft.add_linked(run_id, Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(attributes), &links);
+    for attachment in attached.into_iter().flatten() {
+        callbacks::record(draft, run_id, attachment);
+    }
     draft.report_update(run_id, id, UpdateEvent::Accepted);
     Ok(())
 }
@@ -240,10 +251,10 @@ fn complete(
     Ok(())
 }
 
-/// Removes an admitted update from memory and returns its request.
-fn remove_admitted(draft: &mut Draft<'_>, run_id: &str, id: &str) -> Option<Request> {
+/// Removes an admitted update from memory and returns it.
+fn remove_admitted(draft: &mut Draft<'_>, run_id: &str, id: &str) -> Option<Admitted> {
     let at = draft.run(run_id).admitted.iter().position(|update| update.id == id)?;
-    Some(Arc::unwrap_or_clone(draft.soft_mut(run_id).admitted.remove(at).request))
+    Some(draft.soft_mut(run_id).admitted.remove(at))
 }
 
 fn invalid_transition(id: &str, message: &str, state: State) -> CommandFailure {

@@ -412,6 +412,8 @@ fn finish_completion(
                 next = start_next(&mut draft, run_id, request);
             }
         } else if !run.admitted.is_empty() {
+            // Accepting an update may have buffered the events that attach callbacks to it.
+            draft.flush_buffer(run_id);
             draft.end_batch(run_id);
             next = next_for_updates(&mut draft, run_id, request);
         }

@@ -1,0 +1,142 @@
+//! Completion callbacks of workflows, updates, standalone activities and standalone Nexus operations.
+//!
+//! # Contract
+//! | State | Stored in | Trigger | Next state |
+//! |---|---|---|---|
+//! | standby, for a close | the run's first event, or its head | the run closes for good | due |
+//! | standby, for an update | a row of the run | the update has an outcome, or the run closes | due |
+//! | due | a row of the entity | an attempt fails and can be retried | due, after a backoff |
+//! | due | a row of the entity | any other outcome of an attempt | finished |
+//! | finished | a row of the run, if that still exists | | |
+//!
+//! A due callback is an outbound call ([`crate::entity::calls`]), and its result is in a separate row that is never
+//! loaded. Neither belongs to the run, so retention does not remove them.
+//!
+//! A run does not close for good if it is retried, continues as new or is reset. Its callbacks then stay on standby,
+//! and the next run has copies of them. A callback's *number* identifies it within its run.
+
+mod attach;
+mod describe;
+mod limits;
+mod trigger;
+
+use alloc::format;
+use alloc::string::{String, ToString};
+
+use bristlecone_proto::entity::CallbackAttempted;
+use bristlecone_proto::record::{self, CallState};
+use bristlecone_proto::temporal::api::common::v1::{Callback, callback};
+use bristlecone_proto::temporal::api::enums::v1::CallbackState;
+use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
+use bristlecone_proto::temporal::api::failure::v1::{ApplicationFailureInfo, Failure};
+use url::Url;
+
+use crate::entity::calls::{self, CallKey, CallKind};
+use crate::entity::draft::Draft;
+use crate::entity::{Run, ids};
+use crate::time::timestamp;
+use crate::{Step, reply};
+
+pub(crate) use attach::{Subject, attach_to_close, attach_to_update, check, check_room, check_room_for_update};
+pub(crate) use describe::{describe, describe_workflow};
+pub use limits::CallbackLimits;
+pub(crate) use trigger::{before_delete, trigger};
+
+/// The number of a run's first update callback. Callbacks for its close are numbered from 0.
+const FIRST_UPDATE_NUMBER: i64 = 1 << 32;
+
+/// Returns the request id that a callback's receiver can use to recognize repeated deliveries.
+pub fn request_id(run_id: &str, number: i64) -> String {
+    let [high, low] = [ids::hash(run_id.bytes()), ids::hash(run_id.bytes().rev())].map(u128::from);
+    ids::uuid(high << 64 | low, number.unsigned_abs())
+}
+
+/// Returns the destination of a callback's calls: the scheme, host and port of its URL, or its task queue. It contains
+/// no credentials, so it may be logged.
+pub fn destination(callback: &Callback) -> String {
+    match &callback.variant {
+        Some(callback::Variant::Nexus(nexus)) => Url::parse(&nexus.url)
+            .map(|url| {
+                let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
+                format!("{}://{}{port}", url.scheme(), url.host_str().unwrap_or_default())
+            })
+            .unwrap_or_default(),
+        Some(callback::Variant::NexusHandler(handler)) => format!("worker://{}", handler.task_queue_name),
+        Some(callback::Variant::Internal(_)) | None => String::new(),
+    }
+}
+
+/// Returns the call of a due callback.
+pub fn pending_call(run_id: &str, number: i64, due: &record::Callback) -> Option<CallKey> {
+    CallKey::of(run_id, CallKind::Callback, number, &due.destination, due.call.as_ref()?)
+}
+
+/// Records the outcome of an attempt. Ignores it if the callback no longer waits for that attempt.
+pub(crate) fn attempted(mut draft: Draft<'_>, input: &CallbackAttempted) -> Step {
+    let key = (input.run_id.clone(), input.number);
+    let is_awaited = |due: &&record::Callback| due.call.as_ref().is_some_and(|call| calls::awaits(call, input.attempt));
+    let Some(mut due) = draft.entity().due_callbacks.get(&key).filter(is_awaited).cloned() else {
+        return draft.unchanged(reply::done());
+    };
+    match &input.error {
+        Some(message) if input.retryable => {
+            let (state, backoff) = (due.call.unwrap_or_default(), draft.ctx().limits.callbacks.backoff());
+            due.call = Some(calls::retried(&mut draft, &state, failure(message, false), backoff));
+            draft.due_callbacks_mut().put(key, due);
+        }
+        error => {
+            draft.due_callbacks_mut().remove(&key);
+            finish(&mut draft, &input.run_id, input.number, due, error.as_deref());
+        }
+    }
+    draft.finish(reply::done())
+}
+
+/// Iterates over the callbacks for the run's close, in the order of their numbers.
+pub(crate) fn of_close(run: &Run) -> impl Iterator<Item = &Callback> {
+    run.started.completion_callbacks.iter().chain(&run.head.attached_callbacks)
+}
+
+/// Returns the callbacks for the run's close as they were registered, with their numbers.
+fn registered(run: &Run) -> impl Iterator<Item = (i64, record::Callback)> {
+    let attachments = &run.head.callback_attachments;
+    let attached = attachments.iter().flat_map(|request| (0..request.callbacks).map(move |_| Some(request)));
+    let at_start = of_close(run).count().saturating_sub(attached.clone().count());
+    let requests = core::iter::repeat_n(None, at_start).chain(attached);
+    let rows = of_close(run).zip(requests).map(|(callback, request)| record::Callback {
+        callback: Some(callback.clone()),
+        registration_time: request.map_or(Some(timestamp(run.first_event_time)), |request| request.time),
+        request_id: request.map(|request| request.request_id.clone()).unwrap_or_default(),
+        state: CallbackState::Standby.into(),
+        ..record::Callback::default()
+    });
+    (0..).zip(rows)
+}
+
+/// Stores a callback's final state in its run. It succeeded unless there is an `error`.
+fn finish(draft: &mut Draft<'_>, run_id: &str, number: i64, due: record::Callback, error: Option<&str>) {
+    if draft.get(run_id).is_none() {
+        return;
+    }
+    let mut call: CallState = due.call.unwrap_or_default();
+    calls::finish(&mut call, draft.ctx().now.0, error.map(|message| failure(message, true)));
+    let finished = record::Callback {
+        callback: due.callback,
+        registration_time: due.registration_time,
+        update_id: due.update_id,
+        state: if error.is_some() { CallbackState::Failed } else { CallbackState::Succeeded }.into(),
+        call: Some(call),
+        ..record::Callback::default()
+    };
+    draft.begin_quietly(run_id);
+    draft.run_mut(run_id).callbacks.put(number, finished);
+}
+
+fn failure(message: &str, non_retryable: bool) -> Failure {
+    let info = ApplicationFailureInfo { non_retryable, ..ApplicationFailureInfo::default() };
+    Failure {
+        message: message.to_string(),
+        failure_info: Some(FailureInfo::ApplicationFailureInfo(info)),
+        ..Failure::default()
+    }
+}
