@@ -504,7 +504,8 @@ mod tests {
             "history.outboundQueue.groupLimiter.concurrency:\n- {value: 2, constraints: {namespace: a}}\n\
              - {value: 3, constraints: {namespace: a, destination: d}}\n- {value: 4, constraints: {destination: d}}\n",
         );
-        let of = |namespace, destination| dynamic.for_destination(namespace, destination).outbound.destination_calls_max;
+        let of =
+            |namespace, destination| dynamic.for_destination(namespace, destination).outbound.destination_calls_max;
         assert_eq!([of("a", "e"), of("a", "d"), of("b", "d"), of("b", "e")], [2, 3, 4, 100]);
     }
 

@@ -186,7 +186,6 @@ fn info(namespace: &record::Namespace, settings: &Settings, has_newer_requests: 
             standalone_activity_operator_commands: true,
             standalone_nexus_operation: frontend.standalone_operations,
             worker_poll_complete_on_shutdown: frontend.polls_end_at_shutdown,
-            ..namespace_info::Capabilities::default()
         }),
         limits: Some(namespace_info::Limits {
             blob_size_limit_error: bytes(limits.blob_bytes_max),

@@ -10,8 +10,8 @@ use bristlecone_proto::record::Head;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
 
-use crate::callback::CallbackLimits;
 use crate::activity::rules::Rule;
+use crate::callback::CallbackLimits;
 use crate::nexus::NexusLimits;
 use crate::time::RealTime;
 use crate::versioning::Route;

@@ -152,7 +152,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
     });
     let archiver = Archiver::new(shard_context.clone(), shards.clone(), archive_locations.clone()).run(epochs).boxed();
     let own_ports = [Some(config.listen), Some(config.internal_listen), config.metrics_listen];
-    let own_ports = own_ports.iter().flatten().map(|address| address.port()).collect();
+    let own_ports = own_ports.iter().flatten().map(std::net::SocketAddr::port).collect();
     let services = Services {
         ctx: shard_context.clone(),
         router: router.clone(),

@@ -166,7 +166,11 @@ impl DueCalls {
     }
 
     /// Waits until `take` succeeds. Its error is the time at which to try again, even if nothing has changed.
-    async fn wait<T>(&self, changed: &Notify, take: impl Fn(&mut State, UnixNanos) -> Result<T, Option<UnixNanos>>) -> T {
+    async fn wait<T>(
+        &self,
+        changed: &Notify,
+        take: impl Fn(&mut State, UnixNanos) -> Result<T, Option<UnixNanos>>,
+    ) -> T {
         loop {
             let (taken, now) = {
                 let mut state = self.state.lock();

@@ -8,10 +8,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::actor::{Actor, Channels};
+use super::due_calls::CallEpoch;
 use super::freshness::is_behind_fence;
 use super::mailbox::{Mailbox, reject};
 use super::reoffer::ReofferRequests;
-use super::due_calls::CallEpoch;
 use super::status::{EpochEndReason, Monitor};
 use super::{CallError, Shard, ShardContext};
 

@@ -53,7 +53,7 @@ impl DiskCopy {
         if !self.machine.has_process() {
             world.trace.line(&format!("the copy of node {} starts", self.original.number));
             world.counters.count("copy started");
-            self.machine.start(&world.options, seeds.to_vec(), &world.network, &world.blobs, self.events.clone());
+            self.machine.start(&world.options, seeds.to_vec(), world, self.events.clone());
         }
     }
 

@@ -25,6 +25,7 @@ mod copies;
 mod corruption;
 mod counters;
 pub mod detection;
+mod internet;
 pub mod invariants;
 mod ledger;
 pub mod linear;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use bristlecone::blob::{ModelBlobs, Stores};
+use bristlecone::blob::Stores;
 use bristlecone::config::{DeploymentSettings, Settings};
 use bristlecone::grpc::ApiService;
 use bristlecone::node::Internals;
 use bristlecone::node::{Ending, Env, NodeConfig, Restart, Role, Tuning};
-use bristlecone::transport::Model;
+use bristlecone_machine::context::CallbackAddress;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
@@ -32,6 +32,7 @@ use super::invariants::b11_copies::Wiretap;
 use super::options::Options;
 use super::rng::Rng;
 use super::store_files::ModelFiles;
+use super::world::World;
 
 /// Disk capacity in bytes. It is small so that crashes and full disks are cheap to simulate.
 pub const CAPACITY: u64 = 64 << 20;
@@ -212,10 +213,10 @@ impl SimNode {
         self: &Arc<Self>,
         options: &Options,
         seeds: Vec<String>,
-        network: &Model,
-        blobs: &ModelBlobs,
+        world: &World,
         events: mpsc::UnboundedSender<NodeEvent>,
     ) {
+        let World { network, blobs, internet, .. } = world;
         let tasks = Tasks::single_threaded();
         let (stop, stopped) = tokio::sync::oneshot::channel();
         let starts = {
@@ -247,6 +248,7 @@ impl SimNode {
         );
         env.tuning = Some(tuning(options));
         env.blobs = Stores::model(blobs.clone());
+        env.http = Arc::new(internet.clone());
         env.api_port = false;
         let config = self.config(options, seeds);
         let this = Arc::clone(self);
@@ -389,6 +391,12 @@ impl SimNode {
         let usual = NodeConfig::development(address(7233));
         let mut limits = usual.settings.core.clone();
         limits.id_bytes_max = super::tenants::ID_BYTES_MAX;
+        // Short timeouts keep the scenarios with callbacks cheap.
+        limits.callback_addresses = vec![CallbackAddress { pattern: "*.test".into(), insecure: true }];
+        limits.callbacks.retry_ms_max = 4_000;
+        let mut outbound = usual.settings.outbound.clone();
+        (outbound.callback_timeout_ms, outbound.breaker.timeout_ms) = (2_000, 5_000);
+        outbound.callback_expiration_ms = 90_000;
         let mut memory = usual.memory;
         if options.small_caches {
             (memory.backlogs, memory.brokers, memory.deadlines) = (8 << 10, 16 << 10, 2 << 10);
@@ -411,7 +419,7 @@ impl SimNode {
             internal_listen: address(7234),
             role: self.role.lock().clone().unwrap_or(role),
             replace_after: Some(Duration::from_secs(3)),
-            settings: Settings { core: limits, deployments, repair, ..usual.settings.clone() },
+            settings: Settings { core: limits, deployments, repair, outbound, ..usual.settings.clone() },
             shutdown_delay: Some(Duration::from_millis(100) * u32::from(options.mixed && first)),
             feature_level_max: self.installed_level.load(Ordering::Relaxed),
             memory,

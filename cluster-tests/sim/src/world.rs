@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::clock::SimClock;
 use super::copies::DiskCopy;
 use super::counters::Counters;
+use super::internet::Internet;
 use super::ledger::Ledger;
 use super::linear::Calls;
 use super::node::{NodeEvent, SimNode};
@@ -33,6 +34,8 @@ pub struct World {
     pub network: Model,
     /// The object stores that all nodes share.
     pub blobs: ModelBlobs,
+    /// The HTTP servers that the nodes call.
+    pub internet: Internet,
     pub trace: Trace,
     pub counters: Arc<Counters>,
     pub ledger: Ledger,
@@ -64,6 +67,7 @@ impl World {
             started_at,
             network: Model::new(Rng::of(options.seed, "network").next()),
             blobs: ModelBlobs::with_clock(Arc::new(SimClock::new(started_at))),
+            internet: Internet::default(),
             trace: Trace::new(started_at, trace)?,
             ledger: Ledger::default(),
             calls: Calls::default(),
@@ -120,7 +124,7 @@ impl World {
         self.trace.line(&format!("node {} starts", node.number));
         let others = self.nodes().into_iter().filter(|other| other.number != node.number);
         let seeds = others.map(|other| format!("{}:7234", other.host)).collect();
-        node.start(&self.options, seeds, &self.network, &self.blobs, self.event_sender.clone());
+        node.start(&self.options, seeds, self, self.event_sender.clone());
     }
 
     pub fn crash(&self, node: &SimNode, power: bool) {

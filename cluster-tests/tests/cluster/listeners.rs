@@ -25,7 +25,7 @@ use crate::assert_success;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 const POLL: &str = "/temporal.api.workflowservice.v1.WorkflowService/PollActivityTaskQueue";
-/// The lowest open-file limit that a node accepts. It leaves 62 connections for the API, 32 for peers, 16 for metrics.
+/// The lowest open-file limit that a node accepts. It leaves 46 connections for the API, 32 for peers, 16 for metrics.
 const OPEN_FILES: usize = 256;
 /// Initial bytes for a connection, each of which leaves the handshake incomplete on every port.
 const UNFINISHED: [&[u8]; 4] = [b"", b"PRI * HTTP/2.0\r\n", PREFACE, b"GET /metrics HTTP/1.1\r\nHost: a\r\n"];
@@ -84,7 +84,7 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     assert!((3..=3 * (started.elapsed().as_secs() / 10 + 1)).contains(&warnings), "{log}");
     assert!(!log.contains("Too many open files"), "{log}");
     assert_eq!(metric(port, "process_max_fds").await, Some(256.0));
-    assert_eq!(metric(port, "file_budget{share=\"api\"}").await, Some(62.0));
+    assert_eq!(metric(port, "file_budget{share=\"api\"}").await, Some(46.0));
     for series in ["process_open_fds", "listener_connections{port=\"internal\"}"] {
         assert!(metric(port, series).await > Some(0.0), "{series}");
     }

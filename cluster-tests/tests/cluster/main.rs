@@ -11,6 +11,7 @@ mod backup;
 mod batch;
 mod bench;
 mod bootstrap;
+mod callbacks;
 mod compatibility;
 mod concurrency;
 mod configuration;

@@ -30,9 +30,17 @@ enum State {
     #[default]
     Healthy,
     /// Closed, with consecutive failures.
-    Failing { failures: u32, since: Instant },
-    Open { until: Instant },
-    HalfOpen { admitted: u32, succeeded: u32 },
+    Failing {
+        failures: u32,
+        since: Instant,
+    },
+    Open {
+        until: Instant,
+    },
+    HalfOpen {
+        admitted: u32,
+        succeeded: u32,
+    },
 }
 
 /// The state in which a call was admitted.
@@ -81,7 +89,8 @@ impl Breaker {
         if ticket.0 != self.generation {
             return None;
         }
-        let [interval, timeout] = [settings.interval_ms, settings.timeout_ms].map(|ms| Duration::from_millis(ms.unsigned_abs()));
+        let [interval, timeout] =
+            [settings.interval_ms, settings.timeout_ms].map(|ms| Duration::from_millis(ms.unsigned_abs()));
         let is_recent = |since: Instant| interval.is_zero() || now.duration_since(since) < interval;
         self.state = match (self.state, failed) {
             (State::Open { .. }, _) => return None,

@@ -23,7 +23,7 @@ use bristlecone_proto::temporal::api::nexus::v1::request::{Capabilities, Variant
 use bristlecone_proto::temporal::api::nexus::v1::{Request, StartOperationRequest};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::Read;
-use bristlecone_storage::state::keys::{Key, Slot};
+use bristlecone_storage::state::keys::{Key, RunRow, Slot};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -101,9 +101,7 @@ fn load(store: &dyn Read, slot: Slot, id: &EntityId, key: &CallKey) -> Result<Op
     else {
         return Ok(None);
     };
-    // Most callbacks are delivered at once, and do not need this read.
-    let is_first = row.call.as_ref().is_none_or(|state| state.attempt == 0);
-    let has_run = is_first || loader::head(store, slot, &key.run_id)?.is_some();
+    let has_run = store.get(&Key::run(&key.run_id, RunRow::Head).encode(slot))?.is_some();
     let bytes = COPIES * (row.encoded_len() + result.encoded_len());
     Ok(Some((Loaded { row, result, has_run }, bytes)))
 }
@@ -113,7 +111,12 @@ fn get<M: Message + Default>(store: &dyn Read, slot: Slot, key: &Key<'_>) -> Res
     decoded.map_err(|error| LoadError::Corrupt(loader::report_undecodable("callback", &error)))
 }
 
-async fn deliver(call: &Call<'_>, row: &record::Callback, result: CallbackResult, timeout: Duration) -> Result<(), Failed> {
+async fn deliver(
+    call: &Call<'_>,
+    row: &record::Callback,
+    result: CallbackResult,
+    timeout: Duration,
+) -> Result<(), Failed> {
     let outcome = match result.failure {
         None => Outcome::Succeeded(result.result.unwrap_or_else(payload::null)),
         Some(failure) if result.canceled => Outcome::Canceled(Box::new(failure)),
@@ -164,7 +167,8 @@ async fn complete_operation(
 ) -> Result<(), Failed> {
     // All operations share this destination, so the trouble of one shard must not open its breaker.
     let failed = |error: HandlerError| Failed { is_destination_down: false, ..Failed::by_handler(&error) };
-    let token = header.get(header::CALLBACK_TOKEN).and_then(|text| nexus::token::open(&call.services.tokens, text).ok());
+    let token =
+        header.get(header::CALLBACK_TOKEN).and_then(|text| nexus::token::open(&call.services.tokens, text).ok());
     let token = token.ok_or_else(|| failed(HandlerError::new(ErrorType::BadRequest, "invalid callback token")))?;
     let operation_token = header.get(header::OPERATION_TOKEN).cloned().unwrap_or_default();
     let completion = Completion { operation_token, ..completion };
@@ -219,7 +223,8 @@ fn handler_input(outcome: Outcome, source_context: Option<Payload>) -> Payload {
 
 /// Logs a failure without its message, in which the receiver may repeat a secret.
 fn log(call: &Call<'_>, &Failed { retryable, outcome, .. }: &Failed) {
-    let (EntityId { namespace, encoded_id: workflow, .. }, CallKey { run_id, destination, .. }) = (&call.entity, &call.key);
+    let (EntityId { namespace, encoded_id: workflow, .. }, CallKey { run_id, destination, .. }) =
+        (&call.entity, &call.key);
     if retryable {
         tracing::debug!(namespace, workflow, run_id, destination, outcome, "callback attempt failed; will retry");
     } else {

@@ -72,7 +72,12 @@ struct Usage {
 impl Limiter {
     /// Creates a limiter for at most `calls_max` calls at a time.
     pub fn new(calls_max: usize) -> Self {
-        Self { calls_max, state: Mutex::default(), released: watch::Sender::new(()), in_flight: gauge!("outbound_calls_in_flight") }
+        Self {
+            calls_max,
+            state: Mutex::default(),
+            released: watch::Sender::new(()),
+            in_flight: gauge!("outbound_calls_in_flight"),
+        }
     }
 
     /// Returns a receiver that is notified whenever a permit is released.

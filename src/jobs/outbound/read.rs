@@ -10,6 +10,9 @@ use bristlecone_storage::state::{Direction, Error, KeyRange, StateStore};
 
 use crate::shard::{Destination, Floors};
 
+/// Destinations, each with the earliest due time of its rows in one slot.
+type Found = Vec<(Destination, UnixNanos)>;
+
 /// A call row.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DueCall {
@@ -58,13 +61,13 @@ pub(super) fn due_calls(
     Ok((calls, rest))
 }
 
-/// Finds up to `limit` destinations in `range`, which is in one slot, each with its earliest due time. Seeks past the
-/// other rows of each. Also returns the rest of the range, unless it is empty.
+/// Finds up to `limit` destinations in `range`, which is in one slot. Seeks past all but the first row of each.
+/// Also returns the rest of the range, unless it is empty.
 pub(super) fn destinations(
     store: &dyn StateStore,
     mut range: KeyRange,
     limit: usize,
-) -> Result<(Vec<(Destination, UnixNanos)>, Option<KeyRange>), Error> {
+) -> Result<(Found, Option<KeyRange>), Error> {
     let mut found = Vec::new();
     while found.len() < limit {
         let mut first = None;

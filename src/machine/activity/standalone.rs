@@ -270,7 +270,9 @@ fn validate_request(
     }
     let options = request.on_conflict_options.as_ref();
     if options.is_some_and(|options| options.attach_completion_callbacks && !options.attach_request_id) {
-        return Err(reply::invalid_argument("on_conflict_options: attach_completion_callbacks requires attach_request_id to be set"));
+        return Err(reply::invalid_argument(
+            "on_conflict_options: attach_completion_callbacks requires attach_request_id to be set",
+        ));
     }
     Ok(command)
 }

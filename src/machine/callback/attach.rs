@@ -85,7 +85,8 @@ pub(crate) fn check_room_for_update(
         return Ok(());
     }
     check_room(run, new, Subject::Update, limits)?;
-    let (attached, limit) = (of_updates(run).filter(|(id, _)| *id == update_id).count(), limits.callbacks.per_update_max);
+    let (attached, limit) =
+        (of_updates(run).filter(|(id, _)| *id == update_id).count(), limits.callbacks.per_update_max);
     if attached + new.len() > limit {
         return Err(too_many(limit, &format!("update {update_id:?}"), attached));
     }
@@ -186,8 +187,11 @@ fn check_nexus(nexus: &mut callback::Nexus, limits: &Limits) -> Result<(), Strin
 }
 
 fn check_handler(handler: &callback::NexusHandler, limits: &Limits) -> Result<(), String> {
-    let names =
-        [("task_queue_name", &handler.task_queue_name), ("service", &handler.service), ("operation", &handler.operation)];
+    let names = [
+        ("task_queue_name", &handler.task_queue_name),
+        ("service", &handler.service),
+        ("operation", &handler.operation),
+    ];
     for (field, name) in names {
         if name.is_empty() {
             return Err(format!("invalid callback: {field} is required"));

@@ -153,7 +153,10 @@ fn close_result(draft: &Draft<'_>, run: &Run) -> Option<CallbackResult> {
         }
         A::WorkflowExecutionCanceledEventAttributes(a) => {
             let info = CanceledFailureInfo { details: a.details.clone(), ..CanceledFailureInfo::default() };
-            Some(CallbackResult { canceled: true, ..ended("operation canceled", FailureInfo::CanceledFailureInfo(info)) })
+            Some(CallbackResult {
+                canceled: true,
+                ..ended("operation canceled", FailureInfo::CanceledFailureInfo(info))
+            })
         }
         A::WorkflowExecutionTerminatedEventAttributes(_) => Some(terminated()),
         _ => None,

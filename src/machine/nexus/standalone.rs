@@ -37,8 +37,8 @@ use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, ids};
 use crate::time::NANOS_PER_MS;
-use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::fold;
+use crate::workflow::new_run::{self, NewRun};
 use crate::{Step, payload, reply, validate};
 
 pub(crate) use describe::describe;

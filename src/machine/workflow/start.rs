@@ -220,7 +220,12 @@ fn use_existing(mut draft: Draft<'_>, request: &StartWorkflowExecutionRequest, r
         return draft.unchanged(reply);
     };
     if options.attach_completion_callbacks
-        && let Err(rejection) = callback::check_room(draft.run(run_id), &request.completion_callbacks, Subject::Workflow, draft.ctx().limits)
+        && let Err(rejection) = callback::check_room(
+            draft.run(run_id),
+            &request.completion_callbacks,
+            Subject::Workflow,
+            draft.ctx().limits,
+        )
     {
         return draft.reject(rejection);
     }

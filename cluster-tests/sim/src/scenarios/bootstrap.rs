@@ -163,7 +163,7 @@ impl Trial {
         *node.role.lock() = Some(Role::JoinOrBootstrap { seeds, expect: self.expect, shards, replication_factor: 3 });
         // The seed determines the process's random numbers, and a wiped machine must not draw its old key again.
         let options = Options { seed: self.rng.next(), ..self.world.options.clone() };
-        node.start(&options, Vec::new(), &self.world.network, &self.world.blobs, self.world.event_sender.clone());
+        node.start(&options, Vec::new(), &self.world, self.world.event_sender.clone());
     }
 
     /// Replaces a machine's disk, at most once. The pivot is spared: only its promise links the two sides.

@@ -8,6 +8,7 @@ mod api_keys;
 mod archival;
 mod batch;
 mod bootstrap;
+mod callbacks;
 mod clock_jump;
 mod concurrency;
 mod deployments;
@@ -44,7 +45,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 35] = [
+pub const ALL: [(&str, Option<Bug>); 37] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -57,6 +58,8 @@ pub const ALL: [(&str, Option<Bug>); 35] = [
     ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
     ("sharded-archival-under-faults", Some(Bug::FailedUploadIgnored)),
     ("archival-rate", None),
+    ("callbacks-under-faults", Some(Bug::CallsForgotten)),
+    ("callbacks-beside-dead-destination", Some(Bug::CallbackTimeoutIgnored)),
     ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
     ("deletion-before-stale-leader", Some(Bug::FenceForgotten)),
     ("routing-with-stale-leader", Some(Bug::RoutingNotFenced)),
@@ -109,6 +112,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 1).await?).await,
             "sharded-archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 3).await?).await,
             "archival-rate" => archival::rate(&TestCluster::new(seed, 1).await?).await,
+            "callbacks-under-faults" => callbacks::under_faults(&TestCluster::new(seed, 3).await?).await,
+            "callbacks-beside-dead-destination" => {
+                callbacks::beside_dead_destination(&TestCluster::new(seed, 1).await?).await
+            }
             "deletion-with-stale-leader" => {
                 metadata::deletion_with_stale_leader(&TestCluster::new(seed, 1).await?).await
             }

@@ -87,7 +87,7 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     let mut server = Server::unstarted("tls-hostile");
-    // This leaves about 80 connections for the API, and 18 for the metrics.
+    // This leaves about 70 connections for the API, and 18 for the metrics.
     server.node().open_files = Some(300);
     server.cluster.start_all();
     server.cluster.wait_healthy().await;

@@ -131,7 +131,8 @@ impl SystemHttp {
         let mut clients = self.clients.lock();
         let known = clients.iter().rposition(|cached| cached.key == key).and_then(|at| clients.remove(at));
         let known = known.filter(|cached| cached.created.elapsed() < CLIENT_AGE_MAX);
-        let cached = known.unwrap_or_else(|| Arc::new(CachedClient { key, created: Instant::now(), client: OnceCell::new() }));
+        let cached =
+            known.unwrap_or_else(|| Arc::new(CachedClient { key, created: Instant::now(), client: OnceCell::new() }));
         if clients.len() >= clients_max() {
             clients.pop_front();
         }
@@ -146,7 +147,8 @@ impl SystemHttp {
             roots = spawn_blocking(move || (read_roots(ca_file.as_deref()), thread).0).await??;
         }
         let tls = rustls::ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-        let resolver = Resolver { policy: key.policy.clone(), threads: Arc::clone(&self.threads), last: Arc::default() };
+        let resolver =
+            Resolver { policy: key.policy.clone(), threads: Arc::clone(&self.threads), last: Arc::default() };
         let builder = Client::builder()
             .tls_backend_preconfigured(tls.with_root_certificates(roots).with_no_client_auth())
             .dns_resolver(resolver)

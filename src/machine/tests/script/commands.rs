@@ -45,12 +45,17 @@
 //! # Deployment versions
 //! See `versions.rs`.
 //!
+//! # Callbacks (`callbacks.rs`)
+//! - `callback=URL,URL` adds callbacks to a start or an update, and `handler=QUEUE` adds one for a worker.
+//! - `callback-attempted 0 run=r1 [attempt=1] [error=down] [retry]`: reports the outcome of an attempt.
+//!
 //! # Outbox
 //! - `deliver`: delivers messages and their replies until all outboxes are empty.
 //! - `deliver-only wf [to=child]`: delivers an entity's oldest message, but not the reply.
 //! - `reply-only`: delivers the reply to that message.
 //! - `drop-receipt`: tells the receiver of that message to drop its receipt.
 
+mod callbacks;
 mod clients;
 mod nexus;
 mod rules;
@@ -173,6 +178,7 @@ impl Commands {
                 input::Kind::PersistTaskStart(PersistTaskStart { run_id: self.names.id(&line.or("run", "")) })
             }
             "purge" => input::Kind::PurgeRun(PurgeRun { run_id: self.names.id(&line.or("run", "")) }),
+            "callback-attempted" => self.callback_attempted(line),
             "purge-entity" => input::Kind::PurgeEntity(PurgeEntity {}),
             "take" => self.take(line),
             "undo" => {
@@ -350,6 +356,9 @@ impl Commands {
             "state_bytes_max" => limits.state_bytes_max = number,
             "transaction_bytes_max" => limits.transaction_bytes_max = number,
             "callbacks_max" => limits.callbacks_max = number as usize,
+            "update_callbacks_max" => limits.callbacks.per_update_max = number as usize,
+            "execution_callbacks_max" => limits.callbacks.per_execution_max = number as usize,
+            "callback_contexts_bytes_max" => limits.callbacks.contexts_bytes_max = number as usize,
             "callback_url_bytes_max" => limits.callback_url_bytes_max = number as usize,
             "updates_in_flight_max" => limits.updates_in_flight_max = number as usize,
             "updates_in_flight_bytes_max" => limits.updates_in_flight_bytes_max = number as usize,

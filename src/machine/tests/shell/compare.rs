@@ -13,6 +13,7 @@ pub fn assert_stored(memory: &Entity, stored: &Entity) {
     assert_eq!(memory.record, stored.record, "the entity record");
     assert_rows("sends", &memory.sends, &stored.sends);
     assert_rows("receipts", &memory.receipts, &stored.receipts);
+    assert_rows("due callbacks", &memory.due_callbacks, &stored.due_callbacks);
     let rows = |entity: &Entity| {
         let rows = |s: &bristlecone_machine::entity::Schedule| (s.definition.clone(), s.head.clone(), s.result.clone());
         entity.schedule.as_ref().map(rows)
@@ -35,6 +36,7 @@ pub fn assert_stored(memory: &Entity, stored: &Entity) {
         assert_rows("buffered", &run.buffered, &other.buffered);
         assert_rows("signal requests", &run.signal_requests, &other.signal_requests);
         assert_rows("updates", &run.updates, &other.updates);
+        assert_rows("callbacks", &run.callbacks, &other.callbacks);
         assert_rows("due", &run.due, &other.due);
         assert_rows("activity ids", &run.activity_ids, &other.activity_ids);
         assert_rows("timer ids", &run.timer_ids, &other.timer_ids);

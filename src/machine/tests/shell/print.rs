@@ -244,7 +244,10 @@ fn row_lines(row: &Row) -> Vec<String> {
             Some(callback) => vec![format!("+callback {number} {:?}", callback.state())],
             None => vec![format!("-callback {number}")],
         },
-        Row::DueCallback { number, callback, .. } => vec![format!("{}due callback {number}", sign(callback.is_some()))],
+        Row::DueCallback { number, callback, .. } => match callback {
+            Some(due) => vec![format!("+due callback {number} of result {}, link {}", due.result, compact(&due.link))],
+            None => vec![format!("-due callback {number}")],
+        },
         Row::CallbackResult { number, result, .. } => match result {
             Some(result) => vec![format!("+callback result {number} {}", compact(result))],
             None => vec![format!("-callback result {number}")],

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bristlecone_machine::callback;
 use bristlecone_machine::entity::ReceiptKey;
-use bristlecone_machine::entity::calls::CallKey;
+use bristlecone_machine::entity::calls::{CallKey, CallKind};
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::{Entity, Row};
 use bristlecone_proto::record;
@@ -117,11 +118,23 @@ impl Store {
             .collect()
     }
 
+    /// Asserts that exactly the due callbacks have calls and results.
+    fn assert_callback_rows(&self, entity: &Entity) {
+        let due = || entity.due_callbacks.iter();
+        let calls = due().filter_map(|((run_id, number), row)| callback::pending_call(run_id, *number, row));
+        let stored = self.calls.iter().filter(|key| key.kind == CallKind::Callback).cloned();
+        assert_eq!(stored.collect::<BTreeSet<_>>(), calls.collect(), "calls");
+        let results = due().map(|((run_id, _), row)| Key::CallbackResult(run_id.clone(), row.result));
+        let stored = self.rows.keys().map(|(_, key)| key.clone()).filter(|key| matches!(key, Key::CallbackResult(..)));
+        assert_eq!(stored.collect::<BTreeSet<_>>(), results.collect(), "results");
+    }
+
     /// Asserts that the deadline and task rows are exactly those that the entity's state implies.
     pub fn assert_derived(&self, entity: &Entity) {
         let row = entity.record.as_ref().map_or(0, |record| record.deadline_row);
         let expected: BTreeSet<i64> = [row].into_iter().filter(|due| *due != 0).collect();
         assert_eq!(self.deadlines, expected);
+        self.assert_callback_rows(entity);
         for run in entity.runs.values() {
             let offered = |kind: TaskKind| {
                 let of_run = self.tasks.keys().filter(move |key| key.kind == kind && key.run_id == run.id);

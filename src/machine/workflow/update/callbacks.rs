@@ -46,7 +46,8 @@ pub(super) fn checked<'a>(request: &'a Request, ctx: &StepContext<'_>) -> Result
 pub(super) fn attach(draft: &mut Draft<'_>, run_id: &str, update_id: &str, request: &Request) -> Result<(), Rejection> {
     let (run, request_id) = (draft.run(run_id), &request.request_id);
     let is_known = run.admitted.iter().filter(|update| update.id == update_id).any(|update| {
-        update.request.request_id == *request_id || update.attached.iter().any(|it| it.attached_request_id == *request_id)
+        update.request.request_id == *request_id
+            || update.attached.iter().any(|it| it.attached_request_id == *request_id)
     });
     if request.completion_callbacks.is_empty() || is_known || run.head.request_ids.contains_key(request_id) {
         return Ok(());

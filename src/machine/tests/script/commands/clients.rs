@@ -3,7 +3,7 @@
 use bristlecone_proto::entity::{HistoryHead, Reset, UpdateWithStart, input::Kind};
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::common::v1::{
-    Callback, Link, Memo, Priority, RetryPolicy, SearchAttributes, WorkflowExecution, WorkflowType, callback, link,
+    Link, Memo, Priority, RetryPolicy, SearchAttributes, WorkflowExecution, WorkflowType, link,
 };
 use bristlecone_proto::temporal::api::enums::v1::{
     QueryRejectCondition, ResetReapplyExcludeType, TaskQueueKind, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
@@ -25,7 +25,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost_types::FieldMask;
 
-use super::{versions, Commands, Line, duration, payload, payloads, update_request};
+use super::{versions, Commands, Line, callbacks, duration, payload, payloads, update_request};
 
 impl Commands {
     pub fn client_input(&mut self, line: &Line) -> Option<Kind> {
@@ -154,7 +154,7 @@ impl Commands {
         UpdateWorkflowExecutionRequest {
             workflow_execution: self.execution(line),
             first_execution_run_id: self.names.id(&line.or("first", "")),
-            request: Some(update_request(line.arg(), line.value("args"))),
+            request: Some(callbacks::with_update(update_request(line.arg(), line.value("args")), line)),
             ..UpdateWorkflowExecutionRequest::default()
         }
     }
@@ -185,10 +185,6 @@ impl Commands {
     }
 
     fn start(&mut self, line: &Line) -> StartWorkflowExecutionRequest {
-        let callbacks = line.value("callback").map(|url| {
-            let nexus = callback::Nexus { url: url.into(), ..callback::Nexus::default() };
-            Callback { variant: Some(callback::Variant::Nexus(nexus)), ..Callback::default() }
-        });
         let on_conflict = line.value("attach").map(|what| OnConflictOptions {
             attach_request_id: what.contains("request"),
             attach_completion_callbacks: what.contains("callbacks"),
@@ -221,7 +217,7 @@ impl Commands {
             eager_worker_deployment_options: versions::worker_options(line),
             versioning_override: versions::versioning_override(line),
             workflow_start_delay: duration(line.nanos("delay")),
-            completion_callbacks: callbacks.into_iter().collect(),
+            completion_callbacks: callbacks::of(line),
             user_metadata: line
                 .value("summary")
                 .map(|text| UserMetadata { summary: Some(payload(text)), details: None }),

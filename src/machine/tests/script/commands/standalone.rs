@@ -91,6 +91,7 @@ impl Commands {
                 attach_completion_callbacks: what.contains("callbacks"),
                 attach_links: what.contains("links"),
             }),
+            completion_callbacks: super::callbacks::of(line),
             ..StartActivityExecutionRequest::default()
         }
     }
