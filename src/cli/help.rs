@@ -41,7 +41,10 @@ Examples:
   bristlecone start-dev
 
   # Persist data, and create a namespace and a search attribute
-  bristlecone start-dev -f dev-data -n orders --search-attribute CustomerId=Keyword";
+  bristlecone start-dev -f dev-data -n orders --search-attribute CustomerId=Keyword
+
+  # Run in memory on port 7300, as an SDK's time-skipping test environment does
+  bristlecone 7300";
 
 pub(super) const BACKUP: &str = "\
 Examples:

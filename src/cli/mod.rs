@@ -134,7 +134,7 @@ enum Server {
 /// Commands that run a node end the process themselves, and do not return.
 pub fn run() -> ExitCode {
     let _flush = FlushOnDrop;
-    let argv = start_dev::drop_unknown(as_plugin(std::env::args_os().collect()));
+    let argv = start_dev::drop_unknown(start_dev::as_test_server(as_plugin(std::env::args_os().collect())));
     let (cli, variables) = match environment::parse::<Cli>(&argv) {
         Ok(parsed) => parsed,
         Err((error, variable)) => {

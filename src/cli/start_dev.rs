@@ -13,7 +13,7 @@ use super::logging;
 use super::signals::Signals;
 use super::{Cli, Outcome, serve};
 use crate::config::{self, Setting};
-use crate::node::{NodeConfig, Role};
+use crate::node::{NodeConfig, Role, TestService};
 use crate::server::ServerInfo;
 use crate::server::archival_flags::ArchivalFlags;
 use crate::server::settings::LogFormat;
@@ -22,6 +22,17 @@ use crate::stdio::{self, Urgency};
 
 /// The prefixes of the flags that protect the server.
 const SECURITY_PREFIXES: [&str; 4] = ["--tls", "--auth", "--admin", "--archival"];
+
+/// The search attributes that Temporal's test server has without registration.
+const TEST_SERVER_ATTRIBUTES: [&str; 7] = [
+    "CustomStringField=Text",
+    "CustomTextField=Text",
+    "CustomKeywordField=Keyword",
+    "CustomIntField=Int",
+    "CustomDoubleField=Double",
+    "CustomBoolField=Bool",
+    "CustomDatetimeField=Datetime",
+];
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -81,6 +92,9 @@ pub(super) struct Args {
     /// server has no authorization and listens only on loopback].
     #[arg(long, value_delimiter = ',', value_name = "PREFIX,...")]
     archival_allow: Vec<String>,
+    /// Skip time whenever all workflows are idle, without waiting for an SDK's test environment to unlock the clock.
+    #[arg(long, conflicts_with = "db_filename")]
+    enable_time_skipping: bool,
     /// Log level: debug, info, warn, error, never, or a list of filter directives.
     #[arg(long, default_value = "warn", value_name = "LEVEL")]
     log_level: String,
@@ -142,7 +156,10 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         Some(_) => Role::Bootstrap { shards: 3, replication_factor: 3 },
         None => Role::Bootstrap { shards: 1, replication_factor: 1 },
     };
+    // A shard's time never goes back, so skipping would leave persistent data in the future.
+    let clock = if args.enable_time_skipping { TestService::Unlocked } else { TestService::Locked };
     let mut config = NodeConfig {
+        test_service: args.db_filename.is_none().then_some(clock),
         data_dir: args.db_filename,
         role,
         namespaces,
@@ -211,6 +228,15 @@ fn search_attribute(text: &str) -> Result<(String, i32), String> {
     Ok((name.to_string(), kind.into()))
 }
 
+/// Runs `bristlecone PORT [FLAGS]` as `start-dev`. Time-skipping test environments launch their server that way.
+pub(super) fn as_test_server(mut argv: Vec<OsString>) -> Vec<OsString> {
+    if argv.get(1).and_then(|word| word.to_str()).is_some_and(|word| word.parse::<u16>().is_ok()) {
+        let attributes = TEST_SERVER_ATTRIBUTES.into_iter().flat_map(|attribute| ["--search-attribute", attribute]);
+        argv.splice(1..1, ["start-dev"].into_iter().chain(attributes).chain(["--port"]).map(OsString::from));
+    }
+    argv
+}
+
 /// Removes unknown `start-dev` flags with a warning, so that the test environments of newer SDKs can still start the
 /// server. An argument that follows an unknown flag is treated as its value.
 pub(super) fn drop_unknown(argv: Vec<OsString>) -> Vec<OsString> {
@@ -267,7 +293,7 @@ mod tests {
 
     fn parse(argv: &str) -> anyhow::Result<NodeConfig> {
         let argv = std::iter::once("bristlecone").chain(argv.split_whitespace()).map(OsString::from).collect();
-        match Cli::try_parse_from(drop_unknown(argv))?.command {
+        match Cli::try_parse_from(drop_unknown(as_test_server(argv)))?.command {
             super::super::Command::StartDev(args)
             | super::super::Command::Server(super::super::Server::StartDev(args)) => config(args),
             other => panic!("{other:?}"),
@@ -287,6 +313,16 @@ mod tests {
         assert_eq!(config.settings.core.id_bytes_max, 5);
         assert_eq!(config.search_attributes, [("Color".to_string(), i32::from(IndexedValueType::Keyword))]);
         assert_eq!(config.data_dir, None);
+    }
+
+    #[test]
+    fn only_an_in_memory_server_has_the_test_service() {
+        let config = parse("4711").expect("a port is enough");
+        assert_eq!((config.listen.port(), config.test_service), (4711, Some(TestService::Locked)));
+        assert_eq!(config.search_attributes.len(), TEST_SERVER_ATTRIBUTES.len());
+        assert_eq!(parse("4711 --enable-time-skipping").expect("known").test_service, Some(TestService::Unlocked));
+        assert_eq!(parse("start-dev -f /nowhere/dev").expect("known").test_service, None);
+        assert!(parse("start-dev -f /nowhere/dev --enable-time-skipping").is_err());
     }
 
     #[test]

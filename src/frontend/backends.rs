@@ -14,6 +14,7 @@ use crate::routing::{
     self, ArchiveLocations, HistoryClient, NamespaceData, NodeInfo, Router, TaskDispatcher, VisibilityClient,
     WorkerRegistry, WorkflowClient,
 };
+use crate::shard::TestClock;
 use crate::token::Tokens;
 
 /// The arguments of [`Frontend::new`]. Handlers reach each one through an accessor on [`Frontend`].
@@ -51,6 +52,8 @@ pub struct Backends {
     pub memory: Arc<Budget>,
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
+    /// The clock that the test service controls. `None` unless this is an in-memory development server.
+    pub test_clock: Option<Arc<TestClock>>,
     /// The source of generated ids.
     pub entropy: Arc<dyn Entropy>,
     /// Runs background tasks.
@@ -164,6 +167,11 @@ impl Frontend {
     /// Returns a random UUID.
     pub fn new_id(&self) -> String {
         routing::new_id(&*self.backends().entropy)
+    }
+
+    /// Returns the clock that the test service controls, if this server has that service.
+    pub fn test_clock(&self) -> Option<&Arc<TestClock>> {
+        self.backends().test_clock.as_ref()
     }
 
     /// Returns the wall-clock time in Unix nanoseconds.

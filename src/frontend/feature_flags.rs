@@ -4,6 +4,8 @@ use bristlecone_machine::reply::{code, invalid_argument, permission_denied, plai
 use bristlecone_machine::validate;
 use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_machine::workflow::time_skipping;
+use bristlecone_proto::temporal::api::workflow::v1::{PostResetOperation, WorkflowExecutionOptions, post_reset_operation};
 
 use super::{Frontend, Result};
 use crate::config::Settings;
@@ -51,6 +53,22 @@ impl Frontend {
         let rejected =
             || plain(code::UNIMPLEMENTED, format!("workflow pause is not enabled for namespace: {namespace}"));
         self.check_enabled(namespace, |settings| settings.core.pause_enabled, rejected)
+    }
+
+    /// Validates the time skipping settings among `options`, before an operation that applies them later.
+    pub(super) fn check_time_skipping(&self, namespace: &str, options: Option<&WorkflowExecutionOptions>) -> Result<()> {
+        let mut config = options.and_then(|options| options.time_skipping_config.clone());
+        time_skipping::check_config(config.as_mut(), &self.settings_of(namespace).core, self.meta().cluster.feature_level)
+    }
+
+    /// Like [`Frontend::check_time_skipping`], for the operations that follow a reset.
+    pub(super) fn check_time_skipping_after_reset(&self, namespace: &str, after: &[PostResetOperation]) -> Result<()> {
+        after.iter().try_for_each(|operation| match &operation.variant {
+            Some(post_reset_operation::Variant::UpdateWorkflowOptions(update)) => {
+                self.check_time_skipping(namespace, update.workflow_execution_options.as_ref())
+            }
+            _ => Ok(()),
+        })
     }
 
     pub(super) fn check_workflow_rules(&self, namespace: &str, rpc: &str) -> Result<()> {

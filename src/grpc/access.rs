@@ -1,4 +1,4 @@
-//! Authorizes calls to the services outside Temporal's API: admin, health and reflection.
+//! Authorizes calls to the services outside Temporal's API: admin, test, health and reflection.
 //!
 //! # Contract
 //! A call that concerns the whole cluster is authorized before its request is read. One that concerns a namespace is only
@@ -12,6 +12,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::admin::ADMIN_METHODS;
+use super::test_service::TEST_METHODS;
 use crate::auth::{Guard, Method, Origin, Requirement};
 use crate::frontend::observe::Outcome;
 
@@ -23,7 +24,7 @@ const STANDARD_METHODS: [Method; 4] = [
 ];
 
 static BY_PATH: LazyLock<HashMap<String, Method>> =
-    LazyLock::new(|| ADMIN_METHODS.iter().chain(&STANDARD_METHODS).map(|method| (method.path(), *method)).collect());
+    LazyLock::new(|| ADMIN_METHODS.iter().chain(&TEST_METHODS).chain(&STANDARD_METHODS).map(|method| (method.path(), *method)).collect());
 
 /// Passes an authorized request to `serve`, with its `Arc<Caller>` as an extension, and records the outcome.
 pub(super) async fn guarded<F: Future<Output = http::Response<Body>>>(

@@ -3,7 +3,7 @@
 //! # Contract
 //! This layer handles message framing, compression and status codes. It passes each call of
 //! Temporal's API to the [frontend](crate::frontend), which admits and handles it. It also serves the health,
-//! reflection and admin services.
+//! reflection, admin and test services.
 //!
 //! [`ApiService::listen`] serves a port. The simulation calls the service directly, without a network.
 
@@ -13,6 +13,7 @@ mod codec;
 pub(crate) mod headers;
 mod service;
 pub(crate) mod status;
+mod test_service;
 #[cfg(test)]
 mod tests;
 pub mod unjoined;

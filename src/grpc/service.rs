@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
+use bristlecone_proto::OWN_DESCRIPTORS;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
@@ -20,6 +20,7 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tonic_reflection::server::Builder;
 use tower::ServiceExt;
 
+use super::test_service::{TestCall, served_descriptors};
 use super::{access, codec, headers, status, upload};
 use crate::auth::{Caller, Origin};
 use crate::connection::{self, Client, Options, Pools, Running, STREAMS_MAX, Unsent, Uploads};
@@ -60,7 +61,7 @@ impl ApiService {
             .accept_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Zstd);
         let others = own.add_service(health);
-        let others = add_reflection(others);
+        let others = add_reflection(others, &served_descriptors(&frontend));
         let uploads = Arc::new(Uploads::new(frontend.memory().uploads.clone()));
         Self { frontend, endpoints, health: reporter, others, uploads }
     }
@@ -185,13 +186,21 @@ impl ApiService {
             self.receive(request, is_guest).await.and_then(admit)
         };
         match admitted {
-            Ok((request, charge, running)) => match self.others.clone().oneshot(request).await {
-                Ok(response) if is_stream => until_sent(response.map(|body| self.until_drained(body)), charge, running),
-                Ok(response) => until_sent(response, charge, running),
-                Err(never) => match never {},
-            },
+            Ok((request, charge, running)) => {
+                let response = self.route_other(request).await;
+                let response = if is_stream { response.map(|body| self.until_drained(body)) } else { response };
+                until_sent(response, charge, running)
+            }
             Err(status) => status.into_http(),
         }
+    }
+
+    async fn route_other(&self, request: http::Request<Body>) -> http::Response<Body> {
+        if let Some(call) = TestCall::of(&self.frontend, request.uri().path()) {
+            return call.serve(request).await;
+        }
+        let Ok(response) = self.others.clone().oneshot(request).await;
+        response
     }
 
     /// Ends a long-lived stream with `UNAVAILABLE` when the node drains, so that it does not block shutdown.
@@ -257,10 +266,10 @@ fn charge_response(account: &Account, connection: Tenant, running: Option<&Runni
     }
 }
 
-fn add_reflection(routes: Routes) -> Routes {
+fn add_reflection(routes: Routes, api_descriptors: &[u8]) -> Routes {
     let builder = || {
         Builder::configure()
-            .register_encoded_file_descriptor_set(API_DESCRIPTORS)
+            .register_encoded_file_descriptor_set(api_descriptors)
             .register_encoded_file_descriptor_set(OWN_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };

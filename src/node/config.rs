@@ -80,8 +80,19 @@ pub struct NodeConfig {
     pub shutdown_delay: Option<Duration>,
     /// Whether this is a development server, which is not reported as under-replicated while it is the only member.
     pub is_development: bool,
+    /// Serves the SDKs' time-skipping test service. Only for an in-memory node with a single shard.
+    pub test_service: Option<TestService>,
     /// Whether the node shares its process with an application.
     pub is_embedded: bool,
+}
+
+/// The initial state of the test service's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TestService {
+    /// No time is skipped until a client unlocks the clock.
+    Locked,
+    /// Time is skipped whenever the server is idle.
+    Unlocked,
 }
 
 /// How a node with an empty data directory becomes a member. A node with existing data always restarts from it.
@@ -166,6 +177,7 @@ impl NodeConfig {
             memory: Plan::development(),
             shutdown_delay: None,
             is_development: true,
+            test_service: None,
             is_embedded: false,
         }
     }

@@ -48,7 +48,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::service::Routes;
 
-pub use config::{NodeConfig, Role};
+pub use config::{NodeConfig, Role, TestService};
 pub use env::{Env, SystemEntropy, Tuning};
 pub(crate) use identity::DataDir;
 pub use peer_tls::{PeerCertificates, PeerTlsOptions};

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::readiness::ReadinessContext;
 use super::reconciler::ReconcilerContext;
-use super::{Env, NodeConfig};
+use super::{Env, NodeConfig, TestService};
 use crate::auth::Guard;
 use crate::backup::Keys;
 use crate::config::DynamicConfig;
@@ -28,7 +28,7 @@ use crate::routing::{
     ArchiveLocations, BackupAgent, BackupContext, ClusterControl, HistoryClient, LocalStore, NamespaceData, NodeInfo,
     PeerService, Router, ShardSender, TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
 };
-use crate::shard::{ShardContext, Shards};
+use crate::shard::{ShardContext, Shards, TestClock};
 use crate::token::Tokens;
 use crate::transport::Peers;
 
@@ -72,6 +72,8 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         foundation;
     let (me, tokens, disk) = (info.node_id, Arc::new(tokens), Arc::new(disk));
     let clocks = Arc::new(Clocks::new(env.clock.clone()));
+    let test_clock =
+        config.test_service.map(|start| Arc::new(TestClock::new(clocks.clone(), start == TestService::Locked)));
     let read_failures = ReadFailures::new(fatal);
 
     let group = groups.group(META_GROUP).expect("startup has opened the metadata group");
@@ -136,6 +138,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         me,
         store: env.state.clone(),
         clocks: clocks.clone(),
+        test_clock: test_clock.clone(),
         entropy: env.entropy.clone(),
         tasks: env.tasks.clone(),
         meta: view,
@@ -202,6 +205,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         health: health.clone(),
         memory,
         clock: env.clock.clone(),
+        test_clock,
         entropy: env.entropy.clone(),
         tasks: env.tasks.clone(),
     });

@@ -429,6 +429,7 @@ impl Settings {
                 .map(|text| duration("--shutdown-delay", text))
                 .transpose()?,
             is_development: false,
+            test_service: None,
             is_embedded: false,
         })
     }

@@ -26,6 +26,7 @@ use bristlecone_storage::runtime::{Clock, UnixNanos, compute};
 use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{BatchBuilder, Error, Probe, keys};
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -230,6 +231,11 @@ impl Actor {
 
     /// Waits for a message, a background result, a deadline, or a change of leadership.
     async fn wait(&mut self) -> Result<(), EpochEndReason> {
+        if self.queries.is_empty() && self.ctx.test_clock.as_ref().is_some_and(|clock| clock.try_jump()) {
+            let now = self.now();
+            self.due_calls.jumped(now);
+            return Ok(());
+        }
         self.monitor.idle();
         let wake_at = self.next_wake();
         let mut leadership = self.proposer.group().leadership();
@@ -246,6 +252,7 @@ impl Actor {
             () = sleep_until(wake_at) => {}
             () = self.reoffer.notified() => self.offer_again(),
             Ok(()) = self.meta_changes.changed() => {}
+            Some(()) = OptionFuture::from(self.ctx.test_clock.as_ref().map(|clock| clock.unblocked())) => {}
             _ = self.stop.changed() => {}
             changed = leadership.changed() => {
                 if changed.is_err() || !leadership.borrow().is_local {
@@ -273,7 +280,7 @@ impl Actor {
     }
 
     fn now(&mut self) -> UnixNanos {
-        self.time.read(self.ctx.clocks.wall())
+        self.time.read(self.ctx.time())
     }
 
     /// Takes messages from the mailbox and admits them.
@@ -396,7 +403,8 @@ impl Actor {
     }
 
     fn sweep(&mut self) {
-        let now = self.now();
+        // A test that skips a month must still find the workflows that closed before.
+        let now = if self.ctx.test_clock.is_some() { self.ctx.clocks.wall() } else { self.now() };
         let meta = self.ctx.meta.borrow().clone();
         self.sweeper.start(&self.background, &meta, self.slots.clone(), now);
     }

@@ -120,6 +120,13 @@ impl DueCalls {
         }
     }
 
+    /// Moves the estimate to `now`, after the clock of a development server has jumped.
+    pub(super) fn jumped(&self, now: UnixNanos) {
+        self.state.lock().clock = ShardTime::new(now);
+        self.queues_changed.notify_one();
+        self.searches_changed.notify_one();
+    }
+
     /// Records that a slot has rows for a destination from `floor` on.
     pub fn add(&self, destination: &Destination, slot: Slot, floor: UnixNanos) {
         self.change(destination, Floors::of(slot, floor), None);

@@ -1,4 +1,4 @@
-//! Counts closed runs and missed schedule actions for `/metrics`.
+//! Counts closed runs, time skips and missed schedule actions for `/metrics`.
 //!
 //! # Contract
 //! Only the leader counts, after the batch is applied, so the sum over all nodes has no duplicates. A batch that was in
@@ -25,13 +25,18 @@ static LABELS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
 pub struct BatchMetrics(Vec<(&'static str, String, u64)>);
 
 impl BatchMetrics {
-    /// Adds the runs that a step closes and the schedule actions that it misses.
+    /// Adds the runs that a step closes, its time skips, and the schedule actions that it misses.
     pub fn record(&mut self, namespace: &str, step: &Step) {
         let ends = step.rows.iter().filter_map(|row| match row {
             Row::History { events, .. } => close_counter(events.last()?.event_type()),
             _ => None,
         });
-        for name in ends.chain(step.missed.iter().copied().map(missed_counter)) {
+        let skips = step.rows.iter().flat_map(|row| match row {
+            Row::History { events, .. } => events.as_slice(),
+            _ => &[],
+        });
+        let skips = skips.filter(|event| event.event_type() == EventType::WorkflowExecutionTimeSkippingTransitioned);
+        for name in ends.chain(skips.map(|_| "execution_time_skipping_transitioned_count")).chain(step.missed.iter().copied().map(missed_counter)) {
             match self.0.last_mut() {
                 Some((last, of, count)) if *last == name && of == namespace => *count += 1,
                 _ => self.0.push((name, namespace.to_owned(), 1)),

@@ -48,6 +48,7 @@ pub mod rows;
 mod sizes;
 mod start_rate;
 mod status;
+mod test_clock;
 mod updates;
 
 use std::collections::BTreeMap;
@@ -59,7 +60,7 @@ use bristlecone_proto::node::{AwaitHistory, Claim, ClaimResult, CountPlaces, Que
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
 use bristlecone_raft::Group;
-use bristlecone_storage::runtime::{Entropy, Tasks, compute};
+use bristlecone_storage::runtime::{Clock, Entropy, Tasks, UnixNanos, compute};
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::{Slot, slot_of};
 use parking_lot::RwLock;
@@ -71,6 +72,7 @@ pub use client::ClusterClient;
 pub use due_calls::{CallEpoch, Destination, DueCalls, OpenCircuits};
 pub use due_runs::{DueRuns, Floors};
 pub use history::EventReader;
+pub use test_clock::{TestClock, Unbalanced};
 
 use crate::config::DynamicConfig;
 use crate::health::{Clocks, ReadFailures};
@@ -163,6 +165,8 @@ pub struct ShardContext {
     pub store: Arc<dyn StateStore>,
     /// The time source for shards: the wall clock, ignoring jumps that peers do not confirm.
     pub clocks: Arc<Clocks>,
+    /// Replaces `clocks` as the source of shard time in an in-memory development server.
+    pub test_clock: Option<Arc<TestClock>>,
     /// The source of step seeds and query ids.
     pub entropy: Arc<dyn Entropy>,
     /// Spawns background tasks.
@@ -192,6 +196,11 @@ pub struct ShardContext {
 }
 
 impl ShardContext {
+    /// Returns the time that shards follow: the wall clock, plus the time that a development server has skipped.
+    pub fn time(&self) -> UnixNanos {
+        self.test_clock.as_ref().map_or_else(|| self.clocks.wall(), |clock| clock.now())
+    }
+
     /// Returns whether this node's clock is accurate enough for it to lead shards.
     pub fn clock_is_good(&self) -> bool {
         self.clocks.is_trusted()

@@ -5,6 +5,9 @@
 //! that must be kept. It uses the namespace's current retention, not the one in effect when the run closed. A sweep
 //! that reaches its limit continues after the last run it found, so runs that cannot be purged do not block the others.
 //!
+//! The close time of a run that skipped time is ahead of real time, so such runs have a second index row, with the
+//! real time. The sweep reads those rows too.
+//!
 //! Runs that wait for archival are passed over, and do not count towards that limit. The sweep only saves work by this:
 //! the state machine decides whether a run may be purged.
 
@@ -177,13 +180,20 @@ fn sweep(
             if after.is_some_and(|after| (slot, namespace_id) < (after.slot, &after.namespace_id)) {
                 continue;
             }
-            let mut range = keys::index_of(slot, namespace_id, &Attribute::All, &IndexValue::Absent);
-            if let Some(after) = after.filter(|after| range.contains(&after.key)) {
-                range.end = after.key.clone();
-            }
             let oldest_kept = now.saturating_sub(policy.retention);
+            let mut closed = Vec::new();
+            // The sweep moves towards smaller keys, so the index with the larger keys comes first.
+            for attribute in [Attribute::RealCloseTime, Attribute::All] {
+                let mut range = keys::index_of(slot, namespace_id, &attribute, &IndexValue::Absent);
+                match after.filter(|after| (slot, namespace_id) == (after.slot, &after.namespace_id)) {
+                    Some(after) if after.key <= range.start => continue,
+                    Some(after) if range.contains(&after.key) => range.end = after.key.clone(),
+                    _ => {}
+                }
+                closed.extend(closed_before(&mut *cursor, &range, oldest_kept, remaining + DUE_RUNS_MAX)?);
+            }
             let mut due_runs = 0;
-            for (key, run_id) in closed_before(&mut *cursor, &range, oldest_kept, remaining + DUE_RUNS_MAX)? {
+            for (key, run_id) in closed {
                 if policy.archives && loader::head(rows, slot, &run_id)?.is_some_and(|head| head.archive_due != 0) {
                     due_runs += 1;
                     if due_runs == DUE_RUNS_MAX {
@@ -265,6 +275,19 @@ mod tests {
         assert_eq!(found(300, 400), ["w4"]);
         assert_eq!(found(300, 10_000), ["w4", "w1", "w2"]);
         assert!(found(0, 10_000).is_empty());
+    }
+
+    #[test]
+    fn a_run_that_skipped_time_expires_by_its_real_close_time() {
+        let store = ModelStore::new(Arc::new(ModelVfs::new(1)), ModelOptions::default());
+        let mut batch = BatchBuilder::default();
+        let (run_id, record) = run(1, Some(9_100));
+        let record = Visibility { close_time_offset: 9_000, ..record };
+        crate::visibility::index::write(7, NAMESPACE, &run_id, None, Some(&record), &mut batch);
+        store.write(&[batch.finish().expect("a batch")]).expect("write succeeds");
+        let policies = BTreeMap::from([(NAMESPACE.to_string(), Policy { retention: 300, archives: false })]);
+        let found = |now| sweep(&store, &[7], &policies, now, None).expect("rows").expired.len();
+        assert_eq!([found(400), found(401)], [0, 1]);
     }
 
     #[test]

@@ -49,8 +49,12 @@ impl WakeThrottle {
 
     /// Returns when the next timer may fire, or `None` if there is none or too many wakes are in flight.
     pub fn next_due(&self, deadlines: &Deadlines, to_instant: impl Fn(UnixNanos) -> Instant) -> Option<Instant> {
+        // A jump in time may have brought rows within the horizon, and they are loaded only after the grace period.
+        if self.is_in_grace_period() {
+            return Some(self.grace_ends);
+        }
         let due = deadlines.next().filter(|_| self.in_flight < deadlines::WAKES_MAX)?;
-        Some(to_instant(due).max(self.grace_ends))
+        Some(to_instant(due))
     }
 
     /// Counts a wake that was queued other than through [`WakeThrottle::take_due`].

@@ -99,6 +99,16 @@ pub fn index_rows<'a>(namespace_id: &'a str, run_id: &'a str, run: &'a Visibilit
             run: Id::new(run_id),
         });
     }
+    if run.close_time_offset > 0 {
+        rows.insert(Key::Index {
+            namespace: Id::new(namespace_id),
+            attribute: Attribute::RealCloseTime,
+            value: IndexValue::Absent,
+            close: Reverse(close.0.saturating_sub(run.close_time_offset)),
+            start,
+            run: Id::new(run_id),
+        });
+    }
     if !run.parent_workflow_id.is_empty() {
         rows.insert(row(Attribute::ParentWorkflowId, keyword(&run.parent_workflow_id)));
         rows.insert(row(Attribute::RootWorkflowId, keyword(&run.root_workflow_id)));

@@ -97,8 +97,12 @@ def free_port():
 
 
 async def start_dev_server(**options):
-    """Starts a development server. The SDK waits only 5 s for it, which a stall can exceed, so this tries again."""
-    start = functools.partial(WorkflowEnvironment.start_local, dev_server_existing_path=PROGRAM, **options)
+    """Starts a development server."""
+    return await launch(functools.partial(WorkflowEnvironment.start_local, dev_server_existing_path=PROGRAM, **options))
+
+
+async def launch(start):
+    """Starts a test environment. The SDK waits only 5 s for its server, which a stall can exceed, so this tries again."""
     for _ in range(2):
         try:
             return await start()

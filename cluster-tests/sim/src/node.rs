@@ -397,6 +397,7 @@ impl SimNode {
         let mut outbound = usual.settings.outbound.clone();
         (outbound.callback_timeout_ms, outbound.breaker.timeout_ms) = (2_000, 5_000);
         outbound.callback_expiration_ms = 90_000;
+        limits.time_skipping_enabled = true;
         let mut memory = usual.memory;
         if options.small_caches {
             (memory.backlogs, memory.brokers, memory.deadlines) = (8 << 10, 16 << 10, 2 << 10);

@@ -146,7 +146,9 @@ async fn start_cluster() -> Cluster {
 fn methods() -> Vec<MethodDescriptor> {
     let wanted = setting("BRISTLECONE_FUZZ_RPC", String::new());
     let pool = DescriptorPool::decode(API_DESCRIPTORS).expect("the descriptors are valid");
-    let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+    // The test service would move the clock under the other calls.
+    let services = pool.services().filter(|service| service.name() != "TestService");
+    let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
     methods.filter(|method| method.name().contains(&wanted)).collect()
 }
 

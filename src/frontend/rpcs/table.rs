@@ -519,6 +519,12 @@ rpcs! {
             permission: NamespaceRead,
             scope: Namespace, quota: Execution(4), priority: Waiter, metadata: Cached, long_poll: Event,
         }
+        PollWorkflowExecutionTimeSkipping {
+            types: PollWorkflowExecutionTimeSkippingRequest => PollWorkflowExecutionTimeSkippingResponse,
+            handler: poll_workflow_execution_time_skipping, status: Served,
+            permission: NamespaceRead,
+            scope: Namespace, quota: Execution(5), priority: Waiter, metadata: Cached, long_poll: Event,
+        }
         ExecuteMultiOperation {
             types: ExecuteMultiOperationRequest => ExecuteMultiOperationResponse,
             handler: execute_multi_operation, status: Served,
@@ -841,7 +847,6 @@ rpcs! {
         UpdateWorkerConfig: NamespaceWrite, worker_commands;
         TriggerWorkflowRule: NamespaceWrite, not_supported;
     } unimplemented {
-        PollWorkflowExecutionTimeSkipping: NamespaceRead;
     }
 
     OPERATOR_SERVICE in operator_service {

@@ -58,6 +58,7 @@ pub mod poll_activity_execution;
 pub mod poll_activity_task_queue;
 pub mod poll_nexus_operation_execution;
 pub mod poll_nexus_task_queue;
+pub mod poll_workflow_execution_time_skipping;
 pub mod poll_workflow_execution_update;
 pub mod poll_workflow_task_queue;
 pub mod query_workflow;

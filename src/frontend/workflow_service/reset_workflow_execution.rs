@@ -30,6 +30,7 @@ pub async fn handle(
         // This deliberately differs from Temporal, which reports INTERNAL here. SDKs would retry that error.
         return Err(reply::invalid_argument(format!("unknown reset reapply type: {reapply_type}")));
     }
+    frontend.check_time_skipping_after_reset(&request.namespace, &request.post_reset_operations)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let pinned_to = request.post_reset_operations.iter().rev().find_map(|operation| {
         let Some(Variant::UpdateWorkflowOptions(update)) = &operation.variant else { return None };

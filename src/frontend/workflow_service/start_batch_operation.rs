@@ -2,6 +2,7 @@
 
 use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::EntityKind;
+use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationRequest, StartBatchOperationResponse};
 
 use crate::frontend::batch;
@@ -30,6 +31,7 @@ pub async fn handle(
     }
     batch::request::check(&request)?;
     batch::request::merge_targets(&mut request);
+    check_time_skipping(&frontend, &request)?;
     let max = settings.frontend.batch_executions_max;
     if request.executions.len() > max {
         return Err(invalid_argument(format!("a batch can list at most {max} executions; use a query instead")));
@@ -44,6 +46,18 @@ pub async fn handle(
     let start = batch::workflow::start_request(&request, frontend.new_id());
     frontend.dispatcher().start_workflow(&entity, start, call.work_deadline()).await?;
     Ok(StartBatchOperationResponse {})
+}
+
+fn check_time_skipping(frontend: &Frontend, request: &StartBatchOperationRequest) -> Result<()> {
+    match &request.operation {
+        Some(Operation::UpdateWorkflowOptionsOperation(update)) => {
+            frontend.check_time_skipping(&request.namespace, update.workflow_execution_options.as_ref())
+        }
+        Some(Operation::ResetOperation(reset)) => {
+            frontend.check_time_skipping_after_reset(&request.namespace, &reset.post_reset_operations)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Rejects a query that does not parse. A query on unknown attributes is accepted here and fails the job later.

@@ -1,4 +1,4 @@
-//! `UpdateWorkflowExecutionOptions` changes the priority or versioning override of an open workflow.
+//! `UpdateWorkflowExecutionOptions` changes the priority, versioning override or time skipping of an open workflow.
 
 use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

@@ -300,6 +300,14 @@ impl Actor {
                 was_speculative && cached.entity.current().is_none_or(|run| run.pending_task().is_none());
             let soft = machine::deadline(&cached.entity).soft;
             self.deadlines.set_soft(key, soft);
+            if let Some(clock) = &self.ctx.test_clock {
+                clock.track(key, machine::waits(&cached.entity));
+            }
+            if planted::has(Bug::SkipMovesShardTime)
+                && let Some(run) = cached.entity.current()
+            {
+                self.time.read(self.ctx.clocks.wall().saturating_add(run.time_offset()));
+            }
         }
         if was_quarantined && self.entities.loaded(key).is_some_and(|cached| cached.quarantine_reason().is_none()) {
             self.quarantine_ended(key);

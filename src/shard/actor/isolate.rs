@@ -119,6 +119,9 @@ impl Actor {
         self.cache_budget.reweigh(&mut self.entities, key, 0, 0);
         self.deadlines.set_soft(key, None);
         self.pending.touch(key);
+        if let Some(clock) = &self.ctx.test_clock {
+            clock.track(key, machine::Waits::default());
+        }
         self.pending.defer(PostCommit::CountQuarantined);
         error
     }

@@ -8,7 +8,6 @@ use bristlecone_proto::entity::{Wake, input};
 use bristlecone_raft::{Epoch, Group};
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
-use bristlecone_storage::runtime::Clock;
 use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{Direction, Error, Read, keys};
 use prost::Message;
@@ -57,7 +56,7 @@ impl Actor {
         let extent = group.extent()?;
         let slots = Slot::try_from(extent.first_slot).ok()?..Slot::try_from(extent.end_slot).ok()?;
         let mut time = ShardTime::new(epoch.time);
-        let now = time.read(ctx.clocks.wall());
+        let now = time.read(ctx.time());
         let store = Arc::clone(&ctx.store);
         let range = slots.clone();
         let share = CacheShare::new(&ctx.memory.backlogs, group.id());
@@ -109,8 +108,10 @@ impl Actor {
         };
         actor.quarantine_counter.request(&actor.background, actor.slots.clone());
         // Wake each sender with a corrupt outbox row. Loading it fails, which quarantines it.
-        for sender in recovered.corrupt_senders {
-            actor.admit(ShardMessage::one_way(sender.to_id(), input::Kind::Wake(Wake {})));
+        // The test clock may know of steps that the last epoch did not commit, and a wake corrects that.
+        let tracked = actor.ctx.test_clock.as_ref().map(|clock| clock.tracked()).unwrap_or_default();
+        for key in recovered.corrupt_senders.into_iter().chain(tracked) {
+            actor.admit(ShardMessage::one_way(key.to_id(), input::Kind::Wake(Wake {})));
             actor.wakes.queued();
         }
         Some(actor)

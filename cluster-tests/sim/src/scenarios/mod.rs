@@ -19,6 +19,7 @@ mod recovery;
 mod redelivery;
 mod repair;
 mod restore;
+mod time_skipping;
 mod upgrade;
 mod versions;
 
@@ -45,13 +46,14 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 37] = [
+pub const ALL: [(&str, Option<Bug>); 38] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
     ("clock-jump", Some(Bug::WallClock)),
     ("limit-across-failovers", Some(Bug::PlacesForgotten)),
     ("limit-across-failovers", Some(Bug::SilentShardUncounted)),
+    ("time-skipping", Some(Bug::SkipMovesShardTime)),
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
     ("version-rollout", Some(Bug::PinIgnored)),
@@ -106,6 +108,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
             "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,
+            "time-skipping" => time_skipping::beside_a_bystander(&TestCluster::new(seed, 1).await?).await,
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
             "version-rollout" => versions::rollout(&TestCluster::new(seed, 2).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,

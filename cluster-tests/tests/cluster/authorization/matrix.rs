@@ -64,7 +64,9 @@ impl Rpc {
     fn all() -> Vec<Self> {
         let mut pool = DescriptorPool::decode(API_DESCRIPTORS).expect("valid descriptors");
         pool.decode_file_descriptor_set(OWN_DESCRIPTORS).expect("valid descriptors");
-        let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+        // Only an in-memory development server has the test service.
+        let services = pool.services().filter(|service| service.name() != "TestService");
+        let methods = services.flat_map(|service| service.methods().collect::<Vec<_>>());
         let described = methods.map(|method| Self {
             service: method.parent_service().full_name().to_owned(),
             method: method.name().to_owned(),

@@ -21,6 +21,9 @@
 //!   `delete-standalone`: see `standalone.rs`.
 //! - `start-operation op=o` and the other commands for Nexus operations: see `nexus.rs`.
 //!
+//! `start`, `signal-with-start` and `options` take time skipping settings, and `fast-forward` and `clock` show their
+//! effect: see `time_skipping.rs`.
+//!
 //! With `job=1`, a request is sent on behalf of a batch job, and with `by=name` of an authenticated client.
 //!
 //! # Workers (`worker.rs`)
@@ -62,6 +65,7 @@ mod rules;
 mod schedules;
 mod standalone;
 mod versions;
+mod time_skipping;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -134,6 +138,7 @@ impl Commands {
                 let events = store.batches(&self.names.id(line.arg())).into_iter().flatten();
                 format!("{:?}\n", events.map(|event| event.task_id).collect::<Vec<_>>())
             }
+            "clock" => self.clock(line),
             "deliver" => self.deliver(),
             "deliver-only" => self.deliver_only(line),
             "reply-only" => {
@@ -387,6 +392,7 @@ impl Commands {
             "eager_activities" => limits.eager_activities = number != 0,
             "cross_namespace_commands" => limits.cross_namespace_commands = number != 0,
             "starts_are_spaced" => limits.starts_are_spaced = number != 0,
+            "time_skipping_enabled" => limits.time_skipping_enabled = number != 0,
             "search_attribute_bytes_max" => limits.search_attribute_bytes_max = number as usize,
             "activity_failure_bytes_max" => limits.activity_failure_bytes_max = number as usize,
             other => panic!("unknown limit {other}"),

@@ -25,7 +25,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost_types::FieldMask;
 
-use super::{versions, Commands, Line, callbacks, duration, payload, payloads, update_request};
+use super::{versions, time_skipping, Commands, Line, callbacks, duration, payload, payloads, update_request};
 
 impl Commands {
     pub fn client_input(&mut self, line: &Line) -> Option<Kind> {
@@ -134,6 +134,7 @@ impl Commands {
                 let update = self.update(line);
                 Kind::UpdateWithStart(UpdateWithStart { start: Some(self.start(line)), update: Some(update) })
             }
+            "fast-forward" => time_skipping::read_fast_forward(self.execution(line)),
             "reset" => Kind::Reset(self.reset(line)),
             "query" => Kind::Query(QueryWorkflowRequest {
                 execution: self.execution(line),
@@ -223,6 +224,7 @@ impl Commands {
                 .map(|text| UserMetadata { summary: Some(payload(text)), details: None }),
             links: links(line),
             on_conflict_options: on_conflict,
+            time_skipping_config: time_skipping::config(line),
             priority: line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() }),
             ..StartWorkflowExecutionRequest::default()
         }
@@ -244,6 +246,7 @@ impl Commands {
             signal_input: start.input,
             cron_schedule: start.cron_schedule,
             workflow_start_delay: start.workflow_start_delay,
+            time_skipping_config: start.time_skipping_config,
             ..SignalWithStartWorkflowExecutionRequest::default()
         }
     }
@@ -275,7 +278,7 @@ fn workflow_options(execution: Option<WorkflowExecution>, line: &Line) -> Update
     let options = WorkflowExecutionOptions {
         versioning_override: versions::versioning_override(line),
         priority: line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() }),
-        ..WorkflowExecutionOptions::default()
+        time_skipping_config: time_skipping::config(line),
     };
     UpdateWorkflowExecutionOptionsRequest {
         workflow_execution: execution,

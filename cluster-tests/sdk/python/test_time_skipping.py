@@ -1,0 +1,209 @@
+"""Time skipping: the test service, launched by the SDK's test environment, and the settings of a single workflow."""
+
+import asyncio
+import functools
+from datetime import datetime, timedelta, timezone
+
+import pytest
+from google.protobuf.empty_pb2 import Empty
+from temporalio import activity, workflow
+from temporalio.api.common.v1 import FastForwardConfig, TimeSkippingConfig, WorkflowExecution
+from temporalio.api.enums.v1 import FastForwardPollingResult
+from temporalio.api.testservice.v1 import SleepRequest, SleepUntilRequest, UnlockTimeSkippingRequest
+from temporalio.api.workflowservice.v1 import (
+    PollWorkflowExecutionTimeSkippingRequest,
+    StartWorkflowExecutionRequest,
+    UpdateWorkflowExecutionOptionsRequest,
+)
+from temporalio.client import Schedule, ScheduleActionStartWorkflow, ScheduleIntervalSpec, ScheduleSpec
+from temporalio.common import RetryPolicy
+from temporalio.exceptions import ApplicationError
+from temporalio.service import RPCStatusCode
+from temporalio.testing import WorkflowEnvironment
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
+
+from conftest import PROGRAM, launch, rpc_error
+
+DAY = timedelta(days=1)
+HOUR = timedelta(hours=1)
+DAILY_RETRY = RetryPolicy(initial_interval=DAY, backoff_coefficient=1)
+
+
+@activity.defn
+async def succeed_on_third_attempt() -> None:
+    if activity.info().attempt < 3:
+        raise ApplicationError("not yet")
+
+
+@workflow.defn
+class Sleeps:
+    """Sleeps for a number of days, and returns the whole days that have passed."""
+
+    @workflow.run
+    async def run(self, days: int) -> int:
+        began = workflow.now()
+        await workflow.sleep(days * DAY)
+        return (workflow.now() - began).days
+
+
+@workflow.defn
+class Subscription:
+    """Waits 30 days for a timer, 2 for retries and 7 for a child. Returns the days on its clock and on the child's."""
+
+    @workflow.run
+    async def run(self) -> list[int]:
+        began = workflow.now()
+        await workflow.sleep(30 * DAY)
+        await workflow.execute_activity(succeed_on_third_attempt, start_to_close_timeout=HOUR, retry_policy=DAILY_RETRY)
+        child = await workflow.execute_child_workflow(Sleeps.run, 7)
+        return [(workflow.now() - began).days, child]
+
+
+@workflow.defn
+class Calls:
+    """Runs the named activity, and returns its result."""
+
+    @workflow.run
+    async def run(self, name: str) -> int:
+        return await workflow.execute_activity(name, start_to_close_timeout=HOUR, result_type=int)
+
+
+@workflow.defn
+class Abandons:
+    """Ends while an activity waits for a worker and a child sleeps."""
+
+    @workflow.run
+    async def run(self) -> None:
+        workflow.start_activity("missing", task_queue="unpolled", start_to_close_timeout=1000 * DAY)
+        await workflow.start_child_workflow(Sleeps.run, 1, parent_close_policy=workflow.ParentClosePolicy.ABANDON)
+
+
+def make_worker(client, queue, *activities):
+    return Worker(
+        client,
+        task_queue=queue,
+        workflows=[Sleeps, Subscription, Calls, Abandons],
+        activities=[succeed_on_third_attempt, *activities],
+        workflow_runner=UnsandboxedWorkflowRunner(),
+    )
+
+
+@pytest.fixture
+async def env():
+    start = functools.partial(WorkflowEnvironment.start_time_skipping, test_server_existing_path=PROGRAM)
+    async with await launch(start) as env:
+        yield env
+
+
+async def days_skipped(env):
+    return round((await env.get_current_time() - datetime.now(timezone.utc)) / DAY)
+
+
+async def completed(client, workflow_id):
+    query = f"WorkflowId STARTS_WITH '{workflow_id}' AND ExecutionStatus = 'Completed'"
+    return (await client.count_workflows(query)).count
+
+
+async def test_test_server_skips_timers_retries_and_children(env, name):
+    async with make_worker(env.client, name):
+        handle = await env.client.start_workflow(Subscription.run, id=name, task_queue=name, run_timeout=3650 * DAY)
+        assert await days_skipped(env) == 0
+        assert await handle.result() == [39, 7]
+        # The clock does not go on to the timeout of the closed run.
+        assert await days_skipped(env) == 39
+        # The SDK unlocks once for each result that it waits for.
+        start = functools.partial(env.client.execute_workflow, Sleeps.run, task_queue=name)
+        assert await asyncio.gather(*(start(days, id=f"{name}-{days}") for days in [1, 2, 3])) == [1, 2, 3]
+        assert (await handle.describe()).close_time > datetime.now(timezone.utc) + 38 * DAY
+
+
+async def test_test_server_sleeps_through_cron_and_schedules(env, name):
+    async with make_worker(env.client, name):
+        await env.client.start_workflow(Sleeps.run, 0, id="cron", task_queue=name, cron_schedule="@every 24h")
+        now = await env.get_current_time()
+        # The first action is in twelve hours.
+        offset = (now + 12 * HOUR - datetime.fromtimestamp(0, timezone.utc)) % DAY
+        spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every=DAY, offset=timedelta(seconds=offset.seconds))])
+        action = ScheduleActionStartWorkflow(Sleeps.run, 0, id="scheduled", task_queue=name)
+        await env.client.create_schedule(name, Schedule(action=action, spec=spec))
+        await env.sleep(5 * DAY + HOUR)
+        assert [await completed(env.client, id) for id in ["cron", "scheduled"]] == [5, 5]
+        assert await days_skipped(env) == 5
+
+
+async def test_test_server_is_not_held_back_by_work_that_has_ended(env, name):
+    service = env.client.test_service
+    await service.unlock_time_skipping(UnlockTimeSkippingRequest())
+    status, _ = await rpc_error(service.unlock_time_skipping(UnlockTimeSkippingRequest()))
+    assert status == RPCStatusCode.FAILED_PRECONDITION
+    await service.sleep(SleepRequest(duration=DAY))
+    await service.sleep_until(SleepUntilRequest(timestamp=await env.get_current_time() + DAY))
+    await service.sleep_until(SleepUntilRequest(timestamp=datetime.now(timezone.utc)))
+    assert await days_skipped(env) == 2
+
+    @activity.defn
+    async def oversleep() -> int:
+        # The sleep outlasts the attempt.
+        if activity.info().attempt == 1:
+            await env.sleep(HOUR + timedelta(minutes=1))
+        return activity.info().attempt
+
+    async with make_worker(env.client, name, oversleep):
+        assert await env.client.execute_workflow(Calls.run, "oversleep", id=name, task_queue=name) == 2
+        await env.client.execute_workflow(Abandons.run, id=f"{name}-abandons", task_queue=name)
+        stuck = await env.client.start_workflow(Sleeps.run, 1, id=f"{name}-stuck", task_queue="unpolled")
+        await stuck.terminate()
+        await env.sleep(10 * DAY)
+        assert await days_skipped(env) >= 12
+
+
+async def test_cluster_has_no_test_service(client):
+    status, _ = await rpc_error(client.test_service.get_current_time(Empty()))
+    assert status == RPCStatusCode.UNIMPLEMENTED
+
+
+async def test_workflow_skips_time_on_a_cluster(client, worker_client, name):
+    service, execution = client.workflow_service, WorkflowExecution(workflow_id=name)
+    results = FastForwardPollingResult
+
+    async def poll(id):
+        request = PollWorkflowExecutionTimeSkippingRequest(
+            namespace="default", workflow_execution=execution, fast_forward_id=id
+        )
+        while True:
+            response = await service.poll_workflow_execution_time_skipping(request, retry=True)
+            if response.fast_forward_polling_result != results.FAST_FORWARD_POLLING_RESULT_POLL_TIMEOUT:
+                return response
+
+    def fast_forward(id, days):
+        return TimeSkippingConfig(enabled=True, fast_forward_config=FastForwardConfig(id=id, duration=days * DAY))
+
+    start = StartWorkflowExecutionRequest(
+        namespace="default",
+        workflow_id=name,
+        request_id=name,
+        workflow_type={"name": "Subscription"},
+        task_queue={"name": name},
+        time_skipping_config=fast_forward("first", 10),
+    )
+    await service.start_workflow_execution(start, retry=True)
+    handle = client.get_workflow_handle(name)
+    # No worker is polling yet, so this has to wait.
+    first = asyncio.create_task(poll("first"))
+    assert "does not match" in (await poll("other")).failed_reason
+    async with make_worker(worker_client, name):
+        assert (await first).fast_forward_polling_result == results.FAST_FORWARD_POLLING_RESULT_FAST_FORWARD_COMPLETED
+        info = (await handle.describe()).raw_description.workflow_extended_info.time_skipping_info
+        assert round((info.current_time.ToDatetime(timezone.utc) - datetime.now(timezone.utc)) / DAY) == 10
+        assert not info.effective_config.enabled
+
+        update = UpdateWorkflowExecutionOptionsRequest(
+            namespace="default",
+            workflow_execution=execution,
+            workflow_execution_options={"time_skipping_config": fast_forward("second", 100)},
+            update_mask={"paths": ["time_skipping_config"]},
+        )
+        await service.update_workflow_execution_options(update, retry=True)
+        assert (await poll("second")).failed_reason == "the execution ended before the fast-forward completed"
+        # The child's days pass on its own clock only.
+        assert await handle.result() == [32, 7]
