@@ -2,10 +2,12 @@
 
 use bristlecone_machine::reply::{code, invalid_argument, permission_denied, plain};
 use bristlecone_machine::validate;
+use bristlecone_machine::workflow::time_skipping;
 use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
-use bristlecone_machine::workflow::time_skipping;
-use bristlecone_proto::temporal::api::workflow::v1::{PostResetOperation, WorkflowExecutionOptions, post_reset_operation};
+use bristlecone_proto::temporal::api::workflow::v1::{
+    PostResetOperation, WorkflowExecutionOptions, post_reset_operation,
+};
 
 use super::{Frontend, Result};
 use crate::config::Settings;
@@ -56,9 +58,17 @@ impl Frontend {
     }
 
     /// Validates the time skipping settings among `options`, before an operation that applies them later.
-    pub(super) fn check_time_skipping(&self, namespace: &str, options: Option<&WorkflowExecutionOptions>) -> Result<()> {
+    pub(super) fn check_time_skipping(
+        &self,
+        namespace: &str,
+        options: Option<&WorkflowExecutionOptions>,
+    ) -> Result<()> {
         let mut config = options.and_then(|options| options.time_skipping_config.clone());
-        time_skipping::check_config(config.as_mut(), &self.settings_of(namespace).core, self.meta().cluster.feature_level)
+        time_skipping::check_config(
+            config.as_mut(),
+            &self.settings_of(namespace).core,
+            self.meta().cluster.feature_level,
+        )
     }
 
     /// Like [`Frontend::check_time_skipping`], for the operations that follow a reset.

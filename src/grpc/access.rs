@@ -23,8 +23,9 @@ const STANDARD_METHODS: [Method; 4] = [
     reflection("grpc.reflection.v1alpha.ServerReflection"),
 ];
 
-static BY_PATH: LazyLock<HashMap<String, Method>> =
-    LazyLock::new(|| ADMIN_METHODS.iter().chain(&TEST_METHODS).chain(&STANDARD_METHODS).map(|method| (method.path(), *method)).collect());
+static BY_PATH: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
+    ADMIN_METHODS.iter().chain(&TEST_METHODS).chain(&STANDARD_METHODS).map(|method| (method.path(), *method)).collect()
+});
 
 /// Passes an authorized request to `serve`, with its `Arc<Caller>` as an extension, and records the outcome.
 pub(super) async fn guarded<F: Future<Output = http::Response<Body>>>(

@@ -36,7 +36,10 @@ impl BatchMetrics {
             _ => &[],
         });
         let skips = skips.filter(|event| event.event_type() == EventType::WorkflowExecutionTimeSkippingTransitioned);
-        for name in ends.chain(skips.map(|_| "execution_time_skipping_transitioned_count")).chain(step.missed.iter().copied().map(missed_counter)) {
+        for name in ends
+            .chain(skips.map(|_| "execution_time_skipping_transitioned_count"))
+            .chain(step.missed.iter().copied().map(missed_counter))
+        {
             match self.0.last_mut() {
                 Some((last, of, count)) if *last == name && of == namespace => *count += 1,
                 _ => self.0.push((name, namespace.to_owned(), 1)),

@@ -32,7 +32,6 @@ use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::{Variant as Ta
 use bristlecone_proto::temporal::api::nexus::v1::request::{Capabilities, Variant};
 use bristlecone_proto::temporal::api::nexus::v1::{CancelOperationRequest, Request, StartOperationRequest};
 use bristlecone_storage::planted::{self, Bug};
-use bristlecone_storage::runtime::Clock;
 use tokio::time::Instant;
 
 use super::call::{Attempted, Call, Skipped};
@@ -62,7 +61,7 @@ pub async fn attempt(call: &mut Call<'_>) -> Result<Attempted, Skipped> {
     let loaded = call.read(load::load).await?;
     let ctx = &call.services.ctx;
     let settings = ctx.dynamic.for_namespace(&call.entity.namespace);
-    let (attempt, now) = (loaded.attempt, ctx.clocks.wall().saturating_add(loaded.time_offset));
+    let (attempt, now) = (loaded.attempt, ctx.time().saturating_add(loaded.time_offset));
     let report = Attempt { call, loaded, limits: &settings.core, now }.perform().await?;
     let result = NexusCallResult {
         run_id: call.key.run_id.clone(),

@@ -43,7 +43,8 @@ pub(super) async fn beside_a_bystander(cluster: &TestCluster) -> anyhow::Result<
         ensure!(id == SKIPPER.0 || skipped == 0, "violated: B-24: {id} has skipped time");
         let commands = script::decide(&id, &events);
         open -= commands.iter().filter(|it| it.command_type() == CommandType::CompleteWorkflowExecution).count();
-        let completion = RespondWorkflowTaskCompletedRequest { task_token: task.task_token, commands, ..Default::default() };
+        let completion =
+            RespondWorkflowTaskCompletedRequest { task_token: task.task_token, commands, ..Default::default() };
         api.respond_workflow_task_completed(completion).await?;
         if id == SKIPPER.0 {
             cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await?;

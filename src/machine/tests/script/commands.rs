@@ -64,8 +64,8 @@ mod nexus;
 mod rules;
 mod schedules;
 mod standalone;
-mod versions;
 mod time_skipping;
+mod versions;
 mod worker;
 
 use std::collections::BTreeMap;

@@ -25,7 +25,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use prost_types::FieldMask;
 
-use super::{versions, time_skipping, Commands, Line, callbacks, duration, payload, payloads, update_request};
+use super::{Commands, Line, callbacks, duration, payload, payloads, time_skipping, update_request, versions};
 
 impl Commands {
     pub fn client_input(&mut self, line: &Line) -> Option<Kind> {
