@@ -430,7 +430,7 @@ rpcs! {
         }
         StartActivityExecution {
             types: StartActivityExecutionRequest => StartActivityExecutionResponse,
-            handler: start_activity_execution, status: Partly("no completion callbacks"),
+            handler: start_activity_execution, status: Served,
             permission: NamespaceWrite,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Cached, long_poll: Never,
         }

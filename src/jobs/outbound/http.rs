@@ -77,15 +77,16 @@ pub struct Exchange {
     pub ca_file: Option<PathBuf>,
     /// The limit on the response's body.
     pub response_bytes_max: usize,
-    /// Whether a body over the limit is cut off, as opposed to being an error.
-    pub truncates: bool,
+    /// The body of a success is not read, so one that never ends cannot cause a retry. That of an error is cut off at
+    /// the limit.
+    pub needs_only_errors: bool,
 }
 
 /// The origin of a request's URL, which determines the addresses that it may reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UrlSource<'a> {
-    /// A client of the namespace with this name. The URL must match the namespace's allow-list. Only the status
-    /// of the response matters, so a body over the limit is cut off.
+    /// A client of the namespace with this name. The URL must match the namespace's allow-list. The body of the
+    /// response is read only if it describes an error.
     Callback(&'a str),
     /// An operator, who created a Nexus endpoint.
     Endpoint,
@@ -160,7 +161,7 @@ impl HttpClient {
             policy: AddressPolicy { denied, allows_loopback, is_cluster_port, members },
             ca_file: settings.outbound.ca_file.clone(),
             response_bytes_max,
-            truncates: source != UrlSource::Endpoint,
+            needs_only_errors: source != UrlSource::Endpoint,
         });
         tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(HttpError::Timeout))
     }

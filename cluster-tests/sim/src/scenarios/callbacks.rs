@@ -14,7 +14,9 @@ use http::StatusCode;
 use tokio::time::{Instant, sleep};
 
 use super::metadata::{exists, register, set_retention};
+use super::restore::first_point;
 use super::{TestCluster, until};
+use crate::backups;
 use crate::internet::Fate;
 use crate::invariants::b23_callbacks;
 use crate::node::SimNode;
@@ -99,6 +101,24 @@ pub(super) async fn beside_dead_destination(cluster: &TestCluster) -> anyhow::Re
     b23_callbacks::wait_until_finished(&node, 150).await?;
     let mut all = ids.iter().flat_map(|id| urls("dead.test", id, 32));
     all.try_for_each(|url| b23_callbacks::check(world, &url, None, TERMINATED))
+}
+
+/// Checks that a restored cluster keeps a due callback, and delivers it only once it is resumed.
+pub(super) async fn after_restore(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, node) = (&cluster.world, cluster.other(&[])?);
+    let tenant = register(cluster, &node).await?;
+    close(cluster, &node, &tenant, "w", &urls("later.test", "w", 1)).await?;
+    let repository = backups::schedule(world).await?;
+    let point = first_point(&repository).await?;
+    backups::destroy_cluster(world).await;
+    world.internet.serve("later.test", || Fate::Accepted);
+    let before = world.internet.requests("later.test");
+    backups::restore_cluster(world, &repository, &point).await?;
+    sleep(Duration::from_secs(10)).await;
+    ensure!(world.internet.requests("later.test") == before, "violated: a held cluster made a call");
+    backups::resume(world).await?;
+    b23_callbacks::wait_until_finished(&*cluster.other(&[])?, 10).await?;
+    b23_callbacks::check(world, "http://later.test/w/0", None, TERMINATED)
 }
 
 fn urls(host: &str, workflow_id: &str, count: usize) -> Vec<String> {

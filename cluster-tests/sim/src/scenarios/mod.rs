@@ -46,7 +46,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 38] = [
+pub const ALL: [(&str, Option<Bug>); 39] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -60,6 +60,7 @@ pub const ALL: [(&str, Option<Bug>); 38] = [
     ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
     ("sharded-archival-under-faults", Some(Bug::FailedUploadIgnored)),
     ("archival-rate", None),
+    ("callbacks-after-restore", None),
     ("callbacks-under-faults", Some(Bug::CallsForgotten)),
     ("callbacks-beside-dead-destination", Some(Bug::CallbackTimeoutIgnored)),
     ("deletion-with-stale-leader", Some(Bug::NameFreedEarly)),
@@ -115,6 +116,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 1).await?).await,
             "sharded-archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 3).await?).await,
             "archival-rate" => archival::rate(&TestCluster::new(seed, 1).await?).await,
+            "callbacks-after-restore" => callbacks::after_restore(&TestCluster::new(seed, 1).await?).await,
             "callbacks-under-faults" => callbacks::under_faults(&TestCluster::new(seed, 3).await?).await,
             "callbacks-beside-dead-destination" => {
                 callbacks::beside_dead_destination(&TestCluster::new(seed, 1).await?).await

@@ -154,7 +154,7 @@ async fn back_up_under_faults(world: &Arc<World>, bank: &Arc<Bank>) -> anyhow::R
     taken.map(|()| repository)
 }
 
-async fn first_point(repository: &Repository) -> anyhow::Result<PointRef> {
+pub(super) async fn first_point(repository: &Repository) -> anyhow::Result<PointRef> {
     until("a restore point", async || repository.find_point(&PointSelector::Latest).await.is_ok()).await?;
     Ok(repository.find_point(&PointSelector::Latest).await?)
 }

@@ -103,7 +103,7 @@ impl HttpTransport for SystemHttp {
 
 impl SystemHttp {
     async fn send(&self, exchange: Exchange) -> Result<Response<Bytes>, HttpError> {
-        let Exchange { method, url, headers, body, policy, ca_file, response_bytes_max, truncates } = exchange;
+        let Exchange { method, url, headers, body, policy, ca_file, response_bytes_max, needs_only_errors } = exchange;
         // The resolver is not asked about these.
         match url.host() {
             Some(Host::Ipv4(address)) => policy.check(address.into())?,
@@ -115,10 +115,11 @@ impl SystemHttp {
         let client = client.map_err(|error| HttpError::Transport(format!("{error:#}")))?;
         let mut received = client.request(method, url).headers(headers).body(body).send().await.map_err(convert)?;
         let mut body = BytesMut::new();
-        while let Some(chunk) = received.chunk().await.map_err(convert)? {
+        let skips_body = needs_only_errors && received.status().is_success();
+        while !skips_body && let Some(chunk) = received.chunk().await.map_err(convert)? {
             match body.len() + chunk.len() <= response_bytes_max {
                 true => body.extend_from_slice(&chunk),
-                false if truncates => break,
+                false if needs_only_errors => break,
                 false => return Err(HttpError::ResponseTooLarge),
             }
         }

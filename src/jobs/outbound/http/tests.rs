@@ -93,10 +93,16 @@ async fn follows_no_redirect_and_sets_its_own_framing() {
 
 #[tokio::test]
 async fn limits_the_size_of_a_response() {
-    let (port, _requests) = server("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n12345").await;
+    let (port, _requests) = server("HTTP/1.1 400 Bad\r\nconnection: close\r\n\r\n12345").await;
     let (client, url) = (client("*", Vec::new()), format!("http://127.0.0.1:{port}/"));
     assert_eq!(post(&client, &url, UrlSource::Endpoint).await, Err(HttpError::ResponseTooLarge));
-    assert_eq!(post(&client, &url, CALLBACK).await, Ok(200));
+    assert_eq!(post(&client, &url, CALLBACK).await, Ok(400));
+}
+
+#[tokio::test]
+async fn a_callback_succeeds_although_the_body_of_its_response_is_incomplete() {
+    let (port, _requests) = server("HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\n1").await;
+    assert_eq!(post(&client("*", Vec::new()), &format!("http://127.0.0.1:{port}/"), CALLBACK).await, Ok(200));
 }
 
 #[tokio::test]

@@ -148,6 +148,7 @@ fn start(line: &Line) -> StartNexusOperationExecutionRequest {
             attach_links: what.contains("links"),
         }),
         links: links(line),
+        completion_callbacks: super::callbacks::of(line),
         ..Default::default()
     }
 }
