@@ -147,8 +147,9 @@ impl Store {
                 offered(TaskKind::Workflow).collect::<Vec<_>>(),
                 task.map(|task| task.scheduled_event_id).into_iter().collect::<Vec<_>>()
             );
+            let is_offered = |it: &record::Activity| it.offered && !run.holds_back(it) && !run.is_changing_version();
             let activities: BTreeSet<i64> =
-                run.activities.iter().filter(|(_, it)| it.offered && !run.holds_back(it)).map(|(id, _)| *id).collect();
+                run.activities.iter().filter(|(_, it)| is_offered(it)).map(|(id, _)| *id).collect();
             assert_eq!(offered(TaskKind::Activity).collect::<BTreeSet<_>>(), activities);
             let holds = |it: &record::Activity| run.is_running() && it.started_time.is_some() && it.place.is_some();
             let holders = run.activities.iter().filter(|(_, it)| holds(it)).map(|(id, _)| id);
