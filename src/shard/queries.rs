@@ -375,24 +375,48 @@ fn no_poller() -> Rejection {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::record;
+    use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersionInfo;
+    use bristlecone_storage::state::BatchBuilder;
+    use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
+
     use super::*;
+
+    fn waiting_query(deadline: Instant) -> (WaitingQuery, crate::shard::ReplyReceiver) {
+        let (respond, caller) = Responder::for_test();
+        let (run_id, request) = (String::new(), Box::default());
+        (WaitingQuery { id: 1, run_id, request, respond, deadline, with_task: false }, caller)
+    }
 
     #[test]
     fn a_query_with_a_long_deadline_checks_for_pollers_after_29_seconds() {
         let (now, mut queries) = (Instant::now(), Queries::new(0));
         let at = |seconds| now + Duration::from_secs(seconds);
-        let (respond, _caller) = Responder::for_test();
-        let query = WaitingQuery {
-            id: 1,
-            run_id: String::new(),
-            request: Box::default(),
-            respond,
-            deadline: at(70),
-            with_task: false,
-        };
+        let (query, _caller) = waiting_query(at(70));
         queries.add(query, EntityId::default(), DirectQuery::default(), now);
         let asked: Vec<u64> =
             (0..70).filter(|second| !queries.expire(at(*second), &MetaView::default()).untaken.is_empty()).collect();
         assert_eq!(asked, [29, 58, 69]);
+    }
+
+    #[test]
+    fn a_query_for_a_drained_version_checks_for_pollers_at_once() {
+        let mut batch = BatchBuilder::new();
+        let (namespace, status) = (|| Id::new("n"), WorkerDeploymentVersionStatus::Drained.into());
+        let info = Some(WorkerDeploymentVersionInfo { status, ..Default::default() });
+        let deployment = Key::Deployment { namespace: namespace(), name: "shop".into() };
+        batch.put_row(META_SLOT, &deployment, &record::Deployment::default());
+        let version = Key::DeploymentVersion { namespace: namespace(), name: "shop".into(), build: "v1".into() };
+        batch.put_row(META_SLOT, &version, &record::DeploymentVersion { info, ..Default::default() });
+        let meta = MetaView::default().after(1, &batch.finish().unwrap()).unwrap();
+
+        let (now, mut queries) = (Instant::now(), Queries::new(0));
+        let (query, mut caller) = waiting_query(now + Duration::from_secs(70));
+        let route = DirectQuery { key_version: "shop:v1".into(), ..DirectQuery::default() };
+        queries.add(query, EntityId { namespace_id: "n".into(), ..EntityId::default() }, route, now);
+        assert_eq!(queries.target_version(1, &meta).as_deref(), Some("shop:v1"));
+        assert_eq!(queries.expire(now, &meta).untaken.len(), 1);
+        queries.not_polled(1, &meta);
+        assert_eq!(caller.try_recv().unwrap(), Ok(reply::rejected(drained("v1"))));
     }
 }
