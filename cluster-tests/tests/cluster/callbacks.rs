@@ -28,12 +28,12 @@ use tokio_rustls::TlsAcceptor;
 use tonic::Code;
 
 const SECRET: &str = "secret-4711";
-const SETTINGS: [&str; 4] = [
-    r#"component.callbacks.allowedAddresses=[{"Pattern":"*","AllowInsecure":true}]"#,
-    "component.callbacks.retryPolicy.initialInterval=50ms",
-    "component.callbacks.retryPolicy.maxInterval=200ms",
-    r#"history.outboundQueue.circuitBreakerSettings={"Timeout":"200ms"}"#,
-];
+const SETTINGS: &str = "
+component.callbacks.allowedAddresses: [{value: [{Pattern: '*', AllowInsecure: true}]}]
+component.callbacks.retryPolicy.initialInterval: [{value: 50ms}]
+component.callbacks.retryPolicy.maxInterval: [{value: 200ms}]
+history.outboundQueue.circuitBreakerSettings: [{value: {Timeout: 200ms}}]
+";
 
 /// An HTTP server that records requests. It responds with 200 unless the path has another status.
 #[derive(Clone, Default)]
@@ -55,10 +55,12 @@ async fn callbacks_arrive_or_fail_visibly() {
     let dead_url = format!("http://{}", dead.local_addr().expect("bound"));
     let mut cluster = Cluster::unstarted("callbacks", 3);
     let ca_file = cluster.node(1).dir.with_file_name("ca.pem");
+    let settings = ca_file.with_file_name("dynamic.yaml");
+    std::fs::write(&settings, SETTINGS).expect("written");
     let tls_port = terminate_tls(port, &ca_file).await;
     for number in cluster.numbers() {
         let node = cluster.node(number);
-        node.flags.extend(SETTINGS.map(|setting| format!("--set={setting}")));
+        node.flags.push(format!("--dynamic-config={}", settings.display()));
         node.flags.push(format!("--set=bristlecone.outboundCaFile={}", ca_file.display()));
         node.environment.extend(["http_proxy", "https_proxy"].map(|name| (name.into(), dead_url.clone().into())));
     }
