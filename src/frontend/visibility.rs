@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_machine::nexus::standalone;
 use bristlecone_machine::reply;
 use bristlecone_machine::time;
 use bristlecone_proto::entity::Rejection;
@@ -215,7 +216,7 @@ pub(super) fn info(row: Visibility, custom: &BTreeMap<String, i32>) -> WorkflowE
 }
 
 /// Drops attributes that have been removed from the namespace, and unwraps single-element lists of any type other than
-/// `KeywordList`. Some SDKs send every value as a list.
+/// `KeywordList`. Some SDKs send every value as a list. Keeps those that a Nexus operation's list entry needs.
 fn registered_attributes(mut attributes: SearchAttributes, custom: &BTreeMap<String, i32>) -> SearchAttributes {
     attributes.indexed_fields.retain(|name, payload| {
         let kind = search_attributes::type_among(name, custom);
@@ -224,7 +225,7 @@ fn registered_attributes(mut attributes: SearchAttributes, custom: &BTreeMap<Str
         {
             payload.data = value;
         }
-        kind.is_some()
+        kind.is_some() || [standalone::ENDPOINT_ATTRIBUTE, standalone::SERVICE_ATTRIBUTE].contains(&name.as_str())
     });
     attributes
 }

@@ -15,7 +15,11 @@ from temporalio import nexus, workflow
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.enums.v1 import EventType, NexusOperationWaitStage, PendingNexusOperationState
 from temporalio.api.nexus.v1 import EndpointSpec, EndpointTarget
-from temporalio.api.operatorservice.v1 import CreateNexusEndpointRequest, DeleteNexusEndpointRequest
+from temporalio.api.operatorservice.v1 import (
+    CreateNexusEndpointRequest,
+    DeleteNexusEndpointRequest,
+    UpdateNexusEndpointRequest,
+)
 from temporalio.api.workflowservice.v1 import (
     DeleteNexusOperationExecutionRequest,
     DescribeNexusOperationExecutionRequest,
@@ -133,14 +137,23 @@ async def cause_of(handle):
     return error.value.cause.__cause__
 
 
-async def until_started(handle):
-    async def is_started():
-        pending = (await handle.describe()).raw_description.pending_nexus_operations
-        return [operation.state for operation in pending] == [
-            PendingNexusOperationState.PENDING_NEXUS_OPERATION_STATE_STARTED
-        ]
+def external(port):
+    return EndpointTarget(external=EndpointTarget.External(url=f"http://127.0.0.1:{port}/nexus"))
 
-    await until(is_started)
+
+async def pending(handle):
+    return (await handle.describe()).raw_description.pending_nexus_operations
+
+
+async def until_state(handle, state):
+    async def has_state():
+        return [operation.state for operation in await pending(handle)] == [state]
+
+    await until(has_state)
+
+
+async def until_started(handle):
+    await until_state(handle, PendingNexusOperationState.PENDING_NEXUS_OPERATION_STATE_STARTED)
 
 
 async def events_of(handle, event_type):
@@ -197,6 +210,30 @@ async def test_cancellation_reaches_the_handler(client, name, shop):
     assert len(await events_of(caller, EventType.EVENT_TYPE_NEXUS_OPERATION_CANCELED)) == 1
 
 
+async def test_each_attempt_resolves_the_endpoint(client, name, shop):
+    operators = client.operator_service
+
+    async def stuck_call(text):
+        """Calls an external endpoint, which cannot work because the cluster has no callback URL."""
+        spec = EndpointSpec(name=f"{text}-{name}", target=external(1))
+        created = (await operators.create_nexus_endpoint(CreateNexusEndpointRequest(spec=spec))).endpoint
+        caller = await call(client, name, spec.name, "echo", text)
+
+        async def says_why():
+            return any("template\" is unset" in it.last_attempt_failure.message for it in await pending(caller))
+
+        await until(says_why)
+        return created, caller
+
+    (moved, redirected), (deleted, orphaned) = await asyncio.gather(stuck_call("moved"), stuck_call("deleted"))
+    moved.spec.target.worker.namespace, moved.spec.target.worker.task_queue = client.namespace, name
+    await operators.update_nexus_endpoint(UpdateNexusEndpointRequest(id=moved.id, version=1, spec=moved.spec))
+    await operators.delete_nexus_endpoint(DeleteNexusEndpointRequest(id=deleted.id, version=1))
+    assert await redirected.result() == "moved!"
+    assert (await cause_of(orphaned)).type == nexusrpc.HandlerErrorType.NOT_FOUND
+    await operators.delete_nexus_endpoint(DeleteNexusEndpointRequest(id=moved.id, version=2))
+
+
 async def test_system_endpoint_signals_with_start(client, name, shop):
     await client.execute_workflow(Shipper.run, name, id=f"shipper-{name}", task_queue=name)
     assert await client.get_workflow_handle(name).result() == "by signal"
@@ -237,12 +274,14 @@ async def test_standalone_operations(client, name, shop):
 
 
 class ExternalShop(BaseHTTPRequestHandler):
-    """Answers `echo` synchronously. For `order`, sends the completion before the response to the start."""
+    """Answers `echo` synchronously, and `down` with 503. For `order`, sends the completion before its response."""
 
     def do_POST(self):
         url, body = urlparse(self.path), self.rfile.read(int(self.headers["content-length"]))
         if url.path == "/nexus/Shop/echo":
             return self.respond(200, body)
+        if url.path == "/nexus/Shop/down":
+            return self.respond(503, b"{}")
         headers = {
             "content-type": "application/json",
             "nexus-operation-state": "succeeded",
@@ -265,7 +304,7 @@ class ExternalShop(BaseHTTPRequestHandler):
 async def test_external_handler_completes_over_http(name):
     with ThreadingHTTPServer(("127.0.0.1", 0), ExternalShop) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        target = EndpointTarget(external=EndpointTarget.External(url=f"http://127.0.0.1:{server.server_port}/nexus"))
+        target = external(server.server_port)
         try:
             async with await start_dev_server(dev_server_extra_args=["--http-port", str(free_port())]) as env:
                 async with endpoint(env.client, name, target) as shop, shop_worker(env.client, name):
@@ -274,5 +313,8 @@ async def test_external_handler_completes_over_http(name):
                     assert await order.result() == "early"
                     [started] = await events_of(order, EventType.EVENT_TYPE_NEXUS_OPERATION_STARTED)
                     assert started.nexus_operation_started_event_attributes.operation_token == "token"
+                    # More failures in a row than the circuit breaker allows.
+                    down = [await call(env.client, name, shop, "down", f"down-{n}") for n in range(8)]
+                    await until_state(down[-1], PendingNexusOperationState.PENDING_NEXUS_OPERATION_STATE_BLOCKED)
         finally:
             server.shutdown()

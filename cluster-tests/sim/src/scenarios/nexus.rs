@@ -50,9 +50,9 @@ pub(super) async fn one_outcome(cluster: &TestCluster) -> anyhow::Result<()> {
     let callers = async {
         start_caller(&api, &tenant).await?;
         sleep(Duration::from_millis(cluster.world.options.seed % 40)).await;
+        // The node stays down. If it took the shard back, the lost calls would be repeated before they time out.
         cluster.world.crash(&leader, false);
         until("another leader", async || cluster.leader(shard).is_ok()).await?;
-        cluster.world.start(&leader);
         for operation in OPERATIONS {
             let start = StartNexusOperationExecutionRequest {
                 namespace: tenant.name.clone(),
