@@ -51,6 +51,7 @@ pub(super) struct OperationDetails {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Json {
+    #[serde(skip_serializing_if = "Option::is_none")]
     message: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stack_trace: Option<String>,
@@ -247,7 +248,7 @@ impl HandlerDetails {
 impl Json {
     fn of(failure: &NexusFailure) -> Self {
         Self {
-            message: Some(failure.message.clone()),
+            message: Some(failure.message.clone()).filter(|message| !message.is_empty()),
             stack_trace: Some(failure.stack_trace.clone()).filter(|trace| !trace.is_empty()),
             metadata: Some(failure.metadata.clone()).filter(|metadata| !metadata.is_empty()),
             details: serde_json::from_slice(&failure.details).ok(),

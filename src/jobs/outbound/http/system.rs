@@ -17,6 +17,7 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::Response;
+use http::header::CONTENT_LENGTH;
 use parking_lot::Mutex;
 use reqwest::Client;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -113,7 +114,9 @@ impl SystemHttp {
         let cached = self.cached(ClientKey { origin: url.origin(), policy, ca_file });
         let client = cached.client.get_or_try_init(|| self.build(&cached.key, url.scheme() == "https")).await;
         let client = client.map_err(|error| HttpError::Transport(format!("{error:#}")))?;
-        let mut received = client.request(method, url).headers(headers).body(body).send().await.map_err(convert)?;
+        // The client would omit a length of 0, and some proxies reject such a POST with 411.
+        let request = client.request(method, url).headers(headers).header(CONTENT_LENGTH, body.len());
+        let mut received = request.body(body).send().await.map_err(convert)?;
         let mut body = BytesMut::new();
         let skips_body = needs_only_errors && received.status().is_success();
         while !skips_body && let Some(chunk) = received.chunk().await.map_err(convert)? {
