@@ -11,7 +11,7 @@ from temporalio.service import RPCStatusCode as Code
 
 from conftest import rpc_error, until
 from test_rollout import versioned_worker
-from test_settings import server
+from test_settings import counter, free_port, server
 
 PAYLOAD = {"data": "MQ=="}
 
@@ -170,7 +170,8 @@ async def test_versions_are_created_configured_listed_and_deleted(client, name):
     assert await api.statuses() == {"1": "created"}
 
     def compute(verb, **groups):
-        return api.on_version(f"{verb}_worker_deployment_version_compute_config", "1", compute_config_scaling_groups=groups)
+        rpc = f"{verb}_worker_deployment_version_compute_config"
+        return api.on_version(rpc, "1", compute_config_scaling_groups=groups)
 
     group = {"provider": {"type": "test-worker-set"}, "task_queue_types": ["TASK_QUEUE_TYPE_NEXUS"]}
     await compute("validate", more={"scaling_group": group})
@@ -238,16 +239,16 @@ async def test_overrides_must_name_a_version_of_the_queue(client, name):
     await api.call("start_workflow_execution", **api.start_fields(name))
     options = {"workflow_execution_options": {"versioning_override": override}, "update_mask": "versioningOverride"}
     await fails(api.call("update_workflow_execution_options", workflow_execution=execution, **options), *missing)
-    reset = dict(workflow_execution=execution, workflow_task_finish_event_id=2, request_id=name)
     await api.call("signal_workflow_execution", workflow_execution=execution, signal_name="s")
-    reset |= dict(workflow_task_finish_event_id=3, post_reset_operations=[{"update_workflow_options": options}])
+    reset = dict(workflow_execution=execution, workflow_task_finish_event_id=3, request_id="reset")
+    reset["post_reset_operations"] = [{"update_workflow_options": options}]
     await fails(api.call("reset_workflow_execution", **reset), *missing)
-    job = dict(job_id=name, reason="test", executions=[execution], update_workflow_options_operation=options)
-    await api.call("start_batch_operation", **job)
+    job = dict(reason="test", executions=[execution], update_workflow_options_operation=options)
+    await api.call("start_batch_operation", job_id=f"{name}-job", **job)
 
     async def has_failed_once():
-        described = await api.call("describe_batch_operation", job_id=name)
-        return (described["state"], described.get("failure_operation_count")) == ("BATCH_OPERATION_STATE_COMPLETED", "1")
+        described = await api.call("describe_batch_operation", job_id=f"{name}-job")
+        return described["state"].endswith("COMPLETED") and described["failure_operation_count"] == "1"
 
     await until(has_failed_once)
 
@@ -292,5 +293,25 @@ async def test_versions_drain_and_make_room_for_new_ones(name):
                 await asyncio.gather(
                     fails(api.poll("5", retry=False), full, "maximum number of versions (3)"),
                     fails(api.poll("4", "second", retry=False), full, "maximum number of task queues (1)"),
-                    fails(api.poll("1", retry=False, deployment_name="second"), full, "maximum deployments in namespace"),
+                    fails(api.poll("1", retry=False, deployment_name="second"), full, "maximum deployments"),
                 )
+
+
+async def test_settings_limit_and_disable_deployments(name):
+    port = free_port()
+    settings = [
+        "matching.maxVersionsInTaskQueue=0",
+        "matching.PollerHistoryTTL=1ms",
+        "matching.longPollExpirationInterval=1s",
+        "frontend.globalNamespaceWorkerDeploymentReadRPS=0.001",
+    ]
+    async with server(*settings, flags=[f"--metrics-port={port}"]) as (client, _):
+        api = Api(client, name)
+        await api.poll("1")
+        await fails(api.poll("2", retry=False), Code.RESOURCE_EXHAUSTED, "Deployment Versions in this task queue")
+        assert counter(port, "worker_deployment_polls_rejected", 'reason="limit"') == 1
+        await api.delete("1")
+        assert await api.statuses() == {}
+        await fails(api.describe_version("1", retry=False), Code.RESOURCE_EXHAUSTED, "Read API rate limit exceeded")
+    async with server("system.enableDeploymentVersions=false") as (client, _):
+        await fails(Api(client, name).describe(), Code.PERMISSION_DENIED, "Worker Deployment Versions are disabled")

@@ -8,8 +8,9 @@ from datetime import timedelta
 import pytest
 from temporalio import activity, workflow
 from temporalio.api.enums.v1 import RoutingConfigUpdateState
-from temporalio.api.workflowservice.v1 import DescribeWorkerDeploymentRequest
+from temporalio.api.workflowservice.v1 import DescribeWorkerDeploymentRequest, DescribeWorkerDeploymentVersionRequest
 from temporalio.common import RetryPolicy, VersioningBehavior, WorkerDeploymentVersion
+from temporalio.service import RPCError
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker, WorkerDeploymentConfig
 
 from conftest import NODES, cluster, until
@@ -18,21 +19,16 @@ from conftest import NODES, cluster, until
 TASK_TIMEOUT = timedelta(seconds=2)
 
 
-class Steps:
-    async def build_of_activity(self):
-        retry = RetryPolicy(initial_interval=timedelta(milliseconds=100), backoff_coefficient=1)
-        return await workflow.execute_activity("build", start_to_close_timeout=TASK_TIMEOUT, retry_policy=retry)
-
-
 @workflow.defn(versioning_behavior=VersioningBehavior.PINNED)
-class Pinned(Steps):
+class Pinned:
     @workflow.run
     async def run(self) -> None:
         await workflow.wait_condition(lambda: False)
 
     @workflow.update
     async def step(self) -> str:
-        return await self.build_of_activity()
+        retry = RetryPolicy(initial_interval=timedelta(milliseconds=100), backoff_coefficient=1)
+        return await workflow.execute_activity("build", start_to_close_timeout=TASK_TIMEOUT, retry_policy=retry)
 
 
 @workflow.defn(versioning_behavior=VersioningBehavior.AUTO_UPGRADE)
@@ -61,6 +57,12 @@ def versioned_worker(client, name, build_id):
     )
 
 
+async def queues_of(client, name, build_id):
+    version = {"deployment_name": name, "build_id": build_id}
+    request = DescribeWorkerDeploymentVersionRequest(namespace="default", deployment_version=version)
+    return (await client.workflow_service.describe_worker_deployment_version(request)).version_task_queues
+
+
 async def builds_that_started_tasks(handle):
     identities = set()
     async for event in handle.fetch_history_events():
@@ -79,12 +81,14 @@ async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(client, clie
 
         async def succeeds():
             arguments = [*command.split(), f"--deployment-name={name}", "--yes", f"--address={NODES[1]}"]
-            return await (await asyncio.create_subprocess_exec("temporal", "worker", "deployment", *arguments)).wait() == 0
+            process = await asyncio.create_subprocess_exec("temporal", "worker", "deployment", *arguments)
+            return await process.wait() == 0
 
         async def is_propagated():
             request = DescribeWorkerDeploymentRequest(namespace="default", deployment_name=name)
-            info = (await client.workflow_service.describe_worker_deployment(request, retry=True)).worker_deployment_info
-            return info.routing_config_update_state == RoutingConfigUpdateState.ROUTING_CONFIG_UPDATE_STATE_COMPLETED
+            response = await client.workflow_service.describe_worker_deployment(request, retry=True)
+            state = response.worker_deployment_info.routing_config_update_state
+            return state == RoutingConfigUpdateState.ROUTING_CONFIG_UPDATE_STATE_COMPLETED
 
         await until(succeeds)
         await until(is_propagated)
@@ -119,15 +123,8 @@ async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(client, clie
                 await stack.enter_async_context(versioned_worker(connection, name, build_id))
 
         async def has_all_queues():
-            arguments = ["worker", "deployment", "describe-version", f"--deployment-name={name}", f"--address={NODES[1]}"]
-            for build_id in ["v1", "v2"]:
-                shown = await asyncio.create_subprocess_exec(
-                    "temporal", *arguments, f"--build-id={build_id}", stdout=asyncio.subprocess.PIPE
-                )
-                output = (await shown.communicate())[0].decode()
-                if "workflow" not in output or "activity" not in output:
-                    return False
-            return True
+            with contextlib.suppress(RPCError):
+                return all([len(await queues_of(client, name, build_id)) == 2 for build_id in ["v1", "v2"]])
 
         await until(has_all_queues)
         await route("set-current-version --build-id=v1")

@@ -53,11 +53,11 @@ async def server(*settings, flags=()):
             process.kill()
 
 
-def counter(port, name):
+def counter(port, name, labels='namespace="default"'):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://127.0.0.1:{port}/metrics", timeout=10) as page:
         series = dict(line.rsplit(" ", 1) for line in page.read().decode().splitlines() if " " in line)
-    value = series.get(f'{name}{{namespace="default"}}')
+    value = series.get(f"{name}{{{labels}}}")
     return value and int(value)
 
 
