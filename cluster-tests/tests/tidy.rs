@@ -213,6 +213,43 @@ fn state_machine_is_pure() {
     assert_none(std.map(|(name, _)| name).collect());
 }
 
+/// The list of HTTP routes equals the annotations in the API's sources. `BRISTLECONE_REWRITE=1` regenerates it.
+#[test]
+fn http_routes_are_those_of_the_api() {
+    let api = source_of("temporalio-protos").join("protos/api_upstream/temporal/api");
+    let (mut expected, mut rpc, mut bodies) = (String::new(), String::new(), 0);
+    for service in ["workflowservice", "operatorservice"] {
+        let source = fs::read_to_string(api.join(service).join("v1/service.proto")).expect("the service's source");
+        for (key, value) in source.lines().filter_map(|line| line.trim().split_once(' ')) {
+            match key {
+                "rpc" => rpc = value.chars().take_while(char::is_ascii_alphanumeric).collect(),
+                "body:" => bodies += usize::from(value == r#""*""#),
+                "get:" | "post:" | "delete:" | "put:" | "patch:" => {
+                    let method = key.trim_end_matches(':').to_uppercase();
+                    expected.extend([&rpc, " ", &method, " ", value.split('"').nth(1).expect("a path"), "\n"]);
+                }
+                _ => {}
+            }
+        }
+    }
+    assert_eq!(bodies, expected.matches(" POST ").count(), "the server assumes that each POST has the whole request");
+    let path = root().join("src/http/routes.txt");
+    if std::env::var_os("BRISTLECONE_REWRITE").is_some() {
+        fs::write(&path, &expected).expect("the list is writable");
+    }
+    assert!(fs::read_to_string(path).is_ok_and(|list| list == expected), "out of date; set BRISTLECONE_REWRITE=1");
+}
+
+/// Returns the directory to which Cargo has unpacked the locked version of a package from a registry.
+fn source_of(package: &str) -> PathBuf {
+    let lock = fs::read_to_string(root().join("Cargo.lock")).expect("Cargo.lock is readable");
+    let entry = lock.split_once(&format!("name = \"{package}\"\nversion = \"")).expect("a locked package").1;
+    let name = format!("{package}-{}", entry.split('"').next().unwrap_or_default());
+    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| Some(std::env::home_dir()?.join(".cargo")));
+    let registries = fs::read_dir(home.expect("a home directory").join("registry/src")).expect("unpacked packages");
+    registries.flatten().map(|registry| registry.path().join(&name)).find(|path| path.is_dir()).expect("it is unpacked")
+}
+
 /// Checks that the build uses the patched crate in `raft/histogram`. If openraft starts to require a version that the
 /// patch does not provide, Cargo only prints a warning.
 #[test]

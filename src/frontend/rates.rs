@@ -188,7 +188,7 @@ mod tests {
 
     use super::*;
     use crate::config::DistributedLimit;
-    use crate::frontend::rpcs::{RPCS, policy};
+    use crate::frontend::rpcs::{self, policy};
 
     fn settings() -> FrontendSettings {
         FrontendSettings {
@@ -295,7 +295,7 @@ mod tests {
         assert_eq!(of("GetWorkflowExecutionHistory"), Quota::Execution(2));
         assert_eq!(of("ListOpenWorkflowExecutions"), Quota::Visibility);
         assert_eq!(of("CountActivityExecutions"), Quota::Visibility);
-        let mut policies = RPCS.iter().filter_map(|rpc| policy(rpc.name));
+        let mut policies = rpcs::all().filter_map(|rpc| policy(rpc.name));
         assert!(policies.all(|policy| !matches!(policy.quota, Quota::Execution(level) if level >= LEVELS)));
     }
 }

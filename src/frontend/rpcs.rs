@@ -19,7 +19,7 @@ use crate::auth::{Method, Requirement};
 use crate::memory::Priority;
 use crate::token::Tokens;
 
-pub(crate) use table::RPCS;
+pub(crate) use table::all;
 pub(super) use targets::UnhandledRequest;
 
 /// Full protobuf name of the workflow service.
@@ -139,7 +139,7 @@ pub(crate) trait RpcRequest: Message + Name + Default {
 /// Returns the name (`Service.Method`) and status of every RPC, in the order in which the API defines them.
 pub fn rpc_table() -> Vec<(String, RpcStatus)> {
     let row = |(service, method): (String, String)| {
-        let rpc = RPCS.iter().find(|rpc| rpc.service == service && rpc.name == method);
+        let rpc = all().find(|rpc| rpc.service == service && rpc.name == method);
         let name = format!("{}.{method}", service.rsplit('.').next().unwrap_or_default());
         (name, rpc.map_or(RpcStatus::Unimplemented, |rpc| rpc.status))
     };
@@ -164,7 +164,7 @@ fn api_methods() -> Vec<(String, String)> {
 /// Returns the policy of the named RPC, or `None` if it has no handler.
 #[cfg(test)]
 pub(super) fn policy(name: &str) -> Option<Policy> {
-    match RPCS.iter().find(|rpc| rpc.name == name)?.action {
+    match all().find(|rpc| rpc.name == name)?.action {
         Action::Handle(policy, _) => Some(policy),
         Action::Reject(_) => None,
     }
@@ -180,14 +180,20 @@ mod tests {
     fn table_declares_every_api_rpc_once() {
         let api: BTreeSet<(String, String)> = api_methods().into_iter().collect();
         let declared: BTreeSet<(String, String)> =
-            RPCS.iter().map(|rpc| (rpc.service.to_owned(), rpc.name.to_owned())).collect();
-        assert_eq!(declared.len(), RPCS.len(), "an RPC is declared twice");
+            all().map(|rpc| (rpc.service.to_owned(), rpc.name.to_owned())).collect();
+        assert_eq!(declared.len(), all().count(), "an RPC is declared twice");
         assert_eq!(declared.symmetric_difference(&api).collect::<Vec<_>>(), Vec::<&(String, String)>::new());
     }
 
     #[test]
+    fn only_remote_clusters_are_unimplemented() {
+        let missing = all().filter(|rpc| rpc.status == RpcStatus::Unimplemented).map(|rpc| rpc.name);
+        assert_eq!(missing.collect::<Vec<_>>(), ["AddOrUpdateRemoteCluster"]);
+    }
+
+    #[test]
     fn only_namespace_writes_have_a_held_column() {
-        for rpc in RPCS.iter().filter(|rpc| rpc.while_held != WhileHeld::Rejected) {
+        for rpc in all().filter(|rpc| rpc.while_held != WhileHeld::Rejected) {
             assert_eq!(rpc.requirement, Requirement::NamespaceWrite, "{}", rpc.name);
         }
     }
@@ -196,8 +202,8 @@ mod tests {
     #[test]
     fn requests_have_the_fields_that_authorization_reads() {
         let set = FileDescriptorSet::decode(API_DESCRIPTORS).expect("valid descriptors");
-        let table = include_str!("rpcs/table.rs");
-        for rpc in RPCS {
+        let table = concat!(include_str!("rpcs/table/workflows.rs"), include_str!("rpcs/table/operator.rs"));
+        for rpc in all() {
             let name = format!("{}Request", rpc.name);
             let files = set.file.iter().filter(|file| rpc.service.starts_with(file.package()));
             let request =
@@ -259,7 +265,7 @@ mod tests {
                 RpcStatus::Off => "off".to_owned(),
                 RpcStatus::Unimplemented => "–".to_owned(),
             };
-            let rpc = RPCS.iter().find(|rpc| name.ends_with(&format!(".{}", rpc.name))).expect("it is declared");
+            let rpc = all().find(|rpc| name.ends_with(&format!(".{}", rpc.name))).expect("it is declared");
             text.push_str(&format!("| {name} | {status} | {} |\n", rpc.requirement));
         }
         text.trim_end().to_owned()

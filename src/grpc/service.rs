@@ -25,7 +25,7 @@ use super::{access, codec, headers, status, upload};
 use crate::auth::{Caller, Origin};
 use crate::connection::{self, Client, Options, Pools, Running, STREAMS_MAX, Unsent, Uploads};
 use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
-use crate::frontend::rpcs::{OPERATOR_SERVICE, RPCS, WORKFLOW_SERVICE};
+use crate::frontend::rpcs::{self, OPERATOR_SERVICE, WORKFLOW_SERVICE};
 use crate::frontend::{Call, CallMetadata, Frontend, errors};
 use crate::memory::{Account, Charge, Exhausted, Priority, Tenant};
 use crate::tls::{Listener, Port};
@@ -52,7 +52,7 @@ pub struct ApiService {
 impl ApiService {
     /// Creates the service, with the additional services in `own`. The metrics recorder must already be installed.
     pub fn new(frontend: Frontend, own: Routes) -> Self {
-        let endpoints = RPCS.iter().map(|rpc| (rpc.method().path(), Endpoint::new(rpc)));
+        let endpoints = rpcs::all().map(|rpc| (rpc.method().path(), Endpoint::new(rpc)));
         let endpoints = Arc::new(endpoints.collect());
         let reporter = HealthReporter::new();
         // SDKs that use compression also compress their health checks.

@@ -17,8 +17,7 @@ use super::transfer::Transfer;
 use crate::auth::Origin;
 use crate::connection::{Client, UploadError};
 use crate::frontend::admission::{AdmittedCall, Endpoint};
-use crate::frontend::rpcs::RPCS;
-use crate::frontend::{CallMetadata, Frontend, Result, SERVER_VERSION};
+use crate::frontend::{CallMetadata, Frontend, Result, SERVER_VERSION, rpcs};
 use crate::grpc::{headers, request_bytes_max};
 use crate::memory;
 
@@ -53,7 +52,7 @@ struct Request<'a> {
 impl Api {
     /// The metrics recorder must already be installed.
     pub fn new(frontend: Frontend) -> Self {
-        Self { frontend, endpoints: RPCS.iter().map(|rpc| (rpc.method().path(), Endpoint::new(rpc))).collect() }
+        Self { frontend, endpoints: rpcs::all().map(|rpc| (rpc.method().path(), Endpoint::new(rpc))).collect() }
     }
 
     /// Serves a request. A path that is not a route gets `NOT_FOUND`.

@@ -1,4 +1,4 @@
-//! Describes the JSON API in OpenAPI 2 and OpenAPI 3, generated from the same descriptors as its routes.
+//! Describes the JSON API in OpenAPI 2 and OpenAPI 3, generated from its routes and the API's descriptors.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

@@ -1,16 +1,18 @@
-//! The routes of the JSON API, read from the `google.api.http` annotations of Temporal's services.
+//! The routes of the JSON API, which are the `google.api.http` annotations of Temporal's services.
 
 use std::sync::OnceLock;
 
 use bristlecone_storage::runtime::compute;
 use http::Method;
-use prost_reflect::{DynamicMessage, MethodDescriptor, Value};
+use prost_reflect::MethodDescriptor;
 
 use crate::frontend::rpcs::{OPERATOR_SERVICE, WORKFLOW_SERVICE};
 use crate::proto_json;
 
-/// The methods that the API's annotations use, each with the field of `google.api.HttpRule` that holds its path.
-const METHODS: [(Method, &str); 3] = [(Method::GET, "get"), (Method::POST, "post"), (Method::DELETE, "delete")];
+/// One line for each annotation: the RPC, the method and the path. The descriptors that `temporalio-protos` compiles lack
+/// all options, so `cluster-tests/tests/tidy.rs` generates this list from that crate's `.proto` files.
+const ANNOTATIONS: &str = include_str!("routes.txt");
+const METHODS: [Method; 3] = [Method::GET, Method::POST, Method::DELETE];
 
 /// One way to call an RPC.
 #[derive(Debug, Clone)]
@@ -56,17 +58,9 @@ impl Routes {
     }
 
     fn build() -> Self {
-        let pool = proto_json::pool();
-        let annotation = pool.get_extension_by_name("google.api.http").expect("the API imports the annotation");
-        let mut all = Vec::new();
-        for service in
-            pool.services().filter(|service| [WORKFLOW_SERVICE, OPERATOR_SERVICE].contains(&service.full_name()))
-        {
-            for rpc in service.methods() {
-                add_rule(&rpc, &rpc.options().get_extension(&annotation), &mut all);
-            }
-        }
-        let routers = METHODS.map(|(method, _)| {
+        let all: Vec<Route> =
+            ANNOTATIONS.lines().map(|line| Route::parse(line).expect("the list is checked by a test")).collect();
+        let routers = METHODS.map(|method| {
             let mut router = matchit::Router::new();
             for route in all.iter().filter(|route| route.method == method) {
                 router.insert(&route.template, route.clone()).expect("the API's routes do not conflict");
@@ -78,6 +72,14 @@ impl Routes {
 }
 
 impl Route {
+    fn parse(line: &str) -> Option<Self> {
+        let (name, rest) = line.split_once(' ')?;
+        let (method, template) = rest.split_once(' ')?;
+        let services = [WORKFLOW_SERVICE, OPERATOR_SERVICE].map(|name| proto_json::pool().get_service_by_name(name));
+        let rpc = services.iter().flatten().find_map(|service| service.methods().find(|rpc| rpc.name() == name))?;
+        Some(Self { method: method.parse().ok()?, template: template.to_owned(), rpc, has_body: method == "POST" })
+    }
+
     /// Returns the names of the fields in the path, such as `execution.workflow_id`.
     pub fn path_fields(&self) -> impl Iterator<Item = &str> {
         self.template.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
@@ -89,26 +91,10 @@ impl Route {
     }
 }
 
-/// Adds the routes of a `google.api.HttpRule`.
-fn add_rule(rpc: &MethodDescriptor, rule: &Value, routes: &mut Vec<Route>) {
-    let Some(rule) = rule.as_message() else { return };
-    for (method, field) in METHODS {
-        if let Some(template) = text(rule, field) {
-            routes.push(Route { method, template, rpc: rpc.clone(), has_body: text(rule, "body").is_some() });
-        }
-    }
-    let others = rule.get_field_by_name("additional_bindings");
-    for other in others.as_deref().and_then(Value::as_list).unwrap_or_default() {
-        add_rule(rpc, other, routes);
-    }
-}
-
-fn text(message: &DynamicMessage, field: &str) -> Option<String> {
-    message.get_field_by_name(field)?.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
-}
-
 #[cfg(test)]
 mod tests {
+    use prost_reflect::DynamicMessage;
+
     use super::*;
     use crate::http::json::append_path;
 
@@ -119,7 +105,6 @@ mod tests {
         for route in &routes.all {
             let found = routes.find(&route.method, &route.template).expect(&route.template);
             assert_eq!(found.route.rpc, route.rpc);
-            assert_eq!(route.has_body, route.method == Method::POST, "{}", route.template);
             assert!(found.parameters.iter().map(|(name, _)| *name).eq(route.path_fields()), "{}", route.template);
             for name in route.path_fields() {
                 let mut encoded = Vec::new();

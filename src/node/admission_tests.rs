@@ -9,11 +9,11 @@ use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequ
 use super::{Env, NodeConfig, start};
 use crate::auth::Origin;
 use crate::frontend::admission::Endpoint;
-use crate::frontend::rpcs::{RPCS, RpcRequest};
+use crate::frontend::rpcs::{self, RpcRequest};
 use crate::frontend::{CallMetadata, Frontend, Result};
 
 async fn call<Q: RpcRequest>(frontend: &Frontend, metadata: CallMetadata<'_>, request: Q) -> Result<Q::Response> {
-    let endpoint = Endpoint::new(RPCS.iter().find(|rpc| rpc.name == Q::RPC).expect("the RPC is declared"));
+    let endpoint = Endpoint::new(rpcs::all().find(|rpc| rpc.name == Q::RPC).expect("the RPC is declared"));
     endpoint.admit(frontend, &metadata, Origin::default()).await.run(|call| call.handle(request)).await
 }
 

@@ -23,7 +23,10 @@ async fn calls_are_encrypted_authorized_and_attributed() {
     let audit = cluster.node(1).dir.join("audit.log");
     let flags = [format!("--audit-log={}", audit.display()), "--set=frontend.enablePrincipalPropagation=true".into()];
     cluster.node(1).flags.extend(flags);
-    cluster.node(1).flags.push(r#"--set=frontend.httpAllowedHosts=["127.0.0.1:*",""]"#.into());
+    // The harness's HTTP/1.0 requests have no host.
+    let settings = cluster.certs().path("dynamic.yaml");
+    std::fs::write(&settings, "frontend.httpAllowedHosts:\n  - value: ['127.0.0.1:*', '']\n").expect("written");
+    cluster.node(1).flags.push(format!("--dynamic-config={settings}"));
     cluster.start_all();
     cluster.wait_healthy().await;
     let (address, port) = (cluster.http_address(1), cluster.node(1).http_port);

@@ -1,0 +1,74 @@
+//! The RPCs of the operator service. The parent module describes the columns.
+
+use bristlecone_proto::temporal::api::operatorservice::v1::*;
+
+use super::*;
+
+rpcs! {
+    OPERATOR_SERVICE in operator_service {
+        AddSearchAttributes {
+            types: AddSearchAttributesRequest => AddSearchAttributesResponse,
+            handler: add_search_attributes, status: Served,
+            permission: NamespaceAdmin, target: added_attributes,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+        }
+        RemoveSearchAttributes {
+            types: RemoveSearchAttributesRequest => RemoveSearchAttributesResponse,
+            handler: remove_search_attributes, status: Served,
+            permission: NamespaceAdmin, target: removed_attributes,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+        }
+        ListSearchAttributes {
+            types: ListSearchAttributesRequest => ListSearchAttributesResponse,
+            handler: list_search_attributes, status: Served,
+            permission: NamespaceRead,
+            scope: Namespace, quota: Execution(2), priority: Normal, metadata: Read, long_poll: Never,
+        }
+        DeleteNamespace {
+            types: DeleteNamespaceRequest => DeleteNamespaceResponse,
+            handler: delete_namespace, status: Served,
+            permission: NamespaceAdmin, target: delete_namespace,
+            scope: Namespace, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
+        }
+        ListClusters {
+            types: ListClustersRequest => ListClustersResponse,
+            handler: list_clusters, status: Served,
+            permission: ClusterAdmin,
+            scope: Cluster, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
+        }
+        CreateNexusEndpoint {
+            types: CreateNexusEndpointRequest => CreateNexusEndpointResponse,
+            handler: create_nexus_endpoint, status: Served,
+            permission: ClusterAdmin, target: created_endpoint,
+            scope: Cluster, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+        }
+        UpdateNexusEndpoint {
+            types: UpdateNexusEndpointRequest => UpdateNexusEndpointResponse,
+            handler: update_nexus_endpoint, status: Served,
+            permission: ClusterAdmin, target: updated_endpoint,
+            scope: Cluster, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
+        }
+        DeleteNexusEndpoint {
+            types: DeleteNexusEndpointRequest => DeleteNexusEndpointResponse,
+            handler: delete_nexus_endpoint, status: Served,
+            permission: ClusterAdmin, target: deleted_endpoint,
+            scope: Cluster, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
+        }
+        GetNexusEndpoint {
+            types: GetNexusEndpointRequest => GetNexusEndpointResponse,
+            handler: get_nexus_endpoint, status: Served,
+            permission: ClusterAdmin,
+            scope: Cluster, quota: Execution(2), priority: Normal, metadata: Read, long_poll: Never,
+        }
+        ListNexusEndpoints {
+            types: ListNexusEndpointsRequest => ListNexusEndpointsResponse,
+            handler: list_nexus_endpoints, status: Served,
+            permission: ClusterAdmin,
+            scope: Cluster, quota: Execution(2), priority: Normal, metadata: Read, long_poll: Never,
+        }
+    } disabled {
+        RemoveRemoteCluster: ClusterAdmin, remote_clusters;
+    } unimplemented {
+        AddOrUpdateRemoteCluster: ClusterAdmin;
+    }
+}
