@@ -21,7 +21,7 @@ pub async fn handle(_: Frontend, _: Call, _: GetSystemInfoRequest) -> Result<Get
             // Makes workers report their build ids, which then appear in histories and poller lists.
             build_id_based_versioning: true,
             supports_schedules: true,
-            nexus: false,
+            nexus: true,
             server_scaled_deployments: false,
             server_scaled_provider_cloud_run: false,
         }),
