@@ -61,7 +61,7 @@ impl ApiService {
             .accept_compressed(CompressionEncoding::Gzip)
             .accept_compressed(CompressionEncoding::Zstd);
         let others = own.add_service(health);
-        let others = add_reflection(others, &served_descriptors(&frontend));
+        let others = add_reflection(others, &served_descriptors(frontend.test_clock().is_some()));
         let uploads = Arc::new(Uploads::new(frontend.memory().uploads.clone()));
         Self { frontend, endpoints, health: reporter, others, uploads }
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bristlecone_machine::reply::{failed_precondition, invalid_argument};
 use bristlecone_machine::time::{UnixNanos, duration_nanos, nanos, timestamp};
 use bristlecone_proto::API_DESCRIPTORS;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::testservice::v1::{GetCurrentTimeResponse, SleepRequest, SleepUntilRequest};
 use bytes::Bytes;
 use futures::FutureExt;
@@ -57,8 +58,8 @@ struct FilePackage {
 }
 
 /// Returns the descriptors of the parts of Temporal's API that this node serves.
-pub(super) fn served_descriptors(frontend: &Frontend) -> Cow<'static, [u8]> {
-    if frontend.test_clock().is_some() {
+pub(super) fn served_descriptors(has_test_service: bool) -> Cow<'static, [u8]> {
+    if has_test_service {
         return API_DESCRIPTORS.into();
     }
     let mut set = EncodedFiles::decode(API_DESCRIPTORS).expect("the descriptors are generated at build time");
@@ -112,6 +113,22 @@ fn decode<M: Message + Default>(request: Bytes) -> Result<M> {
     M::decode(request).map_err(|error| invalid_argument(error.to_string()))
 }
 
-fn unbalanced(error: Unbalanced) -> bristlecone_proto::entity::Rejection {
+fn unbalanced(error: Unbalanced) -> Rejection {
     failed_precondition(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_reflect::DescriptorPool;
+
+    use super::*;
+
+    #[test]
+    fn reflection_has_the_service_only_where_it_is_served() {
+        let methods = |has_test_service| {
+            let pool = DescriptorPool::decode(&*served_descriptors(has_test_service)).expect("valid descriptors");
+            pool.get_service_by_name(SERVICE).map(|service| service.methods().count())
+        };
+        assert_eq!([methods(true), methods(false)], [Some(TEST_METHODS.len()), None]);
+    }
 }

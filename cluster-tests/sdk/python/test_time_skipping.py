@@ -4,11 +4,14 @@ import asyncio
 import functools
 from datetime import datetime, timedelta, timezone
 
+import nexusrpc
 import pytest
 from google.protobuf.empty_pb2 import Empty
-from temporalio import activity, workflow
+from nexusrpc.handler import service_handler
+from temporalio import activity, nexus, workflow
 from temporalio.api.common.v1 import FastForwardConfig, TimeSkippingConfig, WorkflowExecution
 from temporalio.api.enums.v1 import FastForwardPollingResult
+from temporalio.api.nexus.v1 import EndpointTarget
 from temporalio.api.testservice.v1 import SleepRequest, SleepUntilRequest, UnlockTimeSkippingRequest
 from temporalio.api.workflowservice.v1 import (
     PollWorkflowExecutionTimeSkippingRequest,
@@ -22,7 +25,9 @@ from temporalio.service import RPCStatusCode
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import PROGRAM, launch, rpc_error
+from conftest import PROGRAM, free_port, launch, rpc_error
+from test_nexus_operations import endpoint
+from test_settings import counter, server
 
 DAY = timedelta(days=1)
 HOUR = timedelta(hours=1)
@@ -78,11 +83,41 @@ class Abandons:
         await workflow.start_child_workflow(Sleeps.run, 1, parent_close_policy=workflow.ParentClosePolicy.ABANDON)
 
 
+@service_handler
+class Naps:
+    """A Nexus service whose operation fails once, and then starts a workflow that sleeps."""
+
+    def __init__(self):
+        self.seen = set()
+
+    @nexus.workflow_run_operation
+    async def nap(self, ctx: nexus.WorkflowRunOperationContext, days: int) -> nexus.WorkflowHandle[int]:
+        if ctx.request_id not in self.seen:
+            self.seen.add(ctx.request_id)
+            raise nexusrpc.HandlerError("try again", type=nexusrpc.HandlerErrorType.UNAVAILABLE)
+        return await ctx.start_workflow(Sleeps.run, days, id=ctx.request_id)
+
+
+@workflow.defn
+class CallsNexus:
+    """Sleeps for 30 days, calls `nap` beside a long timer, and returns the days on its clock and on the handler's."""
+
+    @workflow.run
+    async def run(self, endpoint: str, days: int) -> list[int]:
+        began = workflow.now()
+        await workflow.sleep(30 * DAY)
+        naps = workflow.create_nexus_client(service="Naps", endpoint=endpoint)
+        call = naps.execute_operation("nap", days, output_type=int, schedule_to_close_timeout=20 * DAY)
+        slept = await asyncio.wait_for(call, (10 * DAY).total_seconds())
+        return [(workflow.now() - began).days, slept]
+
+
 def make_worker(client, queue, *activities):
     return Worker(
         client,
         task_queue=queue,
-        workflows=[Sleeps, Subscription, Calls, Abandons],
+        workflows=[Sleeps, Subscription, Calls, Abandons, CallsNexus],
+        nexus_service_handlers=[Naps()],
         activities=[succeed_on_third_attempt, *activities],
         workflow_runner=UnsandboxedWorkflowRunner(),
     )
@@ -90,9 +125,27 @@ def make_worker(client, queue, *activities):
 
 @pytest.fixture
 async def env():
-    start = functools.partial(WorkflowEnvironment.start_time_skipping, test_server_existing_path=PROGRAM)
+    settings = [f"component.nexusoperations.retryPolicy.{key}Interval=12h" for key in ["initial", "max"]]
+    settings.append("history.retentionTimerJitterDuration=250ms")
+    start = functools.partial(
+        WorkflowEnvironment.start_time_skipping,
+        test_server_existing_path=PROGRAM,
+        test_server_extra_args=[f"--dynamic-config-value={setting}" for setting in settings],
+    )
     async with await launch(start) as env:
         yield env
+
+
+def naps_endpoint(client, name):
+    return endpoint(client, name, EndpointTarget(worker={"namespace": "default", "task_queue": name}))
+
+
+async def start_skipping(client, name, workflow_type, **fields):
+    """Starts a workflow that skips time. The SDK has no option for this yet."""
+    fields.setdefault("time_skipping_config", TimeSkippingConfig(enabled=True))
+    fields.update(workflow_type={"name": workflow_type}, task_queue={"name": name})
+    request = StartWorkflowExecutionRequest(namespace="default", workflow_id=name, request_id=name, **fields)
+    await client.workflow_service.start_workflow_execution(request, retry=True)
 
 
 async def days_skipped(env):
@@ -114,7 +167,11 @@ async def test_test_server_skips_timers_retries_and_children(env, name):
         # The SDK unlocks once for each result that it waits for.
         start = functools.partial(env.client.execute_workflow, Sleeps.run, task_queue=name)
         assert await asyncio.gather(*(start(days, id=f"{name}-{days}") for days in [1, 2, 3])) == [1, 2, 3]
-        assert (await handle.describe()).close_time > datetime.now(timezone.utc) + 38 * DAY
+        async with naps_endpoint(env.client, name) as naps:
+            days = await env.client.execute_workflow(CallsNexus.run, args=[naps, 5], id="nexus", task_queue=name)
+        assert days == [35, 5]
+        # The first run closed more than a month ago on the server's clock, and retention has not removed it.
+        assert (await handle.describe()).close_time < await env.get_current_time() - 35 * DAY
 
 
 async def test_test_server_sleeps_through_cron_and_schedules(env, name):
@@ -178,15 +235,7 @@ async def test_workflow_skips_time_on_a_cluster(client, worker_client, name):
     def fast_forward(id, days):
         return TimeSkippingConfig(enabled=True, fast_forward_config=FastForwardConfig(id=id, duration=days * DAY))
 
-    start = StartWorkflowExecutionRequest(
-        namespace="default",
-        workflow_id=name,
-        request_id=name,
-        workflow_type={"name": "Subscription"},
-        task_queue={"name": name},
-        time_skipping_config=fast_forward("first", 10),
-    )
-    await service.start_workflow_execution(start, retry=True)
+    await start_skipping(client, name, "Subscription", time_skipping_config=fast_forward("first", 10))
     handle = client.get_workflow_handle(name)
     # No worker is polling yet, so this has to wait.
     first = asyncio.create_task(poll("first"))
@@ -207,3 +256,16 @@ async def test_workflow_skips_time_on_a_cluster(client, worker_client, name):
         assert (await poll("second")).failed_reason == "the execution ended before the fast-forward completed"
         # The child's days pass on its own clock only.
         assert await handle.result() == [32, 7]
+
+
+async def test_metrics_count_skips(name):
+    port = free_port()
+    async with server("frontend.WorkflowTimeSkippingEnabled=true", flags=[f"--metrics-port={port}"]) as (client, _):
+        await start_skipping(client, name, "Sleeps", workflow_start_delay=DAY)
+        assert counter(port, "execution_time_skipping_transitioned_count") == 1
+
+
+async def test_nexus_operation_holds_back_the_clock_of_its_caller(client, worker_client, name):
+    async with naps_endpoint(client, name) as naps, make_worker(worker_client, name):
+        await start_skipping(client, name, "CallsNexus", input=await client.data_converter.encode_wrapper([naps, 0]))
+        assert await client.get_workflow_handle(name).result() == [30, 0]

@@ -107,6 +107,8 @@ pub(crate) fn skip_if_idle(draft: &mut Draft<'_>, run_id: &str) {
     let ends_fast_forward = pending_fast_forward(run) == Some(target);
     add_transition(draft, run_id, Some(target), ends_fast_forward);
     draft.flush_buffer(run_id);
+    // The deadline is now the current time, which can be that of the row that woke the run.
+    draft.continue_later();
 }
 
 /// Completes a fast-forward whose target the clock has reached without skipping.
