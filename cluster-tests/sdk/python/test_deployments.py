@@ -263,7 +263,8 @@ async def test_versions_drain_and_make_room_for_new_ones(name):
         "matching.maxVersionsInDeployment=3",
         "matching.maxTaskQueuesInDeploymentVersion=1",
     ]
-    async with server(*settings) as (client, _):
+    port = free_port()
+    async with server(*settings, flags=[f"--metrics-port={port}"]) as (client, _):
         api = Api(client, name)
         await api.set_current("1", allow_no_pollers=True)
         async with versioned_worker(client, name, "1"):
@@ -276,6 +277,9 @@ async def test_versions_drain_and_make_room_for_new_ones(name):
             # The version that was replaced later has drained, so the paused workflow holds the first one.
             await api.until_status("2", "drained")
             assert await api.statuses() == {"3": "current", "2": "drained", "1": "draining"}
+            assert counter(port, "worker_deployment_routing_changes", "") == 3
+            assert counter(port, "worker_deployment_versions_draining", "") >= 1
+            assert counter(port, "worker_deployments_propagating", "") == 0
             await handle.terminate()
             await api.until_status("1", "drained")
             await api.call("start_workflow_execution", **api.start_fields("again", versioning_override=api.pin("1")))

@@ -57,7 +57,7 @@ def counter(port, name, labels='namespace="default"'):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://127.0.0.1:{port}/metrics", timeout=10) as page:
         series = dict(line.rsplit(" ", 1) for line in page.read().decode().splitlines() if " " in line)
-    value = series.get(f"{name}{{{labels}}}")
+    value = series.get(f"{name}{{{labels}}}" if labels else name)
     return value and int(value)
 
 

@@ -19,7 +19,7 @@ use super::metadata::{delete, register, until_removed};
 use super::{TestCluster, internals, leads, until};
 use crate::node::SimNode;
 use crate::script;
-use crate::tenants::{Tenant, execution, timed};
+use crate::tenants::{execution, timed};
 
 const DEPLOYMENT: &str = "shop";
 /// A build id that must be escaped in a visibility query.
@@ -31,7 +31,7 @@ pub(super) async fn stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
     let (shard, [stale, meta_leader, current]) = cluster.roles().await?;
     let tenant = register(cluster, &current).await?;
     let is_propagated = async || {
-        let described = describe(cluster, &current, &tenant).await?;
+        let described = describe(cluster, &current, &tenant.name).await?;
         let is_propagated = described.routing_config_update_state() == RoutingConfigUpdateState::Completed;
         let view = internals(&*cluster.leader(shard)?)?.meta.view();
         let used = view.deployment(&tenant.id, DEPLOYMENT).and_then(|entry| entry.record.routing.as_ref());
@@ -42,11 +42,11 @@ pub(super) async fn stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
         );
         anyhow::Ok(is_propagated)
     };
-    set_current(cluster, &current, &tenant, OLD).await?;
+    set_current(cluster, &current, &tenant.name, OLD).await?;
     ensure!(is_propagated().await?, "a healthy cluster did not propagate the change before it responded");
 
     cluster.world.network.cut_both(&stale.host, &meta_leader.host);
-    set_current(cluster, &current, &tenant, "2").await?;
+    set_current(cluster, &current, &tenant.name, "2").await?;
     ensure!(!is_propagated().await? && leads(&stale, shard), "the leader is not stale");
 
     cluster.world.network.heal_both(&stale.host, &meta_leader.host);
@@ -67,7 +67,7 @@ pub(super) async fn late_pin(cluster: &TestCluster) -> anyhow::Result<()> {
         build_id: OLD.into(),
         worker_versioning_mode: WorkerVersioningMode::Versioned.into(),
     });
-    set_current(cluster, &node, &tenant, OLD).await?;
+    set_current(cluster, &node, &tenant.name, OLD).await?;
     cluster.api(&node).start_workflow_execution(tenant.start("w")).await?;
     let poll = PollWorkflowTaskQueueRequest {
         namespace: tenant.name.clone(),
@@ -78,7 +78,7 @@ pub(super) async fn late_pin(cluster: &TestCluster) -> anyhow::Result<()> {
     let task_token = cluster.api(&node).poll_workflow_task_queue(timed(poll)).await?.into_inner().task_token;
     ensure!(!task_token.is_empty(), "the first poll of the current version did not get the waiting task");
 
-    set_current(cluster, &node, &tenant, "2").await?;
+    set_current(cluster, &node, &tenant.name, "2").await?;
     sleep(Duration::from_secs(2)).await;
     let complete = RespondWorkflowTaskCompletedRequest {
         task_token,
@@ -88,7 +88,7 @@ pub(super) async fn late_pin(cluster: &TestCluster) -> anyhow::Result<()> {
     };
     cluster.api(&node).respond_workflow_task_completed(complete).await?;
     let status = async || {
-        let summaries = describe(cluster, &node, &tenant).await?.version_summaries;
+        let summaries = describe(cluster, &node, &tenant.name).await?.version_summaries;
         anyhow::Ok(summaries.last().context("the old version is missing")?.status())
     };
     sleep(Duration::from_secs(8)).await;
@@ -106,14 +106,14 @@ pub(super) async fn late_pin(cluster: &TestCluster) -> anyhow::Result<()> {
     until("the version to drain", async || matches!(status().await, Ok(Status::Drained))).await
 }
 
-async fn set_current(
+pub(super) async fn set_current(
     cluster: &TestCluster,
     node: &Arc<SimNode>,
-    tenant: &Tenant,
+    namespace: &str,
     build_id: &str,
 ) -> anyhow::Result<()> {
     let request = SetWorkerDeploymentCurrentVersionRequest {
-        namespace: tenant.name.clone(),
+        namespace: namespace.into(),
         deployment_name: DEPLOYMENT.into(),
         build_id: build_id.into(),
         ignore_missing_task_queues: true,
@@ -124,9 +124,12 @@ async fn set_current(
     Ok(())
 }
 
-async fn describe(cluster: &TestCluster, node: &Arc<SimNode>, tenant: &Tenant) -> anyhow::Result<WorkerDeploymentInfo> {
-    let request =
-        DescribeWorkerDeploymentRequest { namespace: tenant.name.clone(), deployment_name: DEPLOYMENT.into() };
+pub(super) async fn describe(
+    cluster: &TestCluster,
+    node: &Arc<SimNode>,
+    namespace: &str,
+) -> anyhow::Result<WorkerDeploymentInfo> {
+    let request = DescribeWorkerDeploymentRequest { namespace: namespace.into(), deployment_name: DEPLOYMENT.into() };
     let response = cluster.api(node).describe_worker_deployment(request).await?.into_inner();
     response.worker_deployment_info.context("the response has no deployment")
 }

@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCo
 use tokio::time::{Instant, sleep};
 
 use super::redelivery::id_led_by;
-use super::{TestCluster, WAIT_TIMEOUT, complete_task, internals, poll, until};
+use super::{TestCluster, WAIT_TIMEOUT, complete_task, deployments, internals, poll, until};
 use crate::bank::Bank;
 use crate::clients::NAMESPACE;
 use crate::invariants::b17_restore::{check_books, check_points};
@@ -116,9 +116,12 @@ pub(super) async fn point_while_log_fails(cluster: &TestCluster) -> anyhow::Resu
 }
 
 /// A worker completes a task that it received after the point. The task's counters also fit the restored run.
+/// Worker deployments, in contrast to the token, are kept.
 pub(super) async fn token_from_lost_timeline(cluster: &TestCluster) -> anyhow::Result<()> {
     let (world, bank) = (&cluster.world, Bank::new(&cluster.world));
     bank.start("witness", TASK_TIMEOUT_MAX).await?;
+    deployments::set_current(cluster, &cluster.other(&[])?, NAMESPACE, "1").await?;
+    let deployment = deployments::describe(cluster, &cluster.other(&[])?, NAMESPACE).await?;
     let repository = backups::schedule(world).await?;
     let point = first_point(&repository).await?;
     let task_token = poll(&cluster.api(&cluster.other(&[])?), NAMESPACE).await?.task_token;
@@ -130,6 +133,8 @@ pub(super) async fn token_from_lost_timeline(cluster: &TestCluster) -> anyhow::R
     let request = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
     let completed = bank.retry(request, |mut api, call| async move { api.respond_workflow_task_completed(call).await });
     ensure!(completed.await.is_err(), "violated: B-17: a workflow task of the lost cluster was accepted");
+    let restored = deployments::describe(cluster, &cluster.other(&[])?, NAMESPACE).await?;
+    ensure!(restored == deployment, "violated: B-17: a deployment was restored as {restored:?}");
     complete_task(&cluster.api(&cluster.other(&[])?), NAMESPACE, vec![script::complete("restored")]).await
 }
 
