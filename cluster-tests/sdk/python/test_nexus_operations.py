@@ -252,7 +252,8 @@ async def test_standalone_operations(client, name, shop):
     describe.long_poll_token = (await service.describe_nexus_operation_execution(describe)).long_poll_token
     change = asyncio.create_task(service.describe_nexus_operation_execution(describe, retry=True))
     await order.cancel(reason="not needed")
-    assert (await change).info.cancellation_info.reason == "not needed"
+    changed = (await change).info
+    assert changed.cancellation_info.reason == "not needed"
     with pytest.raises(NexusOperationFailureError) as error:
         await order.result()
     assert isinstance(error.value.cause, CancelledError)
@@ -268,6 +269,8 @@ async def test_standalone_operations(client, name, shop):
     listed = [(it.operation_id, it.endpoint, it.service, it.operation) async for it in found]
     assert sorted(listed) == [(name, shop, "Shop", "order"), (f"{name}-2", shop, "Shop", "order")]
     assert (await client.count_nexus_operations(f"Endpoint = '{shop}' AND ExecutionStatus = 'Completed'")).count == 1
+    query = f"RunId = '{polled.run_id}' AND RequestId = '{changed.request_id}' AND CloseTime IS NOT NULL"
+    assert (await client.count_nexus_operations(query)).count == 1
     await service.delete_nexus_operation_execution(DeleteNexusOperationExecutionRequest(**ids))
     gone = service.describe_nexus_operation_execution(DescribeNexusOperationExecutionRequest(**ids))
     assert await rpc_error(gone) == (RPCStatusCode.NOT_FOUND, f"operation not found for ID: {name}")
@@ -305,8 +308,10 @@ async def test_external_handler_completes_over_http(name):
     with ThreadingHTTPServer(("127.0.0.1", 0), ExternalShop) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         target = external(server.server_port)
+        flags = ["--http-port", str(free_port()), "--dynamic-config-value", "nexusoperation.enableStandalone=false"]
         try:
-            async with await start_dev_server(dev_server_extra_args=["--http-port", str(free_port())]) as env:
+            async with await start_dev_server(dev_server_extra_args=flags) as env:
+                assert (await rpc_error(env.client.count_nexus_operations()))[0] == RPCStatusCode.UNIMPLEMENTED
                 async with endpoint(env.client, name, target) as shop, shop_worker(env.client, name):
                     assert await (await call(env.client, name, shop, "echo", "hello")).result() == "hello"
                     order = await call(env.client, name, shop, "order", "1")
