@@ -70,7 +70,7 @@ impl Frontend {
     /// `RESOURCE_EXHAUSTED` if a limit of the namespace's deployments is reached, or `UNAVAILABLE`.
     pub(in crate::frontend) async fn register_poller(&self, accepted: &AcceptedPoll, kind: TaskKind) -> Result<()> {
         let (namespace, poll) = (&accepted.namespace.record, &accepted.poll);
-        let version = versioning::of_options(poll.deployment.as_ref());
+        let version = versioning::parse(&poll.worker_version);
         let (Some(version), Some(queue)) = (version, &poll.queue) else { return Ok(()) };
         let name = match queue.kind() {
             TaskQueueKind::Sticky => &queue.normal_name,
