@@ -28,10 +28,10 @@ use tokio::time::Instant;
 
 /// Most running attempts on a limited queue, whatever its limits. It bounds the size of ledgers and reports.
 pub const RUNNING_MAX: u32 = 100_000;
-/// Pause before an unanswered count request is repeated.
-const COUNT_RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Least time between two recounts of a shard, each of which costs a log entry.
-const RECOUNT_PAUSE: Duration = Duration::from_millis(100);
+/// Bounds on the pause between two count requests to a shard, each of which costs a log entry. It doubles while the
+/// shard does not respond. It begins short, because a shard ignores requests until it has learned of a new limit.
+const COUNT_PAUSE_MIN: Duration = Duration::from_millis(50);
+const COUNT_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// How long a replaced owner waits before it competes again. Two brokers thus take turns, and both make progress.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(1);
 
@@ -64,8 +64,9 @@ struct Shard {
     running: BTreeMap<String, u32>,
     /// Set during a recount: the lowest floor that ends it.
     awaits_floor: Option<u64>,
-    /// The earliest time for the next count request.
+    /// The earliest time for the next count request, and the pause that will follow it.
     ask_at: Instant,
+    pause: Duration,
 }
 
 /// The sums of all reported counts and open tickets.
@@ -101,7 +102,12 @@ pub fn rank(ballot: Option<Ballot>) -> (u64, u64) {
 impl Ledger {
     /// Creates a ledger that asks the shards `groups` for their counts from `ask_at` on. `ballot` must be unused.
     pub fn new(limit: Arc<ConcurrencyLimit>, ballot: Ballot, groups: &[u64], ask_at: Instant) -> Self {
-        let shard = |id: &u64| (*id, Shard { stream: None, running: BTreeMap::new(), awaits_floor: Some(0), ask_at });
+        let shard = |id: &u64| {
+            (
+                *id,
+                Shard { stream: None, running: BTreeMap::new(), awaits_floor: Some(0), ask_at, pause: COUNT_PAUSE_MIN },
+            )
+        };
         let shards = groups.iter().map(shard).collect();
         Self { limit, ballot, shards, next_ticket: 0, tickets: BTreeMap::new(), used: Used::default() }
     }
@@ -181,7 +187,7 @@ impl Ledger {
     pub fn take_request(&mut self, queue: &LimitedQueue, now: Instant) -> Option<CountPlaces> {
         let mut group_ids = Vec::new();
         for (id, shard) in self.shards.iter_mut().filter(|(_, it)| it.awaits_floor.is_some() && it.ask_at <= now) {
-            shard.ask_at = now + COUNT_RETRY_PAUSE;
+            (shard.ask_at, shard.pause) = (now + shard.pause, COUNT_PAUSE_MAX.min(2 * shard.pause));
             group_ids.push(*id);
         }
         if group_ids.is_empty() {
@@ -249,7 +255,7 @@ impl Ledger {
             self.used.replace(&key, count, 0);
         }
         if shard.awaits_floor.take_if(|awaited| *awaited <= floor).is_some() {
-            shard.ask_at = now + RECOUNT_PAUSE;
+            (shard.ask_at, shard.pause) = (now + COUNT_PAUSE_MIN, COUNT_PAUSE_MIN);
         }
         let void = self.tickets.range(..floor).filter(|(_, (of, _))| *of == group_id);
         for number in void.map(|(number, _)| *number).collect::<Vec<_>>() {

@@ -1,7 +1,7 @@
 //! The RPCs that change and show the concurrency limits of task queues.
 //!
 //! # Contract
-//! A change succeeds only after every shard has been fenced, so no attempt starts under the previous limits afterwards.
+//! A change succeeds only after every shard has been fenced. No attempt starts under the previous limits after that.
 
 use std::sync::Arc;
 

@@ -14,9 +14,9 @@ use bristlecone_proto::admin::{
 };
 use bristlecone_proto::node::{LimitHold, LimitStatus};
 use bristlecone_proto::raft::GroupStatus;
-use bristlecone_proto::record::{Activity, Head};
+use bristlecone_proto::record::{Activity, Entity, Head};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
-use bristlecone_storage::state::keys::{self, Key, RunRow, Slot};
+use bristlecone_storage::state::keys::{self, EntityRow, Key, RunRow, Slot};
 use bristlecone_storage::state::{Direction, Read};
 use prost::Message;
 use tokio::time::{Instant, sleep};
@@ -131,16 +131,22 @@ fn running(world: &World) -> u64 {
 /// Returns `None` if the disk has failed.
 fn running_on(node: &SimNode, shard: &GroupStatus, namespace_id: &str) -> Option<u64> {
     let range = keys::slot_range(Slot::try_from(shard.first_slot).ok()?, Slot::try_from(shard.end_slot).ok()?);
-    let (mut running, mut is_open) = (0, false);
-    // A run's head precedes its activities.
+    let (mut running, mut is_open, mut quarantined) = (0, false, Vec::new());
+    // An entity's record precedes its runs, and a run's head precedes its activities.
     let scanned = node.store().scan(&range, Direction::Forward, &mut |key, value| {
         match Key::parse(key) {
+            Ok((_, Key::Entity { row: EntityRow::Record, .. })) => {
+                let record = Entity::decode(value).ok().filter(|record| !record.quarantined.is_empty());
+                quarantined.extend(record.map(|record| record.current_run_id));
+            }
             Ok((_, Key::Run { row: RunRow::Head, .. })) => {
                 is_open = Head::decode(value).is_ok_and(|head| {
                     head.status() == WorkflowExecutionStatus::Running && head.namespace_id == namespace_id
                 });
             }
-            Ok((_, Key::Run { row: RunRow::Activity { .. }, .. })) if is_open => {
+            Ok((_, Key::Run { run, row: RunRow::Activity { .. } }))
+                if is_open && !quarantined.contains(&run.to_string()) =>
+            {
                 let is_running = |activity: Activity| activity.started_time.is_some() && activity.task_queue == QUEUE;
                 running += u64::from(Activity::decode(value).is_ok_and(is_running));
             }

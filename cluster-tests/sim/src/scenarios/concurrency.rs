@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone::matching::LimitedQueue;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::SetConcurrencyLimitRequest;
+use bristlecone_proto::entity::{EntityId, Input, Quarantine, input};
+use bristlecone_proto::node::{EntityCall, request};
 use bristlecone_proto::temporal::api::common::v1::ActivityType;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    PollActivityTaskQueueRequest, RespondActivityTaskCompletedRequest, StartActivityExecutionRequest,
+    PollActivityTaskQueueRequest, PollActivityTaskQueueResponse, RespondActivityTaskCompletedRequest,
+    StartActivityExecutionRequest,
 };
-use bristlecone_proto::{EntityKind, entity::EntityId};
-use bristlecone_storage::state::keys::slot_of;
-use bytes::Bytes;
+use bristlecone_storage::state::{Direction, Limit, Read, keys};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -27,8 +30,8 @@ const MAX: u32 = 2;
 /// Longer than any retry of a claim or a count, and than the interval of offers and reports.
 const QUIET_TIME: Duration = Duration::from_secs(12);
 
-/// The tokens of the attempts that workers have received and not completed.
-type Held = Arc<Mutex<Vec<Bytes>>>;
+/// The attempts that workers have received and not completed.
+type Held = Arc<Mutex<Vec<PollActivityTaskQueueResponse>>>;
 
 /// Fills the limit from the shard that the broker leads, kills that node, and then lets two brokers compete.
 pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()> {
@@ -67,14 +70,23 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
             complete_all(cluster, &third, &held).await;
             sleep(Duration::from_secs(1)).await;
         }
+        let queue = LimitedQueue::new(&namespace_id(&third)?, script::QUEUE).key();
+        let is_second_a_broker = Some(internals(&second)?.queues.broker_of(&queue)) == second.id();
+        ensure!(is_second_a_broker == is_cut, "there should be two brokers exactly during the partition");
     }
     // An attempt whose delivery was lost holds its place until it times out.
     until("all places", async || held.lock().len() >= MAX as usize).await?;
     watch.abort();
 
     changes_apply(cluster, &third, &held).await?;
+    quarantine(cluster, &held).await?;
+    expect(&held, 1, "a quarantine").await?;
+    set(cluster, &third, 0).await?;
+    complete_all(cluster, &third, &held).await;
+    expect(&held, 0, "a limit of 0").await?;
     b25::finish(world).await;
     until("the tasks that the limit held back", async || held.lock().len() > 10).await?;
+    until("the deletion of the owner rows", async || !has_owner_rows(&third)).await?;
     ensure!(!world.ledger.has_failed(), "violated: {:?}", world.ledger.violations());
     Ok(())
 }
@@ -85,6 +97,28 @@ async fn changes_apply(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) 
     set(cluster, node, 1).await?;
     complete_all(cluster, node, held).await;
     expect(held, 1, "lowering the limit").await
+}
+
+/// Quarantines the activity of a running attempt, and forgets the attempt.
+async fn quarantine(cluster: &TestCluster, held: &Held) -> anyhow::Result<()> {
+    let (task, any) = (held.lock().pop().context("no attempt is running")?, cluster.other(&[])?);
+    let entity = EntityId::new(&namespace_id(&any)?, NAMESPACE, EntityKind::Activity, &task.activity_id);
+    let group_id = group_of(&any, &task.activity_id)?;
+    let leader = cluster.leader(group_id)?;
+    let input = Input { kind: Some(input::Kind::Quarantine(Quarantine { reason: "injected".into() })), origin: None };
+    let call = EntityCall { entity: Some(entity), input: Some(input), group_id, generation: 0 };
+    let (peers, id) = (internals(&*cluster.other(&[&leader])?)?.peers, leader.id().context("the node has no id")?);
+    peers.ask(id, request::Kind::Entity(call.into()), Instant::now() + QUIET_TIME).await?;
+    Ok(())
+}
+
+fn has_owner_rows(node: &SimNode) -> bool {
+    let has_row = |slot| {
+        let page =
+            node.store().page(&keys::limit_owners(slot), Direction::Forward, Limit { rows: 1, bytes: usize::MAX });
+        page.is_ok_and(|page| !page.rows.is_empty())
+    };
+    (0..keys::SLOTS).any(has_row)
 }
 
 /// Checks that workers hold exactly `count` attempts once the cluster has settled.
@@ -107,12 +141,7 @@ async fn broker(cluster: &TestCluster, asked: &Arc<SimNode>) -> anyhow::Result<A
 
 /// Starts `count` standalone activities, either in shards that `node` leads or in the others.
 async fn schedule(cluster: &TestCluster, node: &Arc<SimNode>, is_led: bool, count: usize) -> anyhow::Result<()> {
-    let view = internals(node)?.meta.view();
-    let namespace_id = &view.namespace(NAMESPACE).context("there is no namespace")?.record.id;
-    let fits = |id: &String| {
-        let entity = EntityId::new(namespace_id, NAMESPACE, EntityKind::Activity, id);
-        view.shard_of(slot_of(namespace_id, &entity.encoded_id)).is_some_and(|it| leads(node, it.group_id) == is_led)
-    };
+    let fits = |id: &String| group_of(node, id).is_ok_and(|group_id| leads(node, group_id) == is_led);
     for id in (0..1_000).map(|number| format!("a{number}")).filter(fits).take(count) {
         let request = StartActivityExecutionRequest {
             namespace: NAMESPACE.into(),
@@ -128,25 +157,35 @@ async fn schedule(cluster: &TestCluster, node: &Arc<SimNode>, is_led: bool, coun
     Ok(())
 }
 
+fn namespace_id(node: &SimNode) -> anyhow::Result<String> {
+    Ok(internals(node)?.meta.view().namespace(NAMESPACE).context("there is no namespace")?.record.id.clone())
+}
+
+/// Returns the shard of a standalone activity.
+fn group_of(node: &SimNode, activity_id: &str) -> anyhow::Result<u64> {
+    let slot = keys::slot_of(&namespace_id(node)?, &EntityKind::Activity.encode(activity_id));
+    Ok(internals(node)?.meta.view().shard_of(slot).context("there is no shard")?.group_id)
+}
+
 /// Takes every task that it is given.
 async fn work(mut api: Service, held: Held) {
     let task_queue = Some(script::queue());
     let request = PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue, ..Default::default() };
     loop {
-        match api.poll_activity_task_queue(timed(request.clone())).await.map(|task| task.into_inner().task_token) {
-            Ok(token) if !token.is_empty() => held.lock().push(token),
+        match api.poll_activity_task_queue(timed(request.clone())).await.map(tonic::Response::into_inner) {
+            Ok(task) if !task.task_token.is_empty() => held.lock().push(task),
             _ => sleep(Duration::from_millis(50)).await,
         }
     }
 }
 
 async fn complete_all(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) {
-    let tokens = std::mem::take(&mut *held.lock());
-    for task_token in tokens {
-        let request = RespondActivityTaskCompletedRequest { task_token: task_token.clone(), ..Default::default() };
+    let tasks = std::mem::take(&mut *held.lock());
+    for task in tasks {
+        let request = RespondActivityTaskCompletedRequest { task_token: task.task_token.clone(), ..Default::default() };
         let completed = cluster.api(node).respond_activity_task_completed(timed(request)).await;
         if completed.is_err_and(|status| crate::worker::is_retryable(&status)) {
-            held.lock().push(task_token);
+            held.lock().push(task);
         }
     }
 }
