@@ -32,6 +32,7 @@ const SETTINGS: &str = "
 component.callbacks.allowedAddresses: [{value: [{Pattern: '*', AllowInsecure: true}]}]
 component.callbacks.retryPolicy.initialInterval: [{value: 50ms}]
 component.callbacks.retryPolicy.maxInterval: [{value: 200ms}]
+component.nexusoperations.callback.endpoint.template: [{value: 'http://unused.test/'}]
 history.outboundQueue.circuitBreakerSettings: [{value: {Timeout: 200ms}}]
 ";
 
