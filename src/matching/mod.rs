@@ -703,7 +703,8 @@ mod tests {
         let began = Instant::now();
         let poll = Poll { identity: "late".into(), ..Poll::default() };
         let parked = queues.park(key.clone(), poll, began + REFRESH_INTERVAL);
-        assert!(queues.describe(&key).pollers.is_empty());
+        let request = DescribeQueue { queue: Some(key.clone()), ..DescribeQueue::default() };
+        assert!(queues.describe(request).pollers.is_empty());
         assert!(parked.wait().await.expect("not an error").is_none());
         assert!((Duration::from_millis(100)..Duration::from_secs(1)).contains(&began.elapsed()));
     }

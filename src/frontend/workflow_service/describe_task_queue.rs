@@ -184,7 +184,8 @@ fn selected_versions(meta: &MetaView, queue: &QueueKey, request: &DescribeTaskQu
     for name in selection.build_ids.iter().map(String::as_str).chain(selection.unversioned.then_some("")) {
         let has_queue = |version: &_| meta.version_has_queue(&queue.namespace_id, version, queue.kind(), &queue.name);
         let version = versioning::parse_legacy(name).filter(has_queue);
-        selected.insert(version.as_ref().map_or_else(|| name.to_owned(), versioning::version_string), version.is_some());
+        selected
+            .insert(version.as_ref().map_or_else(|| name.to_owned(), versioning::version_string), version.is_some());
     }
     if selection.all_active {
         let active = meta.queue_versions(&queue.namespace_id, queue.kind(), &queue.name);
@@ -252,8 +253,11 @@ mod tests {
                 ..DescribeTaskQueueRequest::default()
             }
         };
-        assert_eq!(builds(&DescribeTaskQueueRequest::default()), [String::new()].into());
-        assert_eq!(builds(&asked(&["1"], true)), ["1".to_owned(), String::new()].into());
+        let builds = |request: &DescribeTaskQueueRequest| -> Vec<String> {
+            selected_versions(&MetaView::default(), &QueueKey::default(), request).into_keys().collect()
+        };
+        assert_eq!(builds(&DescribeTaskQueueRequest::default()), [""]);
+        assert_eq!(builds(&asked(&["1"], true)), ["", "1"]);
         assert!(builds(&asked(&[], false)).is_empty());
         assert_eq!(check_builds(&asked(&["1"; 5], true)), Ok(()));
         assert!(check_builds(&asked(&["1"; 6], true)).is_err());

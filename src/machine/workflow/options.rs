@@ -241,10 +241,14 @@ pub(crate) fn is_version_not_in_queue(rejection: &Rejection) -> bool {
 
 /// Checks that an override is complete and consistent.
 pub(crate) fn check_override_fields(requested: &VersioningOverride, ctx: &StepContext<'_>) -> Result<(), String> {
+    if matches!(requested.r#override, Some(Override::OneTime(_))) && !routing::is_enabled(ctx) {
+        return Err(format!("a one-time override requires feature level {}", Feature::WorkerDeployments.level()));
+    }
+    check_consistency(requested)
+}
+
+fn check_consistency(requested: &VersioningOverride) -> Result<(), String> {
     match &requested.r#override {
-        Some(Override::OneTime(_)) if !routing::is_enabled(ctx) => {
-            return Err(format!("a one-time override requires feature level {}", Feature::WorkerDeployments.level()));
-        }
         Some(Override::OneTime(once)) if once.target_deployment_version.is_none() => {
             return Err("must provide target deployment version if override is one-time.".into());
         }
@@ -416,12 +420,12 @@ mod tests {
         let by_deployment = VersioningOverride { behavior, deployment, ..Default::default() };
         let by_text = VersioningOverride { behavior, pinned_version: "d.1".into(), ..Default::default() };
         for old in [by_deployment, by_text] {
-            assert_eq!(check_override(&old), Ok(()));
+            assert_eq!(check_consistency(&old), Ok(()));
             assert_eq!(in_new_fields(&old).r#override, pinned("d", "1"));
         }
         let upgrade = VersioningOverride { behavior: VersioningBehavior::AutoUpgrade.into(), ..Default::default() };
         assert_eq!(in_new_fields(&upgrade).r#override, Some(Override::AutoUpgrade(true)));
         let nothing = VersioningOverride::default();
-        assert_eq!(check_override(&nothing), Err("override behavior is required".into()));
+        assert_eq!(check_consistency(&nothing), Err("override behavior is required".into()));
     }
 }
