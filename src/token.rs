@@ -15,7 +15,9 @@
 //! after the restore point could match a different history here, so only the tokens of activities and of Nexus
 //! completions are valid across timelines.
 
-use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken};
+use bristlecone_proto::entity::{
+    ActivityTaskToken, HistoryPageToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken,
+};
 use bristlecone_storage::planted::{self, Bug};
 use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, KeyInit, Mac};

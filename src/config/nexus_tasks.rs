@@ -13,11 +13,13 @@ pub struct NexusTaskSettings {
 
 impl Default for NexusTaskSettings {
     fn default() -> Self {
-        let denied =
-            ["accept-encoding", "x-forwarded-for", "xdc-redirection", "xdc-redirection-api", "temporal-nexus-failure-support"];
-        Self {
-            deadline_margin_ms: 1_000,
-            denied_headers: denied.map(str::to_owned).into(),
-        }
+        let denied = [
+            "accept-encoding",
+            "x-forwarded-for",
+            "xdc-redirection",
+            "xdc-redirection-api",
+            "temporal-nexus-failure-support",
+        ];
+        Self { deadline_margin_ms: 1_000, denied_headers: denied.map(str::to_owned).into() }
     }
 }

@@ -77,7 +77,12 @@ impl NexusCall {
     ///
     /// # Errors
     /// `UNAUTHENTICATED` for invalid credentials, `UNAUTHORIZED` for none, or `UNAVAILABLE`.
-    pub async fn authenticate(frontend: &Frontend, route: &NexusRoute, origin: Origin<'_>, call: Call) -> NexusResult<Self> {
+    pub async fn authenticate(
+        frontend: &Frontend,
+        route: &NexusRoute,
+        origin: Origin<'_>,
+        call: Call,
+    ) -> NexusResult<Self> {
         let name = match route {
             NexusRoute::Queue { .. } => "DispatchByNamespaceAndTaskQueue",
             NexusRoute::Endpoint(_) => "DispatchByEndpoint",
@@ -86,7 +91,9 @@ impl NexusCall {
         let has_credentials = origin.credentials.authorization.is_some();
         let method = Method { service: SERVICE, name, requirement: Requirement::NamespaceWrite };
         let caller = frontend.guard().authenticate(method, origin).await.map_err(|refusal| match refusal {
-            Refusal::Unauthenticated(_) if has_credentials => HandlerError::new(ErrorType::Unauthenticated, "unauthorized"),
+            Refusal::Unauthenticated(_) if has_credentials => {
+                HandlerError::new(ErrorType::Unauthenticated, "unauthorized")
+            }
             refusal => denial(&refusal.into()),
         })?;
         if let Some(reason) = frontend.health().fence() {
@@ -102,7 +109,9 @@ impl NexusCall {
     /// is held.
     pub async fn admit(&self, route: NexusRoute, token: &str) -> NexusResult<Admitted> {
         let (admitted, while_held) = match route {
-            NexusRoute::Queue { namespace, queue } => (self.admit_to_queue(&namespace, queue).await?, WhileHeld::Rejected),
+            NexusRoute::Queue { namespace, queue } => {
+                (self.admit_to_queue(&namespace, queue).await?, WhileHeld::Rejected)
+            }
             NexusRoute::Endpoint(id) => (self.admit_to_endpoint(&id).await?, WhileHeld::Rejected),
             NexusRoute::Completion { namespace } => (self.admit_completion(namespace, token).await?, WhileHeld::Waits),
         };
@@ -122,7 +131,8 @@ impl NexusCall {
     pub async fn dispatch(&self, target: &Admitted, mut request: Request) -> NexusResult<Reply> {
         let (frontend, namespace) = (&self.frontend, &target.namespace.record);
         if let Some(Variant::StartOperation(start)) = &request.variant
-            && start.payload.as_ref().map_or(0, Message::encoded_len) > frontend.settings_of(&namespace.name).core.blob_bytes_max
+            && start.payload.as_ref().map_or(0, Message::encoded_len)
+                > frontend.settings_of(&namespace.name).core.blob_bytes_max
         {
             return Err(bad_request("input exceeds size limit"));
         }
@@ -141,14 +151,20 @@ impl NexusCall {
     ///
     /// # Errors
     /// `BAD_REQUEST` if the completion exceeds a limit, `NOT_FOUND` if the operation has ended, or a retryable error.
-    pub async fn complete(&self, target: &Admitted, completion: Completion) -> NexusResult<()> {
+    pub async fn complete(&self, target: &Admitted, mut completion: Completion) -> NexusResult<()> {
         let namespace = &target.namespace.record;
         let token = target.token.as_ref().ok_or_else(invalid_token)?;
         let settings = self.frontend.settings_of(&namespace.name);
-        check_operation_token(&completion.operation_token, &settings).map_err(|error| HandlerError::exposing(&error))?;
-        if matches!(&completion.outcome, Outcome::Succeeded(result) if result.encoded_len() > settings.core.blob_bytes_max) {
+        check_operation_token(&completion.operation_token, &settings)
+            .map_err(|error| HandlerError::exposing(&error))?;
+        if let Outcome::Succeeded(result) = &completion.outcome
+            && result.encoded_len() > settings.core.blob_bytes_max
+        {
             return Err(bad_request("result exceeds size limit"));
         }
+        // An outcome must not be lost over its links, so those beyond the limits are dropped.
+        completion.links.retain(|link| link.encoded_len() <= settings.core.link_bytes_max);
+        completion.links.truncate(settings.core.links_max);
         let completed = self.frontend.router().complete_nexus_operation(token, completion, self.call.work_deadline());
         completed.await.map_err(|rejection| match rejection.code {
             code::NOT_FOUND => HandlerError::exposing(&rejection),
@@ -162,7 +178,9 @@ impl NexusCall {
         self.authorize(Target { name: Some(name), ..Target::default() }).await?;
         let namespace = match self.frontend.namespace(name) {
             Ok(namespace) => namespace,
-            Err(rejection) => return Err(self.namespace_error(rejection, format!("namespace not found: {name:?}")).await),
+            Err(rejection) => {
+                return Err(self.namespace_error(rejection, format!("namespace not found: {name:?}")).await);
+            }
         };
         let queue = check::task_queue(Some(&TaskQueue { name: queue, ..TaskQueue::default() }), &settings.core);
         self.waiter(namespace, queue.map_err(|rejection| HandlerError::concealing(&rejection))?.name, String::new())
@@ -176,12 +194,12 @@ impl NexusCall {
             return Err(bad_request("invalid endpoint target"));
         };
         // The endpoint's owner may still point it to another namespace, so callers should keep trying.
-        let namespace = self.namespace_by_id(&worker.namespace, "invalid endpoint target".into()).await.map_err(|error| {
-            match error.error_type() {
+        let namespace = self.namespace_by_id(&worker.namespace, "invalid endpoint target".into()).await.map_err(
+            |error| match error.error_type() {
                 Some(ErrorType::NotFound) => HandlerError::with_retry(ErrorType::NotFound, error.message(), Some(true)),
                 _ => error,
-            }
-        })?;
+            },
+        )?;
         self.waiter(namespace, worker.task_queue.clone(), spec.name.clone())
     }
 

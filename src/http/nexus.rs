@@ -114,8 +114,8 @@ impl Exchange<'_> {
     }
 }
 
-/// Matches a path. Returns its route, unless a segment is wrongly escaped, and the rest of the path, unless the route is
-/// a completion.
+/// Matches a path. Returns its route, unless a segment is wrongly escaped, and the rest of the path, unless the route
+/// is a completion.
 fn route(path: &str) -> Option<(Option<NexusRoute>, Option<&str>)> {
     let segments = |count| path.splitn(count, '/').collect::<Vec<_>>();
     if let ["", "namespaces", namespace, "task-queues", queue, "nexus-services", rest] = *segments(7) {
@@ -123,7 +123,9 @@ fn route(path: &str) -> Option<(Option<NexusRoute>, Option<&str>)> {
         return Some((names.map(|(namespace, queue)| NexusRoute::Queue { namespace, queue }), Some(rest)));
     }
     match *segments(6) {
-        ["", "nexus", "endpoints", id, "services", rest] => Some((link::unescape(id).map(NexusRoute::Endpoint), Some(rest))),
+        ["", "nexus", "endpoints", id, "services", rest] => {
+            Some((link::unescape(id).map(NexusRoute::Endpoint), Some(rest)))
+        }
         ["", "namespaces", namespace, "nexus", "callback"] => {
             Some((link::unescape(namespace).map(|name| NexusRoute::Completion { namespace: Some(name) }), None))
         }
@@ -133,10 +135,16 @@ fn route(path: &str) -> Option<(Option<NexusRoute>, Option<&str>)> {
 }
 
 /// Records a request under Temporal's metric names.
-fn record_metrics(method: &'static str, labels: Option<(String, String)>, result: &NexusResult<Option<Reply>>, call: &Call) {
+fn record_metrics(
+    method: &'static str,
+    labels: Option<(String, String)>,
+    result: &NexusResult<Option<Reply>>,
+    call: &Call,
+) {
     let outcome = outcome_label(result);
     let Some((namespace, endpoint)) = labels else {
-        return metrics::counter!("nexus_request_preprocess_errors", "method" => method, "outcome" => outcome).increment(1);
+        return metrics::counter!("nexus_request_preprocess_errors", "method" => method, "outcome" => outcome)
+            .increment(1);
     };
     let mut labels = vec![("namespace", namespace), ("outcome", outcome)];
     let (requests, latency) = if method == "CompleteNexusOperation" {

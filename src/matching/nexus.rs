@@ -277,8 +277,11 @@ mod tests {
 
     fn add(queues: &Queues, key: &QueueKey, version: &str) -> PendingNexusTask {
         let now = Instant::now();
-        let task =
-            NexusTask { request: Request::default(), deadline: now + Duration::from_secs(9), operation_deadline: Some(now) };
+        let task = NexusTask {
+            request: Request::default(),
+            deadline: now + Duration::from_secs(9),
+            operation_deadline: Some(now),
+        };
         queues.add_nexus_task(key.clone(), version.into(), task)
     }
 

@@ -1,6 +1,6 @@
 //! The protocol's header names, and conversions of header values.
 //!
-//! Nexus headers are maps with lower-case keys and one value per key. Of a repeated HTTP header, the first value counts.
+//! Nexus headers have lower-case names and one value each. Of a repeated HTTP header, the first value counts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -101,7 +101,10 @@ fn links_keep_unusual_ids() {
         link::to_headers(&link::from_temporal(&[event_link(id)]), &mut headers);
         assert_eq!(link::to_temporal(&link::from_headers(&headers).unwrap()), [event_link(id)], "{id}");
     }
-    let long_form = NexusLink { url: link.url.replace("NexusOperationScheduled", "EVENT_TYPE_NEXUS_OPERATION_SCHEDULED"), ..link.clone() };
+    let long_form = NexusLink {
+        url: link.url.replace("NexusOperationScheduled", "EVENT_TYPE_NEXUS_OPERATION_SCHEDULED"),
+        ..link.clone()
+    };
     let foreign = NexusLink { r#type: "com.example.Page".into(), ..link };
     assert_eq!(link::to_temporal(&[foreign, long_form]), [event_link("a/b")]);
 }
@@ -116,7 +119,8 @@ fn rejects_malformed_link_headers() {
 
 #[test]
 fn timeouts_follow_the_grammar() {
-    for (text, millis) in [("5ms", Some(5)), ("1.5s", Some(1_500)), ("2m", Some(120_000)), ("1h", None), ("-1s", None)] {
+    for (text, millis) in [("5ms", Some(5)), ("1.5s", Some(1_500)), ("2m", Some(120_000)), ("1h", None), ("-1s", None)]
+    {
         assert_eq!(header::parse_duration(text), millis.map(Duration::from_millis), "{text}");
     }
     assert_eq!(header::format_duration(Duration::from_micros(88)), "0ms");
@@ -135,14 +139,17 @@ fn a_start_request_round_trips() {
 
 #[test]
 fn rejects_requests_that_would_change_their_meaning() {
-    for request in [start_request("..", &[]), start_request("s", &[("a", "b\r\nc: d")]), start_request("s", &[("a b", "")])] {
+    for request in
+        [start_request("..", &[]), start_request("s", &[("a", "b\r\nc: d")]), start_request("s", &[("a b", "")])]
+    {
         assert!(client::request("http://a.test/base", &request, Duration::ZERO).is_err());
     }
 }
 
 #[test]
 fn handler_failures_reach_new_and_old_callers() {
-    let info = NexusHandlerFailureInfo { r#type: "INTERNAL".into(), retry_behavior: RetryBehavior::NonRetryable.into() };
+    let info =
+        NexusHandlerFailureInfo { r#type: "INTERNAL".into(), retry_behavior: RetryBehavior::NonRetryable.into() };
     let reported = Failure {
         failure_info: Some(FailureInfo::NexusHandlerFailureInfo(info)),
         encoded_attributes: Some(payload::encoded_as("json/plain", "{}".into())),
@@ -166,16 +173,20 @@ fn operation_failures_reach_new_and_old_callers() {
     };
     for support in ["true", ""] {
         let received = |variant| {
-            let started = api::response::Variant::StartOperation(api::StartOperationResponse { variant: Some(variant) });
+            let started =
+                api::response::Variant::StartOperation(api::StartOperationResponse { variant: Some(variant) });
             let reply = worker::reply(TaskOutcome::Response(api::Response { variant: Some(started) }), false).unwrap();
-            match client::start_reply(&server::reply_response(&reply, &headers(&[(header::FAILURE_SUPPORT, support)]))) {
+            match client::start_reply(&server::reply_response(&reply, &headers(&[(header::FAILURE_SUPPORT, support)])))
+            {
                 Ok(Reply::Unsuccessful(error)) => error.cause().unwrap(),
                 other => panic!("{other:?}"),
             }
         };
         assert_eq!(received(Started::Failure(cause.clone())), cause);
         let canceled = received(Started::OperationError(older.clone()));
-        assert!(canceled.message == "outer" && matches!(canceled.failure_info, Some(FailureInfo::CanceledFailureInfo(_))));
+        assert!(
+            canceled.message == "outer" && matches!(canceled.failure_info, Some(FailureInfo::CanceledFailureInfo(_)))
+        );
     }
 }
 

@@ -14,7 +14,8 @@ from datetime import timedelta
 import pytest
 from temporalio import workflow
 from temporalio.api.common.v1 import Payload
-from temporalio.api.enums.v1 import EventType, NexusHandlerErrorRetryBehavior, TaskQueueType
+from temporalio.api.deployment.v1 import WorkerDeploymentOptions
+from temporalio.api.enums.v1 import EventType, NexusHandlerErrorRetryBehavior, TaskQueueType, WorkerVersioningMode
 from temporalio.api.failure.v1 import ApplicationFailureInfo, CanceledFailureInfo, Failure, NexusHandlerFailureInfo
 from temporalio.api.nexus import v1 as nexus
 from temporalio.api.taskqueue.v1 import TaskQueue
@@ -24,12 +25,14 @@ from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from conftest import rpc_error, until
+from test_deployments import Api
 from test_nexus_endpoints import UNKNOWN, create, delete, to_queue, to_url
+from test_settings import counter, free_port, server
 
 ADDRESS = os.environ.get("BRISTLECONE_HTTP_ADDRESS", "127.0.0.1:7443")
 JSON = {"content-type": "application/json"}
 NEW_FAILURES = {"temporal-nexus-failure-support": "true"}
-LINK_URL = "temporal:///namespaces/n/workflows/w/r/history?eventType=WorkflowExecutionStarted&referenceType=EventReference"
+LINK_URL = "temporal:///namespaces/n/workflows/w/r/history?eventType=TimerFired&referenceType=EventReference"
 LINK_TYPE = "temporal.api.common.v1.Link.WorkflowEvent"
 LINK = f'<{LINK_URL}>; type="{LINK_TYPE}"'
 Started = nexus.StartOperationResponse
@@ -45,11 +48,11 @@ class Reply:
         return self.status, json.loads(self.body)["message"]
 
 
-async def post(path, body=b"", headers=None, method="POST"):
+async def post(path, body=b"", headers=None, method="POST", address=ADDRESS):
     """Sends a request, and repeats it while an election makes the node unavailable."""
 
     def send():
-        connection = http.client.HTTPConnection(ADDRESS, timeout=90)
+        connection = http.client.HTTPConnection(address, timeout=90)
         try:
             connection.request(method, path, body, headers or {})
             response = connection.getresponse()
@@ -69,9 +72,9 @@ class Handler:
         self.polls, self.results, self.queue = clients[0].workflow_service, clients[1].workflow_service, queue
         self.path = f"/namespaces/default/task-queues/{queue}/nexus-services/shop/ship"
 
-    async def poll(self):
+    async def poll(self, **options):
         request = service.PollNexusTaskQueueRequest(
-            namespace="default", task_queue=TaskQueue(name=self.queue), identity="handler"
+            namespace="default", task_queue=TaskQueue(name=self.queue), identity="handler", **options
         )
         while not (task := await self.polls.poll_nexus_task_queue(request, timeout=timedelta(seconds=70))).task_token:
             pass
@@ -100,8 +103,8 @@ def handler(clients, name):
 
 
 async def test_starts_and_cancels_operations(handler, client, name):
-    headers = JSON | NEW_FAILURES | {"Tenant": "a", "Nexus-Request-Id": "r", "Nexus-Callback-Key": "v", "Nexus-Link": LINK}
-    headers |= {"Request-Timeout": "50s", "Operation-Timeout": "2m", "X-Forwarded-For": "10.0.0.1"}
+    headers = JSON | NEW_FAILURES | {"Nexus-Request-Id": "r", "Nexus-Callback-Key": "v", "Nexus-Link": LINK}
+    headers |= {"Tenant": "a", "Request-Timeout": "50s", "Operation-Timeout": "2m", "X-Forwarded-For": "10.0.0.1"}
     result = Started.Sync(payload=Payload(metadata={"encoding": b"binary/plain"}, data=b"\xff"))
     call = post(f"{handler.path}%2Fnow?callback=http%3A%2F%2Fa.test", b"[1]", headers)
     request, reply = await handler.exchange(call, handler.complete, sync_success=result)
@@ -154,17 +157,19 @@ async def test_reports_failures_to_new_and_old_callers(handler):
     for headers, message in [(NEW_FAILURES, "no"), ({}, "why")]:
         _, reply = await handler.exchange(post(handler.path, headers=headers), handler.fail, failure=failure)
         assert reply.error() == (404, message)
-        assert (reply.headers["nexus-request-retryable"], reply.headers["temporal-nexus-failure-source"]) == ("true", "worker")
+        assert reply.headers["nexus-request-retryable"] == "true"
+        assert reply.headers["temporal-nexus-failure-source"] == "worker"
 
     older = nexus.Failure(message="old", metadata={"k": "v"}, details=b'"d"')
     error = nexus.HandlerError(error_type="BAD_REQUEST", failure=older)
     _, reply = await handler.exchange(post(handler.path), handler.fail, error=error)
     assert (reply.status, json.loads(reply.body)) == (400, {"message": "old", "metadata": {"k": "v"}, "details": "d"})
 
+    unsuccessful = nexus.UnsuccessfulOperationError(operation_state="failed", failure=older)
     for start, state, message in [
         ({"failure": cause}, "failed", "why"),
         ({"failure": Failure(message="stop", canceled_failure_info=CanceledFailureInfo())}, "canceled", "stop"),
-        ({"operation_error": nexus.UnsuccessfulOperationError(operation_state="failed", failure=older)}, "failed", "old"),
+        ({"operation_error": unsuccessful}, "failed", "old"),
     ]:
         _, reply = await handler.exchange(post(handler.path), handler.complete, **start)
         assert (reply.error(), reply.headers["nexus-operation-state"]) == ((424, message), state)
@@ -185,7 +190,8 @@ async def test_rejects_invalid_results_and_keeps_the_task(handler):
         assert status == RPCStatusCode.INVALID_ARGUMENT and text.endswith(message)
     await handler.complete(task)
     assert (await reply).error() == (500, "empty outcome")
-    assert await rpc_error(handler.complete(task)) == (RPCStatusCode.NOT_FOUND, "Nexus task not found or already expired")
+    expired = (RPCStatusCode.NOT_FOUND, "Nexus task not found or already expired")
+    assert await rpc_error(handler.complete(task)) == expired
 
 
 async def test_rejects_invalid_requests(handler, client, name):
@@ -207,6 +213,49 @@ async def test_rejects_invalid_requests(handler, client, name):
         assert (await call).error() == expected
     assert (await post(path, headers={"request-timeout": "1100ms"})).status == 520
     await delete(client, external.id)
+
+
+async def test_a_waiting_task_follows_the_current_version(handler, client, name):
+    def poll(build_id):
+        mode = WorkerVersioningMode.WORKER_VERSIONING_MODE_VERSIONED
+        options = WorkerDeploymentOptions(deployment_name=name, build_id=build_id, worker_versioning_mode=mode)
+        return asyncio.create_task(handler.poll(deployment_options=options))
+
+    api, reply, other, current = Api(client, name), asyncio.create_task(post(handler.path)), poll("1"), poll("2")
+    for build_id in "12":
+        await api.until_registered(build_id, name)
+    await api.set_current("2")
+    await handler.complete(await current, sync_success=Started.Sync())
+    assert (await reply).status == 200 and not other.done()
+    other.cancel()
+
+
+async def test_applies_settings_and_counts_requests(name):
+    http_port, metrics_port = free_port(), free_port()
+    settings = ['frontend.nexusRequestHeadersBlacklist=["secret-*"]', "frontend.namespaceCount=1"]
+    async with server(*settings, flags=[f"--http-port={http_port}", f"--metrics-port={metrics_port}"]) as (client, _):
+        handler, address = Handler([client, client], name), f"127.0.0.1:{http_port}"
+        reply = asyncio.create_task(post(handler.path, headers={"Secret-Key": "s", "Tenant": "a"}, address=address))
+        task = await handler.poll()
+        assert "tenant" in task.request.header and "secret-key" not in task.request.header
+        assert (await post(handler.path, address=address)).error() == (429, "resource exhausted")
+        await handler.complete(task, sync_success=Started.Sync())
+        assert (await reply).status == 200
+        labels = 'namespace="default",outcome="sync_success",method="StartNexusOperation",nexus_endpoint=""'
+        assert counter(metrics_port, "nexus_requests", labels) == 1
+
+        # A caller that disconnects takes its task with it, and frees its place under the limit.
+        _, caller = await asyncio.open_connection("127.0.0.1", http_port)
+        caller.write(f"POST {handler.path} HTTP/1.1\r\nhost: {address}\r\n\r\n".encode())
+        task = await handler.poll()
+        caller.close()
+
+        async def has_room():
+            reply = await post(handler.path, headers={"request-timeout": "1s"}, address=address)
+            return reply.error() == (520, "upstream timeout")
+
+        await until(has_room)
+        assert (await rpc_error(handler.complete(task)))[0] == RPCStatusCode.NOT_FOUND
 
 
 @workflow.defn

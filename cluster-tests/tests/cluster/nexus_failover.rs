@@ -30,7 +30,8 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
     }
     cluster.start_all();
     cluster.wait_healthy().await;
-    let (addresses, handler) = (cluster.addresses(), concat!(env!("CARGO_MANIFEST_DIR"), "/sdk/python/nexus_handler.py"));
+    let (addresses, handler) =
+        (cluster.addresses(), concat!(env!("CARGO_MANIFEST_DIR"), "/sdk/python/nexus_handler.py"));
     let (mut caller, mut python) = (Command::new(caller), Command::new(python));
     let _workers = tokio::join!(ready(caller.args(&addresses)), ready(python.arg(handler).args(&addresses)));
 
@@ -56,7 +57,8 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
     // However often a start was retried, the handler ran one workflow for each asynchronous operation.
     let request = CountWorkflowExecutionsRequest { namespace: "warehouse".into(), query: String::new() };
     until("the handler's workflows", TIMEOUT, || async {
-        let count = api.call(request.clone(), async |mut client, request| client.count_workflow_executions(request).await);
+        let count =
+            api.call(request.clone(), async |mut client, request| client.count_workflow_executions(request).await);
         let count = count.await?.count;
         ensure!(count == 2 * orders.len() as i64, "{count} workflows for {} orders", orders.len());
         Ok(())

@@ -20,11 +20,11 @@ use crate::matching::NexusTask;
 use crate::memory::{Priority, Tenant, weigh};
 use crate::metadata::MetaView;
 use crate::nexus::{self, HandlerError, Reply, header};
-use crate::routing::{Result, new_id};
 use crate::routing::errors::peer_failure;
+use crate::routing::{Result, new_id};
 use crate::transport::PeerError;
 
-/// Longest time that a task waits, whatever its caller's deadline. Temporal's timeout for calls of its matching service.
+/// Longest time that a task waits, whatever its caller's deadline. It is Temporal's matching timeout.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Allowance for a task's bookkeeping here and at its broker.
 const TASK_EXTRA_BYTES: usize = 4 << 10;
@@ -89,8 +89,8 @@ impl TaskDispatcher {
     /// Delivers a worker's result to the caller of a Nexus task.
     ///
     /// # Errors
-    /// `NOT_FOUND` if the task has a result already, or its caller is gone. `RESOURCE_EXHAUSTED` if the caller's node is
-    /// overloaded, or `DEADLINE_EXCEEDED`.
+    /// `NOT_FOUND` if the task has a result already, or its caller is gone. `RESOURCE_EXHAUSTED` if the caller's node
+    /// is overloaded, or `DEADLINE_EXCEEDED`.
     pub async fn respond_nexus_task(&self, token: NexusTaskToken, outcome: Outcome, deadline: Instant) -> Result<()> {
         let node = token.node_id;
         let result = NexusTaskResult { token: Some(token), outcome: Some(outcome) };

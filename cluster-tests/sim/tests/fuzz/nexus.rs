@@ -1,6 +1,8 @@
 //! Fuzzes the Nexus protocol's decoders. An input is a first line, header lines, an empty line and a body.
 
-use bristlecone::nexus::{CallError, Completion, CompletionToken, Reply, client, failure, link, payload, server, token};
+use bristlecone::nexus::{
+    CallError, Completion, CompletionToken, Reply, client, failure, link, payload, server, token,
+};
 use bristlecone::token::Tokens;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bytes::Bytes;
@@ -18,8 +20,21 @@ const FAILURE: &str = r#"{"message":"m","metadata":{"type":"nexus.HandlerError"}
     "cause":{"metadata":{"type":"temporal.api.failure.v1.Failure"},
     "details":{"applicationFailureInfo":{"type":"T","nextRetryDelay":"1s"}},"cause":{"details":[1]}}}"#;
 const DICTIONARY: &[&str] = &[
-    "%", "%2e", "/cancel", ";", ",", "\"", "\n", "{\"cause\":", "null", "canceled", "nexus.OperationError",
-    "application/x-temporal-payload", "content-language: de\n", "99999999999999999999", "unwrap-error",
+    "%",
+    "%2e",
+    "/cancel",
+    ";",
+    ",",
+    "\"",
+    "\n",
+    "{\"cause\":",
+    "null",
+    "canceled",
+    "nexus.OperationError",
+    "application/x-temporal-payload",
+    "content-language: de\n",
+    "99999999999999999999",
+    "unwrap-error",
 ];
 
 #[test]
@@ -81,7 +96,11 @@ fn response(status: StatusCode, headers: HeaderMap, body: Bytes) -> Option<&'sta
     let storable = |failure: Failure| Failure::decode(failure.encode_to_vec().as_slice()).expect("it decodes");
     Some(match client::start_reply(&response) {
         Ok(Reply::Completed { links, .. } | Reply::Started { links, .. }) => {
-            if link::to_temporal(&links).is_empty() { "success" } else { "linked success" }
+            if link::to_temporal(&links).is_empty() {
+                "success"
+            } else {
+                "linked success"
+            }
         }
         Ok(Reply::Unsuccessful(error)) => error.cause().ok().map(storable).map(|_| "operation error")?,
         Err(error @ CallError::Handler(_)) => {

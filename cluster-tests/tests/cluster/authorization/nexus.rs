@@ -33,10 +33,12 @@ async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
 
     let worker = async {
         let (own, other) = (secured.client(1, "worker", &["shop:write"]), secured.client(1, "other", &["bank:write"]));
-        let poll = message!(PollNexusTaskQueueRequest { namespace: SHOP, task_queue: message!(TaskQueue { name: "q" }) });
+        let poll =
+            message!(PollNexusTaskQueueRequest { namespace: SHOP, task_queue: message!(TaskQueue { name: "q" }) });
         let task: PollNexusTaskQueueResponse = own.call(&poll).await.expect("a task");
         assert!(!task.request.expect("a request").header.contains_key("authorization"));
-        let done = message!(RespondNexusTaskCompletedRequest { task_token: task.task_token, response: Response::default() });
+        let done =
+            message!(RespondNexusTaskCompletedRequest { task_token: task.task_token, response: Response::default() });
         other.denied(&done).await;
         assert_eq!(own.code(&done).await, Code::Ok);
     };
