@@ -144,7 +144,8 @@ impl Upload<'_> {
             let frame = tokio::select! {
                 biased;
                 _ = &mut self.evicted => {
-                    return Err(plain(code::RESOURCE_EXHAUSTED, "the request arrived too slowly while memory was short"));
+                    let message = "the request arrived too slowly while memory was short";
+                    return Err(plain(code::RESOURCE_EXHAUSTED, message));
                 }
                 frame = body.frame() => frame,
             };

@@ -15,8 +15,8 @@ use http::uri::Authority;
 
 use crate::frontend::Result;
 
-/// Checks a request's host and origin. `allowed_hosts` is `frontend.httpAllowedHosts`. If that is empty, `is_local_only`
-/// says whether the port has no protection other than its loopback address.
+/// Checks a request's host and origin. `allowed_hosts` is `frontend.httpAllowedHosts`. If that is empty,
+/// `is_local_only` says whether the port has no protection other than its loopback address.
 ///
 /// # Errors
 /// `PERMISSION_DENIED` if the host is not allowed, or the request is a cross-origin write.

@@ -9,8 +9,8 @@ use prost_reflect::MethodDescriptor;
 use crate::frontend::rpcs::{OPERATOR_SERVICE, WORKFLOW_SERVICE};
 use crate::proto_json;
 
-/// One line for each annotation: the RPC, the method and the path. The descriptors that `temporalio-protos` compiles lack
-/// all options, so `cluster-tests/tests/tidy.rs` generates this list from that crate's `.proto` files.
+/// One line for each annotation: the RPC, the method and the path. The descriptors that `temporalio-protos` compiles
+/// lack all options, so `cluster-tests/tests/tidy.rs` generates this list from that crate's `.proto` files.
 const ANNOTATIONS: &str = include_str!("routes.txt");
 const METHODS: [Method; 3] = [Method::GET, Method::POST, Method::DELETE];
 

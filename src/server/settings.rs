@@ -89,8 +89,8 @@ pub(crate) struct Settings {
     /// replicas yet.
     #[arg(long, env = "BRISTLECONE_LOCALITY", value_delimiter = ',', value_name = "KEY=VALUE,...")]
     locality: Option<Vec<String>>,
-    /// Port on the --listen host for the JSON API and the Nexus routes [default: 7243 if it is free and the API's port is
-    /// 7233, otherwise disabled].
+    /// Port on the --listen host for the JSON API and the Nexus routes [default: 7243 if it is free and the API's port
+    /// is 7233, otherwise disabled].
     #[arg(long, env = "BRISTLECONE_HTTP_PORT", value_name = "PORT")]
     pub(super) http_port: Option<u16>,
     /// Do not open the default HTTP port [default: false].
@@ -552,6 +552,18 @@ mod tests {
     fn config(argv: &str) -> Result<NodeConfig, String> {
         let line = Line::try_parse_from(std::iter::once("start").chain(argv.split_whitespace()));
         line.map_err(|error| error.to_string())?.settings.into_config().map_err(|error| format!("{error:#}"))
+    }
+
+    #[test]
+    fn the_http_port_has_a_default_only_next_to_the_default_api_port() {
+        let http = |flags: &str| {
+            let config = config(&format!("--data-dir /d {flags}"))?;
+            Ok::<_, String>(config.http_listen.map(|address| (address.port(), config.is_http_optional)))
+        };
+        assert_eq!(http(""), Ok(Some((7243, true))));
+        assert_eq!(http("--listen 127.0.0.1:7333 --http-port 7343"), Ok(Some((7343, false))));
+        assert_eq!((http("--listen 127.0.0.1:7333"), http("--no-http")), (Ok(None), Ok(None)));
+        assert!(http("--no-http --http-port 1").is_err());
     }
 
     #[test]

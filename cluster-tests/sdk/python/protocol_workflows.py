@@ -31,6 +31,10 @@ class SilentActivity:
     def stop(self) -> None:
         self.is_stopped = True
 
+    @workflow.update
+    def touch(self) -> None:
+        pass
+
     @workflow.query
     def ping(self) -> str:
         return "pong"

@@ -1,18 +1,24 @@
-"""Optional parts of the protocol with SDKs: links, worker commands, and batch jobs on standalone activities."""
+"""Optional parts of the protocol with SDKs: links, worker commands, paged completions and activity batches."""
 
 from datetime import timedelta
 
 import pytest
 from temporalio.api.batch.v1 import BatchOperationDeleteActivities, BatchOperationTerminateActivities
-from temporalio.api.common.v1 import Execution, WorkflowExecution
-from temporalio.api.enums.v1 import BatchOperationState, BatchOperationType, EventType, ExecutionType
+from temporalio.api.command.v1 import Command, RecordMarkerCommandAttributes
+from temporalio.api.common.v1 import Execution, Payload, Payloads, WorkflowExecution
+from temporalio.api.enums.v1 import BatchOperationState, BatchOperationType, CommandType, EventType, ExecutionType
 from temporalio.api.query.v1 import WorkflowQuery
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.update.v1 import Input, Meta, Request
 from temporalio.api.workflowservice.v1 import (
     DescribeBatchOperationRequest,
     ListBatchOperationsRequest,
+    PollWorkflowTaskQueueRequest,
     QueryWorkflowRequest,
+    RespondWorkflowTaskCompletedRequest,
     SignalWorkflowExecutionRequest,
     StartBatchOperationRequest,
+    UpdateWorkflowExecutionRequest,
 )
 from temporalio.service import RPCStatusCode
 from temporalio.worker import Worker
@@ -24,6 +30,7 @@ from test_settings import server
 
 SETTINGS = [
     "history.enableCHASMSignalBacklinks=true",
+    "history.enableWorkflowTaskCompletionPagination=true",
     "frontend.WorkerCommandsEnabled=true",
     "system.enableCancelActivityWorkerCommand=true",
     "frontend.enableBatchOperationsForStandaloneActivities=true",
@@ -48,6 +55,11 @@ async def test_responses_have_links_and_a_cancellation_needs_no_heartbeat(enable
         link = (await service.query_workflow(query, retry=True)).link.workflow
         assert (link.workflow_id, link.run_id, link.reason) == (name, handle.result_run_id, "Query processed")
 
+        request = Request(meta=Meta(update_id="touch"), input=Input(name="touch"), request_id="touch")
+        update = UpdateWorkflowExecutionRequest(namespace="default", workflow_execution=execution, request=request)
+        link = (await service.update_workflow_execution(update, retry=True)).link.workflow_event
+        assert link.request_id_ref.event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_UPDATE_ACCEPTED
+
         signal = SignalWorkflowExecutionRequest(
             namespace="default", workflow_execution=execution, signal_name="stop", request_id="stop"
         )
@@ -58,6 +70,24 @@ async def test_responses_have_links_and_a_cancellation_needs_no_heartbeat(enable
     info = (await handle.describe()).raw_description.workflow_extended_info.request_id_infos["stop"]
     event = (await handle.fetch_history()).events[info.event_id - 1]
     assert info.event_type == event.event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_SIGNALED
+
+
+async def test_a_completion_may_exceed_the_size_of_a_request(enabled, name):
+    service = enabled.workflow_service
+    handle = await enabled.start_workflow("Large", id=name, task_queue=name, task_timeout=timedelta(minutes=2))
+    poll = PollWorkflowTaskQueueRequest(namespace="default", task_queue=TaskQueue(name=name))
+    task = await service.poll_workflow_task_queue(poll, retry=True, timeout=timedelta(seconds=60))
+    details = {"data": Payloads(payloads=[Payload(data=bytes(1_500_000))])}
+    for page in range(4):
+        marker = RecordMarkerCommandAttributes(marker_name=str(page), details=details)
+        command = Command(command_type=CommandType.COMMAND_TYPE_RECORD_MARKER, record_marker_command_attributes=marker)
+        completion = RespondWorkflowTaskCompletedRequest(
+            namespace="default", task_token=task.task_token, page_number=page, intermediate_page=page < 3
+        )
+        completion.commands.append(command)
+        await service.respond_workflow_task_completed(completion)
+    events = (await handle.fetch_history()).events
+    assert [event.marker_recorded_event_attributes.marker_name for event in events[4:]] == ["0", "1", "2", "3"]
 
 
 async def test_batch_jobs_end_standalone_activities(enabled, client, name):
@@ -82,16 +112,16 @@ async def test_batch_jobs_end_standalone_activities(enabled, client, name):
         return await service.describe_batch_operation(describe, retry=True)
 
     first = Execution(type=ExecutionType.EXECUTION_TYPE_ACTIVITY, business_id="a0")
-    terminate = job("one", target_executions=[first], terminate_activities_operation=BatchOperationTerminateActivities())
-    assert (await rpc_error(client.workflow_service.start_batch_operation(terminate, retry=True)))[0] == (
-        RPCStatusCode.INVALID_ARGUMENT
-    )
+    operation = BatchOperationTerminateActivities()
+    terminate = job("one", target_executions=[first], terminate_activities_operation=operation)
+    code, _ = await rpc_error(client.workflow_service.start_batch_operation(terminate, retry=True))
+    assert code == RPCStatusCode.INVALID_ARGUMENT, "the feature is off by default"
     described = await run(terminate)
     assert (described.complete_operation_count, list(described.executions)) == (1, [first])
     assert (await enabled.count_activities("ExecutionStatus = 'Terminated'")).count == 1
 
-    query = "ActivityId != 'a2'"
-    described = await run(job("two", visibility_query=query, delete_activities_operation=BatchOperationDeleteActivities()))
+    query, operation = "ActivityId != 'a2'", BatchOperationDeleteActivities()
+    described = await run(job("two", visibility_query=query, delete_activities_operation=operation))
     assert (described.complete_operation_count, described.query) == (2, query)
 
     async def only_one_is_left():

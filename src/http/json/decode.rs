@@ -26,8 +26,8 @@ struct Decoder {
     payload_bytes_left: usize,
 }
 
-/// Converts `body` to a message of the given type, with at most `bytes_max` bytes of payloads. An empty body is an empty
-/// message.
+/// Converts `body` to a message of the given type, with at most `bytes_max` bytes of payloads. An empty body is an
+/// empty message.
 ///
 /// # Errors
 /// The body is not JSON, does not match the type, or is too large. The message is for the client.
