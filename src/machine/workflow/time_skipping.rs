@@ -150,7 +150,7 @@ pub(crate) fn for_child(run: &Run) -> Inherited {
 }
 
 /// Returns the offset in nanoseconds with which a new run starts.
-pub(crate) fn inherited_offset(state: Option<&TimeSkippingStatePropagation>) -> i64 {
+pub fn inherited_offset(state: Option<&TimeSkippingStatePropagation>) -> i64 {
     duration_nanos(state.and_then(|state| state.initial_skipped_duration.as_ref()))
 }
 

@@ -12,6 +12,7 @@
 
 use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::time::RealTime;
+use bristlecone_machine::workflow::time_skipping::inherited_offset;
 use bristlecone_machine::{Entity, Limits, Row, Run, StepContext};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{
@@ -95,7 +96,10 @@ impl Repair<'_> {
         let is_orphan = match &parent {
             _ if was_reset => false,
             Some(parent) => run.is_running() || parent.head.next_event_id <= initiated_event_id,
-            None => self.may_lack(&parent_id, run.first_event_time),
+            None => {
+                let offset = inherited_offset(run.started.time_skipping_state_propagation.as_ref());
+                self.may_lack(&parent_id, run.first_event_time - offset)
+            }
         };
         if is_orphan {
             self.list(&entity.id, Problem::Orphaned, &parent_id.encoded_id);

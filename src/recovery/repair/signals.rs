@@ -5,12 +5,14 @@
 //! A signal has no id in its target's history. Signals from one run arrive in order, so they are matched by name and
 //! input, oldest first, and those that remain are lost. A signal that is sent again arrives after any that were still
 //! in the outbox. Its reply is ignored, because the sender has already recorded one.
+//!
+//! Times are compared between runs, so all of them are converted to real time.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-use bristlecone_machine::time::nanos;
+use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_machine::{Entity, Run};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{CancelExternal, EntityId, RunRef, SignalExternal};
@@ -53,15 +55,22 @@ struct Delivered {
     confirmed: UnixNanos,
 }
 
+/// Events of a run, and the time at which it started or was created by a reset. All times are in real time.
+struct Timeline {
+    events: Vec<HistoryEvent>,
+    start_time: UnixNanos,
+}
+
 impl Repair<'_> {
     /// Sends the run's lost messages again, and lists it if it has received a signal that may be sent again.
     pub(super) fn check_signals(&mut self, entity: &Entity, run: &Run) -> Result {
-        if !self.events(&entity.id, run, run.head.last_batch_id)?.iter().any(|event| time(event) > self.horizon) {
+        let last_batch = self.timeline(&entity.id, run, run.head.last_batch_id)?;
+        if !last_batch.events.iter().any(|event| time(event) > self.horizon) {
             return Ok(());
         }
-        let events = self.events(&entity.id, run, 1)?;
-        self.list_forgotten_signals(&entity.id, &events);
-        let mut delivered = self.delivered(entity, run, events);
+        let timeline = self.timeline(&entity.id, run, 1)?;
+        self.list_forgotten_signals(&entity.id, &timeline.events);
+        let mut delivered = self.delivered(entity, run, timeline);
         let at_risk = delivered.iter().filter(|sent| self.may_lack(&sent.target, sent.confirmed));
         let at_risk: BTreeSet<String> = at_risk.map(|sent| sent.target.encoded_id.clone()).collect();
         delivered.retain(|sent| at_risk.contains(&sent.target.encoded_id));
@@ -95,9 +104,9 @@ impl Repair<'_> {
     }
 
     /// Returns the signals and cancellation requests that the run has delivered, oldest first.
-    fn delivered(&self, entity: &Entity, run: &Run, events: Vec<HistoryEvent>) -> Vec<Delivered> {
+    fn delivered(&self, entity: &Entity, run: &Run, timeline: Timeline) -> Vec<Delivered> {
         let mut delivered = BTreeMap::new();
-        for event in events {
+        for event in timeline.events {
             match &event.attributes {
                 Some(A::ExternalWorkflowExecutionSignaledEventAttributes(a)) => {
                     confirm(&mut delivered, a.initiated_event_id, &event);
@@ -113,7 +122,7 @@ impl Repair<'_> {
                 }
                 // The closing step sends nothing, and the events that a reset has copied were sent by another run.
                 _ if !run.is_running() && event.event_id >= run.head.last_batch_id => {}
-                _ if time(&event) < run.start_time => {}
+                _ if time(&event) < timeline.start_time => {}
                 _ => delivered.extend(self.initiated(&entity.id, run, event)),
             }
         }
@@ -160,7 +169,7 @@ impl Repair<'_> {
             }
             _ => return None,
         };
-        let confirmed = run.head.close_time.as_ref().map_or(initiated, nanos);
+        let confirmed = run.head.close_time.as_ref().map_or(initiated, |closed| run.real_time(nanos(closed)).0);
         Some((initiated_event_id, Delivered { target, message, initiated, confirmed }))
     }
 
@@ -189,10 +198,11 @@ impl Repair<'_> {
 
     fn read_inbox(&self, id: &EntityId) -> Result<Option<Inbox>> {
         let Some(mut run) = self.load_current(id)?.filter(Run::is_running) else { return Ok(None) };
-        let cancellable_since = (!run.head.cancel_requested).then(|| reachable_since(&run));
+        let mut timeline = self.timeline(id, &run, 1)?;
+        let cancellable_since = (!run.head.cancel_requested).then(|| reachable_since(&run, timeline.start_time));
         let mut signals = BTreeMap::new();
         for searched in 1.. {
-            for event in self.events(id, &run, 1)? {
+            for event in timeline.events.drain(..) {
                 if let Some(A::WorkflowExecutionSignaledEventAttributes(signal)) = event.attributes
                     && let Some(sender) = signal.external_workflow_execution
                 {
@@ -207,12 +217,13 @@ impl Repair<'_> {
                 break;
             };
             run = previous;
+            timeline = self.timeline(id, &run, 1)?;
         }
-        Ok(Some(Inbox { since: reachable_since(&run), cancellable_since, signals }))
+        Ok(Some(Inbox { since: reachable_since(&run, timeline.start_time), cancellable_since, signals }))
     }
 
     /// Returns a run's events from the batch that starts with `first_event_id`, followed by the buffered ones.
-    fn events(&self, id: &EntityId, run: &Run, first_event_id: i64) -> Result<Vec<HistoryEvent>> {
+    fn timeline(&self, id: &EntityId, run: &Run, first_event_id: i64) -> Result<Timeline> {
         let (mut history, mut decoded) = (History::default(), Ok(()));
         self.rows.scan(
             &keys::history_from(slot_of(id), &run.id, first_event_id),
@@ -224,7 +235,25 @@ impl Repair<'_> {
         )?;
         decoded.map_err(|error| LoadError::Corrupt(error.to_string()))?;
         history.events.extend(run.buffered.iter().map(|(_, event)| event.clone()));
-        Ok(history.events)
+        Ok(Timeline::new(history.events, run.start_time, run.time_offset()))
+    }
+}
+
+impl Timeline {
+    /// Converts the last events of a run, and its start time, from virtual time. `offset` is the run's current offset.
+    fn new(mut events: Vec<HistoryEvent>, virtual_start_time: UnixNanos, mut offset: i64) -> Self {
+        let mut start_time = virtual_start_time - offset;
+        for event in events.iter_mut().rev() {
+            let at = time(event);
+            if let Some(A::WorkflowExecutionTimeSkippingTransitionedEventAttributes(skip)) = &event.attributes {
+                offset -= skip.target_time.as_ref().map_or(0, |target| nanos(target) - at);
+            }
+            if at >= virtual_start_time {
+                start_time = virtual_start_time - offset;
+            }
+            event.event_time = Some(timestamp(at - offset));
+        }
+        Self { events, start_time }
     }
 }
 
@@ -236,9 +265,9 @@ fn confirm(delivered: &mut BTreeMap<i64, Delivered>, initiated_event_id: i64, re
 
 /// Returns the time after which a message to the workflow was for this run or a later one. The first run of a chain
 /// gets the benefit of the doubt about the sender's clock, because no earlier run could have taken the message.
-fn reachable_since(run: &Run) -> UnixNanos {
+fn reachable_since(run: &Run, start_time: UnixNanos) -> UnixNanos {
     let is_first = run.started.continued_execution_run_id.is_empty() && run.head.reset_start_time.is_none();
-    if is_first { run.start_time - MARGIN_NANOS } else { run.start_time }
+    if is_first { start_time - MARGIN_NANOS } else { start_time }
 }
 
 fn digest(name: &str, input: Option<&Payloads>) -> u64 {
@@ -247,4 +276,25 @@ fn digest(name: &str, input: Option<&Payloads>) -> u64 {
 
 fn time(event: &HistoryEvent) -> UnixNanos {
     event.event_time.as_ref().map_or(0, nanos)
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionTimeSkippingTransitionedEventAttributes as Skip;
+
+    use super::*;
+
+    #[test]
+    fn skipped_time_is_taken_out_of_a_timeline() {
+        let event = |at, target: Option<UnixNanos>| {
+            let skip = target.map(|target| Skip { target_time: Some(timestamp(target)), ..Skip::default() });
+            let attributes = skip.map(A::WorkflowExecutionTimeSkippingTransitionedEventAttributes);
+            HistoryEvent { event_time: Some(timestamp(at)), attributes, ..HistoryEvent::default() }
+        };
+        // The run inherits 100, skips 200, is created by a reset at 305, and skips another 400.
+        let events = vec![event(101, None), event(102, Some(302)), event(305, None), event(306, Some(706))];
+        let timeline = Timeline::new(events, 305, 700);
+        assert_eq!(timeline.events.iter().map(time).collect::<Vec<_>>(), [1, 2, 5, 6]);
+        assert_eq!(timeline.start_time, 5);
+    }
 }
