@@ -210,7 +210,7 @@ impl Reader {
     fn unusable_constraint(&mut self, line: usize, name: &str, lower: &str, value: &Value) {
         match lower {
             "namespace" | "taskqueuename" | "destination" => {
-                self.reject(line, format_args!("constraint {name} must be a string"))
+                self.reject(line, format_args!("constraint {name} must be a string"));
             }
             "tasktype" if value.as_u64().is_some_and(|number| number > 0) => {
                 self.warn(line, format_args!("entry ignored: there is no task type {value}"));
