@@ -25,7 +25,11 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
     let mut cluster = Cluster::unstarted("nexus-failover", 3);
     for number in cluster.numbers() {
         // Shorter timeouts, so that the test does not wait long for tasks that were lost with their node.
-        let settings = ["component.nexusoperations.request.timeout=4s", "history.defaultWorkflowTaskTimeout=3s"];
+        let settings = [
+            "component.nexusoperations.request.timeout=4s",
+            "history.defaultWorkflowTaskTimeout=3s",
+            r#"history.outboundQueue.circuitBreakerSettings={"Timeout":"1s"}"#,
+        ];
         cluster.node(number).flags.extend(settings.map(|setting| format!("--set={setting}")));
     }
     cluster.start_all();
@@ -44,7 +48,7 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
         cluster.node(number).kill();
         start_batch(&api, &mut orders).await;
         cluster.node(number).start().expect("spawn the server");
-        cluster.wait_healthy().await;
+        wait_ready(&cluster, number).await;
     }
 
     for order in &orders {
@@ -79,6 +83,18 @@ async fn ready(command: &mut Command) -> Child {
     // Keep reading, so that the program's log does not hit a closed pipe.
     tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
     child
+}
+
+/// Waits until a restarted node sees all nodes ready. Waiting for balanced leaders could take another minute, because a
+/// node that starts on a busy machine may count as stalled.
+async fn wait_ready(cluster: &Cluster, number: usize) {
+    until("the restarted node", TIMEOUT, || async {
+        let status = cluster.status_of(number).await?;
+        let ready = status.nodes.values().filter(|reply| reply.node.as_ref().is_some_and(|node| node.ready));
+        ensure!(ready.count() == cluster.numbers().len(), "not all nodes are ready");
+        Ok(())
+    })
+    .await;
 }
 
 async fn start_batch(api: &Api, orders: &mut Vec<String>) {
