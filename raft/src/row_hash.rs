@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 use std::task::Poll;
 use std::time::Duration;
 
-use bristlecone_storage::state::{KeyRange, View};
+use bristlecone_storage::state::{KeyRange, View, hash_row};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -145,12 +145,8 @@ fn digest(
             digest.next = Bytes::copy_from_slice(key);
             return ControlFlow::Break(());
         }
-        for part in [key, value] {
-            // Length prefixes keep different rows from producing the same input.
-            hash.update(&(part.len() as u64).to_le_bytes());
-            hash.update(part);
-            digest.bytes += part.len() as u64;
-        }
+        hash_row(&mut hash, key, value);
+        digest.bytes += (key.len() + value.len()) as u64;
         digest.rows += 1;
         ControlFlow::Continue(())
     };

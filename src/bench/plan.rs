@@ -152,7 +152,7 @@ pub struct Progress {
     pub tasks: u64,
 }
 
-/// What a workflow does next.
+/// A workflow's next step.
 #[derive(Debug, Default)]
 pub struct Decision {
     pub commands: Vec<Command>,

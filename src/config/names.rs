@@ -37,7 +37,7 @@ const ALWAYS_ON: [(&str, &str); 11] = [
     ("system.forceSearchAttributesCacheRefreshOnRead", "immediate use of new search attributes"),
 ];
 
-/// What a key name refers to.
+/// The meaning of a key name.
 #[derive(Debug, Clone, Copy)]
 pub enum KeyKind {
     /// A supported setting.

@@ -19,7 +19,7 @@ const POLL_MARGIN: Duration = Duration::from_secs(1);
 /// A long poll for events ends this long before the caller's deadline, for the same reason.
 const WAIT_MARGIN: Duration = Duration::from_secs(1);
 
-/// What a transport knows about a call before it reads the request. A string is empty if the client did not send it.
+/// The details of a call that precede its request. A string is empty if the client did not send it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CallMetadata<'a> {
     /// Name of the SDK or tool, such as `temporal-go`.

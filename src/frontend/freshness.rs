@@ -30,7 +30,7 @@ const BARRIER_PAUSE: Duration = Duration::from_millis(20);
 /// The memory tenant of all calls that wait for a round of [`PacedBarriers`]. No namespace has this id.
 const UNADMITTED: &str = "unadmitted";
 
-/// What a call knows about how current this node's metadata is.
+/// A call's knowledge of how current this node's metadata is.
 pub(super) enum Freshness {
     /// The metadata includes every change that was acknowledged before the call.
     Current,

@@ -72,7 +72,7 @@ pub(super) enum WhileHeld {
     Accepted,
 }
 
-/// What the server does with a call of an RPC.
+/// How the server handles a call of an RPC.
 #[derive(Debug)]
 pub(super) enum Action {
     /// Admits the call under the policy and runs the handler. The function is the entry point for encoded requests.
@@ -107,7 +107,7 @@ pub(super) enum MetadataAccess {
     Write,
 }
 
-/// What a call of an RPC may wait for. This decides how the wait ends when the namespace is deleted.
+/// The kind of long poll that an RPC may be. This decides how the wait ends when the namespace is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LongPoll {
     /// The call does not wait.

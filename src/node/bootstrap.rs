@@ -43,7 +43,7 @@ pub(super) struct Newcomer<'a> {
     pub me: &'a Member,
 }
 
-/// What a starting node knows before it has loaded the metadata.
+/// The knowledge of a starting node before it has loaded the metadata.
 #[derive(Debug, Clone)]
 pub(super) struct Startup {
     pub identity: NodeIdentity,

@@ -35,7 +35,7 @@ use crate::transport::Peers;
 /// Most idle entities that one shard caches.
 const ENTITIES_MAX: usize = 8_000;
 
-/// What startup has opened by the time the components can be constructed.
+/// The resources that startup has opened by the time the components can be constructed.
 pub(super) struct Foundation {
     pub info: NodeInfo,
     pub tokens: Tokens,

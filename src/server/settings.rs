@@ -126,7 +126,7 @@ pub(crate) struct Settings {
     /// URIs at or below which namespaces may archive, in addition to --archival-uri.
     #[arg(long, env = "BRISTLECONE_ARCHIVAL_ALLOW", value_delimiter = ',', value_name = "PREFIX,...")]
     pub(super) archival_allow: Option<Vec<String>>,
-    /// What a new namespace archives if the request to register it sets no archival state [default: nothing].
+    /// The data that a new namespace archives if its registration sets no archival state [default: nothing].
     #[arg(long, env = "BRISTLECONE_ARCHIVAL_DEFAULT", value_enum, value_delimiter = ',', value_name = "PART,...")]
     archival_default: Option<Vec<ArchivePart>>,
     /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least

@@ -27,7 +27,7 @@ use super::rows;
 use crate::loader;
 use crate::visibility::{audit, index};
 
-/// What a message asks to delete.
+/// The target of a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
     /// The current run, or the schedule.
@@ -41,7 +41,7 @@ pub enum Target {
 /// The plan of one deletion.
 #[derive(Debug)]
 pub struct ErasurePlan {
-    /// What was requested.
+    /// The requested deletion.
     pub target: Target,
     /// The writes that perform the deletion.
     pub rows: BatchBuilder,
@@ -53,7 +53,7 @@ pub struct ErasurePlan {
     pub dues: Vec<UnixNanos>,
     /// Sequences of the outbox rows that are deleted.
     pub sends: Vec<u64>,
-    /// What remains of the entity; `None` if only a closed run is deleted.
+    /// The remainder of the entity; `None` if only a closed run is deleted.
     pub left: Option<Entity>,
 }
 

@@ -140,7 +140,7 @@ impl Outbox {
     }
 }
 
-/// What a delivery task needs from the epoch that started it.
+/// The dependencies that a delivery task takes from the epoch that started it.
 #[derive(Debug, Clone)]
 pub struct Sender {
     /// The node's shared services.

@@ -23,7 +23,7 @@ pub struct PendingBatch {
     effects: Effects,
 }
 
-/// What the actor must do once a batch has committed.
+/// The work that the actor must do once a batch has committed.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// The actions to perform, in the order in which they were decided.

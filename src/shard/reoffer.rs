@@ -16,7 +16,7 @@ pub struct ReofferRequests {
     notify: Notify,
 }
 
-/// What was requested since the last [`ReofferRequests::take`].
+/// The requests since the last [`ReofferRequests::take`].
 #[derive(Debug, Default)]
 pub struct Requested {
     /// Re-offer every queue.

@@ -37,7 +37,7 @@ const READ_BYTES: usize = 32 << 10;
 /// The buffer grows when it has less spare capacity than this.
 const READ_BYTES_MIN: usize = 4 << 10;
 
-/// What a frame carries. Each kind has a number on the wire, which must never be reused.
+/// The kind of a frame's payload. Each kind has a number on the wire, which must never be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// `node.Hello`, the first frame in each direction.
@@ -106,7 +106,7 @@ impl Kind {
 /// A decoded frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// What the payload is.
+    /// The kind of the payload.
     pub kind: Kind,
     /// The number that pairs a call with its response or cancellation.
     pub call: u64,

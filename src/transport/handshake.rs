@@ -64,7 +64,7 @@ pub struct Identity {
     pub boot: u64,
 }
 
-/// What the handshake needs to know from the node. The methods must not block.
+/// The handshake's view of the node. The methods must not block.
 pub trait Policy: Debug + Send + Sync + 'static {
     /// Returns this node's identity. Called for every handshake, because it changes when the node joins.
     fn identity(&self) -> Identity;
@@ -370,7 +370,7 @@ pub(super) async fn refuse_anonymously(writer: &mut FrameWriter, code: Refusal, 
     writer.close().await;
 }
 
-/// What a connection may be used for.
+/// The permitted use of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     /// Both sides are members of the same cluster.

@@ -19,7 +19,7 @@ use super::lane::{Lane, PerLane};
 use super::peer_log::OutageLog;
 use super::stream::SILENCE_MAX;
 
-/// What this node knows about one peer.
+/// This node's view of one peer.
 #[derive(Debug)]
 pub(super) struct PeerState {
     pub(super) node_id: u64,

@@ -23,7 +23,7 @@ use super::tls::{self, Side, TlsError};
 /// Interval between ticks. A copy is recognized as older once the original has ticked again.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What a probe found at an address.
+/// The result of probing an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeResult {
     /// No listener, this process itself, or something that is not a member of a cluster.

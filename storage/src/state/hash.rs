@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use xxhash_rust::xxh3::Xxh3Default;
+use xxhash_rust::xxh3::Xxh3;
 
 use super::error::Result;
 use super::range::KeyRange;
@@ -15,14 +15,18 @@ use super::store::{Direction, Read};
 /// # Errors
 /// Fails if [`Read::scan`] fails.
 pub fn state_hash(rows: &dyn Read, range: &KeyRange) -> Result<u64> {
-    let mut hash = Xxh3Default::new();
+    let mut hash = Xxh3::new();
     rows.scan(range, Direction::Forward, &mut |key, value| {
-        // Length prefixes keep different row sequences from producing the same input.
-        hash.update(&(key.len() as u64).to_le_bytes());
-        hash.update(key);
-        hash.update(&(value.len() as u64).to_le_bytes());
-        hash.update(value);
+        hash_row(&mut hash, key, value);
         ControlFlow::Continue(())
     })?;
     Ok(hash.digest())
+}
+
+/// Adds one row to `hash`. Length prefixes keep different sequences of rows from producing the same input.
+pub fn hash_row(hash: &mut Xxh3, key: &[u8], value: &[u8]) {
+    for part in [key, value] {
+        hash.update(&(part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
 }

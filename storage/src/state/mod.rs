@@ -24,7 +24,7 @@ mod store;
 
 pub use batch::{Batch, BatchBuilder, Malformed, Op, Savepoint};
 pub use error::{Error, Result};
-pub use hash::state_hash;
+pub use hash::{hash_row, state_hash};
 #[cfg(any(test, feature = "simulation"))]
 pub use model::{ModelOptions, ModelStore};
 pub use range::KeyRange;

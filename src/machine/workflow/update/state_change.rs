@@ -18,7 +18,7 @@ pub struct UpdateStateChange {
     pub run_id: String,
     /// The update's id, which is unique within the run.
     pub update_id: String,
-    /// What happened to the update.
+    /// The change to the update's state.
     pub event: UpdateEvent,
 }
 
