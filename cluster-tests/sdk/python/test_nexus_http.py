@@ -215,7 +215,7 @@ async def test_rejects_invalid_requests(handler, client, name):
     await delete(client, external.id)
 
 
-async def test_a_waiting_task_follows_the_current_version(handler, client, name):
+async def test_tasks_follow_the_current_and_the_ramping_version(handler, client, name):
     def poll(build_id):
         mode = WorkerVersioningMode.WORKER_VERSIONING_MODE_VERSIONED
         options = WorkerDeploymentOptions(deployment_name=name, build_id=build_id, worker_versioning_mode=mode)
@@ -227,7 +227,18 @@ async def test_a_waiting_task_follows_the_current_version(handler, client, name)
     await api.set_current("2")
     await handler.complete(await current, sync_success=Started.Sync())
     assert (await reply).status == 200 and not other.done()
-    other.cancel()
+
+    await api.ramp("1", 50)
+    polls, served = {other: "1", poll("2"): "2"}, set()
+    while served != {"1", "2"}:
+        reply = asyncio.create_task(post(handler.path))
+        [polled], _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
+        served.add(build_id := polls.pop(polled))
+        polls[poll(build_id)] = build_id
+        await handler.complete(polled.result(), sync_success=Started.Sync())
+        await reply
+    for waiting in polls:
+        waiting.cancel()
 
 
 async def test_applies_settings_and_counts_requests(name):
