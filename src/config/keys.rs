@@ -461,7 +461,7 @@ keys! {
     /// Maximum schedule-to-close timeout of a Nexus operation, or 0 for no limit.
     "component.nexusoperations.limit.scheduleToCloseTimeout": Namespace, milliseconds, core.nexus.schedule_to_close_ms_max;
     /// Timeout of one attempt to start or cancel a Nexus operation.
-    "component.nexusoperations.request.timeout": Namespace, milliseconds, core.nexus.request_ms;
+    "component.nexusoperations.request.timeout": Destination, milliseconds, core.nexus.request_ms;
     /// A Nexus operation with less time than this left times out instead of making another attempt.
     "component.nexusoperations.limit.request.timeout.min": Namespace, milliseconds, core.nexus.request_ms_min;
     /// Delay after the first failed attempt to start or cancel a Nexus operation.

@@ -510,6 +510,14 @@ mod tests {
     }
 
     #[test]
+    fn nexus_request_timeout_is_set_by_endpoint() {
+        let dynamic =
+            dynamic("component.nexusoperations.request.timeout:\n- {value: 3s, constraints: {destination: d}}\n");
+        let of = |endpoint| dynamic.for_destination("a", endpoint).core.nexus.request_ms;
+        assert_eq!([of("d"), of("e")], [3_000, 10_000]);
+    }
+
+    #[test]
     fn poll_timeout_is_set_by_queue() {
         let dynamic = dynamic(
             "matching.longPollExpirationInterval:\n- value: 10s\n- value: 9s\n  constraints: {namespace: a}\n\

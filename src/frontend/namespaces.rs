@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_machine::{Limits, reply, validate};
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ReplicationState};
@@ -13,11 +12,12 @@ use bristlecone_proto::temporal::api::namespace::v1::{
 };
 use bristlecone_proto::temporal::api::replication::v1::{ClusterReplicationConfig, NamespaceReplicationConfig};
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceResponse;
+use bristlecone_proto::{EntityKind, Feature};
 use prost_types::Duration;
 
 use super::{Frontend, Result, errors, search_attributes};
 use crate::config::Settings;
-use crate::metadata::NamespaceEntry;
+use crate::metadata::{MetaView, NamespaceEntry};
 
 /// The cluster name that the API reports. It is the default name of a standalone Temporal server.
 pub const CLUSTER_NAME: &str = "active";
@@ -102,7 +102,7 @@ impl Frontend {
     /// Builds a namespace's description. Workers enable features based on it.
     pub(super) fn describe_namespace(&self, namespace: &record::Namespace) -> DescribeNamespaceResponse {
         DescribeNamespaceResponse {
-            namespace_info: Some(info(namespace, &self.settings_of(&namespace.name), self.has_newer_requests())),
+            namespace_info: Some(info(namespace, &self.settings_of(&namespace.name), &self.meta())),
             config: Some(config(namespace)),
             replication_config: Some(replication()),
             is_global_namespace: namespace.is_global,
@@ -156,7 +156,8 @@ pub(super) fn in_state(namespace: Arc<NamespaceEntry>, allowed: &[NamespaceState
     }
 }
 
-fn info(namespace: &record::Namespace, settings: &Settings, has_newer_requests: bool) -> NamespaceInfo {
+fn info(namespace: &record::Namespace, settings: &Settings, meta: &MetaView) -> NamespaceInfo {
+    let has_newer_requests = meta.has_feature(Feature::NewerRequests);
     let (limits, frontend) = (&settings.core, &settings.frontend);
     let bytes = |limit: usize| i64::try_from(limit).unwrap_or(i64::MAX);
     NamespaceInfo {
@@ -170,7 +171,7 @@ fn info(namespace: &record::Namespace, settings: &Settings, has_newer_requests: 
             eager_workflow_start: frontend.eager_start,
             sync_update: frontend.updates,
             async_update: frontend.async_updates,
-            workflow_update_callbacks: frontend.updates,
+            workflow_update_callbacks: frontend.updates && meta.has_feature(Feature::Callbacks),
             worker_heartbeats: frontend.worker_heartbeats,
             reported_problems_search_attribute: limits.problems_reported_from > 0,
             poller_autoscaling: true,
@@ -184,7 +185,7 @@ fn info(namespace: &record::Namespace, settings: &Settings, has_newer_requests: 
             standalone_activities: frontend.standalone_activities,
             standalone_activity_start_delay: true,
             standalone_activity_operator_commands: true,
-            standalone_nexus_operation: frontend.standalone_operations,
+            standalone_nexus_operation: frontend.standalone_operations && meta.has_feature(Feature::Nexus),
             worker_poll_complete_on_shutdown: frontend.polls_end_at_shutdown,
         }),
         limits: Some(namespace_info::Limits {

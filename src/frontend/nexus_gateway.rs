@@ -151,7 +151,7 @@ impl NexusCall {
     ///
     /// # Errors
     /// `BAD_REQUEST` if the completion exceeds a limit, `NOT_FOUND` if the operation has ended, or a retryable error.
-    pub async fn complete(&self, target: &Admitted, mut completion: Completion) -> NexusResult<()> {
+    pub async fn complete(&self, target: &Admitted, completion: Completion) -> NexusResult<()> {
         let namespace = &target.namespace.record;
         let token = target.token.as_ref().ok_or_else(invalid_token)?;
         let settings = self.frontend.settings_of(&namespace.name);
@@ -162,9 +162,6 @@ impl NexusCall {
         {
             return Err(bad_request("result exceeds size limit"));
         }
-        // An outcome must not be lost over its links, so those beyond the limits are dropped.
-        completion.links.retain(|link| link.encoded_len() <= settings.core.link_bytes_max);
-        completion.links.truncate(settings.core.links_max);
         let completed = self.frontend.router().complete_nexus_operation(token, completion, self.call.work_deadline());
         completed.await.map_err(|rejection| match rejection.code {
             code::NOT_FOUND => HandlerError::exposing(&rejection),

@@ -13,7 +13,9 @@
 //! loaded. Neither belongs to the run, so retention does not remove them.
 //!
 //! A run does not close for good if it is retried, continues as new or is reset. Its callbacks then stay on standby,
-//! and the next run has copies of them. A callback's *number* identifies it within its run.
+//! and the next run has copies of them. Those that a reset does not copy become due.
+//!
+//! A callback's *number* identifies it within its run.
 
 mod attach;
 mod describe;
@@ -40,6 +42,7 @@ use crate::{Step, reply};
 pub(crate) use attach::{Subject, attach_to_close, attach_to_update, check, check_room, check_room_for_update};
 pub(crate) use describe::{describe, describe_workflow};
 pub use limits::CallbackLimits;
+pub use trigger::delivered_result;
 pub(crate) use trigger::{before_delete, trigger};
 
 /// The number of a run's first update callback. Callbacks for its close are numbered from 0.
@@ -69,6 +72,11 @@ pub fn destination(callback: &Callback) -> String {
 /// Returns the call of a due callback.
 pub fn pending_call(run_id: &str, number: i64, due: &record::Callback) -> Option<CallKey> {
     CallKey::of(run_id, CallKind::Callback, number, &due.destination, due.call.as_ref()?)
+}
+
+/// Iterates over the callbacks of a run and of its updates. A finished callback may appear twice.
+pub fn all(run: &Run) -> impl Iterator<Item = &Callback> {
+    of_close(run).chain(run.callbacks.iter().filter_map(|(_, row)| row.callback.as_ref()))
 }
 
 /// Records the outcome of an attempt. Ignores it if the callback no longer waits for that attempt.

@@ -10,14 +10,16 @@
 //! | a child, or its parent's knowledge of it | the parent gets a failure, or the child is listed | `children` |
 //! | a signal or cancellation request | it is sent again from the sender's history | `signals` |
 //! | the close of a scheduled workflow | the schedule asks with `ScheduledWatch` | `schedules` |
+//! | the completion of a Nexus operation, or its handler | it is sent again, or the caller is listed | `nexus` |
 //! | the record of having sent a message | the sequence is raised; the receiver of a signal is listed | here |
 //! | a namespace, or a rise in the feature level | it is added to the metadata | `metadata` |
 //!
-//! Repairs use only messages that exist at feature level 0. They are written into the backup, so all members that
-//! restore it get the same rows.
+//! Repairs use only messages that exist at the feature level of the rows that they repair. They are written into the
+//! backup, so all members that restore it get the same rows.
 
 mod children;
 mod metadata;
+mod nexus;
 mod schedules;
 mod signals;
 
@@ -64,6 +66,7 @@ pub(super) struct Repair<'a> {
     /// Above the sequence number of every lost message.
     sequence_min: u64,
     inboxes: signals::Inboxes,
+    operations: nexus::Operations,
     /// The encoded ids of each receiver and sender for which the receipt of a lost message exists.
     forgotten: BTreeSet<(String, String)>,
     done: Repairs,
@@ -83,6 +86,7 @@ impl<'a> Repair<'a> {
             horizon,
             sequence_min,
             inboxes: BTreeMap::new(),
+            operations: nexus::Operations::default(),
             forgotten: BTreeSet::new(),
             done: Repairs::default(),
         }
@@ -99,6 +103,7 @@ impl<'a> Repair<'a> {
         self.each_row(ENTITY_TABLE, Self::check_receipt)?;
         self.each_row(ENTITY_TABLE, Self::check_schedule)?;
         self.each_row(VISIBILITY_TABLE, Self::check_run)?;
+        self.list_unanswered_operations();
         Ok(self.done)
     }
 
@@ -131,18 +136,22 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// Checks a workflow's run, unless it closed before anything was lost.
+    /// Checks a run, unless it closed before anything was lost.
     fn check_run(&mut self, key: Key<'_>, value: Bytes) -> Result {
         let (Key::Visibility { namespace, .. }, Ok(listed)) = (key, record::Visibility::decode(value)) else {
             return Ok(());
         };
         let id = self.id(&namespace.to_string(), &listed.workflow_id);
-        if id.kind() != EntityKind::Workflow || listed.close_time.is_some_and(|time| nanos(&time) < self.horizon) {
+        if id.kind() == EntityKind::Schedule || listed.close_time.is_some_and(|time| nanos(&time) < self.horizon) {
             return Ok(());
         }
         self.guarded(&id, |this| {
             let Some(run) = this.load_run(&id, &listed.run_id)? else { return Ok(()) };
             let entity = this.load_entity(&id)?;
+            this.check_nexus(&entity, &run)?;
+            if id.kind() != EntityKind::Workflow {
+                return Ok(());
+            }
             this.check_signals(&entity, &run)?;
             this.check_children(&entity, &run)?;
             this.check_parent(entity, &run)

@@ -97,7 +97,7 @@ pub struct Finding {
     pub namespace: String,
     /// The workflow's id.
     pub workflow_id: String,
-    /// The id of the other workflow, or empty.
+    /// The id of the other workflow, the name of a Nexus endpoint, or empty.
     pub other: String,
 }
 
@@ -109,6 +109,8 @@ pub enum Problem {
     Unreadable,
     /// Its child no longer exists. It gets a child workflow failure.
     ChildLost,
+    /// It waits for a Nexus operation whose handler or completion may have been lost.
+    NexusOperationMayHang,
     /// Its parent does not wait for it, and may start it again.
     Orphaned,
     /// It has received a signal that the sender does not remember delivering, and may get it again.

@@ -1,6 +1,7 @@
 //! Routes the completion of an asynchronous Nexus operation to the entity that waits for it.
 
-use bristlecone_proto::entity::{CompleteNexusOperation, EntityId, NexusOutcome};
+use bristlecone_machine::reply::code;
+use bristlecone_proto::entity::{CompleteNexusOperation, EntityId, NexusOutcome, Rejection};
 use tokio::time::Instant;
 
 use super::{Result, Router};
@@ -12,7 +13,7 @@ impl Router {
     ///
     /// # Errors
     /// `NOT_FOUND` if the operation is no longer pending, `INVALID_ARGUMENT` if the operation token or the result
-    /// exceeds the caller's limits, and otherwise as [`Router::call`].
+    /// exceeds the caller's limits, `UNAVAILABLE` while the caller is quarantined, and otherwise as [`Router::call`].
     pub async fn complete_nexus_operation(
         &self,
         token: &CompletionToken,
@@ -38,6 +39,10 @@ impl Router {
             start_time: completion.start_time,
             links: completion.links,
         };
-        self.call(&entity, request, deadline).await
+        self.call(&entity, request, deadline).await.map_err(|rejection| match rejection.code {
+            // A handler would give up on this code, and the caller would wait forever after its release.
+            code::FAILED_PRECONDITION => Rejection { code: code::UNAVAILABLE, ..rejection },
+            _ => rejection,
+        })
     }
 }

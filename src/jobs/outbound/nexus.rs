@@ -60,7 +60,7 @@ struct Attempt<'a> {
 pub async fn attempt(call: &mut Call<'_>) -> Result<Attempted, Skipped> {
     let loaded = call.read(load::load).await?;
     let ctx = &call.services.ctx;
-    let settings = ctx.dynamic.for_namespace(&call.entity.namespace);
+    let settings = ctx.dynamic.for_destination(&call.entity.namespace, &call.key.destination);
     let (attempt, now) = (loaded.attempt, ctx.time().saturating_add(loaded.time_offset));
     let report = Attempt { call, loaded, limits: &settings.core, now }.perform().await?;
     let result = NexusCallResult {
@@ -170,7 +170,9 @@ impl Attempt<'_> {
         // A stored endpoint names its target namespace by id.
         let namespace = services.ctx.metadata.view().namespace_by_id(&worker.namespace).cloned();
         let Some(namespace) = namespace.filter(|entry| entry.record.state() != NamespaceState::Deleted) else {
-            return Report::of_handler(HandlerError::new(ErrorType::NotFound, "invalid endpoint target"));
+            // The namespace may be undeleted, or the endpoint may get another target.
+            let error = HandlerError::with_retry(ErrorType::NotFound, "invalid endpoint target", Some(true));
+            return Report::of_handler(error);
         };
         let deadline = Instant::now() + timeout;
         match services.dispatcher.dispatch_nexus(&namespace.record, &worker.task_queue, request, deadline).await {

@@ -1,6 +1,6 @@
 //! Makes callbacks due, and builds the results that they deliver.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
@@ -12,12 +12,13 @@ use bristlecone_proto::temporal::api::common::v1::{Link, Payloads, link};
 use bristlecone_proto::temporal::api::enums::v1::{CallbackState, EventType, RetryState, WorkflowExecutionStatus};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{CanceledFailureInfo, Failure};
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::update::v1::{Outcome, outcome};
 use bristlecone_proto::{EntityKind, Feature};
 use prost::Message;
 
-use super::{destination, finish, of_close, registered};
+use super::{all, destination, finish, of_close, registered};
 use crate::entity::draft::Draft;
 use crate::entity::{Run, calls};
 use crate::time::timestamp;
@@ -30,6 +31,19 @@ const DUE_BYTES_MAX: usize = 8 << 20;
 /// Callbacks that share a trigger, with their numbers.
 type Group = Vec<(i64, record::Callback)>;
 
+/// Rebuilds the result that a finished callback has delivered from its run's history. The times are left unset.
+pub fn delivered_result(run: &Run, history: &[HistoryEvent], callback: &record::Callback) -> Option<CallbackResult> {
+    if callback.update_id.is_empty() {
+        return close_result(run, history.iter());
+    }
+    let completed_event_id = run.updates.get(&callback.update_id)?.completed_event_id;
+    let event = history.iter().find(|event| completed_event_id > 0 && event.event_id == completed_event_id);
+    match event.and_then(|event| event.attributes.as_ref()) {
+        Some(A::WorkflowExecutionUpdateCompletedEventAttributes(a)) => Some(of_outcome(a.outcome.as_ref())),
+        _ => (!run.is_running()).then(|| failed(update::run_closed())),
+    }
+}
+
 /// Makes the callbacks due whose update or run has ended in this step. Changes to the run must have begun.
 pub(crate) fn trigger(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run(run_id);
@@ -41,20 +55,25 @@ pub(crate) fn trigger(draft: &mut Draft<'_>, run_id: &str) {
         draft.run_mut(run_id).callbacks = Default::default();
         return;
     }
-    // The run that replaces a reset one has the same callbacks.
-    if !draft.was_running(run_id) || !run.head.reset_run_id.is_empty() {
+    if !draft.was_running(run_id) {
         return;
     }
+    // A reset passes callbacks to the new run, except those that were attached in events that it does not reapply.
+    let replacement = draft.get(&run.head.reset_run_id);
+    let passed: BTreeSet<Vec<u8>> = replacement.into_iter().flat_map(all).map(Message::encode_to_vec).collect();
+    let stays = |(_, row): &(i64, record::Callback)| {
+        passed.is_empty() || row.callback.as_ref().is_none_or(|callback| !passed.contains(&callback.encode_to_vec()))
+    };
     for (update_id, group) in standby_by_update(run) {
         if let Some(result) = update_result(draft, run_id, &update_id) {
-            make_due(draft, run_id, group, result);
+            make_due(draft, run_id, group.into_iter().filter(stays).collect(), result);
         }
     }
     let run = draft.run(run_id);
     if !run.is_running()
-        && let Some(result) = close_result(draft, run)
+        && let Some(result) = close_result(run, draft.new_events(run_id))
     {
-        let group = registered(run).collect();
+        let group = registered(run).filter(stays).collect();
         make_due(draft, run_id, group, result);
     }
 }
@@ -131,10 +150,10 @@ fn update_result(draft: &Draft<'_>, run_id: &str, update_id: &String) -> Option<
     }
 }
 
-/// Returns the result of a run that closed in this step, or `None` if its callbacks pass to the next run.
+/// Returns the result of a closed run, or `None` if its callbacks pass to the next run. `events` include its last one.
 ///
 /// A result may go to a third party, so it omits the reason for a termination.
-fn close_result(draft: &Draft<'_>, run: &Run) -> Option<CallbackResult> {
+fn close_result<'a>(run: &Run, mut events: impl Iterator<Item = &'a HistoryEvent>) -> Option<CallbackResult> {
     if let Some(standalone) = &run.head.standalone {
         let canceled = run.head.status() == WorkflowExecutionStatus::Canceled;
         return Some(CallbackResult {
@@ -143,7 +162,7 @@ fn close_result(draft: &Draft<'_>, run: &Run) -> Option<CallbackResult> {
             ..succeeded(standalone.result.as_ref())
         });
     }
-    draft.new_events(&run.id).find_map(|event| match event.attributes.as_ref()? {
+    events.find_map(|event| match event.attributes.as_ref()? {
         A::WorkflowExecutionCompletedEventAttributes(a) => Some(succeeded(a.result.as_ref())),
         A::WorkflowExecutionFailedEventAttributes(a) if a.retry_state() != RetryState::InProgress => {
             Some(failed(a.failure.clone().unwrap_or_default()))

@@ -2,10 +2,12 @@
 
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
 use bristlecone_proto::entity::{CompleteNexusOperation, NexusCallResult, Rejection};
 use bristlecone_proto::record::{CallState, NexusOperation};
+use bristlecone_proto::temporal::api::common::v1::Link;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
@@ -13,6 +15,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     HistoryEvent, NexusOperationCancelRequestCompletedEventAttributes,
     NexusOperationCancelRequestFailedEventAttributes, NexusOperationStartedEventAttributes,
 };
+use prost::Message;
 use prost_types::Timestamp;
 
 use super::{call_error, close, time_out};
@@ -39,6 +42,7 @@ pub(crate) fn call_result(mut draft: Draft<'_>, input: &NexusCallResult) -> Step
         Some((operation.clone(), state.clone()))
     };
     let Some((operation, state)) = operation.and_then(awaited) else { return draft.unchanged(reply::done()) };
+    let links = kept_links(&input.links, draft.ctx().limits);
     draft.begin_transition(run_id);
     match (result, input.is_cancel) {
         (CallResult::Retry(failure), _) => {
@@ -46,9 +50,9 @@ pub(crate) fn call_result(mut draft: Draft<'_>, input: &NexusCallResult) -> Step
             return draft.finish(reply::done());
         }
         (CallResult::Started(token), false) => {
-            draft.add_linked(run_id, started(&operation, token), &input.links);
+            draft.add_linked(run_id, started(&operation, token), &links);
         }
-        (CallResult::Outcome(outcome), false) => close(&mut draft, run_id, &operation, outcome, &input.links),
+        (CallResult::Outcome(outcome), false) => close(&mut draft, run_id, &operation, outcome, &links),
         (CallResult::OutOfTime(timeout), false) => time_out(&mut draft, run_id, &operation, timeout_type(*timeout)),
         (CallResult::Started(_), true) => return draft.reject(reply::invalid_argument("a cancel call starts nothing")),
         (CallResult::Outcome(outcome), true) => {
@@ -75,12 +79,18 @@ pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> 
     if operation.started_time.is_none() {
         let event = event::new(draft.now(), started(&operation, &input.operation_token));
         let event_time = input.start_time.or(event.event_time);
-        draft.add_event(&run_id, HistoryEvent { event_time, links: input.links.clone(), ..event });
+        let links = kept_links(&input.links, draft.ctx().limits);
+        draft.add_event(&run_id, HistoryEvent { event_time, links, ..event });
         operation.operation_token.clone_from(&input.operation_token);
     }
     close(&mut draft, &run_id, &operation, outcome, &[]);
     draft.schedule_workflow_task(&run_id);
     draft.finish(reply::done())
+}
+
+/// Applies the limits of a request's links to a handler's. Links are informational, so excess ones fail nothing.
+fn kept_links(links: &[Link], limits: &Limits) -> Vec<Link> {
+    links.iter().filter(|link| link.encoded_len() <= limits.link_bytes_max).take(limits.links_max).cloned().collect()
 }
 
 fn check_sizes(input: &CompleteNexusOperation, limits: &Limits) -> Result<(), Rejection> {

@@ -189,7 +189,6 @@ fn is_idle(run: &Run) -> bool {
         && !run.head.awaits_parent
         && run.pending_task().is_none()
         && run.children.is_empty()
-        && run.nexus_operations.is_empty()
         && run.external_signals.is_empty()
         && run.external_cancels.is_empty()
         && run.nexus_operations.is_empty()

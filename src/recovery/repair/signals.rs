@@ -56,8 +56,8 @@ struct Delivered {
 }
 
 /// Events of a run, and the time at which it started or was created by a reset. All times are in real time.
-struct Timeline {
-    events: Vec<HistoryEvent>,
+pub(super) struct Timeline {
+    pub events: Vec<HistoryEvent>,
     start_time: UnixNanos,
 }
 
@@ -223,7 +223,7 @@ impl Repair<'_> {
     }
 
     /// Returns a run's events from the batch that starts with `first_event_id`, followed by the buffered ones.
-    fn timeline(&self, id: &EntityId, run: &Run, first_event_id: i64) -> Result<Timeline> {
+    pub(super) fn timeline(&self, id: &EntityId, run: &Run, first_event_id: i64) -> Result<Timeline> {
         let (mut history, mut decoded) = (History::default(), Ok(()));
         self.rows.scan(
             &keys::history_from(slot_of(id), &run.id, first_event_id),

@@ -103,9 +103,18 @@ async fn changes_apply(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) 
 async fn quarantine(cluster: &TestCluster, held: &Held) -> anyhow::Result<()> {
     let (task, any) = (held.lock().pop().context("no attempt is running")?, cluster.other(&[])?);
     let entity = EntityId::new(&namespace_id(&any)?, NAMESPACE, EntityKind::Activity, &task.activity_id);
-    let group_id = group_of(&any, &task.activity_id)?;
-    let leader = cluster.leader(group_id)?;
-    let input = Input { kind: Some(input::Kind::Quarantine(Quarantine { reason: "injected".into() })), origin: None };
+    let kind = input::Kind::Quarantine(Quarantine { reason: "injected".into() });
+    send_to_leader(cluster, group_of(&any, &task.activity_id)?, entity, kind).await
+}
+
+/// Sends an input to the leader of an entity's shard, as another node would.
+pub(super) async fn send_to_leader(
+    cluster: &TestCluster,
+    group_id: u64,
+    entity: EntityId,
+    kind: input::Kind,
+) -> anyhow::Result<()> {
+    let (leader, input) = (cluster.leader(group_id)?, Input { kind: Some(kind), origin: None });
     let call = EntityCall { entity: Some(entity), input: Some(input), group_id, generation: 0 };
     let (peers, id) = (internals(&*cluster.other(&[&leader])?)?.peers, leader.id().context("the node has no id")?);
     peers.ask(id, request::Kind::Entity(call.into()), Instant::now() + QUIET_TIME).await?;

@@ -46,7 +46,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 39] = [
+pub const ALL: [(&str, Option<Bug>); 40] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -82,6 +82,7 @@ pub const ALL: [(&str, Option<Bug>); 39] = [
     ("repair-two-nodes", None),
     ("recovery-from-one-disk", Some(Bug::UncommittedTailDropped)),
     ("recovery-from-one-disk", Some(Bug::SendSequenceReused)),
+    ("nexus-completion-outlasts-quarantine", None),
     ("nexus-one-outcome", Some(Bug::NexusTimeoutMeansStarted)),
     ("batch-runner-killed", None),
     ("task-dies", None),
@@ -149,6 +150,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
             "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
             "recovery-from-one-disk" => recovery::from_one_disk(&TestCluster::new(seed, 3).await?).await,
+            "nexus-completion-outlasts-quarantine" => {
+                nexus::completion_outlasts_quarantine(&TestCluster::new(seed, 1).await?).await
+            }
             "nexus-one-outcome" => nexus::one_outcome(&TestCluster::new(seed, 1).await?).await,
             "batch-runner-killed" => batch::runner_killed(&TestCluster::new(seed, 3).await?).await,
             "task-dies" => task_dies(TestCluster::new(seed, 1).await?).await,

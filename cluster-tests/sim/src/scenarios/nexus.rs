@@ -1,11 +1,12 @@
-//! A scenario in which Nexus calls and completions are lost, repeated and late, while the caller's shard fails over
-//! (B-22).
+//! Scenarios in which Nexus calls and completions are lost, repeated, late or rejected (B-22).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::{EntityId, Quarantine, input};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleNexusOperationCommandAttributes};
 use bristlecone_proto::temporal::api::common::v1::{Callback, callback};
@@ -27,6 +28,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 use tonic::Code;
 
+use super::concurrency::send_to_leader;
 use super::metadata::register;
 use super::{TestCluster, complete_task, until};
 use crate::invariants::b22_nexus::open_operations;
@@ -83,7 +85,56 @@ pub(super) async fn one_outcome(cluster: &TestCluster) -> anyhow::Result<()> {
     }
 }
 
-async fn create_endpoint(cluster: &TestCluster, node: &Arc<SimNode>, tenant: &Tenant) -> anyhow::Result<()> {
+/// The handler's workflow ends while its caller is quarantined. The caller gets the outcome after its release.
+pub(super) async fn completion_outlasts_quarantine(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (shard, [node, ..]) = cluster.roles().await?;
+    let (api, tenant) = (cluster.api(&node), register(cluster, &node).await?);
+    create_endpoint(cluster, &node, &tenant).await?;
+    api.clone().start_workflow_execution(tenant.start(CALLER)).await?;
+    complete_task(&api, &tenant.name, vec![schedule("async")]).await?;
+    start_next(&api, &tenant, Some("work")).await?;
+    sleep(PAUSE).await;
+
+    let caller = EntityId::new(&tenant.id, &tenant.name, EntityKind::Workflow, CALLER);
+    let quarantine = input::Kind::Quarantine(Quarantine { reason: "injected".into() });
+    send_to_leader(cluster, shard, caller.clone(), quarantine).await?;
+    Handler { api: api.clone(), tenant: &tenant, seen: BTreeSet::new() }.end_workflow("work").await?;
+    sleep(Duration::from_secs(2)).await;
+    ensure!(open_in_caller(&api, &tenant).await.ok().is_none_or(|open| !open.is_empty()), "there was no quarantine");
+    send_to_leader(cluster, shard, caller, input::Kind::Release(Default::default())).await?;
+    let is_done = async || open_in_caller(&api, &tenant).await.is_ok_and(|open| open.is_empty());
+    until("the operation to close", is_done).await.context("violated: B-22")
+}
+
+/// Answers the next start request asynchronously. The workflow `workflow_id`, if there is one, gets the callback.
+pub(super) async fn start_next(api: &Service, tenant: &Tenant, workflow_id: Option<&str>) -> anyhow::Result<()> {
+    let mut handler = Handler { api: api.clone(), tenant, seen: BTreeSet::new() };
+    let (task_token, start) = handler.next_start().await;
+    if let Some(workflow_id) = workflow_id {
+        ensure!(handler.start_workflow(workflow_id, &start).await, "the handler's workflow did not start");
+    }
+    let started = Async { operation_token: start.request_id, ..Async::default() };
+    handler.respond(task_token, Started::AsyncSuccess(started)).await;
+    Ok(())
+}
+
+/// Returns the command that schedules an operation on the endpoint of [`create_endpoint`].
+pub(super) fn schedule(operation: &str) -> Command {
+    let attributes = ScheduleNexusOperationCommandAttributes {
+        endpoint: ENDPOINT.into(),
+        service: "service".into(),
+        operation: operation.into(),
+        ..Default::default()
+    };
+    Command {
+        command_type: CommandType::ScheduleNexusOperation.into(),
+        attributes: Some(Attributes::ScheduleNexusOperationCommandAttributes(attributes)),
+        ..Command::default()
+    }
+}
+
+/// Creates the endpoint, which targets a task queue of `tenant`.
+pub(super) async fn create_endpoint(cluster: &TestCluster, node: &Arc<SimNode>, tenant: &Tenant) -> anyhow::Result<()> {
     let wire = Wire { node: Arc::clone(node), call_faults: Arc::clone(&cluster.world.call_faults) };
     let worker = endpoint_target::Worker { namespace: tenant.name.clone(), task_queue: ENDPOINT.into() };
     let target = EndpointTarget { variant: Some(endpoint_target::Variant::Worker(worker)) };
@@ -95,28 +146,20 @@ async fn create_endpoint(cluster: &TestCluster, node: &Arc<SimNode>, tenant: &Te
 /// Starts a workflow that schedules every operation.
 async fn start_caller(api: &Service, tenant: &Tenant) -> anyhow::Result<()> {
     api.clone().start_workflow_execution(tenant.start(CALLER)).await?;
-    let commands = OPERATIONS.map(|operation| {
-        let attributes = ScheduleNexusOperationCommandAttributes {
-            endpoint: ENDPOINT.into(),
-            service: "service".into(),
-            operation: operation.into(),
-            ..Default::default()
-        };
-        Command {
-            command_type: CommandType::ScheduleNexusOperation.into(),
-            attributes: Some(Attributes::ScheduleNexusOperationCommandAttributes(attributes)),
-            ..Command::default()
-        }
-    });
-    complete_task(api, &tenant.name, commands.into()).await
+    complete_task(api, &tenant.name, OPERATIONS.map(schedule).into()).await
 }
 
-/// Checks the caller's history, and returns the operations that are open, standalone ones included.
-async fn still_open(api: &Service, tenant: &Tenant) -> anyhow::Result<Vec<String>> {
+/// Checks the caller's history, and returns its open operations.
+async fn open_in_caller(api: &Service, tenant: &Tenant) -> anyhow::Result<Vec<String>> {
     let (namespace, execution) = (tenant.name.clone(), execution(CALLER, ""));
     let request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
     let history = api.clone().get_workflow_execution_history(timed(request)).await?.into_inner().history;
-    let mut open = open_operations(&history.context("there is no history")?.events)?;
+    open_operations(&history.context("there is no history")?.events)
+}
+
+/// Returns the operations that are open, standalone ones included.
+async fn still_open(api: &Service, tenant: &Tenant) -> anyhow::Result<Vec<String>> {
+    let mut open = open_in_caller(api, tenant).await?;
     for operation in OPERATIONS {
         if !open.is_empty() {
             break;
@@ -141,6 +184,13 @@ struct Handler<'a> {
 
 impl Handler<'_> {
     async fn run(&mut self) -> anyhow::Result<()> {
+        loop {
+            let (task_token, start) = self.next_start().await;
+            self.handle(task_token, start).await?;
+        }
+    }
+
+    async fn next_start(&mut self) -> (Bytes, StartOperationRequest) {
         let poll = PollNexusTaskQueueRequest {
             namespace: self.tenant.name.clone(),
             task_queue: queue(),
@@ -150,7 +200,7 @@ impl Handler<'_> {
             let task = self.api.poll_nexus_task_queue(timed(poll.clone())).await.map(tonic::Response::into_inner);
             let task = task.unwrap_or_default();
             match task.request.and_then(|request| request.variant) {
-                Some(request::Variant::StartOperation(start)) => self.handle(task.task_token, start).await?,
+                Some(request::Variant::StartOperation(start)) => return (task.task_token, start),
                 _ => sleep(PAUSE).await,
             }
         }
@@ -163,7 +213,7 @@ impl Handler<'_> {
             "call-lost" if is_first => {}
             "sync" | "call-lost" => self.respond(task_token, Started::SyncSuccess(Sync::default())).await,
             // The server repeats a call that gets no response.
-            _ if !self.start_workflow(&start).await => {}
+            _ if !self.start_workflow(&start.request_id, &start).await => {}
             "response-lost" if is_first => {}
             "overtaken" => {
                 self.end_workflow(&start.request_id).await?;
@@ -179,14 +229,14 @@ impl Handler<'_> {
     }
 
     /// Starts the operation's workflow with two copies of the callback, so that its completion is repeated.
-    async fn start_workflow(&mut self, start: &StartOperationRequest) -> bool {
+    async fn start_workflow(&mut self, workflow_id: &str, start: &StartOperationRequest) -> bool {
         let nexus = callback::Nexus { url: start.callback.clone(), header: start.callback_header.clone() };
         let callback = Callback { variant: Some(callback::Variant::Nexus(nexus)), ..Callback::default() };
         let request = StartWorkflowExecutionRequest {
             request_id: start.request_id.clone(),
             task_queue: queue(),
             completion_callbacks: vec![callback; 2],
-            ..self.tenant.start(&start.request_id)
+            ..self.tenant.start(workflow_id)
         };
         self.api.start_workflow_execution(timed(request)).await.is_ok()
     }

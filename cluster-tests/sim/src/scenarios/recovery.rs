@@ -34,7 +34,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::metadata::register;
-use super::{TestCluster, internals, leads, until};
+use super::{TestCluster, internals, leads, nexus, until};
 use crate::clients::NAMESPACE;
 use crate::invariants::b3_rows;
 use crate::node::{DATA, SimNode};
@@ -43,10 +43,22 @@ use crate::wire::Service;
 use crate::{backups, script};
 
 /// The workflows on the stale shard. `schedule` is a schedule.
-const STALE: [&str; 8] =
-    ["waiter", "lost-child", "receiver", "resender", "forgetter", "hasty", "closed-child", "schedule"];
+const STALE: [&str; 9] =
+    ["waiter", "lost-child", "receiver", "resender", "forgetter", "hasty", "closed-child", "schedule", "caller"];
 /// The workflows on the fresh shard.
-const FRESH: [&str; 9] = ["awaited", "loser", "sender", "listener", "orphan", "unborn", "closer", "scheduled", "last"];
+const FRESH: [&str; 11] = [
+    "awaited",
+    "loser",
+    "sender",
+    "listener",
+    "orphan",
+    "unborn",
+    "closer",
+    "scheduled",
+    "last",
+    "handler",
+    "stranded",
+];
 /// Long enough for all messages to be delivered, and shorter than the retention of their receipts.
 const SETTLE: Duration = Duration::from_secs(3);
 
@@ -62,6 +74,7 @@ pub(super) async fn from_one_disk(cluster: &TestCluster) -> anyhow::Result<()> {
     let fresh = cluster.other(&[&stale])?;
     let survivor = cluster.other(&[&stale, &fresh])?;
     let mut cast = Cast::new(cluster, &stale, &fresh)?;
+    nexus::create_endpoint(cluster, &fresh, &cast.tenant).await?;
     let tasks = cast.begin().await?;
     world.network.cut_both(&survivor.host, &stale.host);
     cast.diverge(&tasks).await?;
@@ -123,6 +136,11 @@ impl Cast {
         self.complete(&self.poll("waiter").await?, vec![script::child(&self.ids["awaited"])]).await?;
         self.complete(&self.poll("closer").await?, vec![script::child(&self.ids["closed-child"])]).await?;
         self.complete(&self.poll("sender").await?, vec![script::signal(&self.ids["receiver"], "same")]).await?;
+        for (role, handler) in [("caller", Some(self.ids["handler"].as_str())), ("stranded", None)] {
+            self.start(role).await?;
+            self.complete(&self.poll(role).await?, vec![nexus::schedule("async")]).await?;
+            nexus::start_next(&self.api, &self.tenant, handler).await?;
+        }
         self.create_schedule().await?;
         let mut tasks = BTreeMap::new();
         for role in ["resender", "forgetter", "hasty", "loser", "sender"] {
@@ -134,7 +152,7 @@ impl Cast {
 
     /// Does what only the fresh shard will remember.
     async fn diverge(&self, tasks: &BTreeMap<&'static str, Bytes>) -> anyhow::Result<()> {
-        for role in ["awaited", "closer", "scheduled"] {
+        for role in ["awaited", "closer", "scheduled", "handler"] {
             let (namespace, workflow_execution) = (self.tenant.name.clone(), execution(&self.ids[role], ""));
             let request = TerminateWorkflowExecutionRequest { namespace, workflow_execution, ..Default::default() };
             self.api.clone().terminate_workflow_execution(request).await?;
@@ -152,6 +170,7 @@ impl Cast {
         let listed = report.repairs.workflows.iter().map(|found| (found.problem, found.workflow_id.as_str()));
         let expected = [
             (Problem::ChildLost, "loser"),
+            (Problem::NexusOperationMayHang, "stranded"),
             (Problem::Orphaned, "orphan"),
             (Problem::SignalMayRepeat, "listener"),
             (Problem::OrphanTerminated, "unborn"),
@@ -166,6 +185,7 @@ impl Cast {
     async fn check_workflows(&self) -> anyhow::Result<()> {
         self.expect("last", EventType::WorkflowExecutionStarted, 1).await?;
         self.expect("waiter", EventType::ChildWorkflowExecutionTerminated, 1).await?;
+        self.expect("caller", EventType::NexusOperationFailed, 1).await?;
         self.expect("loser", EventType::ChildWorkflowExecutionFailed, 1).await?;
         self.expect("closed-child", EventType::WorkflowExecutionTerminated, 1).await?;
         // The cancellation follows the signals, so none of those is still on its way.

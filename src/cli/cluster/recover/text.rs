@@ -134,6 +134,7 @@ fn mismatch(finding: &Finding) -> String {
     match finding.problem {
         Problem::Unreadable => "could not be checked, because rows cannot be decoded".to_string(),
         Problem::ChildLost => format!("its child {other} is lost, and will be reported to it as failed"),
+        Problem::NexusOperationMayHang => format!("may never get the outcome of its Nexus operation on {other}"),
         Problem::Orphaned => format!("its parent {other} does not wait for it, and may start it again"),
         Problem::SignalMayRepeat => format!("may receive a signal from {other} a second time"),
         Problem::OrphanTerminated => format!("had not run, and is terminated so that {other} can start it again"),

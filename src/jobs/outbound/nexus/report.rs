@@ -25,21 +25,16 @@ pub(super) struct Report {
 impl Report {
     /// Reports a handler's reply, unless it exceeds the caller's limits.
     pub fn of_reply(reply: Reply, limits: &Limits) -> Self {
-        // The links end up in an event, so they get the limits of a request's links.
-        let kept = |links: &[_]| -> Vec<Link> {
-            let fits = |link: &Link| link.encoded_len() <= limits.link_bytes_max;
-            link::to_temporal(links).into_iter().filter(fits).take(limits.links_max).collect()
-        };
         match reply {
             Reply::Completed { result, .. } if result.encoded_len() > limits.blob_bytes_max => Self::too_large(),
-            Reply::Completed { result, links } => Self::completed(result, kept(&links)),
+            Reply::Completed { result, links } => Self::completed(result, link::to_temporal(&links)),
             Reply::Started { token, .. } if token.len() > limits.nexus.token_bytes_max => {
                 let (length, limit) = (token.len(), limits.nexus.token_bytes_max);
                 let message = format!("invalid operation token: length exceeds allowed limit ({length}/{limit})");
                 Self::unusable(message, "invalid-operation-token")
             }
             Reply::Started { token, links } => {
-                Self { links: kept(&links), ..Self::new(CallResult::Started(token), "pending") }
+                Self { links: link::to_temporal(&links), ..Self::new(CallResult::Started(token), "pending") }
             }
             Reply::Unsuccessful(error) => match error.cause() {
                 Ok(cause) => {

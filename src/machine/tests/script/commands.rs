@@ -379,6 +379,7 @@ impl Commands {
             }
             "nexus_header_bytes_max" => limits.nexus.header_bytes_max = number as usize,
             "nexus_token_bytes_max" => limits.nexus.token_bytes_max = number as usize,
+            "links_max" => limits.links_max = number as usize,
             "nexus_schedule_to_close_ms_max" => limits.nexus.schedule_to_close_ms_max = number,
             "nexus_cancel_events" => limits.nexus.cancel_events = number != 0,
             "nexus_signal_with_start" => limits.nexus.signal_with_start = number != 0,

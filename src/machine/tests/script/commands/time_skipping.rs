@@ -21,8 +21,7 @@ impl Commands {
         let events = batch.iter().flat_map(|event| &event.event_time).map(|at| time(nanos(at)));
         let (events, now) = (events.collect::<Vec<_>>().join(" "), time(run.virtual_time(RealTime(self.shell.now))));
         let offered = self.shell.offered(&id);
-        let tasks: String =
-            offered.iter().map(|(key, _)| format!(", task queued at {}", time(key.scheduled))).collect();
+        let tasks: String = offered.keys().map(|key| format!(", task queued at {}", time(key.scheduled))).collect();
         format!("virtual time {now}, last batch at {events}{tasks}\n")
     }
 }
