@@ -356,10 +356,12 @@ fn completed_attributes(
 
 /// Returns the deployment version of the worker. Some SDKs report a build id for a worker that has no deployment.
 fn deployment_version(request: &Request) -> Option<WorkerDeploymentVersion> {
-    versioning::of_options(request.deployment_options.as_ref()).or_else(|| {
-        let deployment = request.deployment.as_ref()?;
-        versioning::of_parts((&deployment.series_name, &deployment.build_id))
-    })
+    let options = request.deployment_options.as_ref();
+    if options.is_some_and(|options| options.worker_versioning_mode() == WorkerVersioningMode::Versioned) {
+        return versioning::of_options(options);
+    }
+    let deployment = request.deployment.as_ref()?;
+    versioning::of_parts((&deployment.series_name, &deployment.build_id))
 }
 
 fn worker_version(request: &Request) -> String {
@@ -476,7 +478,12 @@ fn next_for_updates(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> O
 /// Describes the worker that gets the next task in the response. Its stamp is omitted if it uses build id versioning.
 fn worker(request: &Request) -> start::Worker<'_> {
     let stamp = request.worker_version_stamp.clone().filter(|version| !version.use_versioning);
-    start::Worker { request_id: NEXT_REQUEST_ID, identity: &request.identity, stamp, version: Some(worker_version(request)) }
+    start::Worker {
+        request_id: NEXT_REQUEST_ID,
+        identity: &request.identity,
+        stamp,
+        version: Some(worker_version(request)),
+    }
 }
 
 /// Fails the workflow task because of an invalid completion.
