@@ -20,6 +20,8 @@ use crate::wait::until;
 
 /// How long a cluster may take to become healthy after any fault.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long leaders can stay unbalanced on a busy machine: after a second stall, a node does not lead for this long.
+const STALL_COOLDOWN: Duration = Duration::from_secs(120);
 /// Maximum number of nodes in a cluster created by [`Cluster::on_machines`].
 const MACHINES_MAX: usize = 5;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -255,7 +257,7 @@ impl Cluster {
     pub async fn wait_healthy(&mut self) {
         let running: Vec<String> = self.running_nodes().map(|node| node.location.api.clone()).collect();
         self.assert_no_node_exited();
-        until("a healthy cluster", RECOVERY_TIMEOUT, || self.check_health(&running)).await;
+        until("a healthy cluster", RECOVERY_TIMEOUT + STALL_COOLDOWN, || self.check_health(&running)).await;
     }
 
     async fn check_health(&self, running: &[String]) -> anyhow::Result<()> {

@@ -28,8 +28,8 @@ PROGRAM = os.environ.get("BRISTLECONE_BIN", str(TARGET / "release" / "bristlecon
 
 # Default test timeout in seconds. A test overrides it with its `timeout_seconds` attribute.
 TEST_TIMEOUT = 120
-# Seconds that the cluster may take to settle after a restart.
-SETTLE_TIMEOUT = 90
+# Seconds that the cluster may take to settle after a restart. A node that stalls twice does not lead for two minutes.
+SETTLE_TIMEOUT = 210
 # Seconds without a change after which the cluster counts as settled. Nodes choose task queue brokers twice a second.
 SETTLE_QUIET_PERIOD = 1.5
 
