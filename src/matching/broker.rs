@@ -471,13 +471,24 @@ impl Queue {
         self.abandoned = false;
         self.pool(pool::of_poll(poll), now).last_poll = Some(now);
         let poller = (poll.identity.clone(), poll.worker_version.clone());
-        if self.pollers.len() >= POLLERS_MAX
-            && !self.pollers.contains_key(&poller)
-            && let Some(oldest) = self.pollers.iter().min_by_key(|(_, (at, _))| *at).map(|(id, _)| id.clone())
-        {
-            self.pollers.remove(&oldest);
+        if self.pollers.len() >= POLLERS_MAX && !self.pollers.contains_key(&poller) {
+            self.forget_oldest_poller();
         }
         self.pollers.insert(poller, (wall, poll.clone()));
+    }
+
+    /// Forgets the poller that polled longest ago. The last one of a version that is still in use goes last, because it
+    /// keeps that version from being deleted.
+    fn forget_oldest_poller(&mut self) {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for (_, version) in self.pollers.keys().filter(|(_, version)| !version.is_empty()) {
+            *counts.entry(version).or_default() += 1;
+        }
+        let is_last = |version: &str| counts.get(version) == Some(&1) && self.pools.contains_key(version);
+        let oldest = self.pollers.iter().min_by_key(|((_, version), (at, _))| (is_last(version), *at));
+        if let Some(oldest) = oldest.map(|(poller, _)| poller.clone()) {
+            self.pollers.remove(&oldest);
+        }
     }
 
     /// Records the backlog that a shard reports with an offer, and counts the added tasks.

@@ -76,6 +76,21 @@ fn a_task_goes_only_to_the_version_of_its_latest_offer() {
 }
 
 #[test]
+fn the_workers_of_one_version_do_not_hide_the_last_poller_of_another() {
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
+    brokers.register(poll_by(0, "shop:1"), now, 0);
+    for id in 1..=2 * POLLERS_MAX as u64 {
+        brokers.register(poll_by(id, "shop:2"), now, 1);
+    }
+    let listed = |version: &str| {
+        let filter = VersionFilter { version: version.into(), ..VersionFilter::default() };
+        brokers.describe_version(&key(), Some(&filter), now, 1).pollers.len()
+    };
+    assert_eq!((listed("shop:1"), listed("shop:2")), (1, POLLERS_MAX - 1));
+}
+
+#[test]
 fn the_backlog_of_another_version_adds_no_pollers() {
     const SECOND: i64 = 1_000_000_000;
     let now = Instant::now();
@@ -100,7 +115,8 @@ fn a_version_has_its_pinned_tasks_and_its_share_of_the_others() {
     brokers.offer(1, Offer { version_backlogs, ..offer(unpinned) }, now);
     brokers.register(poll_by(1, "shop:2"), now, 0);
     let describe = |filter: Option<(&str, f32)>| {
-        let filter = filter.map(|(version, unpinned_percentage)| VersionFilter { version: version.into(), unpinned_percentage });
+        let filter =
+            filter.map(|(version, unpinned_percentage)| VersionFilter { version: version.into(), unpinned_percentage });
         let described = brokers.describe_version(&key(), filter.as_ref(), now, 0);
         (described.stats.expect("statistics").approximate_backlog_count, described.pollers.len())
     };

@@ -82,14 +82,19 @@ pub fn completed(
 /// Copies the versioning behavior and deployment that the worker reported to the run. Ends a transition to that
 /// version, and a one-time override that names it.
 fn copy_versioning(head: &mut record::Head, a: &WorkflowTaskCompletedEventAttributes) {
+    let has_behavior = a.versioning_behavior != VersioningBehavior::Unspecified as i32;
     if let Some(versioning) = &mut head.versioning {
-        versioning.version_transition.take_if(|transition| transition.deployment_version == a.deployment_version);
+        versioning.version_transition.take_if(|transition| match &transition.deployment_version {
+            // An unversioned worker may name a deployment, but its event never has a behavior.
+            None if !has_behavior => true,
+            target => *target == a.deployment_version,
+        });
         versioning.versioning_override.take_if(|current| {
             let Some(Override::OneTime(once)) = &current.r#override else { return false };
             once.target_deployment_version == a.deployment_version
         });
     }
-    if a.versioning_behavior == VersioningBehavior::Unspecified as i32 {
+    if !has_behavior {
         if let Some(versioning) = &mut head.versioning {
             versioning.behavior = a.versioning_behavior;
             versioning.deployment_version = None;
@@ -205,5 +210,32 @@ fn clear_reported_problem(run: &mut Run) {
         && let Some(attributes) = &mut Arc::make_mut(&mut run.fields).search_attributes
     {
         attributes.indexed_fields.remove(REPORTED_PROBLEMS);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::versioning::parse;
+    use bristlecone_proto::temporal::api::workflow::v1::DeploymentVersionTransition;
+
+    #[test]
+    fn an_unversioned_worker_that_names_a_deployment_ends_the_transition_to_unversioned_workers() {
+        let ends = |target: &str, behavior: VersioningBehavior| {
+            let mut head = record::Head::default();
+            let transition = DeploymentVersionTransition { deployment_version: parse(target), ..Default::default() };
+            head.versioning.get_or_insert_default().version_transition = Some(transition);
+            let completed = WorkflowTaskCompletedEventAttributes {
+                deployment_version: parse("shop:1"),
+                versioning_behavior: behavior.into(),
+                ..Default::default()
+            };
+            copy_versioning(&mut head, &completed);
+            head.versioning.is_some_and(|versioning| versioning.version_transition.is_none())
+        };
+        assert!(ends("", VersioningBehavior::Unspecified));
+        assert!(!ends("", VersioningBehavior::AutoUpgrade));
+        assert!(!ends("shop:2", VersioningBehavior::Unspecified));
+        assert!(ends("shop:1", VersioningBehavior::AutoUpgrade));
     }
 }

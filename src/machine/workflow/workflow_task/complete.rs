@@ -167,8 +167,8 @@ fn validate_completion(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request
     }
     let used_versions = run.head.worker_version.as_ref().is_some_and(|version| version.use_versioning);
     let uses_versions = request.worker_version_stamp.as_ref().is_some_and(|version| version.use_versioning);
-    let has_behavior = run.head.versioning.as_ref().is_some_and(|v| v.behavior() != VersioningBehavior::Unspecified);
-    if used_versions && !uses_versions && !is_versioned && !has_behavior {
+    if used_versions && !uses_versions && !is_versioned && routing::effective(run).0 == VersioningBehavior::Unspecified
+    {
         return Err(reply::invalid_argument("Workflow using versioning must continue to use versioning."));
     }
     check_build_names(request, draft.ctx().limits).map_err(reply::invalid_argument)?;
@@ -364,8 +364,16 @@ fn deployment_version(request: &Request) -> Option<WorkerDeploymentVersion> {
     versioning::of_parts((&deployment.series_name, &deployment.build_id))
 }
 
+/// Returns the version under which the worker polls. The Go SDK names a deployment even if its worker is unversioned.
 fn worker_version(request: &Request) -> String {
-    versioning::version_or_empty(deployment_version(request).as_ref())
+    let is_versioned = match &request.deployment_options {
+        Some(options) => options.worker_versioning_mode() == WorkerVersioningMode::Versioned,
+        None => {
+            request.versioning_behavior() != VersioningBehavior::Unspecified
+                || request.worker_version_stamp.as_ref().is_some_and(|stamp| stamp.use_versioning)
+        }
+    };
+    versioning::version_or_empty(deployment_version(request).filter(|_| is_versioned).as_ref())
 }
 
 /// Routes later workflow tasks to the worker's sticky queue, or to the normal queue if it has none or the run has
@@ -558,5 +566,25 @@ mod tests {
         assert_eq!(version(Some(("old", "0")), Some(("shop", "1", Versioned))), both);
         assert_eq!(version(Some(("shop", "1")), Some(("", "2", Versioned))), None);
         assert_eq!(version(Some(("shop", "1")), Some(("shop", "2", Unversioned))), both);
+    }
+
+    #[test]
+    fn an_unversioned_worker_that_names_a_deployment_has_no_version() {
+        let version = |mode: Option<WorkerVersioningMode>, behavior: VersioningBehavior| {
+            worker_version(&Request {
+                deployment: Some(Deployment { series_name: "shop".into(), build_id: "1".into() }),
+                deployment_options: mode.map(|mode| WorkerDeploymentOptions {
+                    deployment_name: "shop".into(),
+                    build_id: "1".into(),
+                    worker_versioning_mode: mode.into(),
+                }),
+                versioning_behavior: behavior.into(),
+                ..Request::default()
+            })
+        };
+        assert_eq!(version(Some(Unversioned), VersioningBehavior::Pinned), "");
+        assert_eq!(version(None, VersioningBehavior::Unspecified), "");
+        assert_eq!(version(Some(Versioned), VersioningBehavior::Unspecified), "shop:1");
+        assert_eq!(version(None, VersioningBehavior::Pinned), "shop:1");
     }
 }
