@@ -5,7 +5,8 @@ use std::str::FromStr;
 use anyhow::{Context, anyhow};
 use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
 use bristlecone_machine::nexus;
-use serde_json::Value;
+use serde::de::IgnoredAny;
+use serde_json::{Deserializer, Value};
 
 use super::outbound::{breaker, networks, path};
 use super::problem::{self, Problem, Severity};
@@ -70,6 +71,23 @@ impl FromStr for Setting {
         let value = serde_json::from_str(value).unwrap_or_else(|_| Value::String(value.to_string()));
         Ok(Self { key: key.to_string(), value })
     }
+}
+
+/// Splits `KEY=VALUE,KEY=VALUE` at the commas that are not inside a JSON value.
+pub fn split_list(mut list: &str) -> Vec<String> {
+    let mut settings = Vec::new();
+    loop {
+        let json_end = list.split_once('=').filter(|(key, _)| !key.contains(',')).and_then(|(key, value)| {
+            let mut json = Deserializer::from_str(value).into_iter::<IgnoredAny>();
+            json.next()?.ok().map(|_| key.len() + "=".len() + json.byte_offset())
+        });
+        let (start, rest) = list.split_at(json_end.unwrap_or(0));
+        let Some((end, others)) = rest.split_once(',') else { break };
+        settings.push(format!("{start}{end}"));
+        list = others;
+    }
+    settings.push(list.to_owned());
+    settings
 }
 
 /// Returns the supported key with this name, ignoring case.
@@ -619,6 +637,12 @@ mod tests {
         let given: Vec<Setting> = given.iter().map(|text| text.parse().expect("KEY=VALUE")).collect();
         let mut settings = Settings::default();
         apply(&mut settings, &given).map(|()| settings)
+    }
+
+    #[test]
+    fn a_list_is_split_only_outside_json_values() {
+        let parts = ["a=1", r#"b=[{"P": "x,y=z", "Q": true}, 2]"#, "c=5s", "no value", r#"d="é,f""#, "e=", "f=true"];
+        assert_eq!(split_list(&parts.join(",")), parts);
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub use self::deployments::DeploymentSettings;
 pub use self::file::TaskType;
 use self::file::{Entry, File};
 pub use self::http::HttpSettings;
-pub use self::keys::{KEYS, Key, Scope, Setting, apply, set_all};
+pub use self::keys::{KEYS, Key, Scope, Setting, apply, set_all, split_list};
 pub use self::names::nearest;
 pub use self::nexus_tasks::NexusTaskSettings;
 pub use self::outbound::{BreakerSettings, OutboundSettings};

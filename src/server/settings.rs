@@ -178,7 +178,7 @@ pub(crate) struct Settings {
     #[arg(long, env = "BRISTLECONE_LOG_FORMAT", value_enum, value_name = "FORMAT")]
     pub(super) log_format: Option<LogFormat>,
     /// Set a dynamic configuration key, such as limit.blobSize.error=2097152. May be repeated.
-    #[arg(long, env = "BRISTLECONE_SET", value_delimiter = ',', value_name = "KEY=VALUE")]
+    #[arg(long, env = "BRISTLECONE_SET", value_name = "KEY=VALUE")]
     pub(super) set: Option<Vec<String>>,
     /// Dynamic configuration file in Temporal's YAML format. It overrides --set and is reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_DYNAMIC_CONFIG", value_name = "FILE")]
@@ -298,6 +298,12 @@ impl Settings {
             metrics_insecure: self.metrics_insecure.or(other.metrics_insecure),
             insecure: self.insecure.or(other.insecure),
         }
+    }
+
+    /// Splits the lists of settings that `--set` and `BRISTLECONE_SET` accept. An entry of the file is one setting.
+    pub(crate) fn with_set_split(self) -> Self {
+        let split = |lists: Vec<String>| lists.iter().flat_map(|list| config::split_list(list)).collect();
+        Self { set: self.set.map(split), ..self }
     }
 
     /// Removes and returns the values of `--set` and `--dynamic-config`.
@@ -551,7 +557,7 @@ mod tests {
 
     fn config(argv: &str) -> Result<NodeConfig, String> {
         let line = Line::try_parse_from(std::iter::once("start").chain(argv.split_whitespace()));
-        line.map_err(|error| error.to_string())?.settings.into_config().map_err(|error| format!("{error:#}"))
+        line.map_err(|error| error.to_string())?.settings.with_set_split().into_config().map_err(|error| format!("{error:#}"))
     }
 
     #[test]
