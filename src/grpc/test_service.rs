@@ -15,6 +15,7 @@ use bristlecone_proto::temporal::api::testservice::v1::{GetCurrentTimeResponse, 
 use bytes::Bytes;
 use futures::FutureExt;
 use prost::Message;
+use prost_types::FileDescriptorSet;
 use tonic::body::Body;
 
 use super::codec;
@@ -43,27 +44,13 @@ pub(super) struct TestCall {
     method: &'static str,
 }
 
-/// A `FileDescriptorSet` whose files stay encoded, because decoding them would drop their HTTP annotations.
-#[derive(Clone, PartialEq, Message)]
-struct EncodedFiles {
-    #[prost(bytes = "vec", repeated, tag = "1")]
-    files: Vec<Vec<u8>>,
-}
-
-/// The package of a `FileDescriptorProto`.
-#[derive(Clone, PartialEq, Message)]
-struct FilePackage {
-    #[prost(string, tag = "2")]
-    package: String,
-}
-
 /// Returns the descriptors of the parts of Temporal's API that this node serves.
 pub(super) fn served_descriptors(has_test_service: bool) -> Cow<'static, [u8]> {
     if has_test_service {
         return API_DESCRIPTORS.into();
     }
-    let mut set = EncodedFiles::decode(API_DESCRIPTORS).expect("the descriptors are generated at build time");
-    set.files.retain(|file| FilePackage::decode(file.as_slice()).is_ok_and(|file| file.package != PACKAGE));
+    let mut set = FileDescriptorSet::decode(API_DESCRIPTORS).expect("the descriptors are generated at build time");
+    set.file.retain(|file| file.package() != PACKAGE);
     set.encode_to_vec().into()
 }
 
