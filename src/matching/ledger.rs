@@ -34,6 +34,8 @@ const COUNT_PAUSE_MIN: Duration = Duration::from_millis(50);
 const COUNT_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// How long a replaced owner waits before it competes again. Two brokers thus take turns, and both make progress.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(1);
+/// Size of a count or a ticket, with a fairness key of maximum length.
+pub(super) const COUNT_BYTES: usize = 160;
 
 /// Identifies an activity task queue that has or had a concurrency limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -133,6 +135,13 @@ impl Ledger {
     /// Returns the number of places in use.
     pub fn used(&self) -> u32 {
         self.used.total
+    }
+
+    /// Returns the estimated memory use in bytes.
+    pub fn bytes(&self) -> usize {
+        let reported: usize = self.shards.values().map(|shard| shard.running.len()).sum();
+        let counts = reported + self.used.by_key.len() + self.tickets.len();
+        size_of::<Self>() + self.shards.len() * size_of::<(u64, Shard)>() + counts * COUNT_BYTES
     }
 
     /// Returns why no task of the queue may start.

@@ -56,6 +56,7 @@ use super::status::{EpochEndReason, Monitor};
 use super::updates::UpdateWaits;
 use super::wakes::WakeThrottle;
 use super::{CallError, EntityKey, ShardContext, queries};
+use crate::memory::Charge;
 use crate::metadata::MetaView;
 
 pub use self::recover::Channels;
@@ -96,6 +97,8 @@ pub struct Actor {
     deadlines: Deadlines,
     backlog: Backlog,
     places: Places,
+    /// Places cannot be evicted, so they reduce the memory that is left for backlogs.
+    places_charge: Charge,
     outbox: Outbox,
     due_runs: Arc<DueRuns>,
     due_calls: Arc<DueCalls>,

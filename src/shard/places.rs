@@ -24,11 +24,18 @@ use crate::loader::report_undecodable;
 use crate::matching::{LimitedQueue, rank};
 use crate::metadata::concurrency::ConcurrencyLimits;
 
+/// Size of a running attempt without its strings: its tree entry, its entity's key, and the count of its fairness key.
+const PLACE_BYTES: usize = 512;
+/// Size of a queue with its id, its owner and the first nodes of its trees.
+const QUEUE_BYTES: usize = 1_024;
+
 /// Mirrors the shard's place rows and owner rows.
 #[derive(Debug, Default)]
 pub struct Places {
     /// By entity, run id and scheduled event id.
     held: BTreeMap<(EntityKey, String, i64), Place>,
+    /// The estimated size of `held`.
+    held_bytes: usize,
     /// The queues that have an owner or a running attempt.
     queues: BTreeMap<LimitedQueue, Queue>,
     /// The queues whose owner must be sent a report.
@@ -79,12 +86,19 @@ impl Places {
     pub fn on_row(&mut self, entity: &EntityKey, run_id: &str, event: i64, place: Option<Place>) {
         let key = (entity.clone(), run_id.to_owned(), event);
         if let Some(freed) = self.held.remove(&key) {
+            self.held_bytes -= place_bytes(entity, run_id, &freed);
             self.count(entity, &freed, -1);
         }
         if let Some(place) = place {
+            self.held_bytes += place_bytes(entity, run_id, &place);
             self.count(entity, &place, 1);
             self.held.insert(key, place);
         }
+    }
+
+    /// Returns the estimated memory use in bytes.
+    pub fn bytes(&self) -> usize {
+        self.held_bytes + self.queues.len() * QUEUE_BYTES
     }
 
     /// Returns the rows that free all places of an entity.
@@ -224,6 +238,10 @@ impl Places {
 /// Returns the key of a queue's owner row, which belongs in the shard's first slot.
 pub fn owner_key(queue: &LimitedQueue) -> Key<'_> {
     Key::LimitOwner { namespace: Id::new(&queue.namespace_id), queue: queue.name.as_str().into() }
+}
+
+fn place_bytes(entity: &EntityKey, run_id: &str, place: &Place) -> usize {
+    PLACE_BYTES + entity.workflow_id().len() + run_id.len() + place.encoded_len()
 }
 
 #[cfg(test)]

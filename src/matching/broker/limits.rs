@@ -11,7 +11,7 @@ use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::Instant;
 
 use super::{Brokers, Match};
-use crate::matching::ledger::{Ledger, LimitedQueue};
+use crate::matching::ledger::{COUNT_BYTES, Ledger, LimitedQueue};
 use crate::metadata::concurrency::ConcurrencyLimits;
 
 /// The concurrency limits of all queues, and the ledgers of this node's queues.
@@ -46,6 +46,16 @@ impl Ledgers {
     pub fn get_mut(&mut self, key: &QueueKey) -> Option<&mut Ledger> {
         self.limits.of_queue(key)?;
         self.by_queue.get_mut(&LimitedQueue::of(key))
+    }
+
+    /// Returns the estimated memory use of all ledgers, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.by_queue.values().map(Ledger::bytes).sum()
+    }
+
+    /// Returns the estimated memory use of a queue's ledger in bytes, or 0 if it has none.
+    pub fn bytes_of(&self, key: &QueueKey) -> usize {
+        self.limits.of_queue(key).and_then(|_| self.by_queue.get(&LimitedQueue::of(key))).map_or(0, Ledger::bytes)
     }
 }
 
@@ -85,6 +95,8 @@ impl Brokers {
     /// Applies a shard's report. Returns the new matches, and whether the ledger has a count request to send.
     pub fn on_place_report(&mut self, mut report: PlaceReport, now: Instant) -> (Vec<Match>, bool) {
         let key = report.queue.take().unwrap_or_default();
+        // A key is counted for its shard and for the queue.
+        self.share.grow(2 * report.running.len() * COUNT_BYTES);
         let Some(ledger) = self.ledgers.get_mut(&key) else { return (Vec::new(), false) };
         let before = ledger.next_request();
         ledger.on_report(report, now);

@@ -5,6 +5,8 @@
 //! evicted. A queue with a waiting poll or a claim in flight is not evicted, but keeps only its most urgent tasks. In
 //! both cases, the queue's next poll makes the broker request the dropped tasks from the shards again.
 //!
+//! The ledger of a concurrency limit is never evicted. It counts toward its queue, so its own namespace makes room.
+//!
 //! Waiting polls are not counted here, because they are charged on the node that their worker called.
 
 use bristlecone_proto::entity::Poll;
@@ -63,7 +65,8 @@ impl Brokers {
         let (mut bytes, mut evictions) = (self.bytes(), 0);
         if let Some(excess) = self.share.excess(bytes) {
             let entries = self.queues.iter().map(|(key, queue)| {
-                (key.namespace_id.as_str(), (queue.is_in_use(), queue.used), queue.bytes(key), key)
+                let bytes = queue.bytes(key) + self.ledgers.bytes_of(key);
+                (key.namespace_id.as_str(), (queue.is_in_use(), queue.used), bytes, key)
             });
             for key in victims(entries, excess) {
                 self.shrink(&key);
@@ -78,7 +81,7 @@ impl Brokers {
 
     /// Returns the estimated memory use of all queues, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum()
+        self.ledgers.bytes() + self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum::<usize>()
     }
 
     /// Evicts a queue, or only truncates it if it is in use.

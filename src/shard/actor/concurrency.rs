@@ -88,8 +88,9 @@ impl Actor {
         self.places.announce(|queue| self.ctx.queues.broker_of(queue));
     }
 
-    /// Sends the pending reports. Call this only when the batch has no unapplied rows.
+    /// Updates the memory charge, and sends the pending reports. Call this only when the batch has no unapplied rows.
     pub(super) fn report_places(&mut self) {
+        self.places_charge.resize(self.places.bytes());
         for (node, report) in self.places.take_reports(self.proposer.group().id()) {
             self.ctx.queues.report_places(node, report);
         }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::Actor;
 use crate::loader::report_undecodable;
-use crate::memory::CacheShare;
+use crate::memory::{CacheShare, Tenant};
 use crate::shard::background::Background;
 use crate::shard::backlog::Backlog;
 use crate::shard::cache::EntityCache;
@@ -73,6 +73,7 @@ impl Actor {
         }
         let Channels { mailbox, reoffer, stop, monitor } = channels;
         let is_held = ctx.meta.borrow().is_held();
+        let places_charge = ctx.memory.backlogs.charge(Tenant::numbered(group.id()), recovered.places.bytes());
         let mut actor = Self {
             mailbox,
             reoffer,
@@ -94,6 +95,7 @@ impl Actor {
             wakes: WakeThrottle::after_failover(),
             backlog: recovered.backlog,
             places: recovered.places,
+            places_charge,
             outbox,
             update_waits: Default::default(),
             sweeper: Sweeper::after_failover(Arc::clone(&ctx.dynamic)),

@@ -199,6 +199,7 @@ fn freeing_a_place_twice_frees_no_other() {
     places.on_row(&entity(), "r", 5, None);
     places.on_row(&entity(), "r", 5, None);
     assert_eq!(places.queues[&LimitedQueue::new("n", "q")].running["a"], 1);
+    assert!((QUEUE_BYTES + PLACE_BYTES..QUEUE_BYTES + 2 * PLACE_BYTES).contains(&places.bytes()));
     places.on_row(&other, "s", 5, None);
-    assert!(places.queues.is_empty());
+    assert_eq!((places.queues.len(), places.bytes()), (0, 0));
 }

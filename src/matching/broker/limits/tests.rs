@@ -176,6 +176,17 @@ fn a_silent_shard_keeps_its_place_but_gets_no_more() {
 }
 
 #[test]
+fn the_counts_of_running_attempts_are_weighed() {
+    let mut fixture = Fixture::new(None, Some(1));
+    let empty = fixture.brokers.bytes();
+    for (sequence, count) in [(2, 1), (3, 0)] {
+        let running = (0..100).map(|key| (key.to_string(), count)).collect();
+        fixture.report(PlaceReport { group_id: 2, sequence, running, ..PlaceReport::default() });
+        assert_eq!(fixture.brokers.bytes() - empty, 200 * COUNT_BYTES * count as usize);
+    }
+}
+
+#[test]
 fn a_stale_task_returns_its_place() {
     let mut fixture = Fixture::new(Some(1), None);
     fixture.offer(2, &task("", 3), 2);
