@@ -1,8 +1,10 @@
 """Fixtures and helpers for tests against a running three-node cluster. Clients use node 2 and workers use node 3."""
 
 import asyncio
+import contextlib
 import functools
 import inspect
+import itertools
 import json
 import os
 import socket
@@ -32,6 +34,10 @@ TEST_TIMEOUT = 120
 SETTLE_TIMEOUT = 210
 # Seconds without a change after which the cluster counts as settled. Nodes choose task queue brokers twice a second.
 SETTLE_QUIET_PERIOD = 1.5
+
+# The ports of the servers that tests start. They are below the ephemeral range, so that no other socket takes one first.
+PORTS = range(16_000, 17_000)
+port_numbers = itertools.count(os.getpid() * 101)
 
 # The `scripts/cluster` commands that the current test has run.
 cluster_commands = []
@@ -92,8 +98,11 @@ async def worker(worker_client, name):
 
 
 def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+    """Returns an unused port. Successive calls return different ports."""
+    while True:
+        port = PORTS[next(port_numbers) % len(PORTS)]
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
 
 
 async def start_dev_server(**options):
@@ -155,6 +164,15 @@ async def until(condition, seconds=60):
     async with asyncio.timeout(seconds):
         while not await condition():
             await asyncio.sleep(0.05)
+
+
+async def tolerating(status, call):
+    """Awaits a call that fails with `status` if it is retried after it has taken effect. Returns None in that case."""
+    try:
+        return await call
+    except RPCError as error:
+        if error.status != status:
+            raise
 
 
 async def rpc_error(call):

@@ -9,9 +9,9 @@ from temporalio.api.workflowservice import v1 as messages
 from temporalio.service import RPCError
 from temporalio.service import RPCStatusCode as Code
 
-from conftest import rpc_error, until
+from conftest import free_port, rpc_error, tolerating, until
 from test_rollout import versioned_worker
-from test_settings import counter, free_port, server
+from test_settings import counter, server
 
 PAYLOAD = {"data": "MQ=="}
 
@@ -60,7 +60,7 @@ class Api:
 
     async def until_status(self, build_id, status):
         async def holds():
-            return (await self.statuses())[build_id] == status
+            return (await self.statuses()).get(build_id) == status
 
         await until(holds)
 
@@ -132,8 +132,10 @@ async def test_routing_changes_follow_tokens_and_the_manager(client, clients, na
     await api.set_current("2", identity="robot")
     await fails(api.delete("1"), Code.FAILED_PRECONDITION, "ManagerIdentity 'robot' is set")
     await api.on_deployment("set_worker_deployment_manager", manager_identity="")
-    for other in clients:
-        routing = (await Api(other, name).describe())["routing_config"]
+    for other in [Api(other, name) for other in clients]:
+        # A change does not wait for a stalled node.
+        await other.until_status("2", "current")
+        routing = (await other.describe())["routing_config"]
         assert (routing["current_version"], routing["revision_number"]) == (f"{name}.2", "4")
         assert "ramping_version" not in routing
     assert list((await api.statuses()).items()) == [("2", "current"), ("1", "draining")]
@@ -244,7 +246,7 @@ async def test_overrides_must_name_a_version_of_the_queue(client, name):
     reset["post_reset_operations"] = [{"update_workflow_options": options}]
     await fails(api.call("reset_workflow_execution", **reset), *missing)
     job = dict(reason="test", executions=[execution], update_workflow_options_operation=options)
-    await api.call("start_batch_operation", job_id=f"{name}-job", **job)
+    await tolerating(Code.ALREADY_EXISTS, api.call("start_batch_operation", job_id=f"{name}-job", **job))
 
     async def has_failed_once():
         described = await api.call("describe_batch_operation", job_id=f"{name}-job")

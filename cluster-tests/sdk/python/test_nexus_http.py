@@ -24,10 +24,11 @@ from temporalio.client import WorkflowFailureError
 from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import rpc_error, until
+from conftest import free_port, rpc_error, until
 from test_deployments import Api
-from test_nexus_endpoints import UNKNOWN, create, delete, to_queue, to_url
-from test_settings import counter, free_port, server
+from test_nexus_endpoints import UNKNOWN, to_queue, to_url
+from test_nexus_operations import create_endpoint, delete_endpoint
+from test_settings import counter, server
 
 ADDRESS = os.environ.get("BRISTLECONE_HTTP_ADDRESS", "127.0.0.1:7443")
 JSON = {"content-type": "application/json"}
@@ -76,7 +77,8 @@ class Handler:
         request = service.PollNexusTaskQueueRequest(
             namespace="default", task_queue=TaskQueue(name=self.queue), identity="handler", **options
         )
-        while not (task := await self.polls.poll_nexus_task_queue(request, timeout=timedelta(seconds=70))).task_token:
+        timeout = timedelta(seconds=70)
+        while not (task := await self.polls.poll_nexus_task_queue(request, retry=True, timeout=timeout)).task_token:
             pass
         return task
 
@@ -123,7 +125,7 @@ async def test_starts_and_cancels_operations(handler, client, name):
     for header, longest in [("request-timeout", 49_000), ("operation-timeout", 120_000)]:
         assert 0 < int(re.fullmatch(r"(\d+)ms", request.header[header])[1]) <= longest
 
-    endpoint = await create(client, to_queue(f"e-{name}", name))
+    endpoint = await create_endpoint(client, to_queue(f"e-{name}", name))
     path = f"{endpoint.url_prefix}/shop/ship"
     started = Started.Async(operation_token="t", links=[nexus.Link(url=LINK_URL, type=LINK_TYPE)])
     request, reply = await handler.exchange(post(path), handler.complete, async_success=started)
@@ -133,7 +135,7 @@ async def test_starts_and_cancels_operations(handler, client, name):
     for suffix, headers in [("/cancel", {"nexus-operation-token": "t"}), ("/cancel?token=t", {}), ("/t/cancel", {})]:
         request, reply = await handler.exchange(post(path + suffix, headers=headers), handler.complete)
         assert (reply.status, request.cancel_operation.operation_token) == (202, "t")
-    await delete(client, endpoint.id)
+    await delete_endpoint(client, endpoint.id)
 
     kind = TaskQueueType.TASK_QUEUE_TYPE_NEXUS
     describe = service.DescribeTaskQueueRequest(
@@ -195,7 +197,7 @@ async def test_rejects_invalid_results_and_keeps_the_task(handler):
 
 
 async def test_rejects_invalid_requests(handler, client, name):
-    external = await create(client, to_url(f"e-{name}"))
+    external = await create_endpoint(client, to_url(f"e-{name}"))
     path = handler.path
     for call, expected in [
         (post(path.replace("default", "void")), (404, 'namespace not found: "void"')),
@@ -212,7 +214,7 @@ async def test_rejects_invalid_requests(handler, client, name):
     ]:
         assert (await call).error() == expected
     assert (await post(path, headers={"request-timeout": "1100ms"})).status == 520
-    await delete(client, external.id)
+    await delete_endpoint(client, external.id)
 
 
 async def test_tasks_follow_the_current_and_the_ramping_version(handler, client, name):
@@ -278,7 +280,7 @@ class Caller:
 
 
 async def test_completes_operations_through_the_callback_routes(handler, client, name):
-    endpoint = await create(client, to_queue(f"e-{name}", name))
+    endpoint = await create_endpoint(client, to_queue(f"e-{name}", name))
 
     async def start(workflow_id):
         """Leaves the start without a reply, so that the completion overtakes it."""
@@ -310,4 +312,4 @@ async def test_completes_operations_through_the_callback_routes(handler, client,
         with pytest.raises(WorkflowFailureError) as error:
             await handle.result()
         assert error.value.cause.cause.message == "lost"
-    await delete(client, endpoint.id)
+    await delete_endpoint(client, endpoint.id)

@@ -18,6 +18,7 @@ from temporalio.api.nexus.v1 import EndpointSpec, EndpointTarget
 from temporalio.api.operatorservice.v1 import (
     CreateNexusEndpointRequest,
     DeleteNexusEndpointRequest,
+    ListNexusEndpointsRequest,
     UpdateNexusEndpointRequest,
 )
 from temporalio.api.workflowservice.v1 import (
@@ -31,7 +32,8 @@ from temporalio.exceptions import ApplicationError, CancelledError, NexusOperati
 from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import free_port, rpc_error, start_dev_server, until
+from conftest import free_port, rpc_error, tolerating, until
+from test_settings import server
 
 
 @nexusrpc.service
@@ -105,15 +107,30 @@ def shop_worker(client, queue):
     )
 
 
+async def create_endpoint(client, spec):
+    """Creates an endpoint and returns it, even if an election interrupts the call."""
+    operators = client.operator_service
+    creation = operators.create_nexus_endpoint(CreateNexusEndpointRequest(spec=spec), retry=True)
+    await tolerating(RPCStatusCode.ALREADY_EXISTS, creation)
+    request = ListNexusEndpointsRequest(name=spec.name)
+    while not (found := (await operators.list_nexus_endpoints(request, retry=True)).endpoints):
+        await asyncio.sleep(0.05)
+    return found[0]
+
+
+async def delete_endpoint(client, endpoint_id):
+    request = DeleteNexusEndpointRequest(id=endpoint_id, version=1)
+    await tolerating(RPCStatusCode.NOT_FOUND, client.operator_service.delete_nexus_endpoint(request, retry=True))
+
+
 @contextlib.asynccontextmanager
 async def endpoint(client, name, target):
     """Creates an endpoint for the duration of a test, and yields its name."""
-    request = CreateNexusEndpointRequest(spec=EndpointSpec(name=f"e-{name}", target=target))
-    created = (await client.operator_service.create_nexus_endpoint(request)).endpoint
+    created = await create_endpoint(client, EndpointSpec(name=f"e-{name}", target=target))
     try:
         yield created.spec.name
     finally:
-        await client.operator_service.delete_nexus_endpoint(DeleteNexusEndpointRequest(id=created.id, version=1))
+        await delete_endpoint(client, created.id)
 
 
 @pytest.fixture
@@ -194,7 +211,7 @@ async def test_asynchronous_operation_is_linked_and_survives_a_reset(client, nam
         workflow_task_finish_event_id=(await task_completions())[-1].event_id,
         request_id=name,
     )
-    run_id = (await client.workflow_service.reset_workflow_execution(reset)).run_id
+    run_id = (await client.workflow_service.reset_workflow_execution(reset, retry=True)).run_id
     await order.signal("ship", "shipped")
     assert await client.get_workflow_handle(caller.id, run_id=run_id).result() == "shipped"
 
@@ -211,12 +228,10 @@ async def test_cancellation_reaches_the_handler(client, name, shop):
 
 
 async def test_each_attempt_resolves_the_endpoint(client, name, shop):
-    operators = client.operator_service
-
     async def stuck_call(text):
         """Calls an external endpoint, which cannot work because the cluster has no callback URL."""
         spec = EndpointSpec(name=f"{text}-{name}", target=external(1))
-        created = (await operators.create_nexus_endpoint(CreateNexusEndpointRequest(spec=spec))).endpoint
+        created = await create_endpoint(client, spec)
         caller = await call(client, name, spec.name, "echo", text)
 
         async def says_why():
@@ -227,11 +242,12 @@ async def test_each_attempt_resolves_the_endpoint(client, name, shop):
 
     (moved, redirected), (deleted, orphaned) = await asyncio.gather(stuck_call("moved"), stuck_call("deleted"))
     moved.spec.target.worker.namespace, moved.spec.target.worker.task_queue = client.namespace, name
-    await operators.update_nexus_endpoint(UpdateNexusEndpointRequest(id=moved.id, version=1, spec=moved.spec))
-    await operators.delete_nexus_endpoint(DeleteNexusEndpointRequest(id=deleted.id, version=1))
+    move = UpdateNexusEndpointRequest(id=moved.id, version=1, spec=moved.spec)
+    await tolerating(RPCStatusCode.FAILED_PRECONDITION, client.operator_service.update_nexus_endpoint(move, retry=True))
+    await delete_endpoint(client, deleted.id)
     assert await redirected.result() == "moved!"
     assert (await cause_of(orphaned)).type == nexusrpc.HandlerErrorType.NOT_FOUND
-    await operators.delete_nexus_endpoint(DeleteNexusEndpointRequest(id=moved.id, version=2))
+    await delete_endpoint(client, moved.id)
 
 
 async def test_system_endpoint_signals_with_start(client, name, shop):
@@ -245,11 +261,14 @@ async def test_standalone_operations(client, name, shop):
     ids = {"namespace": client.namespace, "operation_id": name}
     order = await operations.start_operation(Shop.order, name, id=name)
     stage = NexusOperationWaitStage.NEXUS_OPERATION_WAIT_STAGE_STARTED
-    polled = await service.poll_nexus_operation_execution(PollNexusOperationExecutionRequest(**ids, wait_stage=stage))
+    poll = PollNexusOperationExecutionRequest(**ids, wait_stage=stage)
+    # A long poll that times out has no stage.
+    while not (polled := await service.poll_nexus_operation_execution(poll, retry=True)).wait_stage:
+        pass
     assert (polled.wait_stage, bool(polled.operation_token)) == (stage, True)
 
     describe = DescribeNexusOperationExecutionRequest(**ids, run_id=polled.run_id)
-    describe.long_poll_token = (await service.describe_nexus_operation_execution(describe)).long_poll_token
+    describe.long_poll_token = (await service.describe_nexus_operation_execution(describe, retry=True)).long_poll_token
     change = asyncio.create_task(service.describe_nexus_operation_execution(describe, retry=True))
     await order.cancel(reason="not needed")
     changed = (await change).info
@@ -271,8 +290,9 @@ async def test_standalone_operations(client, name, shop):
     assert (await client.count_nexus_operations(f"Endpoint = '{shop}' AND ExecutionStatus = 'Completed'")).count == 1
     query = f"RunId = '{polled.run_id}' AND RequestId = '{changed.request_id}' AND CloseTime IS NOT NULL"
     assert (await client.count_nexus_operations(query)).count == 1
-    await service.delete_nexus_operation_execution(DeleteNexusOperationExecutionRequest(**ids))
-    gone = service.describe_nexus_operation_execution(DescribeNexusOperationExecutionRequest(**ids))
+    deletion = service.delete_nexus_operation_execution(DeleteNexusOperationExecutionRequest(**ids), retry=True)
+    await tolerating(RPCStatusCode.NOT_FOUND, deletion)
+    gone = service.describe_nexus_operation_execution(DescribeNexusOperationExecutionRequest(**ids), retry=True)
     assert await rpc_error(gone) == (RPCStatusCode.NOT_FOUND, f"operation not found for ID: {name}")
 
 
@@ -305,21 +325,21 @@ class ExternalShop(BaseHTTPRequestHandler):
 
 
 async def test_external_handler_completes_over_http(name):
-    with ThreadingHTTPServer(("127.0.0.1", 0), ExternalShop) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        target = external(server.server_port)
-        flags = ["--http-port", str(free_port()), "--dynamic-config-value", "nexusoperation.enableStandalone=false"]
+    with ThreadingHTTPServer(("127.0.0.1", 0), ExternalShop) as handler:
+        threading.Thread(target=handler.serve_forever, args=[0.05], daemon=True).start()
+        target = external(handler.server_port)
+        flags = [f"--http-port={free_port()}"]
         try:
-            async with await start_dev_server(dev_server_extra_args=flags) as env:
-                assert (await rpc_error(env.client.count_nexus_operations()))[0] == RPCStatusCode.UNIMPLEMENTED
-                async with endpoint(env.client, name, target) as shop, shop_worker(env.client, name):
-                    assert await (await call(env.client, name, shop, "echo", "hello")).result() == "hello"
-                    order = await call(env.client, name, shop, "order", "1")
+            async with server("nexusoperation.enableStandalone=false", flags=flags) as (client, _):
+                assert (await rpc_error(client.count_nexus_operations()))[0] == RPCStatusCode.UNIMPLEMENTED
+                async with endpoint(client, name, target) as shop, shop_worker(client, name):
+                    assert await (await call(client, name, shop, "echo", "hello")).result() == "hello"
+                    order = await call(client, name, shop, "order", "1")
                     assert await order.result() == "early"
                     [started] = await events_of(order, EventType.EVENT_TYPE_NEXUS_OPERATION_STARTED)
                     assert started.nexus_operation_started_event_attributes.operation_token == "token"
                     # More failures in a row than the circuit breaker allows.
-                    down = [await call(env.client, name, shop, "down", f"down-{n}") for n in range(8)]
+                    down = [await call(client, name, shop, "down", f"down-{n}") for n in range(8)]
                     await until_state(down[-1], PendingNexusOperationState.PENDING_NEXUS_OPERATION_STATE_BLOCKED)
         finally:
-            server.shutdown()
+            handler.shutdown()

@@ -3,17 +3,19 @@
 import asyncio
 import contextlib
 import shutil
+import uuid
 from datetime import timedelta
 
 import pytest
 from temporalio import activity, workflow
 from temporalio.api.enums.v1 import RoutingConfigUpdateState
 from temporalio.api.workflowservice.v1 import DescribeWorkerDeploymentRequest, DescribeWorkerDeploymentVersionRequest
+from temporalio.client import WorkflowUpdateRPCTimeoutOrCancelledError
 from temporalio.common import RetryPolicy, VersioningBehavior, WorkerDeploymentVersion
-from temporalio.service import RPCError
+from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker, WorkerDeploymentConfig
 
-from conftest import NODES, cluster, until
+from conftest import NODES, cluster, tolerating, until
 
 # Tasks that are lost with a node are retried after this time.
 TASK_TIMEOUT = timedelta(seconds=2)
@@ -63,6 +65,21 @@ async def queues_of(client, name, build_id):
     return (await client.workflow_service.describe_worker_deployment_version(request)).version_task_queues
 
 
+async def take_step(handle):
+    """Runs one update. The SDK stops retrying after 10 s, which a failover on a busy machine can exceed."""
+    update_id = uuid.uuid4().hex
+    while True:
+        try:
+            return await handle.execute_update("step", id=update_id)
+        except WorkflowUpdateRPCTimeoutOrCancelledError:
+            # The SDK also raises this when the test's timeout cancels the task.
+            if asyncio.current_task().cancelling():
+                raise
+        except RPCError as error:
+            if error.status not in (RPCStatusCode.UNAVAILABLE, RPCStatusCode.ABORTED):
+                raise
+
+
 async def builds_that_started_tasks(handle):
     identities = set()
     async for event in handle.fetch_history_events():
@@ -94,7 +111,7 @@ async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(client, clie
         await until(is_propagated)
 
     async def step(handles):
-        return await asyncio.gather(*(handle.execute_update("step") for handle in handles))
+        return await asyncio.gather(*map(take_step, handles))
 
     async def start(kind, phase, count):
         """Starts workflows, and returns the build that ran the first step of each."""
@@ -144,4 +161,5 @@ async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(client, clie
             await asyncio.to_thread(cluster, "start", "1")
         for handle, build in pinned.items():
             assert await builds_that_started_tasks(handle) == {build}
-        await asyncio.gather(*(handle.terminate() for handle in [*pinned, *upgrading]))
+        # Leaders are moving back to the restarted node.
+        await asyncio.gather(*(tolerating(RPCStatusCode.NOT_FOUND, it.terminate()) for it in [*pinned, *upgrading]))

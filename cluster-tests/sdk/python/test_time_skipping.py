@@ -25,7 +25,7 @@ from temporalio.service import RPCStatusCode
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import PROGRAM, free_port, launch, rpc_error
+from conftest import PROGRAM, free_port, launch, rpc_error, until
 from test_nexus_operations import endpoint
 from test_settings import counter, server
 
@@ -262,7 +262,9 @@ async def test_metrics_count_skips(name):
     port = free_port()
     async with server("frontend.WorkflowTimeSkippingEnabled=true", flags=[f"--metrics-port={port}"]) as (client, _):
         await start_skipping(client, name, "Sleeps", workflow_start_delay=DAY)
-        assert counter(port, "execution_time_skipping_transitioned_count") == 1
+        metric = "execution_time_skipping_transitioned_count"
+        await until(lambda: asyncio.to_thread(counter, port, metric))
+        assert counter(port, metric) == 1
 
 
 async def test_nexus_operation_holds_back_the_clock_of_its_caller(client, worker_client, name):

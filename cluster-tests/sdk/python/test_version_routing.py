@@ -1,6 +1,7 @@
 """Routing by worker deployment version, with real SDK workers. The detailed rules are in the state machine's scripts."""
 
 import asyncio
+import contextlib
 import json
 from datetime import timedelta
 
@@ -9,9 +10,10 @@ from temporalio.api.enums.v1 import DescribeTaskQueueMode, TaskQueueType
 from temporalio.api.taskqueue.v1 import TaskQueue, TaskQueueVersionSelection
 from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest, SetWorkerDeploymentCurrentVersionRequest
 from temporalio.common import VersioningBehavior, WorkerDeploymentVersion
+from temporalio.service import RPCError
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker, WorkerDeploymentConfig
 
-from conftest import NODES, PROGRAM
+from conftest import NODES, PROGRAM, until
 
 TIMEOUT = timedelta(seconds=20)
 
@@ -68,10 +70,10 @@ def versioned_worker(client, name, build_id):
     )
 
 
-async def until(condition):
-    """Waits until `condition` returns something true. The test's timeout bounds the wait."""
-    while not await condition():
-        await asyncio.sleep(0.05)
+async def has_first_step(handle):
+    # A query is lost if its shard or its broker moves.
+    with contextlib.suppress(RPCError):
+        return await handle.query(Steps.done) == ["1"]
 
 
 async def describe(client, name, **fields):
@@ -110,11 +112,11 @@ async def test_pinned_workflows_wait_for_their_version_while_others_upgrade(clie
         pinned = await client.start_workflow(Pinned.run, id=f"{name}-pinned", task_queue=name)
         upgrading = await client.start_workflow(Upgrading.run, id=f"{name}-upgrading", task_queue=name)
         for handle in (pinned, upgrading):
-            await until(lambda: handle.query(Steps.done))
+            await until(lambda: has_first_step(handle))
 
     async with versioned_worker(worker_client, name, "2"):
         await make_current(client, name, "2")
-        assert await upgrading.query(Steps.done) == ["1"]
+        await until(lambda: has_first_step(upgrading))
         for handle in (pinned, upgrading):
             await handle.signal(Steps.release)
         assert await upgrading.result() == ["1", "2"]

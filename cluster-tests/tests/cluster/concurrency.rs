@@ -57,13 +57,12 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
     let workers: Vec<_> = Api::per_node(&cluster.addresses()).into_iter().map(|api| tokio::spawn(work(api))).collect();
 
     expect_running(&api, &open, [2, 1]).await;
-    let state = describe(&cluster, 2, |state| state["running"] == 3 && state["waiting"] == 5).await;
-    assert_eq!((&state["held_by"], &state["keys_at_limit"]), (&Value::Null, &json!(2)), "{state}");
-    assert_eq!(
-        (&state["keys"][0]["key"], &state["keys"][0]["held_by"]),
-        (&json!("big"), &json!("key-limit")),
-        "{state}"
-    );
+    describe(&cluster, 2, |state| {
+        let first = &state["keys"][0];
+        let has_counts = state["running"] == 3 && state["waiting"] == 5 && state["keys_at_limit"] == 2;
+        has_counts && state["held_by"].is_null() && first["key"] == "big" && first["held_by"] == "key-limit"
+    })
+    .await;
     until("the text output and the gauges", RECOVERY_TIMEOUT, || async {
         let text = stdout(&cluster.command(1, "task-queue", &["limit", "describe", "-t", QUEUE]));
         ensure!(text.contains("fragile API") && text.contains("key-limit"), "{text}");
@@ -115,25 +114,33 @@ async fn describe(cluster: &Cluster, number: usize, holds: impl Fn(&Value) -> bo
 /// attempt ends meanwhile, so a higher number is a violation.
 async fn expect_running(api: &Api, open: &Open, expected: [usize; 2]) -> Vec<String> {
     until("the running attempts", RECOVERY_TIMEOUT, || async {
-        let mut running = Vec::new();
-        for id in open.keys() {
-            let request = DescribeActivityExecutionRequest {
-                namespace: NAMESPACE.into(),
-                activity_id: id.clone(),
-                ..Default::default()
-            };
-            let described = api
-                .call(request, |mut client, request| async move { client.describe_activity_execution(request).await });
-            if described.await?.info.is_some_and(|info| info.last_started_time.is_some()) {
-                running.push(id.clone());
-            }
-        }
+        // One pass can see both a start that is then undone, because its poll is gone, and the start that replaces it.
+        let running = started(api, open).await?;
+        ensure!(running == started(api, open).await?, "the attempts are changing");
         let counts = ["big", "small"].map(|key| running.iter().filter(|id| open[*id] == key).count());
         assert!(counts[0] <= expected[0] && counts[1] <= expected[1], "{counts:?} attempts exceed {expected:?}");
         ensure!(counts == expected, "{counts:?} attempts are running");
         Ok(running)
     })
     .await
+}
+
+/// Returns the ids of the activities that have started.
+async fn started(api: &Api, open: &Open) -> anyhow::Result<Vec<String>> {
+    let mut started = Vec::new();
+    for id in open.keys() {
+        let request = DescribeActivityExecutionRequest {
+            namespace: NAMESPACE.into(),
+            activity_id: id.clone(),
+            ..Default::default()
+        };
+        let described =
+            api.call(request, |mut client, request| async move { client.describe_activity_execution(request).await });
+        if described.await?.info.is_some_and(|info| info.last_started_time.is_some()) {
+            started.push(id.clone());
+        }
+    }
+    Ok(started)
 }
 
 fn queue() -> Option<TaskQueue> {

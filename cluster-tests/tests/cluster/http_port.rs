@@ -34,10 +34,16 @@ async fn calls_are_encrypted_authorized_and_attributed() {
 
     let (status, denied) = http2(&anonymous, &address, WORKFLOW, START).await;
     assert_eq!((status, &denied["message"]), (403, &json!("Request unauthorized.")));
-    assert_eq!(anonymous.get(port, "/swagger.json").await.expect("a response").0, 403);
-    assert_eq!(anonymous.get(port, "/api/v1/system-info").await.expect("a response").0, 200);
-    let plaintext = exchange(&address, "GET /api/v1/system-info HTTP/1.0\r\n\r\n").await.expect("a response");
-    assert!(plaintext.contains("This port uses TLS"), "{plaintext}");
+    // A stall can exceed the time limit of a handshake.
+    for (path, expected) in [("/swagger.json", 403), ("/api/v1/system-info", 200)] {
+        assert_eq!(until(path, RECOVERY_TIMEOUT, || anonymous.get(port, path)).await.0, expected, "{path}");
+    }
+    until("the hint for a plaintext client", RECOVERY_TIMEOUT, || async {
+        let response = exchange(&address, "GET /api/v1/system-info HTTP/1.0\r\n\r\n").await?;
+        ensure!(response.contains("This port uses TLS"), "{response}");
+        Ok(())
+    })
+    .await;
 
     assert_eq!(http2(&admin, &address, WORKFLOW, START).await.0, 200);
     let history = until("the history", RECOVERY_TIMEOUT, || async {

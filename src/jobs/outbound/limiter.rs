@@ -187,7 +187,7 @@ mod tests {
         limiter.acquire(&Destination::new(namespace_id, name), settings, usize::MAX, false).unwrap_or_default()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn destinations_that_hang_leave_room_for_others() {
         let (limiter, settings) = (Arc::new(Limiter::new(2_048)), OutboundSettings::default());
         let held: Vec<_> = (0..14).map(|number| take_all(&limiter, "a", &number.to_string(), &settings)).collect();

@@ -43,7 +43,12 @@ func Order(ctx workflow.Context, id string) ([]string, error) {
 func main() {
 	slog.SetLogLoggerLevel(slog.LevelError)
 	for _, address := range os.Args[1:] {
-		connection, err := client.Dial(client.Options{HostPort: address, Logger: sdklog.NewStructuredLogger(slog.Default())})
+		connection, err := client.Dial(client.Options{
+			HostPort: address,
+			Logger:   sdklog.NewStructuredLogger(slog.Default()),
+			// A stall can exceed the default of 5 s.
+			ConnectionOptions: client.ConnectionOptions{GetSystemInfoTimeout: time.Minute},
+		})
 		if err != nil {
 			log.Fatal(err)
 		}
