@@ -35,7 +35,7 @@ SETTLE_TIMEOUT = 210
 # Seconds without a change after which the cluster counts as settled. Nodes choose task queue brokers twice a second.
 SETTLE_QUIET_PERIOD = 1.5
 
-# The ports of the servers that tests start. They are below the ephemeral range, so that no other socket takes one first.
+# Ports for the servers that tests start. They are below the ephemeral range, so that no other socket takes one first.
 PORTS = range(16_000, 17_000)
 port_numbers = itertools.count(os.getpid() * 101)
 
@@ -111,7 +111,7 @@ async def start_dev_server(**options):
 
 
 async def launch(start):
-    """Starts a test environment. The SDK waits only 5 s for its server, which a stall can exceed, so this tries again."""
+    """Starts a test environment. The SDK waits only 5 s for it, which a stall can exceed, so this tries again."""
     for _ in range(2):
         try:
             return await start()

@@ -1,4 +1,4 @@
-"""Routing by worker deployment version, with real SDK workers. The detailed rules are in the state machine's scripts."""
+"""Routing by worker deployment version, with real SDK workers. The details are in the state machine's scripts."""
 
 import asyncio
 import contextlib
@@ -136,8 +136,8 @@ async def test_pinned_workflows_wait_for_their_version_while_others_upgrade(clie
 
 
 async def test_bench_runs_versioned_workers():
-    options = ["--versioned=pinned", "--no-eager", "--count=10", "--warmup=0", "--pollers=2", "--output=json", "--quiet"]
-    command = [PROGRAM, "bench", "activity", f"--target={','.join(NODES)}", *options]
+    options = ["--versioned=pinned", "--no-eager", "--count=10", "--warmup=0", "--pollers=2", "--quiet"]
+    command = [PROGRAM, "bench", "activity", f"--target={','.join(NODES)}", "--output=json", *options]
     bench = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     report, _ = await bench.communicate()
     assert bench.returncode == 0, json.loads(report or "null")
