@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::temporal::api::command::v1::ContinueAsNewWorkflowExecutionCommandAttributes;
 use bristlecone_proto::temporal::api::common::v1::{Callback, Payloads, WorkerVersionStamp};
-use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, RetryState};
+use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, RetryState, VersioningBehavior};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionStartedEventAttributes;
 use bristlecone_proto::temporal::api::workflow::v1::ResetPoints;
@@ -21,7 +21,7 @@ use crate::entity::draft::Draft;
 use crate::schedule::cron;
 use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run::{self, NewRun};
-use crate::workflow::routing::inherit;
+use crate::workflow::routing::{self, inherit};
 use crate::workflow::{retry, time_skipping};
 
 /// A retry or cron run that the server starts after a run closes.
@@ -211,7 +211,9 @@ fn callbacks(run: &Run) -> Vec<Callback> {
     crate::callback::of_close(run).cloned().collect()
 }
 
-/// Returns the worker's version stamp if the run uses build id versioning.
+/// Returns the worker's version stamp if the run uses build id versioning. The workers of a deployment may send such a
+/// stamp too, but a successor that kept it could never move to unversioned workers.
 fn versioned(run: &Run) -> Option<WorkerVersionStamp> {
-    run.head.worker_version.clone().filter(|version| version.use_versioning)
+    let stamp = run.head.worker_version.clone().filter(|version| version.use_versioning);
+    stamp.filter(|_| routing::effective(run).0 == VersioningBehavior::Unspecified)
 }
