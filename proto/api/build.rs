@@ -34,8 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The encoded files of the set that this project serves. They are kept as bytes because decoding
-/// drops extensions, among them the `google.api.http` routes.
+/// Returns the encoded files of the set that this project serves.
 fn served_files(set: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
     const FILE: u32 = 1;
     let mut rest = set;

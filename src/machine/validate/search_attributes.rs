@@ -251,7 +251,7 @@ mod tests {
         let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
         let limits = Limits::default();
         let ctx = StepContext {
-            now: crate::time::RealTime(0),
+            now: time::RealTime(0),
             seed: 0,
             limits: &limits,
             namespace: &namespace,
@@ -313,7 +313,7 @@ mod tests {
         let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
         let limits = Limits::default();
         let ctx = StepContext {
-            now: crate::time::RealTime(0),
+            now: time::RealTime(0),
             seed: 0,
             limits: &limits,
             namespace: &namespace,

@@ -52,7 +52,9 @@ impl Fixture {
 
     fn set(&mut self, limit: Option<ConcurrencyLimit>) -> LedgerWork {
         let mut limits = ConcurrencyLimits::default();
-        limit.into_iter().for_each(|limit| limits.put("ns".into(), "q".into(), limit));
+        if let Some(limit) = limit {
+            limits.put("ns".into(), "q".into(), limit);
+        }
         self.brokers.maintain_ledgers(&limits, vec![queue()], &GROUPS, Ballot::default(), self.now)
     }
 
