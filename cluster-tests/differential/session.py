@@ -78,7 +78,7 @@ class Session:
 
     async def http(self, method, path, body=None, headers=None):
         """Records an HTTP call. Returns the JSON of the response."""
-        data = body if isinstance(body, bytes | None) else json.dumps(body).encode()
+        data = body if isinstance(body, bytes | None) else json.dumps(body, separators=(",", ":")).encode()
         headers = {"Content-Type": "application/json"} | (headers or {})
         request = urllib.request.Request(self.server.http_url + path, data, headers, method=method)
         status, content = await asyncio.to_thread(fetch, request)

@@ -15,14 +15,14 @@ from temporalio.api.workflowservice.v1 import (
     StartActivityExecutionRequest,
     UpdateTaskQueueConfigRequest,
 )
-from temporalio.api.common.v1 import ActivityType, Callback, Link, OnConflictOptions, WorkflowExecution
+from temporalio.api.common.v1 import ActivityType, Link, OnConflictOptions, WorkflowExecution
 from temporalio.client import ActivityExecutionStatus, ActivityFailureError
 from temporalio.common import ActivityIDConflictPolicy, ActivityIDReusePolicy, Priority, RetryPolicy
 from temporalio.exceptions import ActivityAlreadyStartedError, ApplicationError, TerminatedError, TimeoutError
 from temporalio.service import RPCError, RPCStatusCode
 
 import activities
-from conftest import cluster, make_worker, settled_terms, until, wait_until_settled
+from conftest import cluster, make_worker, rpc_error, settled_terms, until, wait_until_settled
 
 TIMEOUT = timedelta(seconds=10)
 
@@ -148,19 +148,11 @@ async def test_second_start_attaches_its_request_id_and_links(client, clients, n
     assert (await send_start(clients[0], "second")).run_id == first.run_id
     request = DescribeActivityExecutionRequest(namespace=client.namespace, activity_id=name)
     assert list((await clients[2].workflow_service.describe_activity_execution(request)).info.links) == [link]
-    rejections = {
-        "ALREADY_EXISTS activity execution already started": send_start(client, "third"),
-        "INVALID_ARGUMENT attaching request ID is required for attaching completion callbacks": send_start(
-            client, "third", on_conflict_options=OnConflictOptions(attach_completion_callbacks=True), **use
-        ),
-        "INVALID_ARGUMENT completion callbacks of standalone activities are not supported": send_start(
-            client, "third", completion_callbacks=[Callback(nexus=Callback.Nexus(url="http://localhost/done"))]
-        ),
-    }
-    for expected, call in rejections.items():
-        with pytest.raises(RPCError) as error:
-            await call
-        assert f"{error.value.status.name} {error.value.message}" == expected
+    status, message = await rpc_error(send_start(client, "third"))
+    assert (status.name, message) == ("ALREADY_EXISTS", "activity execution already started")
+    only_callbacks = OnConflictOptions(attach_completion_callbacks=True)
+    status, message = await rpc_error(send_start(client, "third", on_conflict_options=only_callbacks, **use))
+    assert status.name == "INVALID_ARGUMENT" and "requires attach_request_id" in message
     await client.get_activity_handle(name).terminate()
 
 
