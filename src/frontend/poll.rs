@@ -1,6 +1,7 @@
 //! Shared code for polls of workflow, activity and Nexus tasks.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bristlecone_machine::{Limits, reply, validate, versioning};
 use bristlecone_proto::Feature;
@@ -15,6 +16,10 @@ use super::waits::WaitPermit;
 use super::{Call, Frontend, Result, check};
 use crate::config::TaskType;
 use crate::metadata::NamespaceEntry;
+
+/// The longest wait of a versioned worker's poll below the feature level of deployments. Such a poll has no version and
+/// registers nothing, so the worker's version is unknown after an upgrade until it polls again.
+const WAIT_BEFORE_DEPLOYMENTS_MAX: Duration = Duration::from_secs(5);
 
 /// The fields that all kinds of poll request have.
 pub(super) struct PollFields {
@@ -75,9 +80,11 @@ impl Frontend {
         let longest = self.dynamic().poll_timeout(&polled.namespace, &queue.name, polled.task_type);
         let build = polled.version.as_ref().map(|version| (version.build_id.as_str(), version.use_versioning));
         check::versioning(build, polled.deployment.as_ref(), Some(&queue), &settings)?;
-        let worker_version = match self.meta().has_feature(Feature::WorkerDeployments) {
-            true => versioning::version_or_empty(polled.worker_version().as_ref()),
-            false => String::new(),
+        let (worker_version, longest) = match polled.worker_version() {
+            Some(_) if !self.meta().has_feature(Feature::WorkerDeployments) => {
+                (String::new(), longest.min(WAIT_BEFORE_DEPLOYMENTS_MAX))
+            }
+            version => (versioning::version_or_empty(version.as_ref()), longest),
         };
         let poll = Poll {
             node_id: self.node().node_id,
