@@ -4,6 +4,7 @@
 //! Messages pass through as bytes. This lets the frontend check a request before decoding it, and lets tonic's code be
 //! compiled once instead of once per RPC.
 
+use std::ops::RangeInclusive;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, BufMut, Bytes};
@@ -20,6 +21,10 @@ use crate::frontend::encoded::EncodedResponse;
 /// Maximum size of a request in bytes, both before and after decompression.
 pub(super) const REQUEST_BYTES_MAX: usize = 4 << 20;
 
+/// The sizes in bytes of the responses that are worth compressing. A smaller one fits into a few packets anyway, and a
+/// larger one would occupy a runtime thread, which Raft shares, for too long.
+const COMPRESSED_BYTES: RangeInclusive<usize> = 8 << 10..=256 << 10;
+
 /// Maps an encoded request to an encoded response.
 type Handle = Box<dyn FnOnce(Bytes) -> EncodedResponse + Send>;
 
@@ -30,12 +35,15 @@ pub(super) fn serve(
     bytes_max: usize,
     handle: Handle,
 ) -> BoxFuture<'static, http::Response<Body>> {
-    // Responses are not compressed: most are small, and compressing large ones costs more than it saves.
     let mut grpc = Grpc::new(Raw)
         .accept_compressed(CompressionEncoding::Gzip)
         .accept_compressed(CompressionEncoding::Zstd)
         .max_decoding_message_size(bytes_max)
         .max_encoding_message_size(usize::MAX);
+    // As on Temporal, a client asks for compression by using it. Many more accept it than would gain from it.
+    if request.headers().get("grpc-encoding").is_some_and(|encoding| encoding == "gzip") {
+        grpc = grpc.send_compressed(CompressionEncoding::Gzip);
+    }
     Box::pin(async move { reword_size_errors(grpc.unary(Handler(Some(handle)), request).await, bytes_max) })
 }
 
@@ -77,8 +85,16 @@ impl tower::Service<tonic::Request<Bytes>> for Handler {
         let Some(handle) = self.0.take() else {
             return std::future::ready(Err(Status::internal("a call has one request"))).boxed();
         };
-        handle(request.into_inner()).map(|response| response.map(tonic::Response::new).map_err(status::of)).boxed()
+        handle(request.into_inner()).map(|response| response.map(respond).map_err(status::of)).boxed()
     }
+}
+
+fn respond(message: Vec<u8>) -> tonic::Response<Vec<u8>> {
+    let mut response = tonic::Response::new(message);
+    if !COMPRESSED_BYTES.contains(&response.get_ref().len()) {
+        response.disable_compression();
+    }
+    response
 }
 
 /// Passes encoded messages through.
@@ -121,7 +137,28 @@ impl Decoder for Raw {
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::{BodyExt, Full};
+
     use super::*;
+
+    /// Sends an empty message in `encoding`. Returns the encoding of the response, and whether it is compressed.
+    async fn compression_of(encoding: &str, response_bytes: usize) -> (Option<http::HeaderValue>, bool) {
+        let request = http::Request::builder().header("grpc-encoding", encoding).header("grpc-accept-encoding", "gzip");
+        let request = request.body(Body::new(Full::new(Bytes::from_static(&[0; 5])))).expect("valid headers");
+        let handle: Handle = Box::new(move |_| std::future::ready(Ok(vec![0; response_bytes])).boxed());
+        let (head, body) = serve(request, REQUEST_BYTES_MAX, handle).await.into_parts();
+        let frame = body.collect().await.expect("a body").to_bytes();
+        (head.headers.get("grpc-encoding").cloned(), frame.first() == Some(&1))
+    }
+
+    #[tokio::test]
+    async fn only_medium_responses_to_gzip_requests_are_compressed() {
+        let gzip = Some(http::HeaderValue::from_static("gzip"));
+        assert_eq!(compression_of("gzip", 100).await, (gzip.clone(), false));
+        assert_eq!(compression_of("gzip", 10_000).await, (gzip.clone(), true));
+        assert_eq!(compression_of("gzip", 1 << 20).await, (gzip, false));
+        assert_eq!(compression_of("identity", 10_000).await, (None, false));
+    }
 
     #[test]
     fn other_out_of_range_errors_are_not_reworded() {

@@ -144,7 +144,7 @@ impl ApiService {
         let mut received = http::Request::new(Body::empty());
         *received.method_mut() = request.method().clone();
         *received.uri_mut() = request.uri().clone();
-        for name in ["grpc-encoding", "grpc-timeout"] {
+        for name in ["grpc-accept-encoding", "grpc-encoding", "grpc-timeout"] {
             if let Some(value) = request.headers().get(name) {
                 received.headers_mut().insert(name, value.clone());
             }
