@@ -557,7 +557,11 @@ mod tests {
 
     fn config(argv: &str) -> Result<NodeConfig, String> {
         let line = Line::try_parse_from(std::iter::once("start").chain(argv.split_whitespace()));
-        line.map_err(|error| error.to_string())?.settings.with_set_split().into_config().map_err(|error| format!("{error:#}"))
+        line.map_err(|error| error.to_string())?
+            .settings
+            .with_set_split()
+            .into_config()
+            .map_err(|error| format!("{error:#}"))
     }
 
     #[test]

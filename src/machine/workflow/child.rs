@@ -48,8 +48,8 @@ use crate::entity::Run;
 use crate::entity::draft::Draft;
 use crate::entity::outbox;
 use crate::workflow::cancel::{self, Cancel};
-use crate::workflow::start::policy::{self, Decision};
 use crate::workflow::routing::inherit;
+use crate::workflow::start::policy::{self, Decision};
 use crate::workflow::{event, new_run, options, start, terminate, time_skipping};
 use crate::{Step, reply};
 

@@ -134,7 +134,8 @@ pub(crate) fn reports_new_target(run: &Run, start: &RoutedStart, limits: &Limits
     // A target from before the declined one comes from stale metadata. Reporting it would make a workflow that
     // continues as new without upgrading do so again and again.
     let declined_version = version_or_empty(declined.deployment_version.as_ref());
-    let is_older = is_same_deployment(&declined_version, &start.target_version) && start.revision < declined.revision_number;
+    let is_older =
+        is_same_deployment(&declined_version, &start.target_version) && start.revision < declined.revision_number;
     declined_version != start.target_version && !is_older
 }
 

@@ -113,7 +113,8 @@ fn is_for_eager_worker(draft: &Draft<'_>, request: &StartWorkflowExecutionReques
         return true;
     }
     let versioning_override = request.versioning_override.clone();
-    let (_, pinned) = options::effective(Some(&WorkflowExecutionVersioningInfo { versioning_override, ..Default::default() }));
+    let (_, pinned) =
+        options::effective(Some(&WorkflowExecutionVersioningInfo { versioning_override, ..Default::default() }));
     let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
     let target = routing::target(draft, TaskKind::Workflow, queue, &versioning::version_or_empty(pinned.as_ref()));
     target.version == eager_worker_version(request)

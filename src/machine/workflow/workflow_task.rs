@@ -33,4 +33,7 @@ mod undo;
 pub(crate) use complete::{complete_workflow_task, started_by_completion};
 pub(crate) use fail::fail_workflow_task;
 pub(crate) use start::start_workflow_task;
-pub(crate) use undo::{leave_sticky_queue, move_to_normal_queue, persist_task_start, reset_sticky, sticky_unavailable, undo_workflow_task_start};
+pub(crate) use undo::{
+    leave_sticky_queue, move_to_normal_queue, persist_task_start, reset_sticky, sticky_unavailable,
+    undo_workflow_task_start,
+};

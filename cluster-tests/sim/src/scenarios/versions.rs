@@ -125,7 +125,8 @@ async fn signal(api: &Service, workflow_id: &str) -> anyhow::Result<()> {
 }
 
 async fn revision_of(api: &Service, workflow_id: &str) -> anyhow::Result<i64> {
-    let request = DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution(workflow_id, "") };
+    let request =
+        DescribeWorkflowExecutionRequest { namespace: NAMESPACE.into(), execution: execution(workflow_id, "") };
     let info = api.clone().describe_workflow_execution(request).await?.into_inner().workflow_execution_info;
     Ok(info.and_then(|info| info.versioning_info).context("the workflow is unversioned")?.revision_number)
 }

@@ -122,6 +122,7 @@ fn versioning(started: &WorkflowExecutionStartedEventAttributes) -> Option<Workf
 
 /// Returns the upgrade that the previous run declined, which matters only if this run stays on the same version.
 fn routing(started: &WorkflowExecutionStartedEventAttributes) -> Option<Box<record::RunRouting>> {
-    let declined = started.declined_target_version_upgrade.clone().filter(|_| started.inherited_pinned_version.is_some())?;
+    let declined =
+        started.declined_target_version_upgrade.clone().filter(|_| started.inherited_pinned_version.is_some())?;
     Some(Box::new(record::RunRouting { declined_target: Some(declined), ..Default::default() }))
 }

@@ -7,7 +7,9 @@
 
 use alloc::string::{String, ToString};
 
-use bristlecone_proto::entity::{Poll, Rejection, Reply, RoutedStart, StartWorkflowTask, WorkflowTaskStarted, reply::Kind};
+use bristlecone_proto::entity::{
+    Poll, Rejection, Reply, RoutedStart, StartWorkflowTask, WorkflowTaskStarted, reply::Kind,
+};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkerVersionStamp;
 use bristlecone_proto::temporal::api::enums::v1::{SuggestContinueAsNewReason, TaskQueueKind, WorkerVersioningMode};
@@ -122,11 +124,7 @@ fn start_in_memory(mut draft: Draft<'_>, input: &StartWorkflowTask, poll: &Poll)
 }
 
 /// Starts the pending workflow task in memory only. Returns the worker's response, or `None` if no task is pending.
-pub(crate) fn soft_start(
-    draft: &mut Draft<'_>,
-    run_id: &str,
-    worker: Worker<'_>,
-) -> Option<WorkflowTaskStarted> {
+pub(crate) fn soft_start(draft: &mut Draft<'_>, run_id: &str, worker: Worker<'_>) -> Option<WorkflowTaskStarted> {
     const NANOS_PER_MS: i64 = 1_000_000;
     let now = draft.now();
     let run = draft.run(run_id);
@@ -180,11 +178,7 @@ fn durable_start_reply(draft: &mut Draft<'_>, run_id: &str) -> Reply {
 
 /// Persists the start of the pending workflow task, which ends the event batch. A retried attempt is marked as started
 /// without an event.
-pub(crate) fn start_now(
-    draft: &mut Draft<'_>,
-    run_id: &str,
-    worker: Worker<'_>,
-) {
+pub(crate) fn start_now(draft: &mut Draft<'_>, run_id: &str, worker: Worker<'_>) {
     let run = draft.run(run_id);
     if run.head.workflow_task.is_some() {
         let start = new_start(draft, run, worker);

@@ -48,7 +48,10 @@ impl Commands {
         let info = run.head.versioning.as_ref().map_or_else(|| "unversioned".into(), print::compact);
         let sticky = run.head.sticky.as_ref().map_or("none", |sticky| &sticky.queue);
         let confirmations = self.shell.lookup.confirmations.take();
-        format!("{info}\nkey version {:?}, sticky {sticky}, metadata confirmations {confirmations}\n", run.key_version())
+        format!(
+            "{info}\nkey version {:?}, sticky {sticky}, metadata confirmations {confirmations}\n",
+            run.key_version()
+        )
     }
 }
 

@@ -44,7 +44,7 @@ use prost::{Message as _, Name};
 use prost_types::Any;
 
 use super::clients::{retry_policy, reuse};
-use super::{versions, Commands, Line, Step, duration, payload, payloads, update_request};
+use super::{Commands, Line, Step, duration, payload, payloads, update_request, versions};
 
 impl Commands {
     pub fn complete(&mut self, step: &Step) -> Kind {
