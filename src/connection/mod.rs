@@ -1,8 +1,8 @@
 //! The connections of the API port and the HTTP port.
 //!
 //! # Contract
-//! [`serve()`] accepts connections, and passes their requests to a service with a [`Client`] as an extension. Both
-//! ports share one set of [`Pools`], one table of [`Uploads`] and the same time limits, so neither is a way around the
+//! `serve()` accepts connections, and passes their requests to a service with a `Client` as an extension. Both
+//! ports share one set of [`Pools`], one table of `Uploads` and the same time limits, so neither is a way around the
 //! limits of the other.
 
 mod client;
