@@ -1,4 +1,4 @@
-//! What the HTTP port shares with the API port: TLS, authorization, the audit log, time limits and shutdown.
+//! The HTTP port shares TLS, authorization, the audit log, time limits and shutdown with the API port.
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
