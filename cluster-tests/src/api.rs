@@ -87,7 +87,7 @@ impl Api {
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("no response"),
             };
-            if !is_retryable(failure.code()) || Instant::now() >= end {
+            if !is_retryable(&failure) || Instant::now() >= end {
                 return Err(failure);
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -375,14 +375,18 @@ pub fn payloads(value: &impl Serialize) -> Payloads {
 }
 
 /// Returns whether the request may still succeed later or on another node.
-fn is_retryable(code: Code) -> bool {
-    matches!(
-        code,
-        Code::Unavailable
-            | Code::DeadlineExceeded
-            | Code::Cancelled
-            | Code::Unknown
-            | Code::ResourceExhausted
-            | Code::Aborted
-    )
+fn is_retryable(status: &Status) -> bool {
+    // Only a status that the client made itself has a source. Its code can be `INTERNAL`, for example if the call raced
+    // with the GOAWAY of a stopping node.
+    let is_connection_error = std::error::Error::source(status).is_some();
+    is_connection_error
+        || matches!(
+            status.code(),
+            Code::Unavailable
+                | Code::DeadlineExceeded
+                | Code::Cancelled
+                | Code::Unknown
+                | Code::ResourceExhausted
+                | Code::Aborted
+        )
 }

@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use super::super::Outcome;
-use super::client::{self, REQUEST_TIMEOUT, Target, rpc_error, with_deadline};
+use super::client::{self, REQUEST_TIMEOUT, Target, is_unavailable, rpc_error, with_deadline};
 use super::view::{list, size};
 use super::{Output, table};
 use crate::cli::output::print_line;
@@ -92,13 +92,10 @@ async fn check_part(target: &Target, request: CheckReplicasRequest) -> anyhow::R
     let mut admin = target.connect(CHECK_TIMEOUT).await?;
     match admin.check_replicas(with_deadline(request, CHECK_TIMEOUT)).await {
         Ok(response) => Ok(response.into_inner()),
-        // A lost connection is reported with either code.
-        Err(status) if matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown) => {
-            Err(rpc_error(status).context(
-                "the check was interrupted. A node that finds its own rows to be wrong restarts at once, so see \
+        Err(status) if is_unavailable(&status) => Err(rpc_error(status).context(
+            "the check was interrupted. A node that finds its own rows to be wrong restarts at once, so see \
                  `bristlecone cluster health`, and run the check again",
-            ))
-        }
+        )),
         Err(status) => Err(rpc_error(status)),
     }
 }

@@ -82,14 +82,23 @@ pub(in crate::cli) async fn call_with_retries<T>(
     let mut admin = target.connect(REQUEST_TIMEOUT).await?.max_decoding_message_size(RESPONSE_BYTES_MAX);
     let mut outcome = call(&mut admin).await;
     for _ in 1..ATTEMPTS {
-        let code = outcome.as_ref().err().map(Status::code);
-        if !matches!(code, Some(Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)) {
+        if !outcome.as_ref().is_err_and(is_transient) {
             break;
         }
         tokio::time::sleep(RETRY_PAUSE).await;
         outcome = call(&mut admin).await;
     }
     outcome.map(Response::into_inner).map_err(rpc_error)
+}
+
+fn is_transient(status: &Status) -> bool {
+    is_unavailable(status) || matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
+}
+
+/// Returns whether the node was unavailable or its connection failed. The client reports the latter under various
+/// codes, such as `INTERNAL` for a call that raced with a GOAWAY, but always with a source.
+pub(super) fn is_unavailable(status: &Status) -> bool {
+    status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
 }
 
 /// Fetches the cluster status as the connected node sees it.
