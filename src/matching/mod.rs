@@ -600,7 +600,7 @@ impl Queues {
         if node == self.inner.me {
             return self.decide(claim).await;
         }
-        let request = Request { timeout_ms: 0, kind: Some(request::Kind::Claim(claim)) };
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Claim(claim)) };
         match self.inner.peers.call(node, request, CLAIM_TIMEOUT).await.map(|response| response.kind) {
             Ok(Some(response::Kind::Claimed(result))) => result.outcome(),
             Err(error) if error.outcome_unknown() => Outcome::Unspecified,

@@ -200,7 +200,7 @@ impl Discovery<'_> {
     }
 
     async fn call(&self, address: &str, kind: request::Kind) -> Result<response::Kind, Answer> {
-        let request = Request { timeout_ms: 0, kind: Some(kind) };
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(kind) };
         match self.node.peers.call_address(address, request, CALL_TIMEOUT).await.map(|response| response.kind) {
             Ok(Some(response::Kind::Failed(rejection))) => Err(Answer::Other(rejection.message)),
             Ok(Some(kind)) => Ok(kind),

@@ -235,7 +235,7 @@ async fn reconcile_replicas(ctx: Arc<ReconcilerContext>) {
 async fn is_still_member(ctx: &ReconcilerContext, view: &MetaView, group: &Group) -> bool {
     let Some(shard) = view.shard(group.id()) else { return true };
     for node in shard.replicas.iter().filter(|node| **node != ctx.me) {
-        let request = Request { timeout_ms: 0, kind: Some(request::Kind::Status(StatusRequest {})) };
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest {})) };
         let Ok(response) = ctx.peers.call(*node, request, Duration::from_secs(1)).await else { continue };
         let Some(response::Kind::Status(status)) = response.kind else { continue };
         let leads = |status: &&GroupStatus| status.group_id == group.id() && status.leader == *node;
@@ -527,7 +527,7 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
                 tracing::debug!(reason = rejection.message, "failed to register this node's address; will retry");
                 let request = || {
                     let call = MetaCall { kind: Some(meta_call::Kind::UpdateMember(member.clone())) };
-                    Request { timeout_ms: 0, kind: Some(request::Kind::Meta(call)) }
+                    Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Meta(call)) }
                 };
                 // If this node has moved, the leader cannot reach it, so this node does not learn who the leader is.
                 // Send the update to every member.

@@ -91,7 +91,7 @@ impl ClusterControl {
         if node_id == self.info.node_id {
             return Some(self.local_status());
         }
-        let request = Request { timeout_ms: 0, kind: Some(request::Kind::Status(StatusRequest {})) };
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest {})) };
         match self.router.peers().call(node_id, request, time).await.ok()?.kind {
             Some(response::Kind::Status(status)) => Some(status),
             _ => None,

@@ -100,7 +100,7 @@ impl WorkerRegistry {
     pub async fn heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
         let others = self.other_members().into_iter().map(|node| {
             let list = ListWorkersRequest { namespace_id: namespace_id.to_string() };
-            let request = Request { timeout_ms: 0, kind: Some(request::Kind::ListWorkers(list)) };
+            let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::ListWorkers(list)) };
             self.router.peers().call(node, request, PEER_TIMEOUT)
         });
         let mut latest: HashMap<String, WorkerHeartbeat> = HashMap::new();
@@ -143,7 +143,8 @@ impl WorkerRegistry {
             kinds,
         };
         let others = self.other_members().into_iter().map(|node| {
-            let request = Request { timeout_ms: 0, kind: Some(request::Kind::WorkerShutdown(shut.clone())) };
+            let request =
+                Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::WorkerShutdown(shut.clone())) };
             self.router.peers().call(node, request, PEER_TIMEOUT)
         });
         let others = futures::future::join_all(others);

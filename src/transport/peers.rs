@@ -228,7 +228,7 @@ impl Peers {
         kind: request::Kind,
         deadline: Instant,
     ) -> impl Future<Output = Result<Option<response::Kind>, PeerError>> + Send + use<> {
-        let request = Request { timeout_ms: 0, kind: Some(kind) };
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(kind) };
         let response = self.call(to, request, deadline.saturating_duration_since(Instant::now()));
         async move { response.await.map(|response| response.kind) }
     }

@@ -73,7 +73,7 @@ pub(super) async fn fetch(
     let ask = |address: String| {
         let (cluster_id, node_id) = (keyring.cluster_id.clone(), keyring.node_id);
         let fetch = FetchAuthority { cluster_id, node_id, authority_id: authority_id.into() };
-        let request = Request { timeout_ms: 0, kind: Some(request::Kind::FetchAuthority(fetch)) };
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::FetchAuthority(fetch)) };
         let response = shared.peers.call_address(&address, request, FETCH_TIMEOUT);
         Box::pin(async move {
             match response.await.map_err(|error| anyhow!("{address}: {error}"))?.kind {

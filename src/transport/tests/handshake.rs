@@ -102,7 +102,7 @@ over_both!(unjoined_node_is_restricted_to_join_and_status, |net: Net| async move
     let new = Node::start_as(&net, "new", new, None).await;
     assert!(new.peers.call_address(&two.address, status(), TIMEOUT).await.is_ok());
     let join = request::Kind::Join(bristlecone_proto::node::JoinRequest::default());
-    let join = Request { timeout_ms: 0, kind: Some(join) };
+    let join = Request { timeout_ms: 0, trace: None, kind: Some(join) };
     assert!(new.peers.call_address(&two.address, join, TIMEOUT).await.is_ok());
     let text = "this request is allowed only between members of the same cluster";
     let answer = new.peers.call_address(&two.address, read("secret", 0), TIMEOUT).await;

@@ -96,7 +96,7 @@ async fn long_polls_do_not_starve_other_calls_or_namespaces() {
         let entity = Some(EntityId { namespace_id: namespace.into(), ..EntityId::default() });
         let call =
             EntityCall { entity, input: Some(Input { kind: Some(kind), origin: None }), ..EntityCall::default() };
-        let request = Request { timeout_ms: 0, kind: Some(request::Kind::Entity(call.into())) };
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Entity(call.into())) };
         // A call that was admitted is pending, because the other node is cut off.
         let mut call = Box::pin(one.peers.call(2, request, TIMEOUT));
         (&mut call).now_or_never().is_none().then_some(call)

@@ -150,11 +150,11 @@ async fn pair(net: &Net) -> (Node, Node) {
 pub(super) fn read(text: &str, padding: u64) -> Request {
     let entity = EntityId { encoded_id: text.into(), ..EntityId::default() };
     let call = EntityCall { entity: Some(entity), generation: padding, ..EntityCall::default() };
-    Request { timeout_ms: 0, kind: Some(request::Kind::Entity(call.into())) }
+    Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Entity(call.into())) }
 }
 
 fn status() -> Request {
-    Request { timeout_ms: 0, kind: Some(request::Kind::Status(StatusRequest {})) }
+    Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest {})) }
 }
 
 /// Returns the echoed text and the padding length of a response.

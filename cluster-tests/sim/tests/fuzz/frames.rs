@@ -32,7 +32,7 @@ fn request() -> Request {
         group_id: 2,
         generation: 1,
     };
-    Request { timeout_ms: 5_000, kind: Some(request::Kind::Entity(call.into())) }
+    Request { timeout_ms: 5_000, trace: None, kind: Some(request::Kind::Entity(call.into())) }
 }
 
 fn response() -> Response {

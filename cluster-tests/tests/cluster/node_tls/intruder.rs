@@ -115,7 +115,8 @@ pub async fn ask(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     kind: request::Kind,
 ) -> anyhow::Result<response::Kind> {
-    let response = exchange(stream, REQUEST, &Request { timeout_ms: 0, kind: Some(kind) }, RESPONSE).await?;
+    let response =
+        exchange(stream, REQUEST, &Request { timeout_ms: 0, trace: None, kind: Some(kind) }, RESPONSE).await?;
     Response::decode(response.as_slice())?.kind.context("an empty response")
 }
 
