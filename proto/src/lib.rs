@@ -23,8 +23,8 @@ pub use bristlecone_raft_proto::record as raft;
 pub use entity_id::EntityKind;
 pub use feature_level::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, Feature, FeatureLevels};
 pub use own::bristlecone::{
-    admin::v1 as admin, archive::v1 as archive, backup::v1 as backup, entity::v1 as entity, node::v1 as node,
-    record::v1 as record,
+    admin::v1 as admin, archive::v1 as archive, backup::v1 as backup, diagnostics::v1 as diagnostics,
+    entity::v1 as entity, node::v1 as node, record::v1 as record,
 };
 
 /// Encoded `FileDescriptorSet` of the project's own files; their imports are in [`API_DESCRIPTORS`].

@@ -82,6 +82,9 @@ admin_rpcs! {
     ScheduleBackup(ScheduleBackupRequest) -> ScheduleBackupResponse: ClusterAdmin,
         schedule_backup(request, deadline), audit [destination, every_seconds, continuous, keep_seconds, off];
     BackupStatus(BackupStatusRequest) -> BackupStatusResponse: ClusterRead, backup_status();
+    Diagnose(DiagnoseRequest) -> DiagnoseResponse: ClusterAdmin, diagnose(deadline);
+    CollectDetails(CollectDetailsRequest) -> CollectDetailsResponse: ClusterAdmin,
+        collect_details(request, deadline), audit [node_id];
     WhoAmI(WhoAmIRequest) -> WhoAmIResponse: Authenticated, who_am_i(claims);
     CheckReplicas(CheckReplicasRequest) -> CheckReplicasResponse: ClusterAdmin,
         check_replicas(request, deadline), audit [group_id];

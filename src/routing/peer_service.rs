@@ -280,6 +280,9 @@ impl PeerService {
                 response::Kind::Done(Done {})
             }
             request::Kind::CheckArchive(check) => self.control.archives().serve_check(check).await,
+            request::Kind::Measure(_) | request::Kind::Collect(_) => {
+                response::Kind::Failed(reply::not_understood("request"))
+            }
             request::Kind::Ping(_) => response::Kind::Done(Done {}),
             request::Kind::Retire(_) => {
                 self.control.retire_local(StopPhase::Drained).await;

@@ -14,6 +14,7 @@ mod concurrency_limits;
 mod create_api_key;
 mod create_join_token;
 mod describe_ca;
+mod diagnose;
 mod drain_node;
 mod finalize_upgrade;
 mod join_node;
@@ -59,6 +60,7 @@ pub(crate) use concurrency_limits::{
 pub(crate) use create_api_key::create_api_key;
 pub(crate) use create_join_token::create_join_token;
 pub(crate) use describe_ca::describe_ca;
+pub(crate) use diagnose::{collect_details, diagnose};
 pub(crate) use drain_node::drain_node;
 pub(crate) use finalize_upgrade::finalize_upgrade;
 pub(crate) use join_node::join_node;
