@@ -24,7 +24,7 @@ use openraft::impls::OneshotResponder;
 use openraft::{Raft, ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::config::RaftConfig;
 use crate::cursor::EpochId;
@@ -205,13 +205,16 @@ impl Group {
             meta_index: decision.meta_index,
             mutations: decision.mutations.bytes().clone(),
         };
+        let began = Instant::now();
         let pass = self.inner.gate.enter(&self.inner.shared, epoch.id).await;
         let written = self.write(&envelope, epoch.leader).await;
         pass.finish(&written);
-        match written? {
-            (Outcome::Applied, index) => Ok(Applied { index }),
-            (Outcome::Nothing | Outcome::Rejected(_), _) => Err(ProposeError::Rejected),
-        }
+        let applied = written.and_then(|(outcome, index)| match outcome {
+            Outcome::Applied => Ok(Applied { index }),
+            Outcome::Nothing | Outcome::Rejected(_) => Err(ProposeError::Rejected),
+        });
+        self.inner.shared.meters.proposed(envelope.mutations.len(), began.elapsed(), &applied);
+        applied
     }
 
     /// Confirms with a quorum that this node is still the leader, then waits until it has applied every entry that was
@@ -222,8 +225,9 @@ impl Group {
     /// - [`ReadError::NoQuorum`]: no quorum responded, or the barrier took more than twice the lease.
     /// - [`ReadError::Stopped`]: the group has stopped.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
-        let wait = self.inner.config.lease() * 2;
+        let (wait, began) = (self.inner.config.lease() * 2, Instant::now());
         let confirmed = timeout(wait, self.inner.core.ensure_linearizable(ReadPolicy::ReadIndex)).await;
+        self.inner.shared.meters.read_barrier_ended(began.elapsed(), matches!(confirmed, Ok(Ok(_))));
         match confirmed {
             Err(_) => Err(ReadError::NoQuorum),
             Ok(Ok(_)) => Ok(()),

@@ -430,15 +430,24 @@ pub(crate) async fn wait_for(start: impl FnOnce(bristlecone_storage::log::Done))
 /// Publishes leadership changes until the core ends. Reports an unexpected end to the observer.
 async fn publish_leadership(core: Core, me: NodeId, leads: watch::Sender<Leadership>, shared: Arc<Shared>) {
     let mut metrics = core.server_metrics();
+    let mut last_vote = metrics.borrow_watched().vote.leader_id;
+    let mut last_leader = None;
     loop {
         let now = {
             let seen = metrics.borrow_watched();
+            if std::mem::replace(&mut last_vote, seen.vote.leader_id) != last_vote && last_vote.node_id == me {
+                shared.meters.elections.increment(1);
+            }
             Leadership {
                 term: seen.vote.leader_id.term,
                 leader: seen.current_leader,
                 is_local: seen.state == ServerState::Leader && seen.vote.committed && seen.current_leader == Some(me),
             }
         };
+        // The first leader that this process hears of is not a change.
+        if now.leader.is_some_and(|leader| last_leader.replace(leader).is_some_and(|last| last != leader)) {
+            shared.meters.leader_changes.increment(1);
+        }
         leads.send_if_modified(|before| std::mem::replace(before, now) != now);
         if metrics.changed().await.is_err() {
             break;

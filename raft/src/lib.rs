@@ -25,6 +25,7 @@ mod hold;
 mod inbound;
 mod log_store;
 mod membership;
+mod meters;
 mod network;
 mod observer;
 mod pipeline;

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::cursor::{EpochId, epoch_of};
 use crate::error::Error;
+use crate::meters::Meters;
 use crate::row_hash::PendingHashes;
 use crate::types::{self, LogId, SnapshotMeta, StoredMembership};
 use crate::{GroupId, Observer};
@@ -39,6 +40,7 @@ pub(crate) struct Shared {
     /// Why the state machine failed. openraft's own error may only say that the state machine is gone.
     pub failure: OnceLock<String>,
     pub hashes: PendingHashes,
+    pub meters: Meters,
     applied: Mutex<AppliedState>,
     /// Publishes the index of the last applied entry.
     index: watch::Sender<u64>,
@@ -77,6 +79,7 @@ impl Shared {
             observer,
             failure: OnceLock::new(),
             hashes: PendingHashes::default(),
+            meters: Meters::new(group),
             applied: Mutex::new(applied),
             index,
             kept: Mutex::new(BTreeMap::new()),

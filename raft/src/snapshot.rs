@@ -294,6 +294,7 @@ impl Snapshots {
         self.tasks.blocking(move || store.ingest(&files, &Batch::default())).await.map_err(storage)?;
         let index = snapshot.applied.index();
         shared.observer.installed(shared.group, index);
+        shared.meters.snapshots_installed.increment(1);
         shared.set_applied(snapshot.applied);
         Ok(())
     }

@@ -40,7 +40,10 @@ pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Share
         // while it waits for a snapshot.
         tracing::warn!(group = shared.group, peer = to, %error, "failed to send a snapshot");
     }
-    if sent.is_err() {
+    if sent.is_ok() {
+        shared.meters.snapshots_sent.increment(1);
+    } else {
+        shared.meters.snapshot_send_failures.increment(1);
         // Back off, because each attempt repeats the expensive export.
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -124,6 +127,7 @@ async fn send_file(
         let head = SnapshotChunk { transfer, file: number, offset, crc: crc32c::crc32c(&bytes) };
         let request = frame::request_with(Kind::SnapshotChunk, group, &head, &bytes);
         step(link, to, request, link.config.snapshot_chunk_timeout).await?;
+        link.shared.meters.snapshot_sent_bytes.increment(len);
         offset += len;
     }
     Ok(())

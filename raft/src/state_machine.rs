@@ -20,6 +20,7 @@ use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::config::RaftConfig;
 use crate::entry::{Entry, Payload};
@@ -142,6 +143,7 @@ impl StateMachine {
         if pending.entries == 0 {
             return Ok(());
         }
+        let began = Instant::now();
         let mut own = BatchBuilder::new();
         own.put(&self.state_key, &pending.next.to_row());
         pending.batches.push(own.finish().map_err(io::Error::other)?);
@@ -150,6 +152,7 @@ impl StateMachine {
             let store = self.shared.store.clone();
             self.tasks.blocking(move || store.write(&pending.batches)).await.map_err(|error| self.failed(error))?;
         }
+        self.shared.meters.apply_latency.record(began.elapsed());
         // Notify the observer first, so that a task that waits for an index sees the observer's updates.
         for (index, batch) in &pending.accepted {
             self.shared.observer.applied(self.shared.group, *index, batch);

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
+use metrics::{Counter, Histogram, counter, histogram};
 use tokio::time::Instant;
 
 use super::batch::Batch;
@@ -30,11 +31,20 @@ pub(super) struct Writer {
     position: Position,
     /// The most recently written segment.
     current: Option<(u64, Arc<SegmentFile>)>,
+    sync_latency: Histogram,
+    written_bytes: Counter,
 }
 
 /// Starts the writer, which runs until the log is closed or stopped.
 pub(super) fn start(shared: &Arc<Shared>, tasks: &Tasks, session: u32, position: Position) -> io::Result<()> {
-    let writer = Writer { shared: Arc::clone(shared), session, position, current: None };
+    let writer = Writer {
+        shared: Arc::clone(shared),
+        session,
+        position,
+        current: None,
+        sync_latency: histogram!("wal_fsync_latency"),
+        written_bytes: counter!("wal_written_bytes"),
+    };
     if !tasks.has_threads() {
         tasks.spawn(writer.run_as_task());
         return Ok(());
@@ -104,6 +114,7 @@ impl Writer {
         }
         self.position.batch = batch.number;
         self.position.hash_chain = batch.seal(self.session, self.position.hash_chain);
+        self.written_bytes.increment(batch.sealed().len() as u64);
         file.file.write_at(batch.sealed(), batch.offset).map_err(|error| io_failure("write", &file.path, &error))
     }
 
@@ -117,7 +128,10 @@ impl Writer {
             _ => Ok(()),
         };
         let marked = synced.and_then(|()| self.mark(batch));
-        *self.shared.busy_since.lock() = None;
+        let began = self.shared.busy_since.lock().take();
+        if let Some(began) = began {
+            self.sync_latency.record(began.elapsed());
+        }
         marked
     }
 

@@ -29,4 +29,6 @@ pub use hash::{hash_row, state_hash};
 pub use model::{ModelOptions, ModelStore};
 pub use range::KeyRange;
 pub use rocks::{RocksOptions, RocksStore, is_store_file};
-pub use store::{Cursor, Direction, Limit, Page, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
+pub use store::{
+    Activity, Cursor, Direction, Limit, Page, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor,
+};

@@ -25,9 +25,12 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use metrics::{Histogram, histogram};
 use parking_lot::RwLock;
+use rocksdb::statistics::Ticker;
 use rocksdb::{
     Cache, DB, DBRawIterator, Env, ErrorKind, IngestExternalFileOptions, Options, ReadOptions, ReadTier, Snapshot,
     WriteBatch, WriteOptions, properties,
@@ -38,7 +41,7 @@ use super::error::{Error, Result};
 use super::keys;
 use super::range::KeyRange;
 use super::snapshot;
-use super::store::{Cursor, Direction, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
+use super::store::{Activity, Cursor, Direction, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
 use crate::vfs::{RealVfs, Vfs};
 use integrity::ManifestMark;
 use sst::SstSink;
@@ -51,7 +54,7 @@ pub use tuning::RocksOptions;
 pub struct RocksStore {
     _throttle: CompactionThrottle,
     db: Arc<DB>,
-    /// Options for writing snapshot files.
+    /// Options for writing snapshot files. They share their statistics with the database.
     sst: Options,
     cache: Cache,
     reads: ReadOptions,
@@ -65,6 +68,7 @@ pub struct RocksStore {
     /// `None` for an in-memory store.
     directory: Option<PathBuf>,
     manifest_mark: ManifestMark,
+    flush_latency: Histogram,
 }
 
 enum Mode {
@@ -140,6 +144,7 @@ impl RocksStore {
             options,
             directory: (!matches!(mode, Mode::InMemory(_))).then(|| directory.to_owned()),
             manifest_mark: ManifestMark::default(),
+            flush_latency: histogram!("storage_flush_latency"),
         })
     }
 
@@ -223,7 +228,9 @@ impl RocksStore {
     }
 
     fn flush_now(&self) -> Result<()> {
+        let began = Instant::now();
         self.db.flush().map_err(|error| self.write_failed(error))?;
+        self.flush_latency.record(began.elapsed());
         let failures = self.property(properties::BACKGROUND_ERRORS)?;
         if failures > 0 {
             return Err(self.poison(Error::Io(format!("{failures} failed flushes or compactions"))));
@@ -448,6 +455,22 @@ impl StateStore for RocksStore {
             disk: self.property(properties::TOTAL_SST_FILES_SIZE)? + blobs,
             unflushed: self.property(properties::SIZE_ALL_MEM_TABLES)?,
             cache: self.cache.get_usage() as u64,
+        })
+    }
+
+    fn activity(&self) -> Result<Activity> {
+        self.check_running()?;
+        let total = |ticker| self.sst.get_ticker_count(ticker);
+        Ok(Activity {
+            level0_files: self.property(&properties::num_files_at_level(0))?,
+            compaction_pending_bytes: self.property(properties::ESTIMATE_PENDING_COMPACTION_BYTES)?,
+            is_stalled: self.property(properties::IS_WRITE_STOPPED)? > 0
+                || self.property(properties::ACTUAL_DELAYED_WRITE_RATE)? > 0,
+            stalled: Duration::from_micros(total(Ticker::StallMicros)),
+            flushed_bytes: total(Ticker::FlushWriteBytes),
+            compacted_bytes: total(Ticker::CompactWriteBytes),
+            cache_hits: total(Ticker::BlockCacheHit),
+            cache_misses: total(Ticker::BlockCacheMiss),
         })
     }
 }

@@ -14,6 +14,7 @@
 use std::fmt::Debug;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -236,6 +237,35 @@ pub trait StateStore: Read + Sync + 'static {
     /// # Errors
     /// Fails with [`Poisoned`](super::Error::Poisoned) if the store has stopped.
     fn usage(&self) -> Result<Usage>;
+
+    /// Returns the state of the store's background work. A store that has none reports zeros.
+    ///
+    /// # Errors
+    /// Fails with [`Poisoned`](super::Error::Poisoned) if the store has stopped.
+    fn activity(&self) -> Result<Activity> {
+        Ok(Activity::default())
+    }
+}
+
+/// The flushes, compactions and block cache lookups of a store. Totals start when the store is opened.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Activity {
+    /// Files in level 0. A read may have to search all of them.
+    pub level0_files: u64,
+    /// Estimated bytes that compactions must rewrite to bring every level down to its target size.
+    pub compaction_pending_bytes: u64,
+    /// Whether writes are being slowed down or stopped until flushes and compactions catch up.
+    pub is_stalled: bool,
+    /// Total time that writes were delayed for that reason.
+    pub stalled: Duration,
+    /// Total bytes that flushes wrote.
+    pub flushed_bytes: u64,
+    /// Total bytes that compactions wrote.
+    pub compacted_bytes: u64,
+    /// Total lookups that found their block in the cache.
+    pub cache_hits: u64,
+    /// Total lookups that did not.
+    pub cache_misses: u64,
 }
 
 /// The disk and memory usage of a store, in bytes.

@@ -565,3 +565,19 @@ fn classifies_errors() {
     let missing = RocksStore::open(Path::new("/proc/nowhere"), options()).expect_err("the directory cannot be created");
     assert!(matches!(missing, Error::Io(_)), "{}", text(&missing));
 }
+
+#[test]
+fn activity_counts_flushes_level_0_files_and_cache_lookups() {
+    let directory = TempDir::new().unwrap();
+    let store = RocksStore::open(directory.path(), options()).unwrap();
+    assert_eq!(store.activity().unwrap(), Activity::default());
+    let (key, mut batch) = (keys::group_state(1), BatchBuilder::new());
+    batch.put(&key, b"value");
+    store.write(&[batch.finish().unwrap()]).unwrap();
+    store.flush().unwrap();
+    store.get(&key).unwrap();
+    store.get(&key).unwrap();
+    let activity = store.activity().unwrap();
+    assert_eq!((activity.level0_files, activity.is_stalled, activity.stalled), (1, false, Duration::ZERO));
+    assert!(activity.flushed_bytes > 0 && activity.cache_hits > 0 && activity.cache_misses > 0, "{activity:?}");
+}

@@ -1,5 +1,6 @@
 //! RocksDB configuration: memory, files, levels and compression. Durability comes from the Raft log.
 
+use rocksdb::statistics::StatsLevel;
 use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, Error, InfoLogger, LogLevel, LruCacheOptions, MergeOperands, Options,
     SliceTransform,
@@ -135,6 +136,9 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     tuned.set_max_open_files(options.open_files_max);
     tuned.set_skip_stats_update_on_db_open(true);
     tuned.set_manifest_preallocation_size(64 << 10);
+    // Counters are cheap, but timers would read the clock twice in every operation.
+    tuned.enable_statistics();
+    tuned.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
     tuned.set_stats_dump_period_sec(0);
     tuned.set_stats_persist_period_sec(0);
     tuned.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, |level, line| match level {
