@@ -22,6 +22,7 @@
 //! | [`archive`] | The format of archives |
 //! | [`nexus`] | The Nexus protocol over HTTP |
 //! | [`metadata`] | Members, namespaces and the shard map |
+//! | [`overview`] | The state of the cluster and its problems, derived from the nodes' reports |
 //! | [`loader`] | Reads entities from the state store |
 //! | [`visibility`] | The visibility index and searches over it |
 //! | [`matching`] | Task queues: matches tasks with polls |
@@ -65,6 +66,7 @@ pub mod memory;
 pub mod metadata;
 pub mod nexus;
 pub mod node;
+pub mod overview;
 pub mod process;
 pub mod proto_json;
 pub mod query;

@@ -379,7 +379,7 @@ pub const META_GROUP: u64 = 1;
 /// Fails if the node is unreachable, times out or rejects the call.
 pub async fn fetch_status(address: &str) -> anyhow::Result<ClusterStatusResponse> {
     let mut admin = AdminServiceClient::new(connect(address).await?);
-    Ok(admin.cluster_status(ClusterStatusRequest {}).await?.into_inner())
+    Ok(admin.cluster_status(ClusterStatusRequest::default()).await?.into_inner())
 }
 
 /// Connects to a node's API port. Calls on the channel time out after 3 seconds.

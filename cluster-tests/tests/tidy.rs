@@ -65,6 +65,7 @@ const LAYERS: &[&str] = &[
     "archive",
     "nexus",
     "metadata",
+    "overview",
     "loader",
     "visibility",
     "matching",

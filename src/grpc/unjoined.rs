@@ -141,7 +141,7 @@ mod tests {
         let node = Unjoined { health: Arc::default(), guard: Arc::default(), seed: watch::Sender::default() };
         let caller = async {
             let mut admin = AdminServiceClient::connect(format!("http://{address}")).await.expect("listening");
-            let status = admin.cluster_status(ClusterStatusRequest {}).await.expect_err("no member");
+            let status = admin.cluster_status(ClusterStatusRequest::default()).await.expect_err("no member");
             assert_eq!((status.code(), status.message()), (Code::Unavailable, "the node is starting"));
             let mut join = async |seed: &str| {
                 admin.join_node(JoinNodeRequest { seed: seed.to_string() }).await.err().map(|status| status.code())

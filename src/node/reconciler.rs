@@ -235,7 +235,8 @@ async fn reconcile_replicas(ctx: Arc<ReconcilerContext>) {
 async fn is_still_member(ctx: &ReconcilerContext, view: &MetaView, group: &Group) -> bool {
     let Some(shard) = view.shard(group.id()) else { return true };
     for node in shard.replicas.iter().filter(|node| **node != ctx.me) {
-        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest {})) };
+        let request =
+            Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest::default())) };
         let Ok(response) = ctx.peers.call(*node, request, Duration::from_secs(1)).await else { continue };
         let Some(response::Kind::Status(status)) = response.kind else { continue };
         let leads = |status: &&GroupStatus| status.group_id == group.id() && status.leader == *node;

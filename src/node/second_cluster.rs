@@ -79,7 +79,7 @@ pub(super) fn may_be_called(node: Newcomer<'_>) -> bool {
 /// Waits until this node's advertised address responds, because members cannot call a name that does not resolve yet.
 async fn wait_until_reachable(node: Newcomer<'_>) {
     let (address, until) = (&node.me.internal_address, Instant::now() + REACHABLE_WAIT);
-    let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest {})) };
+    let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest::default())) };
     while let Err(error) = node.peers.call_address(address, request.clone(), LISTEN_TIME).await {
         if Instant::now() >= until {
             return tracing::warn!(address, %error, "this node cannot reach its own advertised address");

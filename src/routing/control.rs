@@ -91,7 +91,8 @@ impl ClusterControl {
         if node_id == self.info.node_id {
             return Some(self.local_status());
         }
-        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest {})) };
+        let request =
+            Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest::default())) };
         match self.router.peers().call(node_id, request, time).await.ok()?.kind {
             Some(response::Kind::Status(status)) => Some(status),
             _ => None,
@@ -137,6 +138,7 @@ impl ClusterControl {
             api_address: info.api_address.clone(),
             internal_address: info.internal_address.clone(),
             archival_problem: self.archives.problem(),
+            ..NodeStatus::default()
         };
         let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let view = self.router.meta();
@@ -147,6 +149,7 @@ impl ClusterControl {
             shards,
             repair: Some(self.health.repair.status()),
             peer_tls: self.router.peers().tls_status(),
+            samples: None,
         }
     }
 

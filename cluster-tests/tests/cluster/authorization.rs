@@ -65,7 +65,7 @@ impl Secured {
         self.cluster.start_all();
         let (root, count) = (self.root(), self.cluster.numbers().len());
         until("all nodes to be ready", WAIT, || async {
-            let status: ClusterStatusResponse = root.call(&ClusterStatusRequest {}).await?;
+            let status: ClusterStatusResponse = root.call(&ClusterStatusRequest::default()).await?;
             let ready = status.nodes.values().filter(|reply| reply.node.as_ref().is_some_and(|node| node.ready));
             ensure!(ready.count() == count, "{:?}", status.nodes);
             Ok(())

@@ -103,7 +103,7 @@ pub(super) fn is_unavailable(status: &Status) -> bool {
 
 /// Fetches the cluster status as the connected node sees it.
 pub(super) async fn status(admin: &mut Admin) -> anyhow::Result<ClusterStatusResponse> {
-    Ok(admin.cluster_status(ClusterStatusRequest {}).await.map_err(rpc_error)?.into_inner())
+    Ok(admin.cluster_status(ClusterStatusRequest::default()).await.map_err(rpc_error)?.into_inner())
 }
 
 /// Resolves a node id or name to a member's id. Removed members can only be found by id.

@@ -4,9 +4,10 @@ use serde_json::json;
 
 use super::super::Outcome;
 use super::client::{self, REQUEST_TIMEOUT, Target};
-use super::view::{ClusterView, list};
+use super::view::list;
 use super::{Output, table};
 use crate::cli::output::print_line;
+use crate::overview::ClusterView;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {

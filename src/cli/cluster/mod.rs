@@ -1,6 +1,5 @@
 //! `bristlecone cluster`: inspects and changes a cluster through the admin service of any of its nodes.
 
-mod archival;
 mod ca;
 mod check;
 pub(super) mod client;

@@ -4,9 +4,9 @@ use serde_json::json;
 
 use super::super::Outcome;
 use super::client::{self, REQUEST_TIMEOUT, Target};
-use super::view::{ClusterView, shard_status};
 use super::{Output, table};
 use crate::cli::output::print_line;
+use crate::overview::{ClusterView, shard_status};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {

@@ -5,9 +5,10 @@ use std::time::Duration;
 use super::super::Outcome;
 use super::Output;
 use super::client::{self, REQUEST_TIMEOUT, Target};
-use super::health::{self, Criteria};
-use super::view::ClusterView;
+use super::health;
+use super::view::{group_table, node_table};
 use crate::cli::output::{print_line, print_text};
+use crate::overview::{ClusterView, Criteria};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,7 +55,7 @@ async fn fetch_view(args: &Args) -> anyhow::Result<ClusterView> {
 
 fn render(view: &ClusterView) -> String {
     let mut text = format!("cluster {} ({})\n\n", view.name, view.cluster_id);
-    text += &format!("{}\n\n{}\n", view.node_table(), view.group_table());
+    text += &format!("{}\n\n{}\n", node_table(view), group_table(view));
     for problem in &view.problems {
         text += &format!("\n! {problem}");
     }

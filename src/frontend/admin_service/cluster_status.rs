@@ -40,5 +40,6 @@ pub(crate) async fn cluster_status(admin: &Admin) -> Result<ClusterStatusRespons
         last_seen_ms,
         backup_warnings: backup.warnings,
         connection_failures,
+        ..ClusterStatusResponse::default()
     })
 }

@@ -154,7 +154,7 @@ pub(super) fn read(text: &str, padding: u64) -> Request {
 }
 
 fn status() -> Request {
-    Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest {})) }
+    Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest::default())) }
 }
 
 /// Returns the echoed text and the padding length of a response.

@@ -55,7 +55,7 @@ async fn forwarded_calls(secured: &Secured) {
         secured.client(node, "writer", &["bank:write"]).send(&signal(format!("writer-{node}"))).await.expect("allowed");
     }
     assert_eq!(count(&secured.root(), "signaled", EventType::WorkflowExecutionSignaled).await, 3);
-    let status: ClusterStatusResponse = secured.root().call(&ClusterStatusRequest {}).await.expect("allowed");
+    let status: ClusterStatusResponse = secured.root().call(&ClusterStatusRequest::default()).await.expect("allowed");
     assert!(status.cluster.expect("a cluster").token_key.is_empty());
 }
 
