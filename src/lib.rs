@@ -11,6 +11,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | [`process`], [`stdio`], [`in_flight`], [`rate_limit`], [`token`], [`memory`], [`listen`] | Utilities |
+//! | [`telemetry`] | The catalog of metrics, their recorder and the limits on their labels |
 //! | [`proto_json`] | The JSON form of Temporal's messages |
 //! | [`query`] | The visibility query language |
 //! | [`config`] | Dynamic configuration |
@@ -76,6 +77,7 @@ pub mod routing;
 pub mod server;
 pub mod shard;
 pub mod stdio;
+pub mod telemetry;
 pub mod tls;
 pub mod token;
 pub mod transport;

@@ -54,6 +54,7 @@ const LAYERS: &[&str] = &[
     "token",
     "memory",
     "listen",
+    "telemetry",
     "proto_json",
     "query",
     "config",

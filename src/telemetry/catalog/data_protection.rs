@@ -1,0 +1,43 @@
+//! Metrics of backups, archival, object stores and self-repair.
+
+use super::Buckets::Seconds;
+use super::{Metric, counter, gauge, histogram};
+
+const NAMESPACE: &[&str] = &["namespace"];
+const STORE: &[&str] = &["operation", "scheme"];
+
+pub(super) const METRICS: &[Metric] = &[
+    gauge("backup_point_age_seconds", "The period whose writes a restore could lose now. 0 before the first backup."),
+    gauge("backup_overdue", "1 while the backup is overdue."),
+    counter("backup_points", "Restore points that were stored."),
+    counter("backup_gaps", "Interruptions of continuous backup."),
+    counter("backup_failures", "Failed attempts at a step of a backup. A few are normal during an election.")
+        .by(&["step"])
+        .zeroed(&[&["point", "log", "base", "prune"]]),
+    histogram("backup_pause_seconds", Seconds, "Time for which a restore point held this node's writes."),
+    gauge("backup_unshipped_bytes", "Size of the log that this node keeps for the backup."),
+    counter("backup_stored_bytes", "Bytes that this node uploaded.").by(&["kind"]).zeroed(&[&["log", "base"]]),
+    gauge("archival_backlog_runs", "Runs that are due to be archived. Sum over all nodes.").by(NAMESPACE),
+    gauge("archival_oldest_age_seconds", "How long the oldest of those runs has been due.").by(NAMESPACE),
+    counter("archival_runs", "Runs that were archived.").by(NAMESPACE),
+    counter("archival_bytes", "Bytes that were uploaded to archives.").by(NAMESPACE),
+    counter("archival_failures", "Batches in which a run could not be archived.").by(NAMESPACE),
+    counter("archive_reads", "Calls that read an archive.")
+        .by(&["operation", "result"])
+        .zeroed(&[&["history", "list"], &["ok", "not_found", "unavailable", "corrupt", "rejected"]]),
+    counter("object_store_requests", "Calls to object stores, each counted once however often it was tried.").by(&[
+        "operation",
+        "result",
+        "scheme",
+    ]),
+    histogram("object_store_latency", Seconds, "Seconds per call to an object store, including retries.").by(STORE),
+    counter("object_store_bytes", "Bytes that were written to and read from object stores.").by(STORE),
+    gauge("repair_in_progress", "1 while this node is rebuilding its store."),
+    gauge("repairs_recent", "This node's repairs in the last 24 hours."),
+    gauge("replica_check_disputed_groups", "Groups in which this node found a difference and no majority."),
+    counter("replica_check_differences_total", "Differences between replicas that this node found.")
+        .by(&["outcome"])
+        .zeroed(&[&["repair", "dispute"]]),
+    counter("replica_check_bytes_total", "Size of the rows that this node had compared."),
+    counter("replica_check_skipped_total", "Replicas that were left out of a comparison, and failed comparisons."),
+];

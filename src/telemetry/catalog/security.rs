@@ -1,0 +1,25 @@
+//! Metrics of TLS, authentication, authorization and the audit log.
+
+use super::{Metric, counter, gauge};
+
+pub(super) const METRICS: &[Metric] = &[
+    gauge("tls_certificate_expiry_timestamp_seconds", "When the first certificate of the file expires, in Unix time.")
+        .by(&["certificate"]),
+    gauge("certificates_expiring", "Certificates of the client-facing ports that expire soon."),
+    gauge("certificates_expired", "Certificates of the client-facing ports that have expired."),
+    counter("tls_handshakes", "Completed handshakes with clients.").by(&["port"]),
+    counter("tls_handshake_failures", "Failed handshakes with clients.").by(&["port", "reason"]),
+    gauge("peer_certificate_expiry_timestamp_seconds", "When this node's certificate expires, in Unix time."),
+    counter("peer_tls_handshake_failures", "Failed handshakes with other nodes, in both directions.").by(&["reason"]),
+    gauge("file_reload_failing", "1 while the files on disk are invalid, and the last good ones are in use.")
+        .by(&["files"]),
+    counter("file_reloads", "Changes of watched files that were `applied` or `rejected`.").by(&["files", "outcome"]),
+    counter("auth_jwks_fetches", "Fetches of a configured issuer's signing keys.").by(&["issuer", "result"]),
+    counter("auth_jwt_signature_checks", "Tokens that were not in the cache and needed a signature check."),
+    counter("auth_jwt_checks_shed", "Calls that were rejected because too many tokens were waiting for a check."),
+    counter("service_errors_unauthorized", "Calls that were denied.").by(&["cause", "operation"]),
+    counter("service_errors_authorize_failed", "Calls whose credentials could not be checked.").by(&["operation"]),
+    counter("audit_records_dropped", "Audit records that were lost.")
+        .by(&["kind", "reason"])
+        .zeroed(&[&["administrative", "denied"], &["rate_limited", "queue_full", "file_full", "write_failed"]]),
+];

@@ -1,0 +1,3 @@
+//! Metrics: the catalog of all of them, the recorder that stores them, and the limits on their labels.
+
+pub mod catalog;
