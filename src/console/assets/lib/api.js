@@ -1,0 +1,147 @@
+// Calls to the node that served the console, and the user's session and roles.
+
+const DEFAULT_TIMEOUT_MS = 30_000;
+const HEADERS = { 'Content-Type': 'application/json', 'X-Bristlecone-Console': '1' };
+const ROLES = ['read', 'write', 'admin'];
+
+/** The namespace whose roles apply to the whole cluster. */
+export const CLUSTER = 'temporal-system';
+
+/** gRPC status codes, as in `ApiError.code`. */
+export const Code = Object.freeze({
+  UNKNOWN: 2, INVALID_ARGUMENT: 3, DEADLINE_EXCEEDED: 4, NOT_FOUND: 5, ALREADY_EXISTS: 6, PERMISSION_DENIED: 7,
+  RESOURCE_EXHAUSTED: 8, FAILED_PRECONDITION: 9, UNIMPLEMENTED: 12, INTERNAL: 13, UNAVAILABLE: 14, UNAUTHENTICATED: 16,
+});
+
+/** Emits `failure` with the `ApiError` of each failed RPC as its `detail`. */
+export const apiEvents = new EventTarget();
+
+let current = { authRequired: true, signedIn: false, permissions: [] };
+
+/** A failed call. `status` is the HTTP status, or 0 if there was no response. */
+export class ApiError extends Error {
+  constructor(message, { code = Code.UNKNOWN, status = 0, details = [] } = {}) {
+    super(message);
+    this.name = 'ApiError';
+    this.code = code;
+    this.status = status;
+    this.details = details;
+  }
+
+  /** True if the same call may succeed later. A write that failed in this way may have taken effect. */
+  get transient() {
+    return [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED].includes(this.code);
+  }
+}
+
+/**
+ * Calls a method of the workflow, operator or admin service. Messages are canonical proto JSON: fields with default
+ * values are absent, 64-bit integers are strings and bytes are base64.
+ * @param {string} method such as `DescribeWorkflowExecution`
+ * @param {Object} [request]
+ * @param {{signal?: AbortSignal, timeoutMs?: number}} [options] the default timeout is 30 s
+ * @returns {Promise<Object>}
+ * @throws {ApiError} or the signal's `AbortError`, which a page may leave uncaught
+ */
+export async function rpc(method, request = {}, options = {}) {
+  try {
+    return await send('POST', `console/rpc/${method}`, request, options);
+  } catch (error) {
+    if (error instanceof ApiError) apiEvents.dispatchEvent(new CustomEvent('failure', { detail: error }));
+    throw error;
+  }
+}
+
+/**
+ * Returns the session as last loaded. It is loaded before any page renders.
+ * @returns {{authRequired: boolean, signedIn: boolean, subject?: string, method?: string, permissions: string[],
+ *   sso?: boolean, codecEndpoint?: string, version?: string, nodeId?: string}}
+ */
+export function session() {
+  return current;
+}
+
+/** Loads the session from the node and returns it. Takes the options of `rpc`, and throws like it. */
+export async function loadSession(options = {}) {
+  current = { permissions: [], ...(await send('GET', 'console/session', undefined, options)) };
+  return current;
+}
+
+/** Starts a session with an API key, an admin key or a JWT. Throws an `ApiError` if it is rejected. */
+export async function signIn(credential) {
+  await send('POST', 'console/session', { credential }, {});
+  return loadSession();
+}
+
+/** Ends the session. Throws an `ApiError` if the node cannot be reached. */
+export async function signOut() {
+  await send('DELETE', 'console/session', {}, {});
+}
+
+/**
+ * Returns whether the user has `role` or a higher one. This only decides what to offer: the server enforces roles.
+ * @param {string} namespace a namespace, or `CLUSTER`
+ * @param {'read'|'write'|'admin'} role
+ */
+export function can(namespace, role) {
+  if (!current.authRequired) return true;
+  const sufficient = ROLES.slice(ROLES.indexOf(role));
+  return sufficient.some((held) => [namespace, CLUSTER].some((at) => current.permissions.includes(`${at}:${held}`)));
+}
+
+/** Returns why the user may not do what needs `role`, or `null` if they may. Pass it as a button's `disabled`. */
+export function denied(namespace, role) {
+  if (can(namespace, role)) return null;
+  return `Needs the ${role} role ${namespace === CLUSTER ? 'for the cluster' : `in namespace ${namespace}`}`;
+}
+
+/** Returns the `identity` to record with the user's actions. */
+export function identity() {
+  return current.subject ? `${current.subject} (console)` : 'console';
+}
+
+/** Returns a random UUID, for request ids. Unlike `crypto.randomUUID`, this works on pages without TLS. */
+export function uuid() {
+  const digit = () => (crypto.getRandomValues(new Uint8Array(1))[0] & 15).toString(16);
+  return 'xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx'.replace(/x/g, digit);
+}
+
+/** Returns whether `error` only says that the user left the page. */
+export function isAbort(error) {
+  return error?.name === 'AbortError';
+}
+
+async function send(method, path, body, { signal, timeoutMs = DEFAULT_TIMEOUT_MS }) {
+  const timeout = AbortSignal.timeout(timeoutMs);
+  let response, text;
+  try {
+    response = await fetch(new URL(path, document.baseURI), {
+      method,
+      headers: HEADERS,
+      body: body && JSON.stringify(body),
+      cache: 'no-store',
+      signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
+    });
+    text = await response.text();
+  } catch {
+    signal?.throwIfAborted();
+    if (!timeout.aborted) throw new ApiError('The node cannot be reached.', { code: Code.UNAVAILABLE });
+    throw new ApiError(`The node did not respond within ${timeoutMs / 1000} s.`, { code: Code.DEADLINE_EXCEEDED });
+  }
+  signal?.throwIfAborted();
+  return parseResponse(response, text);
+}
+
+function parseResponse({ ok, status }, text) {
+  let body = null;
+  try {
+    body = JSON.parse(text || '{}');
+  } catch {
+    // A proxy in front of the node responds with its own error pages.
+  }
+  if (ok && body) return body;
+  const details = Array.isArray(body?.details) ? body.details : [];
+  const reason = details.find((detail) => detail['@type']?.endsWith('.PermissionDeniedFailure'))?.reason;
+  const code = body?.code ?? (status >= 502 ? Code.UNAVAILABLE : Code.UNKNOWN);
+  throw new ApiError(reason || body?.message || `Unexpected response (HTTP ${status}).`, { code, status, details });
+}

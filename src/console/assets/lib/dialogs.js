@@ -1,0 +1,103 @@
+// Modal dialogs. The browser traps the focus, closes them on Escape and restores the focus. Import them from ui.js.
+
+import { h, replace } from './dom.js';
+import { errorText } from './states.js';
+import { button, notice } from './widgets.js';
+
+/**
+ * @typedef {Object} Field
+ * @property {string} name the key of its value
+ * @property {string} label
+ * @property {'text'|'password'|'number'|'textarea'|'select'|'checkbox'} [type]
+ * @property {string|boolean} [value] the initial value
+ * @property {(string|{value: string, label: string})[]} [options] the choices of a select, or suggestions for text
+ * @property {boolean} [required]
+ * @property {string} [placeholder]
+ * @property {Child} [help]
+ */
+
+let nextId = 0;
+
+/** Opens a dialog and returns it. It is removed when it closes, and closes when the user leaves the page. */
+export function dialog({ title, wide = false }, ...children) {
+  const id = `dialog-${nextId++}`;
+  const element = h('dialog', { class: wide ? 'wide' : null, 'aria-labelledby': id, onclose: () => element.remove() },
+    h('h2', { id }, title), children,
+    button(null, {
+      kind: 'quiet', icon: 'close', class: 'dialog-close', 'aria-label': 'Close', onclick: () => element.close(),
+    }));
+  document.body.append(element);
+  element.showModal();
+  return element;
+}
+
+/**
+ * Opens a form. `submit(values)` runs while the dialog is open: if it throws, the error is shown and the input stays.
+ * @param {{title: string, message?: Child, fields?: Field[], submitLabel?: string, cancelLabel?: string,
+ *   danger?: boolean, wide?: boolean, submit?: (values: Object) => Promise<*>}} options
+ * @returns {Promise<*>} the result of `submit`, or the values if it has none; `null` if the user cancelled
+ */
+export function formDialog(options) {
+  const { title, message, fields = [], submitLabel = 'Submit', cancelLabel = 'Cancel', danger, wide, submit } = options;
+  const problem = h('div', { role: 'alert' });
+  const accept = button(submitLabel, { type: 'submit', kind: danger ? 'danger' : 'primary' });
+  // Without a field to fill in, Enter must not start a destructive action.
+  const cancel = button(cancelLabel, { autofocus: fields.length === 0, onclick: () => element.close() });
+  const form = h('form', { class: 'stack' }, message && h('div', null, message), fields.map(field), problem,
+    h('footer', null, cancel, accept));
+  const element = dialog({ title, wide }, form);
+  return new Promise((resolve) => {
+    element.addEventListener('close', () => accept.ariaBusy || resolve(null));
+    form.addEventListener('submit', async (event) => {
+      event.preventDefault();
+      if (accept.ariaBusy) return;
+      accept.ariaBusy = 'true';
+      replace(problem);
+      try {
+        const values = formValues(form, fields);
+        resolve((await submit?.(values)) ?? values);
+        element.close();
+      } catch (error) {
+        replace(problem, notice('danger', errorText(error)));
+        // The user closed the dialog during the call, and must still learn that it failed.
+        if (!element.open) resolve(dialog({ title }, problem) && null);
+      }
+      accept.ariaBusy = null;
+    });
+  });
+}
+
+/**
+ * Asks before an action, and resolves to whether it was confirmed and `action` succeeded.
+ * @param {{title: string, message: Child, confirmLabel?: string, danger?: boolean, action?: () => Promise<*>}} options
+ */
+export async function confirm({ confirmLabel = 'Confirm', action, ...options }) {
+  return (await formDialog({ ...options, submitLabel: confirmLabel, submit: action })) !== null;
+}
+
+/** Returns a labelled form control. @param {Field} options */
+export function field({ name, label, type = 'text', value, options = [], help, ...props }) {
+  const id = `field-${nextId++}`;
+  const common = { ...props, id, name, 'aria-describedby': help ? `${id}-help` : null };
+  return h('div', { class: ['field', type === 'checkbox' && 'inline'] },
+    h('label', { for: id }, label),
+    control(type, common, value, options.map((at) => h('option', { value: at.value ?? at }, at.label ?? at))),
+    help && h('div', { class: 'hint', id: `${id}-help` }, help));
+}
+
+function control(type, props, value, choices) {
+  const text = { autocomplete: 'off', spellcheck: 'false', ...props, value };
+  if (type === 'select') return h('select', { ...props, value }, choices);
+  if (type === 'checkbox') return h('input', { ...props, type, checked: Boolean(value) });
+  if (type === 'textarea') return h('textarea', { rows: 4, ...text });
+  if (choices.length === 0) return h('input', { ...text, type });
+  const list = `${props.id}-list`;
+  return [h('input', { ...text, type, list }), h('datalist', { id: list }, choices)];
+}
+
+function formValues(form, fields) {
+  return Object.fromEntries(fields.map(({ name, type }) => {
+    const input = form.elements.namedItem(name);
+    return [name, type === 'checkbox' ? input.checked : input.value];
+  }));
+}

@@ -1,0 +1,111 @@
+// Turns API values into text. Functions return `NONE` for a missing value.
+
+import { preference } from './preferences.js';
+
+/** Shown in place of a missing value. */
+export const NONE = '—';
+
+const DURATION_UNITS = [['d', 86_400_000], ['h', 3_600_000], ['m', 60_000], ['s', 1000]];
+const BYTE_UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
+const integers = new Intl.NumberFormat('en-US');
+const compact = new Intl.NumberFormat('en-US', { notation: 'compact', maximumSignificantDigits: 3 });
+const timeFormats = new Map();
+
+/** Returns the Unix milliseconds of an RFC 3339 string, a `Date` or a number, or `null` if there is none. */
+export function timeMs(time) {
+  const ms = time == null ? NaN : new Date(time).getTime();
+  return Number.isNaN(ms) ? null : ms;
+}
+
+/** Returns the milliseconds of a proto duration such as `"1.5s"`, or `null`. A number is returned as it is. */
+export function durationMs(duration) {
+  const ms = typeof duration === 'string' ? parseFloat(duration) * 1000 : duration;
+  return Number.isFinite(ms) ? ms : null;
+}
+
+/** Returns `2026-12-26 20:13:19` in the user's chosen zone. Options add milliseconds and the zone, or drop the date. */
+export function formatTime(time, { millis = false, zone = false, date = true } = {}) {
+  const ms = timeMs(time);
+  if (ms === null) return NONE;
+  const part = Object.fromEntries(timeFormat().formatToParts(ms).map(({ type, value }) => [type, value]));
+  const clock = `${part.hour}:${part.minute}:${part.second}${millis ? `.${part.fractionalSecond}` : ''}`;
+  return [date && `${part.year}-${part.month}-${part.day}`, clock, zone && part.timeZoneName].filter(Boolean).join(' ');
+}
+
+/** Returns `5m 3s ago` or `in 2h 5m`. */
+export function formatRelative(time, now = Date.now()) {
+  const ms = timeMs(time);
+  if (ms === null) return NONE;
+  const distance = Math.round(Math.abs(ms - now) / 1000) * 1000;
+  if (distance === 0) return 'now';
+  return ms < now ? `${formatDuration(distance)} ago` : `in ${formatDuration(distance)}`;
+}
+
+/** Returns `0.42ms`, `850ms`, `1.5s`, `3m 20s` or `2d 4h`, for milliseconds or a proto duration. */
+export function formatDuration(duration) {
+  const ms = durationMs(duration);
+  if (ms === null) return NONE;
+  if (ms <= 0) return '0s';
+  if (ms < 999.5) return `${Number(ms.toPrecision(ms < 10 ? 2 : 3))}ms`;
+  if (ms < 59_950) return `${Number((ms / 1000).toFixed(1))}s`;
+  const rounded = Math.round(ms / 1000) * 1000;
+  const index = DURATION_UNITS.findIndex(([, size]) => rounded >= size);
+  const [[unit, size], [nextUnit, nextSize]] = DURATION_UNITS.slice(index);
+  const rest = Math.floor((rounded % size) / nextSize);
+  return `${Math.floor(rounded / size)}${unit}${rest > 0 ? ` ${rest}${nextUnit}` : ''}`;
+}
+
+/** Returns `1.5 MiB`, for a number or a 64-bit integer's string. */
+export function formatBytes(bytes) {
+  if (bytes == null) return NONE;
+  const index = Math.min(Math.floor(Math.log2(Math.max(Number(bytes), 1)) / 10), BYTE_UNITS.length - 1);
+  const value = Number(bytes) / 1024 ** index;
+  return `${Number(value.toFixed(value < 100 ? 1 : 0))} ${BYTE_UNITS[index]}`;
+}
+
+/** Returns `1,234,567`. A missing count is 0, because proto JSON omits zeros. */
+export function formatCount(count) {
+  return integers.format(count ?? 0);
+}
+
+/** Returns three significant digits: `0.25`, `12.3` or `1.23K`. A missing number is 0. */
+export function formatNumber(number) {
+  return compact.format(number ?? 0);
+}
+
+/** Returns `1 worker` or `3 workers`. */
+export function plural(count, one, many = `${one}s`) {
+  return `${formatCount(count)} ${Number(count) === 1 ? one : many}`;
+}
+
+/**
+ * Returns an enum value or a CamelCase name as words.
+ * @example enumName('WORKFLOW_EXECUTION_STATUS_TIMED_OUT', 'WORKFLOW_EXECUTION_STATUS') === 'Timed out'
+ */
+export function enumName(value, prefix = '') {
+  if (value == null) return NONE;
+  const name = String(value).startsWith(prefix) ? String(value).slice(prefix.length) : String(value);
+  const words = name.replace(/([a-z])([A-Z])/g, '$1 $2').replaceAll('_', ' ').trim().toLowerCase();
+  return words.charAt(0).toUpperCase() + words.slice(1);
+}
+
+/** Shortens `text` to at most `length` characters, with an ellipsis. */
+export function truncate(text, length) {
+  return text.length <= length ? text : `${text.slice(0, length - 1).toWellFormed()}…`;
+}
+
+/** Returns `text` as a string literal of the filter language. */
+export function quote(text) {
+  return `"${text.replace(/[\\"]/g, '\\$&')}"`;
+}
+
+function timeFormat() {
+  const zone = preference('timeZone', 'local');
+  if (!timeFormats.has(zone)) {
+    timeFormats.set(zone, new Intl.DateTimeFormat('en-US', {
+      year: 'numeric', month: '2-digit', day: '2-digit', hour: '2-digit', minute: '2-digit', second: '2-digit',
+      fractionalSecondDigits: 3, hourCycle: 'h23', timeZoneName: 'short', timeZone: zone === 'utc' ? 'UTC' : undefined,
+    }));
+  }
+  return timeFormats.get(zone);
+}

@@ -1,0 +1,84 @@
+// Keeps content up to date. Import it from ui.js.
+
+import { isAbort } from './api.js';
+import { h, patch } from './dom.js';
+import { formatTime } from './format.js';
+import { errorState, errorText, loadingState } from './states.js';
+import { notice } from './widgets.js';
+
+// After a slow call, wait this many times its duration, so that an open tab cannot keep a node busy.
+const SLOW_CALL_FACTOR = 4;
+const SLOW_CALL_PAUSE_MS_MAX = 120_000;
+
+/**
+ * Calls `fn` now, and again `ms` after each call ends, until `signal` aborts or `fn` returns `false`. Calls never
+ * overlap, and pause while the tab is hidden. `fn` handles its own errors; one that escapes is logged.
+ * @param {() => Promise<boolean|void>} fn
+ * @param {number|(() => number)} ms
+ * @param {AbortSignal} signal
+ * @returns {() => void} a function that makes the next call happen without waiting
+ */
+export function poll(fn, ms, signal) {
+  let due = false;
+  let wake = () => {};
+  const refresh = () => {
+    due = true;
+    wake();
+  };
+  const pause = (delay) => new Promise((resolve) => {
+    const timer = delay === null ? null : setTimeout(resolve, delay);
+    wake = () => resolve(clearTimeout(timer));
+  });
+  document.addEventListener('visibilitychange', () => document.hidden || refresh(), { signal });
+  signal.addEventListener('abort', refresh);
+  (async () => {
+    while (!signal.aborted) {
+      due = false;
+      try {
+        if ((await fn()) === false) return;
+      } catch (error) {
+        if (!isAbort(error)) reportError(error);
+      }
+      if (!due) await pause(typeof ms === 'function' ? ms() : ms);
+      if (!due && document.hidden) await pause(null);
+    }
+  })();
+  return refresh;
+}
+
+/**
+ * Fills `target` with `view(await load())`, and refreshes it with `patch`. Shows the loading and error states. If a
+ * refresh fails transiently, the last data stays, under a warning.
+ * @param {Element} target
+ * @param {{load: () => Promise<*>, view: (data, refresh: () => void) => Child, signal: AbortSignal, ms?: number,
+ *   failed?: (error, refresh: () => void) => Child}} options `failed` may return a view to replace the usual one
+ * @returns {() => void} a function that refreshes now
+ */
+export function live(target, { load, view, signal, ms = 5000, failed }) {
+  let last = null;
+  let delay = ms;
+  const showError = (error) => {
+    if (last && error.transient) return patch(target, staleNotice(error, last.time), view(last.data, refresh));
+    last = null;
+    return patch(target, failed?.(error, refresh) ?? errorState(error, { retry: refresh }));
+  };
+  patch(target, loadingState());
+  const refresh = poll(async () => {
+    const start = performance.now();
+    try {
+      last = { data: await load(), time: Date.now() };
+      delay = Math.max(ms, Math.min((performance.now() - start) * SLOW_CALL_FACTOR, SLOW_CALL_PAUSE_MS_MAX));
+    } catch (error) {
+      delay = ms;
+      if (!signal.aborted) showError(error);
+      return;
+    }
+    if (!signal.aborted) patch(target, view(last.data, refresh));
+  }, () => delay, signal);
+  return refresh;
+}
+
+function staleNotice(error, time) {
+  return h('div', { key: 'stale', role: 'status' },
+    notice('warning', `Showing data from ${formatTime(time, { date: false })}. ${errorText(error)}`));
+}

@@ -1,0 +1,179 @@
+// Decodes, shows and encodes payloads, through the codec server if one is configured.
+//
+// A payload is `{metadata: {encoding: base64, ...}, data: base64}`. JSON is kept as text wherever possible, because
+// JavaScript numbers would round 64-bit integers.
+
+import { session } from './api.js';
+import { h, replace } from './dom.js';
+import { formatBytes, truncate } from './format.js';
+import { button, copyButton, none, notice } from './widgets.js';
+
+const CODEC_TIMEOUT_MS = 10_000;
+// Longer text is shown on request, and is not indented.
+const SHOWN_CHARS_MAX = 20_000;
+const INDENTED_CHARS_MAX = 500_000;
+
+/**
+ * Decodes a payload without the codec server. Never throws. The `text` of binary data is its base64.
+ * @returns {{kind: 'json'|'text'|'null'|'binary', text: string, encoding: string, messageType: string, size: number}}
+ */
+export function decodePayload(payload) {
+  const metadata = (name) => toText(fromBase64(payload?.metadata?.[name])) ?? '';
+  const bytes = fromBase64(payload?.data);
+  const common = { encoding: metadata('encoding'), messageType: metadata('messageType'), size: bytes.length };
+  if (common.encoding === 'binary/null') return { ...common, kind: 'null', text: 'null' };
+  const isJson = common.encoding.startsWith('json/');
+  const text = isJson || ['binary/plain', 'text/plain', ''].includes(common.encoding) ? toText(bytes) : null;
+  if (text === null) return { ...common, kind: 'binary', text: payload?.data ?? '' };
+  return { ...common, kind: isJson ? 'json' : 'text', text };
+}
+
+/** Returns the value of a JSON payload that the server wrote, such as a search attribute, or `undefined`. */
+export function payloadValue(payload) {
+  try {
+    return JSON.parse(decodePayload(payload).text);
+  } catch {
+    return undefined;
+  }
+}
+
+/** Returns a payload as one short line, without the codec server. A JSON string loses its quotes. */
+export function payloadSummary(payload, length = 200) {
+  const { kind, text, encoding, size } = decodePayload(payload);
+  if (kind === 'binary') return `${encoding || 'binary'}, ${formatBytes(size)}`;
+  return truncate(kind === 'json' && text.startsWith('"') ? payloadValue(payload) ?? text : text, length);
+}
+
+/** Indents JSON text and keeps its numbers exact. Returns the text unchanged if that is not possible. */
+export function prettyJson(text) {
+  if (!JSON.rawJSON || text.length > INDENTED_CHARS_MAX) return text;
+  try {
+    const exact = (_, value, context) => (typeof value === 'number' ? JSON.rawJSON(context.source) : value);
+    return JSON.stringify(JSON.parse(text, exact), null, 2);
+  } catch {
+    return text;
+  }
+}
+
+/**
+ * Passes payloads through the codec server, or returns them as they are if there is none.
+ * @param {'encode'|'decode'} direction
+ * @throws {Error} if the codec server fails
+ */
+export async function applyCodec(direction, payloads, { namespace, signal } = {}) {
+  const endpoint = session().codecEndpoint;
+  if (!endpoint || payloads.length === 0) return payloads;
+  const timeout = AbortSignal.timeout(CODEC_TIMEOUT_MS);
+  try {
+    const base = endpoint.replace(/\/$/, '').replace(/\{namespace\}|%7Bnamespace%7D/, encodeURIComponent(namespace));
+    const response = await fetch(`${base}/${direction}`, {
+      method: 'POST',
+      headers: { 'Content-Type': 'application/json', 'X-Namespace': namespace },
+      body: JSON.stringify({ payloads }),
+      signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
+    });
+    if (!response.ok) throw new Error(`HTTP ${response.status}`);
+    const result = (await response.json()).payloads;
+    if (result?.length !== payloads.length) throw new Error('it returned a different number of payloads');
+    return result;
+  } catch (error) {
+    signal?.throwIfAborted();
+    throw new Error(`The codec server could not ${direction} the payload: ${error.message}`);
+  }
+}
+
+/** Returns a `json/plain` payload with exactly this text. Throws an `Error` if the text is not JSON. */
+export function jsonPayload(text) {
+  try {
+    JSON.parse(text);
+  } catch (error) {
+    throw new Error(`The input is not valid JSON (a string needs double quotes): ${error.message}`);
+  }
+  return { metadata: { encoding: toBase64('json/plain') }, data: toBase64(text.trim()) };
+}
+
+/**
+ * Turns a form's input into a `Payloads` message, or `undefined` if it is blank. The input is one JSON value, or one
+ * value per line for several arguments.
+ * @throws {Error} if the input is not JSON, or the codec server fails
+ */
+export async function encodeInput(text, { namespace, signal } = {}) {
+  if (text.trim() === '') return undefined;
+  return { payloads: await applyCodec('encode', parseArguments(text), { namespace, signal }) };
+}
+
+/**
+ * Returns a view of a `Payloads` message, an array of payloads or one payload. It fills in when the codec server
+ * responds, and keeps its state inside `patch`.
+ * @param {{namespace: string, signal?: AbortSignal}} options
+ */
+export function payloadsView(value, options) {
+  const payloads = Array.isArray(value) ? value : value?.payloads ?? (value?.metadata || value?.data ? [value] : []);
+  if (payloads.length === 0) return none();
+  const view = h('div', { class: 'payloads', key: JSON.stringify(payloads), keep: true }, payloads.map(payloadBlock));
+  // Deferred, because `patch` discards this view if it already shows the same payloads.
+  if (session().codecEndpoint) setTimeout(() => view.isConnected && decodeInto(view, payloads, options));
+  return view;
+}
+
+/** Returns preformatted text with a copy button. Long text is cut until the user asks for all of it. */
+export function codeBlock(text, { caption } = {}) {
+  const isLong = text.length > SHOWN_CHARS_MAX;
+  const code = h('pre', { tabindex: 0 }, truncate(text, SHOWN_CHARS_MAX));
+  const showAll = (event) => {
+    replace(code, text).focus();
+    event.currentTarget.remove();
+  };
+  return h('div', { class: 'code-block', key: isLong ? text : null, keep: isLong },
+    caption && h('div', { class: 'hint' }, caption), code, copyButton(text),
+    isLong && button('Show all', { small: true, onclick: showAll }));
+}
+
+async function decodeInto(view, payloads, options) {
+  try {
+    replace(view, (await applyCodec('decode', payloads, options)).map(payloadBlock));
+  } catch (error) {
+    view.prepend(notice('warning', error.message));
+  }
+}
+
+function payloadBlock(payload) {
+  const { kind, text, encoding, messageType, size } = decodePayload(payload);
+  const details = [encoding, messageType, formatBytes(size), kind === 'binary' && 'shown as base64'];
+  const isPlain = encoding === 'json/plain' && kind === 'json';
+  const caption = isPlain || kind === 'null' ? null : truncate(details.filter(Boolean).join(' · '), 300);
+  return codeBlock(kind === 'json' ? prettyJson(text) : text, { caption });
+}
+
+function parseArguments(text) {
+  try {
+    return [jsonPayload(text)];
+  } catch (error) {
+    try {
+      return text.split('\n').filter((line) => line.trim() !== '').map(jsonPayload);
+    } catch {
+      throw error;
+    }
+  }
+}
+
+function fromBase64(text) {
+  try {
+    const binary = atob(text ?? '');
+    return new Uint8Array(binary.length).map((_, index) => binary.charCodeAt(index));
+  } catch {
+    return new Uint8Array();
+  }
+}
+
+function toBase64(text) {
+  return btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(''));
+}
+
+function toText(bytes) {
+  try {
+    return new TextDecoder('utf-8', { fatal: true }).decode(bytes);
+  } catch {
+    return null;
+  }
+}

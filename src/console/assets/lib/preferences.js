@@ -1,0 +1,25 @@
+// Settings that the browser remembers: `theme`, `timeZone`, `namespace` and `shortcuts`.
+
+const PREFIX = 'bristlecone.';
+// Also the only store if the browser denies access to local storage.
+const cache = new Map();
+
+/** Returns the stored string, or `fallback`. */
+export function preference(name, fallback = null) {
+  try {
+    if (!cache.has(name)) cache.set(name, localStorage.getItem(PREFIX + name));
+  } catch {
+    cache.set(name, null);
+  }
+  return cache.get(name) ?? fallback;
+}
+
+/** Stores a string. */
+export function setPreference(name, value) {
+  cache.set(name, value);
+  try {
+    localStorage.setItem(PREFIX + name, value);
+  } catch {
+    // The setting then lasts until the next reload.
+  }
+}

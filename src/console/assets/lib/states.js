@@ -1,0 +1,41 @@
+// Placeholders for content that is loading, empty or failed. Import them from ui.js.
+
+import { Code } from './api.js';
+import { h } from './dom.js';
+import { truncate } from './format.js';
+import { icon } from './icons.js';
+import { button } from './widgets.js';
+
+const ERROR_TITLES = new Map([
+  [Code.INVALID_ARGUMENT, 'The request is not valid'],
+  [Code.DEADLINE_EXCEEDED, 'The request timed out'],
+  [Code.NOT_FOUND, 'Not found'],
+  [Code.PERMISSION_DENIED, 'You do not have access'],
+  [Code.RESOURCE_EXHAUSTED, 'The server is busy'],
+  [Code.UNAVAILABLE, 'Temporarily unavailable'],
+]);
+
+/** Returns a spinner, which appears after a short delay so that fast pages do not flicker. */
+export function loadingState(text = 'Loading…') {
+  return h('div', { class: 'state loading', role: 'status', key: 'loading' }, h('span', { class: 'spinner' }), text);
+}
+
+/** Returns a placeholder whose children say why there is nothing, and what to do. */
+export function emptyState(title, ...children) {
+  return h('div', { class: 'state', key: 'empty' }, h('h2', null, title),
+    children.filter(Boolean).map((child) => (typeof child === 'string' ? h('p', null, child) : child)));
+}
+
+/** Returns the description of a failure, with a button if `retry` is given. */
+export function errorState(error, { retry, title } = {}) {
+  return h('div', { class: 'state error', role: 'alert', key: 'error' },
+    icon(error.code === Code.PERMISSION_DENIED ? 'lock' : 'error'),
+    h('h2', null, title ?? ERROR_TITLES.get(error.code) ?? 'Something went wrong'),
+    h('p', null, errorText(error)),
+    retry && button('Try again', { onclick: () => retry() }));
+}
+
+/** Returns an error's message, shortened, because it may quote a long input. */
+export function errorText(error) {
+  return truncate(String(error?.message ?? error), 600);
+}

@@ -1,0 +1,183 @@
+// Components for layout and data. Import them from ui.js.
+
+import { h, visible } from './dom.js';
+import { NONE, enumName, formatRelative, formatTime, timeMs, truncate } from './format.js';
+import { icon } from './icons.js';
+
+/** @typedef {'neutral'|'info'|'success'|'warning'|'danger'|'accent'} Tone */
+
+const TOAST_MS = 6000;
+const TOASTS_MAX = 4;
+const STATUS_TONES = new Map([
+  ['Running', 'info'], ['Completed', 'success'], ['Failed', 'danger'], ['Timed out', 'warning'],
+  ['Terminated', 'warning'], ['Paused', 'warning'], ['Continued as new', 'accent'],
+]);
+
+/** Sets the document's title. */
+export function setTitle(title) {
+  document.title = `${visible(truncate(title, 80))} · Bristlecone`;
+}
+
+/**
+ * Returns the page's heading, and sets the document's title.
+ * @param {{title: string, crumbs?: {label: string, href: string}[], badges?: Child, subtitle?: Child,
+ *   actions?: Child}} options
+ */
+export function pageHeader({ title, crumbs = [], badges, subtitle, actions }) {
+  setTitle(title);
+  return h('header', { class: 'page-header' },
+    crumbs.length > 0 && h('nav', { class: 'crumbs', 'aria-label': 'Breadcrumb' },
+      crumbs.map((crumb) => [h('a', { href: crumb.href, class: 'truncate' }, crumb.label), icon('right')])),
+    h('div', { class: 'page-title' },
+      h('div', { class: 'page-name' }, h('h1', { title: visible(title) }, title), badges),
+      actions && h('div', { class: 'row' }, actions)),
+    subtitle && h('div', { class: 'muted' }, subtitle));
+}
+
+/**
+ * Returns a titled section. With `flush` its body has no padding, which suits a table.
+ * @param {{title?: string, subtitle?: Child, actions?: Child, flush?: boolean}} options
+ */
+export function card({ title, subtitle, actions, flush = false }, ...children) {
+  return h('section', { class: 'card', key: title, 'aria-label': title },
+    title && h('header', null, h('h2', null, title), subtitle && h('span', { class: 'muted' }, subtitle),
+      actions && h('div', { class: 'row push' }, actions)),
+    h('div', { class: flush ? null : 'card-body' }, children));
+}
+
+/**
+ * Returns a table, or `empty` if there are no rows. A column's `class` may be `numeric` or `nowrap`.
+ * @param {{label?: string, columns: {title: string, cell: (row) => Child, class?: string}[], rows: Object[],
+ *   key?: (row) => string, empty?: Child}} options `key` identifies a row across refreshes
+ */
+export function table({ label, columns, rows, key, empty = 'None' }) {
+  if (rows.length === 0) return typeof empty === 'string' ? h('p', { class: 'table-empty' }, empty) : empty;
+  const cells = (row) => columns.map((column) => h('td', { class: column.class }, column.cell(row) ?? none()));
+  return h('div', { class: 'table-scroll' }, h('table', { 'aria-label': label },
+    h('thead', null, h('tr', null, columns.map((at) => h('th', { scope: 'col', class: at.class }, at.title)))),
+    h('tbody', null, rows.map((row) => h('tr', { key: key?.(row) }, cells(row))))));
+}
+
+/** Returns a list of `[label, value]` pairs. Falsy entries, and those without a value, are left out. */
+export function keyValues(entries) {
+  const present = entries.filter((entry) => entry && entry[1] != null && entry[1] !== '' && entry[1] !== false);
+  return h('dl', { class: 'key-values' },
+    present.map(([label, value]) => h('div', { key: label }, h('dt', null, label), h('dd', null, value))));
+}
+
+/** Returns a row of large figures, from `{label, value, hint?, tone?}` objects. */
+export function stats(items) {
+  return h('dl', { class: 'stats' }, items.filter(Boolean).map(({ label, value, hint, tone }) =>
+    h('div', { class: tone && `tone-${tone}`, key: label },
+      h('dt', null, label), h('dd', null, value), hint && h('dd', { class: 'hint' }, hint))));
+}
+
+/** Returns a short coloured label. @param {Tone} [tone] */
+export function badge(text, tone = 'neutral') {
+  return h('span', { class: `badge tone-${tone}` }, text);
+}
+
+/** Returns the badge of a status such as `WORKFLOW_EXECUTION_STATUS_RUNNING` or `TimedOut`. */
+export function statusBadge(status) {
+  const name = enumName(String(status ?? 'Unknown').replace(/^[A-Z_]*(STATUS|STATE)_/, ''));
+  return badge(name, STATUS_TONES.get(name));
+}
+
+/** Returns a highlighted message. @param {Tone} tone */
+export function notice(tone, ...children) {
+  const name = { danger: 'error', warning: 'warning', success: 'check' }[tone] ?? 'info';
+  return h('div', { class: `notice tone-${tone}` }, icon(name), h('div', null, children));
+}
+
+/**
+ * Returns a button. A string as `disabled` is the reason, which is shown on hover and on a click, and announced.
+ * @param {Child} label
+ * @param {{onclick?: Function, kind?: 'primary'|'danger'|'quiet', icon?: string, small?: boolean,
+ *   disabled?: string|boolean|null}} [options] other options become attributes
+ */
+export function button(label, { onclick, kind, icon: name, small, disabled, ...props } = {}) {
+  const reason = typeof disabled === 'string' ? disabled : null;
+  const explain = (event) => {
+    event.preventDefault();
+    if (reason) toast(reason, 'neutral');
+  };
+  // Not the `disabled` attribute: that would hide the button and its reason from keyboard users.
+  return h('button', {
+    type: 'button',
+    ...props,
+    class: ['button', kind, small && 'small', props.class],
+    title: reason ?? props.title,
+    'aria-disabled': disabled ? true : null,
+    onclick: disabled ? explain : onclick,
+  }, name && icon(name), label);
+}
+
+/**
+ * Returns a row of tabs. Each is a link if it has `href`, and otherwise calls `onselect(id)`.
+ * @param {{label: string, current: string, onselect?: (id: string) => void,
+ *   items: {id: string, label: string, href?: string, count?: string|number}[]}} options
+ */
+export function tabs({ label, current, items, onselect }) {
+  return h('nav', { class: 'tabs', 'aria-label': label }, items.filter(Boolean).map((item) => {
+    const action = item.href ? { href: item.href } : { type: 'button', onclick: () => onselect(item.id) };
+    return h(item.href ? 'a' : 'button', { ...action, key: item.id, 'aria-current': item.id === current || null },
+      item.label, item.count != null && h('span', { class: 'count' }, item.count));
+  }));
+}
+
+/** Returns a user-chosen id on one line, cut to fit, as a link if `href` is given. The tooltip has all of it. */
+export function idText(text, href) {
+  if (!text) return none();
+  return h(href ? 'a' : 'span', { class: 'id', href, title: visible(text) }, text);
+}
+
+/** Returns a time in the chosen zone, or with `relative` its distance from now. Takes the options of `formatTime`. */
+export function time(value, { relative = false, ...options } = {}) {
+  const ms = timeMs(value);
+  if (ms === null) return none();
+  return h('time', { datetime: new Date(ms).toISOString(), title: formatTime(ms, { millis: true, zone: true }) },
+    relative ? formatRelative(ms) : formatTime(ms, options));
+}
+
+/** Returns the placeholder for a missing value. */
+export function none() {
+  return h('span', { class: 'muted' }, NONE);
+}
+
+/** Returns an icon button that copies `text`, which may be a function that returns it. */
+export function copyButton(text, label = 'Copy') {
+  const onclick = (event) => copy(typeof text === 'function' ? text() : text, event.currentTarget);
+  return button(null, { kind: 'quiet', small: true, icon: 'copy', 'aria-label': label, title: label, onclick });
+}
+
+/** Shows a message for a few seconds. @param {Tone} [tone] */
+export function toast(message, tone = 'success') {
+  const region = document.getElementById('toasts');
+  const item = notice(tone, message);
+  region.append(item);
+  if (region.childElementCount > TOASTS_MAX) region.firstChild.remove();
+  setTimeout(() => item.remove(), TOAST_MS);
+}
+
+/** Saves `parts`, which are strings or byte arrays, as a file. */
+export function download(fileName, parts, type = 'application/json') {
+  const url = URL.createObjectURL(new Blob([parts].flat(), { type }));
+  h('a', { href: url, download: fileName }).click();
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
+}
+
+async function copy(text, source) {
+  try {
+    await navigator.clipboard.writeText(text);
+  } catch {
+    // The clipboard API exists only on pages with TLS or on localhost.
+    const field = h('textarea', { class: 'visually-hidden', value: text });
+    source.after(field);
+    field.select();
+    const copied = document.execCommand('copy');
+    field.remove();
+    source.focus();
+    if (!copied) return toast('The browser did not allow copying.', 'danger');
+  }
+  toast('Copied');
+}
