@@ -1,4 +1,4 @@
-//! Build script: records the commit that `bristlecone version` prints.
+//! Build script: lists the files of the web console, and records the commit that `bristlecone version` prints.
 //!
 //! The commit comes from `BRISTLECONE_COMMIT` if that is set (for builds from a source archive), and otherwise from
 //! git. Without either, it is `unknown`.
@@ -6,15 +6,45 @@
 //! Rerunning this script recompiles the whole crate, so only release builds rerun it when `HEAD` moves. An incremental
 //! dev or test build keeps the commit from the script's last run, which may be out of date.
 
-use std::env;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs, io};
 
-fn main() {
+const CONSOLE_ASSETS: &str = "src/console/assets";
+
+fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=src/build.rs");
     println!("cargo::rerun-if-env-changed=BRISTLECONE_COMMIT");
     let commit = env::var("BRISTLECONE_COMMIT").ok().filter(|commit| !commit.is_empty()).or_else(checkout_commit);
     println!("cargo::rustc-env=BRISTLECONE_BUILD_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
+    list_console_assets()
+}
+
+/// Writes an array with the name and the content of each of the console's files, for `src/console/files.rs`.
+fn list_console_assets() -> io::Result<()> {
+    println!("cargo::rerun-if-changed={CONSOLE_ASSETS}");
+    let mut names = Vec::new();
+    list_files(Path::new(CONSOLE_ASSETS), "", &mut names)?;
+    names.sort();
+    let entry = |name: &String| {
+        let path = format!("/{CONSOLE_ASSETS}/{name}");
+        format!("({name:?}, include_bytes!(concat!(env!(\"CARGO_MANIFEST_DIR\"), {path:?}))),\n")
+    };
+    let out = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());
+    fs::write(out.join("console_assets.rs"), format!("[\n{}]\n", names.iter().map(entry).collect::<String>()))
+}
+
+/// Adds the files below `dir` to `names`, each with `prefix`. Skips hidden files, such as those of editors.
+fn list_files(dir: &Path, prefix: &str, names: &mut Vec<String>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        match entry.file_name().to_string_lossy() {
+            name if name.starts_with('.') => {}
+            name if entry.path().is_dir() => list_files(&entry.path(), &format!("{prefix}{name}/"), names)?,
+            name => names.push(format!("{prefix}{name}")),
+        }
+    }
+    Ok(())
 }
 
 /// Returns the abbreviated hash of `HEAD`, or `None` if the package is not the root of a git checkout.

@@ -34,6 +34,7 @@
 //! | [`frontend`] | Admission, and one handler per RPC |
 //! | [`grpc`] | The gRPC server |
 //! | [`mod@http`] | The HTTP server: the JSON API and the Nexus routes |
+//! | [`console`] | The server side of the web console |
 //! | [`jobs`] | Batch operations and namespace deletion |
 //! | [`node`] | Startup, reconciliation, metrics and shutdown |
 //! | [`recovery`] | Turns the disks that survive a lost quorum into a backup |
@@ -54,6 +55,7 @@ pub mod blob;
 pub mod cli;
 pub mod config;
 pub mod connection;
+pub mod console;
 pub mod frontend;
 pub mod grpc;
 pub mod health;

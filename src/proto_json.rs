@@ -2,17 +2,18 @@
 
 use std::sync::LazyLock;
 
-use bristlecone_proto::API_DESCRIPTORS;
-use bytes::Bytes;
+use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
+use bytes::{Buf, Bytes};
 use prost::{DecodeError, Name};
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor};
 use serde::Serialize;
 
 /// Built on first use, because it takes several megabytes.
-static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(API_DESCRIPTORS).expect("the API's descriptors are valid"));
+static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(API_DESCRIPTORS.chain(OWN_DESCRIPTORS)).expect("the descriptors are valid")
+});
 
-/// Returns the descriptors of Temporal's API.
+/// Returns the descriptors of Temporal's API and of our own messages.
 pub fn pool() -> &'static DescriptorPool {
     &POOL
 }

@@ -173,6 +173,12 @@ impl Tokens {
         self.verify::<T>(sealed).is_some()
     }
 
+    /// Derives a key for another `purpose`. It differs for each cluster, timeline and purpose.
+    pub fn derive_key(&self, purpose: &str) -> [u8; 32] {
+        // No token has format 0, so a token's signature never reveals part of a key.
+        self.mac(0, 0, &self.timeline.to_be_bytes()).chain_update(purpose).finalize().into_bytes().into()
+    }
+
     /// Checks the kind and the signature, and returns the timeline and the encoded message.
     fn verify<'a, T: Token>(&self, sealed: &'a [u8]) -> Option<(u64, &'a [u8])> {
         let ([format, kind, mac @ ..], body) = sealed.split_first_chunk::<HEADER_BYTES>()?;

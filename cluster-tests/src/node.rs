@@ -162,7 +162,7 @@ impl Node {
     pub fn dev_command(&self) -> Command {
         let mut command = Command::new(server_binary());
         let port = self.location.api.rsplit(':').next().unwrap_or_default();
-        command.args(["start-dev", "--port", port, "-f"]).arg(self.data_dir()).args(&self.flags);
+        command.args(["start-dev", "--headless", "--port", port, "-f"]).arg(self.data_dir()).args(&self.flags);
         command
     }
 

@@ -77,6 +77,7 @@ const LAYERS: &[&str] = &[
     "frontend",
     "grpc",
     "http",
+    "console",
     "jobs",
     "node",
     "recovery",

@@ -1,4 +1,4 @@
-//! The audit log: one record for each administrative call and each denied call.
+//! The audit log: one record for each administrative call, each denied call and each sign-in to the console.
 //!
 //! # Contract
 //! - Recording never blocks and never fails a call. A record that is over a limit or cannot be written is dropped and
@@ -33,6 +33,8 @@ const NAME_BYTES_MAX: usize = 256;
 const BURST_RECORDS: u64 = 1_000;
 /// Sustained rate of each lane of denials.
 const DENIALS_PER_SECOND: f64 = 1.0;
+/// Sustained rate of successful sign-ins.
+const SIGN_INS_PER_SECOND: f64 = 1.0;
 /// Sustained rate of calls by namespace administrators.
 const NAMESPACE_CALLS_PER_SECOND: f64 = 20.0;
 
@@ -75,6 +77,7 @@ pub(super) struct Event<'a> {
 enum Lane {
     ClusterAdmin,
     NamespaceAdmin,
+    SignIn,
     DeniedAuthenticated,
     DeniedAnonymous,
 }
@@ -110,6 +113,7 @@ impl AuditLog {
         let file = path.map(|path| AuditFile::open(path, Arc::clone(&dropped))).transpose()?;
         let rates = [
             (Lane::NamespaceAdmin, NAMESPACE_CALLS_PER_SECOND),
+            (Lane::SignIn, SIGN_INS_PER_SECOND),
             (Lane::DeniedAuthenticated, DENIALS_PER_SECOND),
             (Lane::DeniedAnonymous, DENIALS_PER_SECOND),
         ];
@@ -200,6 +204,7 @@ impl Lane {
             Outcome::Denied if event.claims.is_some() => Self::DeniedAuthenticated,
             Outcome::Denied => Self::DeniedAnonymous,
             _ if event.method.requirement == Requirement::ClusterAdmin => Self::ClusterAdmin,
+            _ if event.method.requirement == Requirement::Authenticated => Self::SignIn,
             _ => Self::NamespaceAdmin,
         }
     }

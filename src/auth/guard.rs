@@ -42,6 +42,10 @@ pub struct Guard {
 #[derive(Debug, Clone, Copy)]
 pub struct RemoteAddress(pub SocketAddr);
 
+/// The request extension that sets [`Credentials::allows_stale_key`].
+#[derive(Debug, Clone, Copy)]
+pub struct StaleKeyAllowed;
+
 /// Where a call comes from, and what it presents.
 #[derive(Clone, Copy, Default)]
 pub struct Origin<'a> {
@@ -100,8 +104,7 @@ impl Guard {
         if !self.watches(method) {
             return Ok(None);
         }
-        let mut caller =
-            Caller { guard: Arc::clone(self), method, claims: None, remote: origin.remote, running: Mutex::default() };
+        let mut caller = self.anonymous(method, origin.remote);
         match self.claims(origin.credentials).await {
             Ok(claims) => caller.claims = claims,
             Err(_) if method.requirement == Requirement::Open => {}
@@ -128,15 +131,28 @@ impl Guard {
         caller.authorize("").await.map(|()| Some(caller))
     }
 
-    /// Returns whether calls of `method` are authorized or recorded.
-    fn watches(&self, method: Method) -> bool {
-        self.is_enforcing() || (self.audit.is_some() && method.requirement.is_administrative())
+    /// Counts and records a call that failed before it had credentials that the claim mapper could check.
+    pub fn reject(self: &Arc<Self>, method: Method, remote: Option<SocketAddr>, reason: &str) -> Refusal {
+        Refusal::Unauthenticated(self.anonymous(method, remote).record_denial("invalid_credentials", "", reason))
     }
 
-    async fn claims(&self, credentials: Credentials<'_>) -> Result<Option<Arc<Claims>>, AuthError> {
+    /// Returns the claims of `credentials`, or `None` if there are none. Records nothing.
+    ///
+    /// # Errors
+    /// The credentials are invalid, or cannot be checked now.
+    pub async fn claims(&self, credentials: Credentials<'_>) -> Result<Option<Arc<Claims>>, AuthError> {
         let Some(mapper) = &self.mapper else { return Ok(None) };
         let claims = tokio::time::timeout(AUTHENTICATION_TIMEOUT, mapper.claims(credentials)).await;
         claims.unwrap_or_else(|_| Err(AuthError::Unavailable("checking the credentials timed out; retry".to_owned())))
+    }
+
+    fn anonymous(self: &Arc<Self>, method: Method, remote: Option<SocketAddr>) -> Caller {
+        Caller { guard: Arc::clone(self), method, claims: None, remote, running: Mutex::default() }
+    }
+
+    /// Returns whether calls of `method` are authorized or recorded.
+    fn watches(&self, method: Method) -> bool {
+        self.is_enforcing() || (self.audit.is_some() && method.requirement.is_administrative())
     }
 
     fn needs_credentials(&self, method: Method) -> bool {
@@ -155,6 +171,7 @@ impl<'a> Origin<'a> {
             authorization: header("authorization"),
             extras: header("authorization-extras"),
             certificate: extensions.get::<Arc<ClientCertificate>>().map(Arc::as_ref),
+            allows_stale_key: extensions.get::<StaleKeyAllowed>().is_some(),
         };
         Self { credentials, remote: extensions.get::<RemoteAddress>().map(|remote| remote.0) }
     }
@@ -220,6 +237,11 @@ impl Caller {
             None => self.record(Outcome::Ok, &namespace, &ids, ""),
             Some(code) => self.record(Outcome::Failed, &namespace, &ids, &format!("{:?}", tonic::Code::from_i32(code))),
         }
+    }
+
+    /// Records that the caller has begun a session of the console.
+    pub fn record_sign_in(&self) {
+        self.record(Outcome::Ok, "", &[], "");
     }
 
     /// Counts and records a denial, and returns the reason within its size limit.

@@ -17,6 +17,9 @@ pub struct Credentials<'a> {
     pub extras: Option<&'a str>,
     /// The verified client certificate of the connection.
     pub certificate: Option<&'a ClientCertificate>,
+    /// Whether a node without a quorum may accept an API key that its own copy of the metadata lists as active. Set
+    /// only for the console's sign-in and cluster status.
+    pub allows_stale_key: bool,
 }
 
 /// Why credentials were not accepted. The messages are sent to the caller and logged, so they never contain secrets.

@@ -15,11 +15,11 @@ mod method;
 mod options;
 
 pub use audit::{AUDIT_TARGET, AuditLog};
-pub use authn::{BuiltinClaimMapper, api_key};
+pub use authn::{BuiltinClaimMapper, ConsoleSettings, SsoClient, api_key};
 pub use authorizer::{Access, Authorizer, CallTarget, Decision, Permission, Scope};
 pub use claims::{Claims, Roles};
 pub use default_authorizer::DefaultAuthorizer;
-pub use guard::{Caller, Guard, Origin, Refusal, RemoteAddress, TargetIds};
+pub use guard::{Caller, Guard, Origin, Refusal, RemoteAddress, StaleKeyAllowed, TargetIds};
 pub use mapper::{AuthError, ClaimMapper, ClaimMapperWrapper, Credentials};
 pub use method::{Method, Requirement};
 pub use options::AuthOptions;

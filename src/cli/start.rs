@@ -34,6 +34,7 @@ fn announce(info: &ServerInfo) {
         name = info.node_name,
         api = info.api_address,
         internal = info.internal_address,
+        console = info.console_address.map(tracing::field::display),
         version = crate::node::VERSION,
         cluster_id = info.cluster_id,
         "node started"

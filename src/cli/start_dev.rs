@@ -13,15 +13,20 @@ use super::logging;
 use super::signals::Signals;
 use super::{Cli, Outcome, serve};
 use crate::config::{self, Setting};
+use crate::console::ConsoleOptions;
 use crate::node::{NodeConfig, Role, TestService};
 use crate::server::ServerInfo;
 use crate::server::archival_flags::ArchivalFlags;
+use crate::server::console_flags::{ConsoleFlags, parse_ip};
 use crate::server::settings::LogFormat;
 use crate::server::tls_flags::TlsFlags;
 use crate::stdio::{self, Urgency};
 
 /// The prefixes of the flags that protect the server.
 const SECURITY_PREFIXES: [&str; 4] = ["--tls", "--auth", "--admin", "--archival"];
+
+/// How far the console's default port is above the API's, as in Temporal.
+const UI_PORT_OFFSET: u16 = 1_000;
 
 /// The search attributes that Temporal's test server has without registration.
 const TEST_SERVER_ATTRIBUTES: [&str; 7] = [
@@ -51,23 +56,26 @@ pub(super) struct Args {
     /// HTTP port for Prometheus metrics (/metrics) and the liveness and readiness probes (/healthz, /readyz).
     #[arg(long, value_name = "PORT")]
     metrics_port: Option<u16>,
-    /// Ignored: there is no built-in web UI yet.
+    /// Port for the web console. Port 0 selects a free port [default: --port plus 1000, or a free one if that is busy].
     #[arg(long, value_name = "PORT")]
     ui_port: Option<u16>,
-    /// Disable the web UI. Accepted for compatibility.
+    /// Do not serve the web console.
     #[arg(long)]
     headless: bool,
     /// IP address to listen on.
-    #[arg(long, default_value = "127.0.0.1", value_parser = host)]
+    #[arg(long, default_value = "127.0.0.1", value_parser = parse_ip)]
     ip: IpAddr,
-    /// Ignored, like the other `--ui-*` flags: there is no built-in web UI yet.
-    #[arg(long, value_name = "IP", hide = true)]
-    ui_ip: Option<String>,
-    #[arg(long, value_name = "PATH", hide = true)]
+    /// IP address for the web console [default: --ip].
+    #[arg(long, value_name = "IP", value_parser = parse_ip)]
+    ui_ip: Option<IpAddr>,
+    /// Path below which the web console is served, such as /temporal behind a proxy [default: /].
+    #[arg(long, value_name = "PATH")]
     ui_public_path: Option<String>,
+    /// Ignored: the web console is built in.
     #[arg(long, value_name = "PATH", hide = true)]
     ui_asset_path: Option<String>,
-    #[arg(long, value_name = "URL", hide = true)]
+    /// URL of the codec server with which the web console decodes and encodes payloads.
+    #[arg(long, value_name = "URL")]
     ui_codec_endpoint: Option<String>,
     /// Ignored: Bristlecone does not use SQLite.
     #[arg(long, value_name = "PRAGMA=VALUE", hide = true)]
@@ -118,19 +126,22 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let runtime = serve::runtime()?;
     let signals = Signals::install(&runtime)?;
     logging::init(&args.log_level, args.log_format)?;
-    let headless = args.headless || args.ui_port.is_none();
+    if args.ui_asset_path.is_some() {
+        stdio::report("ignoring --ui-asset-path: the web console is built in, and cannot load another UI's files");
+    }
     let log_config = args.log_config;
     let config = config(args)?;
-    if !headless {
-        stdio::report("ignoring --ui-port: the web UI is not supported yet");
-    }
     if log_config {
         print(&format!("{config:#?}\n"));
     }
     let scheme = if config.tls.is_some() && !config.metrics_insecure { "https" } else { "http" };
     let metrics = config.metrics_listen.map(|address| format!("{scheme}://{address}"));
     let (data_dir, has_tls) = (config.data_dir.clone(), config.tls.is_some());
-    let greet = move |info: &ServerInfo| print(&banner(info, has_tls, metrics, data_dir.as_deref()));
+    let console = config.console.clone();
+    let greet = move |info: &ServerInfo| {
+        let ui = console.zip(info.console_address).map(|(console, address)| ui_line(&console, address, has_tls));
+        print(&banner(info, has_tls, ui, metrics, data_dir.as_deref()));
+    };
     serve::finish(runtime, serve::node(config, &signals, greet))
 }
 
@@ -141,7 +152,7 @@ fn print(text: &str) {
 
 fn config(args: Args) -> anyhow::Result<NodeConfig> {
     let listen = SocketAddr::new(args.ip, args.port);
-    ensure!(!(args.headless && args.ui_port.is_some()), "--headless and --ui-port cannot be used together");
+    let console = console(&args)?;
     if let Some(path) = args.db_filename.as_deref().filter(|path| path.is_file()) {
         bail!("{} is a file, but --db-filename must be a directory", path.display());
     }
@@ -165,6 +176,7 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         namespaces,
         search_attributes: args.search_attribute,
         http_listen: args.http_port.map(|port| SocketAddr::new(args.ip, port)),
+        console,
         metrics_listen: args.metrics_port.map(|port| SocketAddr::new(args.ip, port)),
         metrics_insecure: args.metrics_insecure,
         tls: args.tls.into_options()?,
@@ -185,6 +197,21 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     Ok(config)
 }
 
+fn console(args: &Args) -> anyhow::Result<Option<ConsoleOptions>> {
+    if args.headless {
+        ensure!(args.ui_port.is_none(), "--headless and --ui-port cannot be used together");
+        return Ok(None);
+    }
+    let default = args.port.checked_add(UI_PORT_OFFSET).filter(|_| args.port != 0).unwrap_or(0);
+    let (public_path, codec_endpoint) = (args.ui_public_path.clone(), args.ui_codec_endpoint.clone());
+    let flags = ConsoleFlags { port: args.ui_port.or(Some(default)), ip: args.ui_ip, public_path, codec_endpoint };
+    let mut console = flags.into_options(args.ip)?;
+    if let Some(console) = &mut console {
+        console.may_use_free_port = args.ui_port.is_none();
+    }
+    Ok(console)
+}
+
 /// Returns the URL at which Nexus handlers on this host reach the HTTP port.
 fn callback_template(mut address: SocketAddr, has_tls: bool) -> String {
     if address.ip().is_unspecified() {
@@ -194,23 +221,29 @@ fn callback_template(mut address: SocketAddr, has_tls: bool) -> String {
     format!("{scheme}://{address}/namespaces/{{{{.NamespaceName}}}}/nexus/callback")
 }
 
-fn banner(info: &ServerInfo, has_tls: bool, metrics: Option<String>, data_dir: Option<&Path>) -> String {
+/// Returns the banner's line for a console that is bound to `address`. It says so if that is not the default port.
+fn ui_line(console: &ConsoleOptions, address: SocketAddr, has_tls: bool) -> String {
+    let note = match console.listen.port() {
+        wanted if wanted == address.port() || !console.may_use_free_port => String::new(),
+        0 => " (a free port; choose one with --ui-port)".to_string(),
+        wanted => format!(" (port {wanted} is in use)"),
+    };
+    format!("UI:       {}{note}\n", console.url(address, has_tls))
+}
+
+fn banner(
+    info: &ServerInfo,
+    has_tls: bool,
+    ui: Option<String>,
+    metrics: Option<String>,
+    data_dir: Option<&Path>,
+) -> String {
     let data = data_dir.map_or("in memory (use -f DIR to persist it)".to_string(), |dir| dir.display().to_string());
     let metrics = metrics.map_or(String::new(), |url| format!("Metrics:  {url}/metrics\n"));
     let scheme = if has_tls { "https" } else { "http" };
     let http = info.http_address.map_or(String::new(), |address| format!("HTTP:     {scheme}://{address}\n"));
-    format!("Bristlecone {}\n\nServer:   {}\n{http}{metrics}Data:     {data}\n", crate::node::VERSION, info.api_address)
-}
-
-fn host(text: &str) -> Result<IpAddr, String> {
-    match text {
-        "localhost" => Ok(IpAddr::from([127, 0, 0, 1])),
-        text => text
-            .trim_start_matches('[')
-            .trim_end_matches(']')
-            .parse()
-            .map_err(|_| format!("{text:?} is not an IP address")),
-    }
+    let (version, api, ui) = (crate::node::VERSION, &info.api_address, ui.unwrap_or_default());
+    format!("Bristlecone {version}\n\nServer:   {api}\n{ui}{http}{metrics}Data:     {data}\n")
 }
 
 fn search_attribute(text: &str) -> Result<(String, i32), String> {
@@ -228,11 +261,15 @@ fn search_attribute(text: &str) -> Result<(String, i32), String> {
     Ok((name.to_string(), kind.into()))
 }
 
-/// Runs `bristlecone PORT [FLAGS]` as `start-dev`. Time-skipping test environments launch their server that way.
+/// Runs `bristlecone PORT [FLAGS]` as `start-dev`. Time-skipping test environments launch their server that way. They
+/// run many at once, so the console opens no port unless a flag asks for it.
 pub(super) fn as_test_server(mut argv: Vec<OsString>) -> Vec<OsString> {
     if argv.get(1).and_then(|word| word.to_str()).is_some_and(|word| word.parse::<u16>().is_ok()) {
         let attributes = TEST_SERVER_ATTRIBUTES.into_iter().flat_map(|attribute| ["--search-attribute", attribute]);
-        argv.splice(1..1, ["start-dev"].into_iter().chain(attributes).chain(["--port"]).map(OsString::from));
+        let names_console = |word: &OsString| word == "--headless" || word.to_string_lossy().starts_with("--ui-");
+        let headless = (!argv.iter().any(names_console)).then_some("--headless");
+        let words = ["start-dev"].into_iter().chain(headless).chain(attributes).chain(["--port"]);
+        argv.splice(1..1, words.map(OsString::from));
     }
     argv
 }
@@ -323,6 +360,16 @@ mod tests {
         assert_eq!(parse("4711 --enable-time-skipping").expect("known").test_service, Some(TestService::Unlocked));
         assert_eq!(parse("start-dev -f /nowhere/dev").expect("known").test_service, None);
         assert!(parse("start-dev -f /nowhere/dev --enable-time-skipping").is_err());
+    }
+
+    #[test]
+    fn the_console_is_on_by_default_except_in_a_test_server() {
+        let console = |argv: &str| parse(argv).expect(argv).console.map(|ui| (ui.listen.port(), ui.may_use_free_port));
+        assert_eq!(console("start-dev"), Some((8233, true)));
+        assert_eq!([console("start-dev -p 0"), console("start-dev -p 65000")], [Some((0, true)); 2]);
+        assert_eq!([console("start-dev --ui-port 80"), console("4711 --ui-port 80")], [Some((80, false)); 2]);
+        assert_eq!([console("start-dev --headless"), console("4711")], [None; 2]);
+        assert!(parse("start-dev --ui-ip 0.0.0.0").is_err());
     }
 
     #[test]

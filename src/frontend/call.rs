@@ -6,6 +6,8 @@ use tokio::time::Instant;
 
 use super::{Result, errors, version};
 
+/// The client name of the web console's calls.
+pub(crate) const CONSOLE_CLIENT: &str = "bristlecone-console";
 /// Timeout for calls that have none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// Maximum time for a call that is not a task poll, whatever its deadline.
@@ -134,7 +136,7 @@ impl Call {
     /// Returns whether histories include events that are not persisted yet. Workers and their test tools need them. The
     /// CLI and the UI show histories to people, who should see only persisted events.
     pub fn wants_virtual_events(&self) -> bool {
-        !matches!(self.client_name.as_str(), "temporal-cli" | "temporal-ui")
+        !matches!(self.client_name.as_str(), "temporal-cli" | "temporal-ui" | CONSOLE_CLIENT)
     }
 }
 

@@ -51,6 +51,7 @@ pub(crate) mod workflow_service;
 use bristlecone_proto::entity::Rejection;
 
 pub use backends::Backends;
+pub(crate) use call::CONSOLE_CLIENT;
 pub use call::{Call, CallMetadata};
 pub(crate) use check::annotate_types;
 pub use context::Frontend;

@@ -34,7 +34,7 @@ use crate::tls::{Listener, Port};
 pub(super) const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
 
 /// Maximum size in bytes of a request to the admin, health or reflection service.
-pub(super) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
+pub(crate) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
 /// Maximum size in bytes of an anonymous request to an open method, while authorization is on.
 const GUEST_REQUEST_BYTES_MAX: usize = 1 << 10;
 

@@ -11,14 +11,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use percent_encoding::percent_decode_str;
 
 use super::json::{self, Format};
-use super::response;
-use super::routes::{Match, Routes};
+use super::routes::{Match, Route, Routes};
 use super::transfer::Transfer;
+use super::{admin, response};
 use crate::auth::Origin;
-use crate::connection::{Client, UploadError};
+use crate::connection::Client;
 use crate::frontend::admission::{AdmittedCall, Endpoint};
 use crate::frontend::{CallMetadata, Frontend, Result, SERVER_VERSION, rpcs};
-use crate::grpc::{headers, request_bytes_max};
+use crate::grpc::{ApiService, headers, request_bytes_max, status};
 use crate::memory;
 
 /// The request headers that become metadata of the call. Others do only if they have [`METADATA_PREFIX`].
@@ -33,7 +33,7 @@ const FORM_BYTES_MAX: usize = 256 << 10;
 const SHORT_BYTES: usize = 16 << 10;
 
 /// The JSON API of one node.
-pub(super) struct Api {
+pub(crate) struct Api {
     frontend: Frontend,
     /// By gRPC path.
     endpoints: HashMap<String, Endpoint>,
@@ -75,6 +75,35 @@ impl Api {
         }
     }
 
+    /// Serves a request whose body is the canonical JSON for the RPC `name`, which may be one of the admin service.
+    pub async fn handle_named(
+        &self,
+        name: &str,
+        grpc: &ApiService,
+        head: &Parts,
+        transfer: &mut Transfer,
+    ) -> http::Response<Bytes> {
+        let format = Format::CANONICAL;
+        let outcome = match Route::named(name) {
+            None => Err(status::of(plain(code::NOT_FOUND, "this node has no RPC of that name"))),
+            Some(route) if route.is_admin() => {
+                admin::call(grpc, route, head, forwarded_headers(&head.headers), transfer).await
+            }
+            Some(route) => {
+                let found = Match { route, parameters: Vec::new() };
+                let request = Request { head, found, is_form: false, body_format: format, response_format: format };
+                self.call(&request, transfer).await.map_err(status::of)
+            }
+        };
+        let mut response = match outcome {
+            Ok(body) => response::of(StatusCode::OK, format.media_type(), body),
+            Err(failure) => response::of_status(&failure, format),
+        };
+        // The caller has not asked for a variant, so it expects the usual media type.
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(Format::DEFAULT.media_type()));
+        response
+    }
+
     async fn call(&self, request: &Request<'_>, transfer: &mut Transfer) -> Result<Bytes> {
         let path = request.found.route.grpc_path();
         let endpoint = self.endpoints.get(&path).ok_or_else(|| plain(code::NOT_FOUND, "Not Found"))?;
@@ -93,10 +122,7 @@ impl Api {
 impl Request<'_> {
     async fn exchange(&self, call: AdmittedCall, transfer: &mut Transfer) -> Result<Bytes> {
         let bytes_max = request_bytes_max(call.is_guest()).min(if self.is_form { FORM_BYTES_MAX } else { usize::MAX });
-        let body = transfer.read(bytes_max, call.is_guest()).await.map_err(|error| match error {
-            UploadError::TooLarge => invalid_argument("http: request body too large"),
-            UploadError::Rejected(rejection) => rejection,
-        })?;
+        let body = transfer.read_json(bytes_max, call.is_guest()).await?;
         // Besides the body and its encoding, there are two copies of the value that is being converted.
         let scratch = memory::scratch(4 * body.len())?;
         let encoded = convert(body.len(), || self.encode(&body, bytes_max)).map_err(invalid_argument)?;

@@ -13,14 +13,16 @@ use http::header::{AUTHORIZATION, HOST, ORIGIN};
 use http::request::Parts;
 use http::uri::Authority;
 
+use crate::auth::Guard;
 use crate::frontend::Result;
+use crate::tls::Listener;
 
 /// Checks a request's host and origin. `allowed_hosts` is `frontend.httpAllowedHosts`. If that is empty,
 /// `is_local_only` says whether the port has no protection other than its loopback address.
 ///
 /// # Errors
 /// `PERMISSION_DENIED` if the host is not allowed, or the request is a cross-origin write.
-pub(super) fn check(head: &Parts, allowed_hosts: &[String], is_local_only: bool) -> Result<()> {
+pub(crate) fn check(head: &Parts, allowed_hosts: &[String], is_local_only: bool) -> Result<()> {
     let host = head.uri.authority().map(Authority::as_str).or_else(|| head.headers.get(HOST)?.to_str().ok());
     let host = host.unwrap_or_default();
     let is_allowed = match allowed_hosts {
@@ -36,6 +38,12 @@ pub(super) fn check(head: &Parts, allowed_hosts: &[String], is_local_only: bool)
     };
     metrics::counter!("http_requests_blocked", "reason" => reason).increment(1);
     Err(plain(code::PERMISSION_DENIED, message))
+}
+
+/// Returns whether a port has no protection other than its loopback address.
+pub(crate) fn is_local_only(listener: &Listener, guard: &Guard) -> bool {
+    let is_loopback = listener.socket.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
+    is_loopback && listener.tls.is_none() && !guard.is_enforcing()
 }
 
 fn needs_no_dns(host: &str) -> bool {

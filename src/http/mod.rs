@@ -4,15 +4,19 @@
 //! The HTTP port shares its connection limits, time limits, TLS settings and graceful shutdown with the API port (see
 //! [`crate::connection`]). A call of the JSON API then takes the same admission path as a gRPC call.
 
+mod admin;
 mod api;
-mod browsers;
+pub(crate) mod browsers;
 mod json;
 mod nexus;
 mod openapi;
-mod response;
+pub(crate) mod response;
 mod routes;
 mod service;
 mod transfer;
 
+pub(crate) use api::Api;
+pub(crate) use json::Format;
 pub use service::HttpService;
 pub(crate) use service::serve_unjoined;
+pub(crate) use transfer::Transfer;

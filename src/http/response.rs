@@ -10,7 +10,7 @@ use super::json::{self, Format};
 use crate::{grpc, proto_json};
 
 /// Builds a response that browsers neither store nor treat as another media type.
-pub(super) fn of(status: StatusCode, media_type: &'static str, body: Bytes) -> http::Response<Bytes> {
+pub(crate) fn of(status: StatusCode, media_type: &'static str, body: Bytes) -> http::Response<Bytes> {
     let mut response = http::Response::new(body);
     *response.status_mut() = status;
     for (name, value) in [(CONTENT_TYPE, media_type), (X_CONTENT_TYPE_OPTIONS, "nosniff"), (CACHE_CONTROL, "no-store")]
@@ -21,9 +21,13 @@ pub(super) fn of(status: StatusCode, media_type: &'static str, body: Bytes) -> h
 }
 
 /// Converts a rejection, with its detail.
-pub(super) fn error(rejection: Rejection, format: Format) -> http::Response<Bytes> {
-    let status = grpc::status::of(rejection);
-    let body = detailed(&status, format).unwrap_or_else(|| {
+pub(crate) fn error(rejection: Rejection, format: Format) -> http::Response<Bytes> {
+    of_status(&grpc::status::of(rejection), format)
+}
+
+/// Converts the status of a failed gRPC call, with its detail.
+pub(super) fn of_status(status: &Status, format: Format) -> http::Response<Bytes> {
+    let body = detailed(status, format).unwrap_or_else(|| {
         let body = serde_json::json!({ "code": i32::from(status.code()), "message": status.message() });
         Bytes::from(if format.is_pretty { format!("{body:#}") } else { body.to_string() })
     });
@@ -35,7 +39,8 @@ fn detailed(status: &Status, format: Format) -> Option<Bytes> {
     json::encode(&proto_json::pool().get_message_by_name("google.rpc.Status")?, encoded, format).ok()
 }
 
-fn http_status(code: Code) -> StatusCode {
+/// Returns the HTTP status that stands for a gRPC code.
+pub(crate) fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
         Code::Cancelled => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),

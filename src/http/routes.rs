@@ -1,10 +1,12 @@
 //! The routes of the JSON API, which are the `google.api.http` annotations of Temporal's services.
 
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
+use bristlecone_proto::admin::admin_service_server::SERVICE_NAME as ADMIN_SERVICE;
 use bristlecone_storage::runtime::compute;
 use http::Method;
-use prost_reflect::MethodDescriptor;
+use prost_reflect::{MethodDescriptor, ServiceDescriptor};
 
 use crate::frontend::rpcs::{OPERATOR_SERVICE, WORKFLOW_SERVICE};
 use crate::proto_json;
@@ -72,6 +74,22 @@ impl Routes {
 }
 
 impl Route {
+    /// Returns the route that has no path and takes the whole request in its body, for an RPC of Temporal's API or of
+    /// the admin service.
+    pub fn named(name: &str) -> Option<&'static Self> {
+        static NAMED: OnceLock<BTreeMap<String, Route>> = OnceLock::new();
+        let build = || {
+            let route = |rpc| Self { method: Method::POST, template: String::new(), rpc, has_body: true };
+            named_rpcs().into_iter().map(|rpc| (rpc.name().to_owned(), route(rpc))).collect()
+        };
+        NAMED.get().unwrap_or_else(|| compute(|| NAMED.get_or_init(build))).get(name)
+    }
+
+    /// Returns whether the RPC belongs to the admin service.
+    pub fn is_admin(&self) -> bool {
+        self.rpc.parent_service().full_name() == ADMIN_SERVICE
+    }
+
     fn parse(line: &str) -> Option<Self> {
         let (name, rest) = line.split_once(' ')?;
         let (method, template) = rest.split_once(' ')?;
@@ -91,12 +109,27 @@ impl Route {
     }
 }
 
+/// Returns the RPCs that can be called by name.
+fn named_rpcs() -> Vec<MethodDescriptor> {
+    let names = [WORKFLOW_SERVICE, OPERATOR_SERVICE, ADMIN_SERVICE];
+    let services = names.map(|name| proto_json::pool().get_service_by_name(name));
+    services.iter().flatten().flat_map(ServiceDescriptor::methods).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use prost_reflect::DynamicMessage;
 
     use super::*;
     use crate::http::json::append_path;
+
+    #[test]
+    fn no_two_services_have_an_rpc_of_the_same_name() {
+        for rpc in named_rpcs() {
+            assert_eq!(Route::named(rpc.name()).expect("it is listed").rpc, rpc);
+        }
+        assert!(Route::named("ClusterStatus").is_some_and(Route::is_admin));
+    }
 
     #[test]
     fn every_route_is_found_and_names_fields_of_its_request() {

@@ -45,12 +45,11 @@ impl HttpService {
     /// are closed.
     pub async fn listen(grpc: &ApiService, listener: Listener, pools: Pools, shutdown: impl Future<Output = ()>) {
         let frontend = grpc.frontend();
-        let is_loopback = listener.socket.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
         let shared = Arc::new(Self {
             frontend: frontend.clone(),
             uploads: Arc::clone(grpc.uploads()),
             api: Api::new(frontend.clone()),
-            is_local_only: is_loopback && listener.tls.is_none() && !frontend.guard().is_enforcing(),
+            is_local_only: browsers::is_local_only(&listener, frontend.guard()),
         });
         let dynamic = Arc::clone(frontend.dynamic());
         let options = Options { port: Port::Http, pools, streams_max: STREAMS_MAX, dynamic };

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::reply::{code, plain};
+use bristlecone_machine::reply::{code, invalid_argument, plain};
+use bristlecone_proto::entity::Rejection;
 use bytes::Bytes;
 use http::request::Parts;
 use http_body_util::Full;
@@ -18,7 +19,7 @@ const UPLOAD_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The unread body of a request, and the resources that its response holds.
 #[derive(Debug)]
-pub(super) struct Transfer {
+pub(crate) struct Transfer {
     body: Body,
     uploads: Arc<Uploads>,
     client: Option<Client>,
@@ -43,6 +44,17 @@ impl Transfer {
         let body = timeout(UPLOAD_TIME_MAX, upload).await.map_err(too_slow)??;
         self.running = self.client.clone().map(|client| client.begin_call(is_guest));
         Ok(body)
+    }
+
+    /// Like [`Self::read`], with the errors of the JSON API.
+    ///
+    /// # Errors
+    /// The same, and `INVALID_ARGUMENT` for a body that is too large.
+    pub async fn read_json(&mut self, bytes_max: usize, is_guest: bool) -> Result<Bytes, Rejection> {
+        self.read(bytes_max, is_guest).await.map_err(|error| match error {
+            UploadError::TooLarge => invalid_argument("http: request body too large"),
+            UploadError::Rejected(rejection) => rejection,
+        })
     }
 
     /// Holds the charge for the response until it is sent. Without one, the response is charged to the connection.

@@ -12,6 +12,7 @@ use super::peer_tls::PeerTlsOptions;
 use crate::auth::AuthOptions;
 use crate::backup::Keys;
 use crate::config::Settings;
+use crate::console::ConsoleOptions;
 use crate::memory::Plan;
 use crate::routing::ArchivalOptions;
 use crate::tls::TlsOptions;
@@ -34,9 +35,11 @@ pub struct NodeConfig {
     pub http_listen: Option<SocketAddr>,
     /// Whether the node starts without its HTTP port if that cannot be bound.
     pub is_http_optional: bool,
+    /// The web console; `None` disables it.
+    pub console: Option<ConsoleOptions>,
     /// Listen address for other nodes.
     pub internal_listen: SocketAddr,
-    /// TLS for the API, HTTP and metrics ports; `None` serves them in plaintext.
+    /// TLS for the API, HTTP, console and metrics ports; `None` serves them in plaintext.
     pub tls: Option<TlsOptions>,
     /// TLS between nodes. With `None`, a node that has used the built-in CA keeps using it, and others use plaintext.
     pub peer_tls: Option<PeerTlsOptions>,
@@ -155,6 +158,7 @@ impl NodeConfig {
             listen,
             http_listen: None,
             is_http_optional: false,
+            console: None,
             internal_listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             tls: None,
             peer_tls: None,

@@ -41,11 +41,13 @@ impl NodeConfig {
         if !self.has_peer_tls() {
             for_nodes.push("node TLS (--join-token-file, or --peer-cert, --peer-key and --peer-ca)");
         }
-        // On the API's host, the metrics port would only repeat the API's problem.
+        // On the API's host, the metrics and console ports would only repeat the API's problem.
         let metrics = self.metrics_listen.filter(|_| !self.metrics_insecure && !is_exposed(self.listen));
+        let console = self.console.as_ref().map(|console| console.listen).filter(|_| !is_exposed(self.listen));
         let ports = [
             ("API", Some(self.listen), &for_clients),
             ("metrics", metrics, &for_clients),
+            ("console", console, &for_clients),
             ("internal", Some(self.internal_listen), &for_nodes),
         ];
         let gap = |(port, address, missing): (&str, Option<SocketAddr>, &Vec<&str>)| {

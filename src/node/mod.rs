@@ -56,7 +56,7 @@ pub use repair::{Restart, StoreFiles};
 pub use resources::Resources;
 
 use self::joins::{Gatekeeper, JoinHandler};
-use self::ports::Ports;
+use self::ports::{Listeners, Ports};
 use self::second_cluster::Callers;
 use crate::auth::Guard;
 use crate::config::DynamicConfig;
@@ -83,6 +83,7 @@ pub struct Node {
     fatal: mpsc::UnboundedReceiver<String>,
     api_address: String,
     http_address: Option<SocketAddr>,
+    console_address: Option<SocketAddr>,
     metrics_address: Option<SocketAddr>,
     service: ApiService,
     running: stop::Running,
@@ -364,8 +365,9 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         reason = failure(&mut fatal, &env) => anyhow::bail!(reason),
         founded = bootstrap::finish_founding(&ports, meta, &levels, &identity) => founded?,
     }
-    let (api, http, collector) = ports.finish_startup();
-    let http_address = http.as_ref().and_then(|http| http.socket.local_addr().ok());
+    let (listeners, collector) = ports.finish_startup();
+    let http_address = listeners.as_ref().and_then(Listeners::http_address);
+    let console_address = listeners.as_ref().and_then(Listeners::console_address);
     let metrics_address = collector.as_ref().and_then(|collector| collector.address);
     // An application may record the metrics itself, without a metrics port.
     if let Some(collector) = collector.or_else(|| config.is_embedded.then(metrics::Collector::default)) {
@@ -400,9 +402,9 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     // The sender lives as long as the node.
     let stopped = async move { drop(stopping.wait_for(|stop| *stop).await) };
     let (listening, listener) = oneshot::channel();
-    if let Some(api) = api {
+    if let Some(listeners) = listeners {
         env.tasks.spawn(async move {
-            ports::serve(api, http, api_service, stopped).await;
+            listeners.serve(api_service, stopped).await;
             drop(listening);
         });
     }
@@ -414,6 +416,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         fatal,
         api_address,
         http_address,
+        console_address,
         metrics_address,
         service,
         running: stop::Running { listener, batch_workers },
@@ -515,6 +518,11 @@ impl Node {
     /// Returns the address of the HTTP port, if the node has one.
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.http_address
+    }
+
+    /// Returns the address of the web console, if the node serves it.
+    pub fn console_address(&self) -> Option<SocketAddr> {
+        self.console_address
     }
 
     /// Returns the address of the metrics port, if the node has one.

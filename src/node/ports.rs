@@ -1,8 +1,8 @@
-//! The metrics, API and HTTP ports during startup.
+//! The metrics, API, HTTP and console ports during startup.
 //!
 //! # Contract
 //! All ports are bound before anything slow happens. The metrics port is served from then on, and `/readyz` says what
-//! startup is doing. The API and HTTP ports give the same reason once the node has to wait for others or
+//! startup is doing. The other ports give the same reason once the node has to wait for others or
 //! [`QUIET_TIME`] has passed. Before that, connections queue in the kernel, so a quick start rejects no client.
 
 use std::net::SocketAddr;
@@ -23,6 +23,7 @@ use super::metrics::{self, Collector};
 use super::{NodeConfig, advertised};
 use crate::auth::{BuiltinClaimMapper, ClaimMapper, Guard};
 use crate::connection::{Options, Pools};
+use crate::console::{ConsoleOptions, ConsolePort};
 use crate::grpc::ApiService;
 use crate::grpc::unjoined::{self, Seed, Unjoined};
 use crate::health::Health;
@@ -42,8 +43,7 @@ pub(super) struct Ports {
     pub builtin_mapper: Option<Arc<BuiltinClaimMapper>>,
     /// The advertised address of the API.
     pub api_address: String,
-    api: Option<Listener>,
-    http: Option<Listener>,
+    listeners: Option<Listeners>,
     collector: Option<Collector>,
     seed: watch::Sender<Seed>,
     /// Ends the quiet time.
@@ -52,8 +52,16 @@ pub(super) struct Ports {
     _starting: oneshot::Sender<()>,
 }
 
+/// The ports for clients.
+#[derive(Debug)]
+pub(super) struct Listeners {
+    api: Listener,
+    http: Option<Listener>,
+    console: Option<ConsolePort>,
+}
+
 impl Ports {
-    /// Binds and serves the metrics port if one is configured, and the API and HTTP ports if `has_api_port` is set.
+    /// Binds and serves the metrics port if one is configured, and the ports for clients if `has_api_port` is set.
     ///
     /// # Errors
     /// A port is in use, a TLS or authentication file is invalid, or the audit log cannot be opened.
@@ -77,15 +85,14 @@ impl Ports {
             }
             None => None,
         };
-        let api = if has_api_port { Some(bind(config.listen, tls.clone()).await?) } else { None };
-        let http = if has_api_port { bind_http(config, tls).await? } else { None };
-        let listens = api.as_ref().map_or(Ok(config.listen), |api| api.socket.local_addr())?;
+        let listeners =
+            if has_api_port { Some(Listeners::bind(config, tls, builtin_mapper.clone()).await?) } else { None };
+        let listens = listeners.as_ref().map_or(Ok(config.listen), |listeners| listeners.api.socket.local_addr())?;
         let (seed, waiting) = (watch::Sender::default(), Arc::new(Notify::new()));
         let (starting, started) = oneshot::channel();
-        if let Some(api) = &api {
-            let listeners = (share(api)?, http.as_ref().map(share).transpose()?);
+        if let Some(listeners) = &listeners {
             let node = Unjoined { health: Arc::clone(&health), guard: Arc::clone(&guard), seed: seed.clone() };
-            tasks.spawn(serve_unjoined(listeners, node, Arc::clone(&waiting), started, tasks.clone()));
+            tasks.spawn(serve_unjoined(listeners.share()?, node, Arc::clone(&waiting), started, tasks.clone()));
         }
         let api_address = advertised(&config.advertise, &listens.to_string());
         Ok(Self {
@@ -93,8 +100,7 @@ impl Ports {
             guard,
             builtin_mapper,
             api_address,
-            api,
-            http,
+            listeners,
             collector,
             seed,
             waiting,
@@ -140,23 +146,63 @@ impl Ports {
         }
     }
 
-    /// Stops serving the API and HTTP ports, and returns their listeners and the metrics collector for the running node.
-    pub fn finish_startup(self) -> (Option<Listener>, Option<Listener>, Option<Collector>) {
-        (self.api, self.http, self.collector)
+    /// Stops serving the ports for clients, and returns their listeners and the metrics collector for the running node.
+    pub fn finish_startup(self) -> (Option<Listeners>, Option<Collector>) {
+        (self.listeners, self.collector)
     }
 }
 
-/// Serves the ports of a running node, until `stopped` completes and all their connections are closed.
-pub(super) async fn serve(
-    api: Listener,
-    http: Option<Listener>,
-    service: ApiService,
-    stopped: impl Future<Output = ()>,
-) {
-    let pools = Pools::within_budget(&service.frontend().memory().plan, api.tls.is_some());
-    let stopped = stopped.shared();
-    let http = http.map(|http| HttpService::listen(&service, http, pools.clone(), stopped.clone()));
-    tokio::join!(service.listen(api, pools, stopped), OptionFuture::from(http));
+impl Listeners {
+    /// Returns the address of the HTTP port, if there is one.
+    pub fn http_address(&self) -> Option<SocketAddr> {
+        self.http.as_ref()?.socket.local_addr().ok()
+    }
+
+    /// Returns the address of the console, if there is one.
+    pub fn console_address(&self) -> Option<SocketAddr> {
+        self.console.as_ref()?.listener.socket.local_addr().ok()
+    }
+
+    /// Serves the ports of a running node, until `stopped` completes and all their connections are closed.
+    pub async fn serve(self, service: ApiService, stopped: impl Future<Output = ()>) {
+        let Self { api, http, console } = self;
+        let pools = Pools::within_budget(&service.frontend().memory().plan, api.tls.is_some());
+        let stopped = stopped.shared();
+        let http = http.map(|http| HttpService::listen(&service, http, pools.clone(), stopped.clone()));
+        let console = console.map(|console| console.serve(&service, pools.clone(), stopped.clone()));
+        tokio::join!(service.listen(api, pools, stopped), OptionFuture::from(http), OptionFuture::from(console));
+    }
+
+    async fn bind(
+        config: &NodeConfig,
+        tls: Option<ServerTls>,
+        mapper: Option<Arc<BuiltinClaimMapper>>,
+    ) -> anyhow::Result<Self> {
+        let api = bind(config.listen, tls.clone()).await?;
+        let http = bind_http(config, tls.clone()).await?;
+        // The console comes last, so that its default port yields to one that the operator has chosen.
+        let console = match config.console.clone() {
+            Some(options) => Some(ConsolePort { listener: bind_console(&options, tls).await?, options, mapper }),
+            None => None,
+        };
+        Ok(Self { api, http, console })
+    }
+
+    /// Returns second listeners on the same sockets, so that the ports stay open when the real server takes over.
+    fn share(&self) -> std::io::Result<Self> {
+        let console = self.console.as_ref().map(|console| {
+            share(&console.listener).map(|listener| ConsolePort {
+                listener,
+                options: console.options.clone(),
+                mapper: None,
+            })
+        });
+        Ok(Self {
+            api: share(&self.api)?,
+            http: self.http.as_ref().map(share).transpose()?,
+            console: console.transpose()?,
+        })
+    }
 }
 
 async fn bind(address: SocketAddr, tls: Option<ServerTls>) -> anyhow::Result<Listener> {
@@ -176,14 +222,21 @@ async fn bind_http(config: &NodeConfig, tls: Option<ServerTls>) -> anyhow::Resul
     }
 }
 
-/// Returns a second listener on the same socket, so that the port stays open when the real server takes over.
+async fn bind_console(options: &ConsoleOptions, tls: Option<ServerTls>) -> anyhow::Result<Listener> {
+    match bind(options.listen, tls.clone()).await {
+        Err(_) if options.may_use_free_port => bind(SocketAddr::new(options.listen.ip(), 0), tls).await,
+        bound => bound,
+    }
+    .context("the web console (--ui-ip, --ui-port)")
+}
+
 fn share(listener: &Listener) -> std::io::Result<Listener> {
     let socket = TcpListener::from_std(SockRef::from(&listener.socket).try_clone()?.into())?;
     Ok(Listener { socket, tls: listener.tls.clone() })
 }
 
 async fn serve_unjoined(
-    (api, http): (Listener, Option<Listener>),
+    Listeners { api, http, console }: Listeners,
     node: Unjoined,
     waiting: Arc<Notify>,
     started: oneshot::Receiver<()>,
@@ -198,5 +251,7 @@ async fn serve_unjoined(
     let options = Options::while_starting();
     let http =
         http.map(|http| crate::http::serve_unjoined(http, node.clone(), options.clone(), &tasks, started.clone()));
-    tokio::join!(unjoined::serve(api, node, options, &tasks, started), OptionFuture::from(http));
+    let console = console.map(|console| console.serve_unjoined(node.clone(), options.clone(), &tasks, started.clone()));
+    let api = unjoined::serve(api, node, options, &tasks, started);
+    tokio::join!(api, OptionFuture::from(http), OptionFuture::from(console));
 }

@@ -104,6 +104,26 @@ impl ServerBuilder {
         self.with(|settings| settings.http_port = Some(port))
     }
 
+    /// Serves the web console on this port of the API's host. Port 0 selects a free port. By default there is none.
+    pub fn ui_port(self, port: u16) -> Self {
+        self.with(|settings| settings.ui_port = Some(port))
+    }
+
+    /// Serves the web console on this IP address instead of the API's.
+    pub fn ui_ip(self, ip: impl ToString) -> Self {
+        self.with(|settings| settings.ui_ip = Some(ip.to_string()))
+    }
+
+    /// Puts all paths of the web console below this one, such as `/temporal`.
+    pub fn ui_public_path(self, path: impl Into<String>) -> Self {
+        self.with(|settings| settings.ui_public_path = Some(path.into()))
+    }
+
+    /// Sets the URL of the codec server with which browsers decode and encode payloads.
+    pub fn ui_codec_endpoint(self, url: impl Into<String>) -> Self {
+        self.with(|settings| settings.ui_codec_endpoint = Some(url.into()))
+    }
+
     /// Serves probes and metrics on this port of the API's host. Installs a process-wide metrics recorder, unless the
     /// application has already installed its own; then only the probes are served.
     pub fn metrics_port(self, port: u16) -> Self {
@@ -143,7 +163,7 @@ impl ServerBuilder {
         self
     }
 
-    /// Serves TLS on the API, HTTP and metrics ports.
+    /// Serves TLS on the API, HTTP, console and metrics ports.
     pub fn tls(self, options: TlsOptions) -> Self {
         self.with(|settings| {
             (settings.tls_cert, settings.tls_key) = (Some(options.cert), Some(options.key));

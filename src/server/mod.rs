@@ -20,6 +20,7 @@
 
 pub(crate) mod archival_flags;
 mod builder;
+pub(crate) mod console_flags;
 mod error;
 mod membership;
 mod peer_tls_flags;
@@ -68,6 +69,8 @@ pub struct ServerInfo {
     pub internal_address: String,
     /// Where the JSON API and the Nexus routes are served, if they are.
     pub http_address: Option<SocketAddr>,
+    /// Where the web console is served, if it is.
+    pub console_address: Option<SocketAddr>,
     /// Where metrics and probes are served, if they are.
     pub metrics_address: Option<SocketAddr>,
 }

@@ -15,11 +15,13 @@ use bristlecone_proto::FeatureLevels;
 use serde::Deserialize;
 
 use super::archival_flags::{ArchivalFlags, ArchivePart};
+use super::console_flags::{ConsoleFlags, parse_ip};
 use super::membership::{self, RoleFlags};
 use super::peer_tls_flags::{PeerTlsFlags, Token};
 use super::tls_flags::TlsFlags;
 use crate::backup::Keys;
 use crate::config;
+use crate::console::ConsoleOptions;
 use crate::listen::host_of;
 use crate::memory::Plan;
 use crate::node::config::REPLACE_AFTER_DEFAULT;
@@ -103,6 +105,28 @@ pub(crate) struct Settings {
         require_equals = true
     )]
     no_http: Option<bool>,
+    /// Port for the web console, which has the API's TLS and authorization [default: disabled].
+    #[arg(long, env = "BRISTLECONE_UI_PORT", value_name = "PORT")]
+    pub(super) ui_port: Option<u16>,
+    /// IP address for the web console [default: that of --listen].
+    #[arg(long, env = "BRISTLECONE_UI_IP", value_name = "IP")]
+    pub(super) ui_ip: Option<String>,
+    /// Path below which the web console is served, such as /temporal behind a proxy [default: /].
+    #[arg(long, env = "BRISTLECONE_UI_PUBLIC_PATH", value_name = "PATH")]
+    pub(super) ui_public_path: Option<String>,
+    /// URL of the codec server with which the web console decodes and encodes payloads.
+    #[arg(long, env = "BRISTLECONE_UI_CODEC_ENDPOINT", value_name = "URL")]
+    pub(super) ui_codec_endpoint: Option<String>,
+    /// Do not serve the web console, even if the file or a variable sets --ui-port [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_HEADLESS",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
+    headless: Option<bool>,
     /// HTTP port on the --listen host for Prometheus metrics (/metrics) and the liveness and readiness probes
     /// (/healthz, /readyz) [default: disabled].
     #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
@@ -186,8 +210,8 @@ pub(crate) struct Settings {
     /// Directory with server.crt, server.key and optionally client-ca.crt. It replaces the flags for those files.
     #[arg(long, env = "BRISTLECONE_TLS_DIR", value_name = "DIR")]
     pub(super) tls_dir: Option<PathBuf>,
-    /// PEM file with the certificate for the API, HTTP and metrics ports, followed by any intermediate certificates.
-    /// Reloaded when it changes [default: no TLS].
+    /// PEM file with the certificate for the API, HTTP, console and metrics ports, followed by any intermediate
+    /// certificates. Reloaded when it changes [default: no TLS].
     #[arg(long, env = "BRISTLECONE_TLS_CERT", value_name = "FILE")]
     pub(super) tls_cert: Option<PathBuf>,
     /// PEM file with the certificate's private key. Reloaded when it changes.
@@ -268,6 +292,11 @@ impl Settings {
             locality: self.locality.or(other.locality),
             http_port: self.http_port.or(other.http_port),
             no_http: self.no_http.or(other.no_http),
+            ui_port: self.ui_port.or(other.ui_port),
+            ui_ip: self.ui_ip.or(other.ui_ip),
+            ui_public_path: self.ui_public_path.or(other.ui_public_path),
+            ui_codec_endpoint: self.ui_codec_endpoint.or(other.ui_codec_endpoint),
+            headless: self.headless.or(other.headless),
             metrics_port: self.metrics_port.or(other.metrics_port),
             auth_config: self.auth_config.or(other.auth_config),
             admin_key_file: self.admin_key_file.or(other.admin_key_file),
@@ -376,6 +405,7 @@ impl Settings {
             "--listen and --internal-listen are the same address: {listen}"
         );
         let http_listen = self.http_listen(listen)?;
+        let console = self.console(listen)?;
         let tls = self.tls_options()?;
         let role = self.role()?;
         let peer_tls = self.peer_tls_options()?;
@@ -407,6 +437,7 @@ impl Settings {
             listen,
             http_listen,
             is_http_optional: self.http_port.is_none(),
+            console,
             internal_listen,
             tls,
             peer_tls,
@@ -446,6 +477,15 @@ impl Settings {
         ensure!(!(is_off && self.http_port.is_some()), "--no-http and --http-port cannot be used together");
         let default = (!is_off && api.port() == API_PORT_DEFAULT).then_some(HTTP_PORT_DEFAULT);
         Ok(self.http_port.or(default).map(|port| SocketAddr::new(api.ip(), port)))
+    }
+
+    fn console(&self, api: SocketAddr) -> anyhow::Result<Option<ConsoleOptions>> {
+        if self.headless.unwrap_or(false) {
+            return Ok(None);
+        }
+        let ip = self.ui_ip.as_deref().map(parse_ip).transpose().map_err(anyhow::Error::msg).context("--ui-ip")?;
+        let (public_path, codec_endpoint) = (self.ui_public_path.clone(), self.ui_codec_endpoint.clone());
+        ConsoleFlags { port: self.ui_port, ip, public_path, codec_endpoint }.into_options(api.ip())
     }
 
     fn role(&self) -> anyhow::Result<Role> {
@@ -577,6 +617,15 @@ mod tests {
     }
 
     #[test]
+    fn the_console_needs_a_port_and_yields_to_headless() {
+        let console = |flags: &str| {
+            config(&format!("--data-dir /d {flags}")).expect(flags).console.map(|console| console.listen.to_string())
+        };
+        assert_eq!(console("--ui-port 8080").as_deref(), Some("127.0.0.1:8080"));
+        assert_eq!((console(""), console("--ui-port 8080 --headless")), (None, None));
+    }
+
+    #[test]
     fn applies_defaults_for_a_new_cluster() {
         let config = config("--data-dir /d --bootstrap").expect("valid flags");
         assert_eq!(config.listen.to_string(), "127.0.0.1:7233");
@@ -625,6 +674,8 @@ mod tests {
             ("--data-dir /d --listen 192.0.2.1:7233", "Pass --insecure"),
             ("--data-dir /d --internal-listen 192.0.2.1:7234", "Pass --insecure"),
             ("--data-dir /d --listen 0.0.0.0:7233 --insecure", "set --advertise HOST:PORT"),
+            ("--data-dir /d --ui-port 8080 --ui-ip 0.0.0.0", "the console address 0.0.0.0:8080 is reachable"),
+            ("--data-dir /d --ui-public-path /ui", "need --ui-port"),
             ("--data-dir /d --advertise here", "is not HOST:PORT"),
             ("--data-dir /d --set limit.x=1,limit.maxIDLength=x", "limit.maxIDLength: \"x\" is not a whole number"),
             ("--data-dir /d --memory-limit 1GB", "neither a size"),

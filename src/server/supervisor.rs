@@ -142,6 +142,9 @@ fn keep_ports(config: &mut NodeConfig, info: &ServerInfo) {
     keep(&mut config.listen, &info.api_address);
     keep(&mut config.internal_listen, &info.internal_address);
     config.http_listen = info.http_address.or(config.http_listen);
+    if let (Some(console), Some(address)) = (&mut config.console, info.console_address) {
+        console.listen = address;
+    }
     config.metrics_listen = info.metrics_address.or(config.metrics_listen);
 }
 
@@ -158,6 +161,7 @@ impl Running {
             api_address: node.api_address().to_string(),
             internal_address: node.internal_address().to_string(),
             http_address: node.http_address(),
+            console_address: node.console_address(),
             metrics_address: node.metrics_address(),
         };
         let (dynamic, guard) = (Arc::clone(node.dynamic()), Arc::downgrade(node.guard()));

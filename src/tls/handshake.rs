@@ -44,7 +44,7 @@ const HTTPS_REQUIRED: &[u8] =
 pub enum Port {
     /// The gRPC API.
     Api,
-    /// The JSON API and the Nexus routes.
+    /// The JSON API and the Nexus routes, or the web console.
     Http,
     /// Metrics and probes.
     Metrics,

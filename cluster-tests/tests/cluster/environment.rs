@@ -81,7 +81,7 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
         let (mut cluster, port) = single("output");
         let node = cluster.node(1);
         // Each of these flags causes some output.
-        node.flags.extend(["--log-level=info", "--log-config", "--ui-port=1", "--unknown"].map(String::from));
+        node.flags.extend(["--log-level=info", "--log-config", "--ui-asset-path=ui", "--unknown"].map(String::from));
         node.start_command(node.dev_command(), redirect).expect("spawn the server");
         assert_serves(node, "w").await;
         if fails {

@@ -316,7 +316,7 @@ impl DevServer {
     async fn start(settings: &[&str]) -> Self {
         let (port, metrics_port) = (free_port(), free_port());
         let mut command = Command::new(server_binary());
-        command.args(["start-dev", &format!("--port={port}"), &format!("--metrics-port={metrics_port}")]);
+        command.args(["start-dev", "--headless", &format!("--port={port}"), &format!("--metrics-port={metrics_port}")]);
         command.args(settings.iter().map(|setting| format!("--dynamic-config-value={setting}")));
         let process = command.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("spawn the server");
         let pid = process.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("the process is running");

@@ -25,7 +25,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct AuditFile {
     commands: mpsc::Sender<Command>,
     /// Free bytes in the queue, by lane.
-    space: [Arc<Semaphore>; 4],
+    space: [Arc<Semaphore>; 5],
     dropped: Arc<Dropped>,
 }
 

@@ -13,8 +13,10 @@ use toml::Spanned;
 
 use super::certificate::CertificateRule;
 use super::fetch::{Address, KeyLocation};
+use super::sso::{SsoConfig, SsoEntry};
 use crate::tls::reload::Files;
 
+pub(super) const SESSION_LIFETIME_DEFAULT: Duration = Duration::from_secs(12 * 3_600);
 const ISSUERS_MAX: usize = 32;
 const JWKS_URIS_MAX: usize = 8;
 /// Every call with a certificate is compared with every entry.
@@ -32,6 +34,10 @@ pub(super) struct Config {
     pub certificates: Vec<CertificateRule>,
     /// How long a node that is cut off from the meta group keeps accepting API keys.
     pub key_staleness_max: Duration,
+    /// How long a session of the console lasts at most.
+    pub session_lifetime: Duration,
+    /// The console's client at one of the issuers.
+    pub sso: Option<SsoConfig>,
 }
 
 /// One `[[jwt]]` entry.
@@ -58,6 +64,14 @@ struct File {
     certificate: Vec<Spanned<CertificateRule>>,
     #[serde(default)]
     api_keys: ApiKeysEntry,
+    #[serde(default)]
+    console: ConsoleEntry,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+struct ConsoleEntry {
+    session_lifetime: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -80,6 +94,7 @@ struct JwtEntry {
     ca_file: Option<PathBuf>,
     #[serde(default)]
     allow_http: bool,
+    console: Option<SsoEntry>,
 }
 
 #[derive(Deserialize)]
@@ -91,7 +106,13 @@ enum Audience {
 
 impl Default for Config {
     fn default() -> Self {
-        Self { issuers: Vec::new(), certificates: Vec::new(), key_staleness_max: STALENESS_DEFAULT }
+        Self {
+            issuers: Vec::new(),
+            certificates: Vec::new(),
+            key_staleness_max: STALENESS_DEFAULT,
+            session_lifetime: SESSION_LIFETIME_DEFAULT,
+            sso: None,
+        }
     }
 }
 
@@ -114,10 +135,20 @@ impl Config {
             "there are more than {CERTIFICATES_MAX} [[certificate]] entries"
         );
         let staleness = duration("max-staleness", file.api_keys.max_staleness.as_deref(), 1..=86_400)?;
-        let mut config = Self { key_staleness_max: staleness.unwrap_or(STALENESS_DEFAULT), ..Self::default() };
+        let lifetime = duration("session-lifetime", file.console.session_lifetime.as_deref(), 1..=30 * 86_400)?;
+        let mut config = Self {
+            key_staleness_max: staleness.unwrap_or(STALENESS_DEFAULT),
+            session_lifetime: lifetime.unwrap_or(SESSION_LIFETIME_DEFAULT),
+            ..Self::default()
+        };
         for entry in file.jwt {
             let place = format!("line {}: [[jwt]]", line_at(entry.span().start));
-            let entry = entry.into_inner().validate(dir).context(place.clone())?;
+            let mut entry = entry.into_inner();
+            if let Some(console) = entry.console.take() {
+                ensure!(config.sso.is_none(), "{place}: only one issuer can have [jwt.console]");
+                config.sso = Some(entry.sso(console, dir).context("[jwt.console]").context(place.clone())?);
+            }
+            let entry = entry.validate(dir).context(place.clone())?;
             let is_new = config.issuers.iter().all(|known| known.issuer != entry.issuer);
             ensure!(is_new, "{place}: the issuer appears twice; one entry can list several audiences");
             config.issuers.push(entry);
@@ -168,8 +199,16 @@ impl JwtEntry {
                 uris.iter().map(|uri| Address::key_set(uri)).collect::<anyhow::Result<_>>().context("jwks-uris")?
             }
         };
-        let ca_file = self.ca_file.as_ref().map(|path| dir.join(path));
-        addresses.into_iter().map(|address| KeyLocation::new(address, ca_file.clone(), self.allow_http)).collect()
+        addresses.into_iter().map(|address| self.location(address, dir)).collect()
+    }
+
+    fn sso(&self, console: SsoEntry, dir: &Path) -> anyhow::Result<SsoConfig> {
+        let discovery = Address::discovery(&self.issuer).context("issuer, used for discovery")?;
+        console.validate(dir, self.location(discovery, dir)?)
+    }
+
+    fn location(&self, address: Address, dir: &Path) -> anyhow::Result<KeyLocation> {
+        KeyLocation::new(address, self.ca_file.as_ref().map(|path| dir.join(path)), self.allow_http)
     }
 }
 
@@ -216,6 +255,9 @@ mod tests {
     #[test]
     fn errors_name_the_line_and_the_remedy() {
         let jwt = |rest: &str| format!("{JWT}{rest}");
+        let console = |rest: &str| {
+            jwt(&format!("[jwt.console]\nclient-id = 'c'\nredirect-uri = 'https://c/console/sso/callback'\n{rest}"))
+        };
         let certificate = |rest: &str| format!("\n[[certificate]]\n{rest}");
         for (text, expected) in [
             ("[[jwt]]\nissuer = 'https://a.example'".to_string(), "missing field `audience`"),
@@ -235,6 +277,11 @@ mod tests {
             (jwt("permissions-regex = '(?P<role>.*)'"), "must have the groups"),
             (jwt("clock-leeway = '1h'"), "from 0s to 600s"),
             (jwt("refresh-interval = '300'"), "refresh-interval"),
+            (console("").replace("/console/sso", ""), "followed by /console/sso/callback"),
+            (console("client-secret-file = '/no/such/secret'"), "/no/such/secret"),
+            (console("parameters = { state = 'a' }"), "must not have state"),
+            (console(&console("").replace("a.example", "b.example")), "only one issuer"),
+            ("[console]\nsession-lifetime = '31d'".to_string(), "session-lifetime"),
             (certificate("permissions = ['a:read']"), "line 2: [[certificate]]: set at least one of"),
             (certificate("common-name = ''\npermissions = ['a:read']"), "leave none of them empty"),
             (certificate("uri = 'u'\npermissions = ['*:read']"), "use temporal-system:ROLE"),

@@ -1,4 +1,5 @@
-//! Fetches an issuer's key set from a file, a URL, or the URL that OpenID Connect discovery names.
+//! Fetches an issuer's key set from a file, a URL, or the URL that OpenID Connect discovery names. Also finds
+//! the endpoints at which the console signs its users in.
 //!
 //! # Contract
 //! A fetch is limited in time and size. Neither a redirect nor a discovery document can lead to a file, or from https
@@ -53,10 +54,23 @@ enum PlainHttp {
     Anywhere,
 }
 
+/// The endpoints of an OpenID Connect provider, and a client that trusts its certificate.
+#[derive(Debug)]
+pub(super) struct Provider {
+    pub client: Client,
+    pub authorization_endpoint: Url,
+    pub token_endpoint: Url,
+    /// Otherwise a client's secret goes into the body of the request.
+    pub accepts_basic_auth: bool,
+}
+
 #[derive(Deserialize)]
 struct DiscoveryDocument {
     issuer: String,
     jwks_uri: String,
+    authorization_endpoint: Option<String>,
+    token_endpoint: Option<String>,
+    token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }
 
 impl Address {
@@ -107,7 +121,7 @@ impl KeyLocation {
             let (location, is_local) = (self.clone(), is_loopback(&url));
             let client = tasks.blocking(move || (location.client(is_local), permit).0).await?;
             let url = match issuer {
-                Some(issuer) => self.discover(&client, url, &issuer).await?,
+                Some(issuer) => self.endpoint("jwks_uri", Some(discover(&client, url, &issuer).await?.jwks_uri))?,
                 None => url,
             };
             jwks::parse(&get(&client, url.clone()).await?).context(url)
@@ -115,16 +129,25 @@ impl KeyLocation {
         tokio::time::timeout(FETCH_TIMEOUT, fetch).await.map_err(|_| anyhow!("timed out after {FETCH_TIMEOUT:?}"))?
     }
 
-    /// Returns the URL of the issuer's key set.
-    async fn discover(&self, client: &Client, url: Url, issuer: &str) -> anyhow::Result<Url> {
-        let document: DiscoveryDocument = serde_json::from_slice(&get(client, url).await?)
-            .map_err(|_| anyhow!("it is not an OpenID Connect discovery document; set jwks-uris instead"))?;
-        ensure!(
-            document.issuer == issuer,
-            "the provider calls itself {:?}; set issuer to exactly that, or set jwks-uris",
-            super::shorten(&document.issuer)
-        );
-        let url = parse_url(&document.jwks_uri).context("the provider's jwks_uri")?;
+    /// Reads the discovery document at this location. The caller limits the time. `threads` is as for [`Self::fetch`].
+    pub async fn provider(&self, tasks: &Tasks, threads: &Arc<Semaphore>) -> anyhow::Result<Provider> {
+        let Address::Discovery(url, issuer) = &self.address else { bail!("{self} is not a discovery document") };
+        let permit = Arc::clone(threads).acquire_owned().await?;
+        let (location, is_local) = (self.clone(), is_loopback(url));
+        let client = tasks.blocking(move || (location.client(is_local), permit).0).await?;
+        let document = discover(&client, url.clone(), issuer).await?;
+        let methods = document.token_endpoint_auth_methods_supported;
+        Ok(Provider {
+            client,
+            authorization_endpoint: self.endpoint("authorization_endpoint", document.authorization_endpoint)?,
+            token_endpoint: self.endpoint("token_endpoint", document.token_endpoint)?,
+            accepts_basic_auth: methods.is_none_or(|methods| methods.iter().any(|name| name == "client_secret_basic")),
+        })
+    }
+
+    /// Checks the URL that a discovery document has under `name`.
+    fn endpoint(&self, name: &str, url: Option<String>) -> anyhow::Result<Url> {
+        let url = parse_url(&url.unwrap_or_default()).with_context(|| format!("the provider's {name}"))?;
         self.plain_http.check(&url)?;
         Ok(url)
     }
@@ -173,10 +196,26 @@ impl PlainHttp {
     }
 }
 
+async fn discover(client: &Client, url: Url, issuer: &str) -> anyhow::Result<DiscoveryDocument> {
+    let document: DiscoveryDocument = serde_json::from_slice(&get(client, url).await?)
+        .map_err(|_| anyhow!("it is not an OpenID Connect discovery document; set jwks-uris instead"))?;
+    ensure!(
+        document.issuer == issuer,
+        "the provider calls itself {:?}; set issuer to exactly that, or set jwks-uris",
+        super::shorten(&document.issuer)
+    );
+    Ok(document)
+}
+
 async fn get(client: &Client, url: Url) -> anyhow::Result<Vec<u8>> {
-    let mut response = client.get(url.clone()).header("accept", "application/json, */*").send().await?;
+    let response = client.get(url.clone()).header("accept", "application/json, */*").send().await?;
     ensure!(response.status().is_success(), "{url} returned {}", response.status());
-    let mut body = Vec::new();
+    read_body(response).await
+}
+
+/// Reads the body of a provider's response, within the size limit.
+pub(super) async fn read_body(mut response: reqwest::Response) -> anyhow::Result<Vec<u8>> {
+    let (url, mut body) = (response.url().clone(), Vec::new());
     while let Some(chunk) = response.chunk().await? {
         ensure!(body.len() + chunk.len() <= RESPONSE_BYTES_MAX, "{url} is larger than {RESPONSE_BYTES_MAX} bytes");
         body.extend_from_slice(&chunk);
@@ -194,7 +233,7 @@ fn read_authorities(path: &Path) -> anyhow::Result<RootCertStore> {
 }
 
 /// Rejects a URL with credentials, because URLs appear in the log.
-fn parse_url(text: &str) -> anyhow::Result<Url> {
+pub(super) fn parse_url(text: &str) -> anyhow::Result<Url> {
     let url = Url::parse(text).context("it is not a URL")?;
     ensure!(url.username().is_empty() && url.password().is_none(), "a URL must not contain a user name or password");
     Ok(url)

@@ -5,7 +5,10 @@
 //! a revoked key works on a partitioned or restarted node. An unknown key is denied only after a barrier that began
 //! later than the call. If the barrier fails, the result is `Unavailable`. Anonymous callers can ask for barriers, so
 //! barriers are paced and the number of waiting calls is limited.
+//!
+//! The one exception is a call that allows a stale key: while barriers fail, the copy alone decides.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -41,6 +44,8 @@ pub(super) struct KeyStore {
     meta: OnceLock<Meta>,
     /// When the last successful barrier began.
     confirmed: RwLock<Option<Instant>>,
+    /// Whether the last barrier failed.
+    is_cut_off: AtomicBool,
     barriers: Rounds,
     unknown_waiters: Semaphore,
     known_waiters: Semaphore,
@@ -51,6 +56,7 @@ impl KeyStore {
         Self {
             meta: OnceLock::new(),
             confirmed: RwLock::new(None),
+            is_cut_off: AtomicBool::new(false),
             barriers: Rounds::default(),
             unknown_waiters: Semaphore::new(UNKNOWN_WAITERS_MAX),
             known_waiters: Semaphore::new(KNOWN_WAITERS_MAX),
@@ -69,13 +75,14 @@ impl KeyStore {
     }
 
     /// Returns the claims of the key with this text and digest. `staleness_max` is how long ago the metadata may have
-    /// been confirmed.
+    /// been confirmed, unless `allows_stale` is set and it cannot be confirmed now.
     pub async fn claims(
         &self,
         text: &str,
         digest: &Digest,
         now: UnixNanos,
         staleness_max: Duration,
+        allows_stale: bool,
     ) -> Result<Claims, AuthError> {
         let id = api_key::id_of(text).ok_or_else(|| invalid("the API key is malformed; check that it is complete"))?;
         let meta = self.meta.get().ok_or_else(|| {
@@ -85,11 +92,15 @@ impl KeyStore {
         let is_recent = self.confirmed.read().is_some_and(|confirmed| confirmed.elapsed() < staleness_max);
         let waiters = match look_up(&meta.view(), id, digest, now)? {
             Some(claims) if is_recent || planted::has(Bug::StaleKeyAccepted) => return Ok(claims),
+            Some(claims) if allows_stale && self.is_cut_off.load(Ordering::Relaxed) => return Ok(claims),
             Some(_) => &self.known_waiters,
             None if planted::has(Bug::StaleKeyDenied) => return Err(unknown(id)),
             None => &self.unknown_waiters,
         };
         if !self.barriers.wait(waiters, || false).await {
+            if allows_stale && let Some(claims) = look_up(&meta.view(), id, digest, now)? {
+                return Ok(claims);
+            }
             let message = "this node cannot confirm that its copy of the API keys is current; retry on another node";
             return Err(AuthError::Unavailable(message.to_string()));
         }
@@ -99,6 +110,7 @@ impl KeyStore {
     async fn confirm(&self, meta: &Meta) -> bool {
         let begun = Instant::now();
         let is_current = meta.catch_up().await.is_ok();
+        self.is_cut_off.store(!is_current, Ordering::Relaxed);
         if is_current {
             *self.confirmed.write() = Some(begun);
         }

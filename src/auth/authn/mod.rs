@@ -17,6 +17,7 @@ mod key_source;
 mod key_store;
 mod permissions;
 mod rounds;
+mod sso;
 mod token_cache;
 
 use std::path::{Path, PathBuf};
@@ -28,9 +29,11 @@ use bristlecone_storage::runtime::{Clock, Tasks};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
+pub use self::sso::SsoClient;
+
 use self::admin_keys::AdminKeys;
 use self::certificate::CertificateRule;
-use self::config::Config;
+use self::config::{Config, SESSION_LIFETIME_DEFAULT};
 use self::jwt::JwtVerifier;
 use self::key_store::KeyStore;
 use super::{AuthError, AuthOptions, ClaimMapper, Claims, Credentials};
@@ -51,12 +54,28 @@ pub struct BuiltinClaimMapper {
     tasks: Tasks,
 }
 
+/// The part of the auth configuration that concerns the web console.
+#[derive(Debug, Clone)]
+pub struct ConsoleSettings {
+    /// How long a session lasts at most.
+    pub session_lifetime: Duration,
+    /// `None` if no issuer has a console client.
+    pub sso: Option<Arc<SsoClient>>,
+}
+
 /// The auth configuration that is in effect.
 #[derive(Debug)]
 struct Policy {
     jwt: Arc<JwtVerifier>,
     certificates: Vec<CertificateRule>,
     key_staleness_max: Duration,
+    console: ConsoleSettings,
+}
+
+impl Default for ConsoleSettings {
+    fn default() -> Self {
+        Self { session_lifetime: SESSION_LIFETIME_DEFAULT, sso: None }
+    }
 }
 
 impl BuiltinClaimMapper {
@@ -101,7 +120,12 @@ impl BuiltinClaimMapper {
         self.tasks.spawn_service("API key freshness", Arc::clone(&self.api_keys).attach(meta));
     }
 
-    async fn token_claims(&self, header: &str) -> Result<Arc<Claims>, AuthError> {
+    /// Returns the console's settings that are in effect.
+    pub fn console_settings(&self) -> ConsoleSettings {
+        self.policy.current().console.clone()
+    }
+
+    async fn token_claims(&self, header: &str, allows_stale_key: bool) -> Result<Arc<Claims>, AuthError> {
         let token = bearer_token(header)?;
         let digest = api_key::digest(token);
         if let Some(claims) = self.admin_keys.current().claims(&digest) {
@@ -109,7 +133,8 @@ impl BuiltinClaimMapper {
         }
         let (policy, now) = (self.policy.current(), self.clock.wall());
         if token.starts_with(api_key::PREFIX) {
-            return self.api_keys.claims(token, &digest, now, policy.key_staleness_max).await.map(Arc::new);
+            let claims = self.api_keys.claims(token, &digest, now, policy.key_staleness_max, allows_stale_key);
+            return claims.await.map(Arc::new);
         }
         policy.jwt.claims(token, &digest, timestamp(now).seconds).await
     }
@@ -129,7 +154,7 @@ impl ClaimMapper for BuiltinClaimMapper {
     fn claims<'a>(&'a self, credentials: Credentials<'a>) -> BoxFuture<'a, Result<Option<Arc<Claims>>, AuthError>> {
         Box::pin(async move {
             match (credentials.authorization, credentials.certificate) {
-                (Some(header), _) => self.token_claims(header).await.map(Some),
+                (Some(header), _) => self.token_claims(header, credentials.allows_stale_key).await.map(Some),
                 (None, Some(certificate)) => self.certificate_claims(certificate).map(Some),
                 (None, None) => Ok(None),
             }
@@ -152,8 +177,9 @@ impl Policy {
     }
 
     fn start(config: Config, previous: Option<&JwtVerifier>, tasks: &Tasks) -> Self {
-        let Config { issuers, certificates, key_staleness_max } = config;
-        Self { jwt: Arc::new(JwtVerifier::start(issuers, previous, tasks)), certificates, key_staleness_max }
+        let Config { issuers, certificates, key_staleness_max, session_lifetime, sso } = config;
+        let console = ConsoleSettings { session_lifetime, sso: sso.map(|sso| Arc::new(SsoClient::new(sso, tasks))) };
+        Self { jwt: Arc::new(JwtVerifier::start(issuers, previous, tasks)), certificates, key_staleness_max, console }
     }
 }
 

@@ -35,13 +35,15 @@ const PROTOBUF_JSON: &str = "json/protobuf";
 
 /// A variant of the JSON format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Format {
+pub(crate) struct Format {
     pub is_pretty: bool,
     pub has_shorthand: bool,
 }
 
 impl Format {
     pub const DEFAULT: Self = Self { is_pretty: false, has_shorthand: true };
+    /// Protobuf's canonical JSON, in which every payload is spelled out.
+    pub const CANONICAL: Self = Self { is_pretty: false, has_shorthand: false };
 
     /// Returns the variant that a media type selects, unless that is the default.
     pub fn named(media_type: &str) -> Option<Self> {
