@@ -194,6 +194,7 @@ impl Sessions {
             "sso": self.settings().sso.is_some(),
             "codecEndpoint": self.site.options.codec_endpoint().unwrap_or_default(),
             "version": node.version,
+            "held": self.frontend.meta().is_held(),
             // A string, like the node ids in the API's JSON.
             "nodeId": node.node_id.to_string(),
         });

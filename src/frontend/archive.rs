@@ -5,8 +5,8 @@
 //! run that still exists. An outage is `UNAVAILABLE` and a corrupt object is `DATA_LOSS`; neither is ever `NOT_FOUND`.
 //!
 //! An SDK gets an archived history only if it names the run and does not set `skip_archival`, as in Temporal. Programs
-//! rely on `NOT_FOUND` for a workflow id that is not in use. The `temporal` CLI always gets it, because a person who
-//! asks for a history wants it wherever it is.
+//! rely on `NOT_FOUND` for a workflow id that is not in use. The `temporal` CLI and the console always get it, because
+//! a person who asks for a history wants it wherever it is.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +94,7 @@ impl Frontend {
 
     fn may_read_archived_history(&self, call: &Call, namespace: &Namespace, reading: &HistoryRead) -> bool {
         !namespace.history_archival_uri.is_empty()
-            && (call.is_cli() || !(reading.skip_archival || reading.run_id().is_empty()))
+            && (call.is_cli() || call.is_console() || !(reading.skip_archival || reading.run_id().is_empty()))
             && self.settings_of(&namespace.name).frontend.read_archived_histories
             && !self.meta().is_clone()
     }

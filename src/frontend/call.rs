@@ -133,6 +133,11 @@ impl Call {
         self.client_name == "temporal-cli"
     }
 
+    /// Returns whether the caller is the web console.
+    pub fn is_console(&self) -> bool {
+        self.client_name == CONSOLE_CLIENT
+    }
+
     /// Returns whether histories include events that are not persisted yet. Workers and their test tools need them. The
     /// CLI and the UI show histories to people, who should see only persisted events.
     pub fn wants_virtual_events(&self) -> bool {

@@ -165,7 +165,8 @@ impl HistoryRead {
 
     /// Reads a page, oldest event first.
     pub async fn forward(self, source: &impl HistorySource, call: &Call, tokens: &Tokens) -> Result<HistoryResponse> {
-        let raw = self.raw;
+        // A browser cannot decode raw batches.
+        let raw = self.raw && !call.is_console();
         let page = match self.filter {
             HistoryEventFilterType::CloseEvent => self.close_event(source, call).await?,
             HistoryEventFilterType::Unspecified | HistoryEventFilterType::AllEvent => {
