@@ -1,8 +1,39 @@
 //! Resource limits and memory use of this process, as the operating system reports them.
 
 use std::path::Path;
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The resources that this process uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Usage {
+    /// User and system time since the start.
+    pub cpu: Duration,
+    /// The number of threads.
+    pub threads: u64,
+    /// The size of the address space.
+    pub virtual_bytes: u64,
+    /// When the process started, relative to the machine's boot.
+    started_after_boot: Duration,
+}
+
+/// Returns the current usage, or `None` on a system without `/proc`.
+pub fn usage() -> Option<Usage> {
+    parse_stat(&std::fs::read_to_string("/proc/self/stat").ok()?, rustix::param::clock_ticks_per_second())
+}
+
+/// Returns when this process started, as the time since the Unix epoch, or `None` on a system without `/proc`.
+pub fn start_time() -> Option<Duration> {
+    // The boot time moves when the clock is adjusted. Read it once, because a new start time looks like a restart.
+    static STARTED: LazyLock<Option<Duration>> = LazyLock::new(|| {
+        let stat = std::fs::read_to_string("/proc/stat").ok()?;
+        let boot = stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+        Some(Duration::from_secs(boot) + usage()?.started_after_boot)
+    });
+    *STARTED
+}
 
 /// Raises the soft limit on open files to the hard limit, and returns the resulting limit. The initial soft limit is
 /// usually 1,024, for compatibility with programs that use `select`.
@@ -32,6 +63,20 @@ pub fn cgroup_memory_bytes() -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let limit = cgroup_limit(&read(Path::new("/proc/self/cgroup"))?, read)?;
     (limit < physical_memory_bytes()).then_some(limit)
+}
+
+fn parse_stat(stat: &str, ticks_per_second: u64) -> Option<Usage> {
+    // The second field is the program's name in parentheses, which may contain spaces and parentheses itself.
+    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_ascii_whitespace().collect();
+    // Numbered as in proc_pid_stat(5).
+    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+    let time = |ticks: u64| Duration::from_millis(ticks * 1000 / ticks_per_second.max(1));
+    Some(Usage {
+        cpu: time(field(14)? + field(15)?),
+        threads: field(20)?,
+        virtual_bytes: field(23)?,
+        started_after_boot: time(field(22)?),
+    })
 }
 
 fn physical_memory_bytes() -> u64 {
@@ -68,6 +113,14 @@ mod tests {
             let file = files.iter().find(|(name, _)| Path::new("/sys/fs/cgroup").join(name) == path);
             file.map(|(_, text)| format!("{text}\n"))
         })
+    }
+
+    #[test]
+    fn parses_the_stat_of_a_program_with_any_name() {
+        let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 90 0 0 0 150 25 0 0 20 0 12 0 4200 8192 300";
+        let (cpu, started_after_boot) = (Duration::from_millis(1_750), Duration::from_secs(42));
+        assert_eq!(parse_stat(stat, 100), Some(Usage { cpu, threads: 12, virtual_bytes: 8192, started_after_boot }));
+        assert_eq!(parse_stat("7 (a) S 1", 100), None);
     }
 
     #[test]

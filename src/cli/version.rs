@@ -6,9 +6,8 @@ use serde_json::json;
 use super::Outcome;
 use super::cluster::Output;
 use super::output::print_line;
+use crate::node::COMMIT;
 
-/// The commit that this binary was built from, or `unknown`. Set by `src/build.rs`.
-const COMMIT: &str = env!("BRISTLECONE_BUILD_COMMIT");
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Output format.

@@ -2,6 +2,8 @@
 
 mod access;
 mod archival;
+mod replication;
+mod resources;
 mod server;
 
 use std::net::SocketAddr;
@@ -85,6 +87,8 @@ fn ready(health: &Health) -> (StatusCode, String) {
 async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, tasks: Tasks) {
     let mut every = tokio::time::interval(SAMPLE_INTERVAL);
     let mut archival = archival::ArchivalGauges::default();
+    let mut replication = replication::ReplicationGauges::default();
+    metrics::counter!("restarts").increment(1);
     loop {
         every.tick().await;
         let (status, view) = (sources.node.control.local_status(), sources.node.meta.view());
@@ -101,6 +105,7 @@ async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, ta
             gauge!("raft_feature_level", "group" => label.clone()).set(group.feature_level);
             gauge!("raft_is_leader", "group" => label).set(if group.role == "leader" { 1.0 } else { 0.0 });
         }
+        replication.publish(&sources.node, &status, &view);
         gauge!("cluster_held").set(if view.is_held() { 1.0 } else { 0.0 });
         let quarantined: u64 = status.shards.iter().map(|shard| shard.quarantined_count).sum();
         gauge!("quarantined_workflows").set(quarantined as f64);
@@ -109,6 +114,7 @@ async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, ta
         if let Some(node) = status.node {
             gauge!("storage_disk_bytes").set(node.data_bytes as f64);
             gauge!("storage_free_bytes").set(node.free_bytes as f64);
+            gauge!("storage_capacity_bytes").set(node.disk_bytes as f64);
             gauge!("memory_resident_bytes").set(node.memory_bytes as f64);
             gauge!("parked_polls").set(node.polls as f64);
         }
@@ -118,9 +124,11 @@ async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, ta
         gauge!("outbound_circuits_open").set(sources.node.shard_context.open_circuits.count() as f64);
         archival.publish(&sources.node.shards, &view);
         sources.memory.publish();
-        let handle = handle.clone();
+        let (handle, node) = (handle.clone(), Arc::clone(&sources.node));
         let upkeep = move || {
             FileBudget::current().publish();
+            resources::publish_process();
+            resources::publish_storage(node.groups.log(), &*node.shard_context.store);
             // This call blocks while a scrape is being rendered.
             handle.iter().for_each(PrometheusHandle::run_upkeep);
         };

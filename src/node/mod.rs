@@ -72,6 +72,8 @@ use crate::transport::{Identity, Peers, Policy};
 
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The commit that this binary was built from, or `unknown`. Set by `src/build.rs`.
+pub const COMMIT: &str = env!("BRISTLECONE_BUILD_COMMIT");
 
 /// A running node.
 #[derive(Debug)]

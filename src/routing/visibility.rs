@@ -22,6 +22,7 @@ use super::errors::{no_owner, unavailable, unexpected_response};
 use super::{LocalStore, Result, Router};
 use crate::memory::{self, Budget, Charge, Priority, Tenant};
 use crate::query::Filter;
+use crate::telemetry::Operation;
 use crate::visibility::{SearchError, page_bytes, rows_in_page, search};
 
 /// Time limit of a search's first attempt. A search that exceeds it is restarted as a long search.
@@ -66,14 +67,17 @@ impl VisibilityClient {
         after: Bytes,
         deadline: Instant,
     ) -> Result<ListPage> {
-        let mut pages = self.query_shards(namespace_id, filter, page_size, after, false, deadline)?;
-        let mut merged = Merged { rows_max: usize::try_from(page_size).unwrap_or(usize::MAX), ..Merged::default() };
-        while let Some(page) = pages.try_next().await? {
-            merged.add(page);
-            memory::charge_response(merged.rows.iter().map(|(_, bytes)| bytes).sum())?;
-        }
-        let rows = merged.rows.into_iter().map(|(row, _)| row).collect();
-        Ok(ListPage { rows, is_truncated: merged.end.is_some(), ..ListPage::default() })
+        measured("ListWorkflowExecutions", async {
+            let mut pages = self.query_shards(namespace_id, filter, page_size, after, false, deadline)?;
+            let mut merged = Merged { rows_max: usize::try_from(page_size).unwrap_or(usize::MAX), ..Merged::default() };
+            while let Some(page) = pages.try_next().await? {
+                merged.add(page);
+                memory::charge_response(merged.rows.iter().map(|(_, bytes)| bytes).sum())?;
+            }
+            let rows = merged.rows.into_iter().map(|(row, _)| row).collect();
+            Ok(ListPage { rows, is_truncated: merged.end.is_some(), ..ListPage::default() })
+        })
+        .await
     }
 
     /// Counts the matching executions, also per status if the filter has a `GROUP BY`.
@@ -81,15 +85,18 @@ impl VisibilityClient {
     /// # Errors
     /// The same as for [`VisibilityClient::list`].
     pub async fn count(&self, namespace_id: &str, filter: &Filter, deadline: Instant) -> Result<ListPage> {
-        let mut pages = self.query_shards(namespace_id, filter, 0, Bytes::new(), true, deadline)?;
-        let mut total = ListPage::default();
-        while let Some(page) = pages.try_next().await? {
-            total.count += page.count;
-            for (status, count) in page.groups {
-                *total.groups.entry(status).or_default() += count;
+        measured("CountWorkflowExecutions", async {
+            let mut pages = self.query_shards(namespace_id, filter, 0, Bytes::new(), true, deadline)?;
+            let mut total = ListPage::default();
+            while let Some(page) = pages.try_next().await? {
+                total.count += page.count;
+                for (status, count) in page.groups {
+                    *total.groups.entry(status).or_default() += count;
+                }
             }
-        }
-        Ok(total)
+            Ok(total)
+        })
+        .await
     }
 
     /// Returns the next matches of a scan, from the shard that owns the slot at which the scan continues. The page has
@@ -218,6 +225,14 @@ impl VisibilityClient {
             Err(_) => response::Kind::Failed(reply::invalid_argument("invalid query")),
         }
     }
+}
+
+/// Runs a search, and records it under the name of Temporal's `operation`.
+async fn measured(operation: &'static str, search: impl Future<Output = Result<ListPage>>) -> Result<ListPage> {
+    let began = Instant::now();
+    let page = search.await;
+    Operation::visibility(operation).record(began.elapsed(), page.is_err());
+    page
 }
 
 /// The rows that sort first among all pages that the shards have returned so far. Holds at most one page of rows.

@@ -10,6 +10,7 @@ mod concurrency;
 mod decide;
 mod erasure;
 mod isolate;
+mod meters;
 mod recover;
 
 use std::collections::VecDeque;
@@ -31,6 +32,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use self::meters::Meters;
 use super::background::{Background, Event};
 use super::backlog::Backlog;
 use super::cache::EntityCache;
@@ -111,6 +113,7 @@ pub struct Actor {
     repairs: RepairQueue,
     quarantine_counter: QuarantineCounter,
     size_warnings: SizeWarnings,
+    meters: Meters,
 
     /// The cluster is held after a restore, so the actor only responds to callers. It fires no timers, offers no tasks,
     /// sends no messages and purges no runs.
@@ -323,6 +326,7 @@ impl Actor {
         if !self.slots.contains(&key.slot()) {
             return reject(message, CallError::WrongShard);
         }
+        self.meters.cache_requests.increment(1);
         let Some(message) = self.entities.admit(&key, message, &mut self.ready) else { return };
         let also = explicit_run(&message.body);
         // Most starts are for a new workflow id. If the store has no rows for it, skip the reader task.
@@ -330,6 +334,7 @@ impl Actor {
             self.entities.insert_new(key, message.entity.clone());
             self.ready.push_back(message);
         } else {
+            self.meters.cache_misses.increment(1);
             self.fetcher.request_entity(key.clone(), message.entity.clone(), also);
             self.entities.insert_loading(key, message);
         }

@@ -17,6 +17,7 @@ use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
+use metrics::{Histogram, histogram};
 
 use super::EntityKey;
 use crate::memory::CacheShare;
@@ -44,6 +45,7 @@ pub struct Deadlines {
     soft_of: HashMap<EntityKey, UnixNanos>,
     share: CacheShare,
     is_scanning: bool,
+    lateness: Histogram,
 }
 
 /// A request to read deadline rows.
@@ -74,6 +76,7 @@ impl Deadlines {
             soft_of: HashMap::new(),
             share,
             is_scanning: false,
+            lateness: histogram!("task_latency_queue", "operation" => "TimerActiveTaskWake", "service_name" => "history"),
         }
     }
 
@@ -134,6 +137,7 @@ impl Deadlines {
             all.extend(taken);
         }
         for row in &all {
+            self.lateness.record(now.saturating_sub(row.0) as f64 / 1e9);
             self.near.remove(row);
             self.retries.remove(row);
             self.soft.remove(row);

@@ -20,6 +20,7 @@ use super::quarantine::Faults;
 use crate::loader;
 use crate::loader::{LoadError, WrittenHistory};
 use crate::memory::{Budget, Charge, Tenant};
+use crate::telemetry::Operation;
 
 /// Maximum number of entities per reader task. Several tasks run in parallel, in case the reads go to disk.
 const FETCHES_PER_TASK_MAX: usize = 32;
@@ -56,13 +57,20 @@ pub struct Loaded {
 }
 
 /// Queues fetches and distributes them over reader tasks.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Fetcher {
     queued: Vec<Fetch>,
     /// Number of reader tasks in flight.
     running: usize,
     /// When a task was last started although the account was full.
     forced_at: Option<Instant>,
+    loads: Operation,
+}
+
+impl Default for Fetcher {
+    fn default() -> Self {
+        Self { queued: Vec::new(), running: 0, forced_at: None, loads: Operation::persistence("GetWorkflowExecution") }
+    }
 }
 
 impl Fetcher {
@@ -84,7 +92,8 @@ impl Fetcher {
             && let Some(charge) = self.reserve(budget, is_idle)
         {
             let fetches = self.queued.drain(..per_task.min(self.queued.len())).collect();
-            background.read_rows(move |store| fetch_some(store, fetches, charge));
+            let loads = self.loads.clone();
+            background.read_rows(move |store| fetch_some(store, fetches, charge, &loads));
         }
     }
 
@@ -110,13 +119,15 @@ impl Fetcher {
     }
 }
 
-fn fetch_some(store: &dyn StateStore, fetches: Vec<Fetch>, mut charge: Charge) -> Event {
+fn fetch_some(store: &dyn StateStore, fetches: Vec<Fetch>, mut charge: Charge, loads: &Operation) -> Event {
     let mut fetches = fetches.into_iter();
     let (mut all, mut bytes) = (Vec::new(), 0);
     while bytes < LOADED_BYTES_MAX
         && let Some(one) = fetches.next()
     {
+        let began = Instant::now();
         let (key, loaded) = fetch(store, one);
+        loads.record(began.elapsed(), loaded.is_err());
         bytes += loaded.as_ref().map_or(0, |loaded| loaded.bytes);
         all.push((key, loaded));
     }

@@ -18,8 +18,10 @@ use bristlecone_storage::state::keys::{Key, Slot};
 use bristlecone_storage::state::{Direction, Error, StateStore};
 use bytes::Bytes;
 use prost::{DecodeError, Message};
+use tokio::time::Instant;
 
 use crate::memory::next_field;
+use crate::telemetry::Operation;
 
 /// Maximum bytes of events in a page. A single larger batch gets a page to itself.
 const PAGE_BYTES_MAX: usize = 2 << 20;
@@ -66,8 +68,10 @@ impl EventReader {
     /// - [`ReadError::Behind`] if this replica has not applied the whole range.
     /// - [`ReadError::Store`] if the store cannot be read.
     pub async fn read(&self, slot: Slot, wanted: EventRange) -> Result<EventPage, ReadError> {
-        let store = Arc::clone(&self.store);
-        self.tasks.blocking(move || page(&*store, slot, &wanted)).await
+        let (store, began) = (Arc::clone(&self.store), Instant::now());
+        let page = self.tasks.blocking(move || page(&*store, slot, &wanted)).await;
+        Operation::persistence("ReadHistoryBranch").record(began.elapsed(), matches!(page, Err(ReadError::Store(_))));
+        page
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Group;
+use metrics::{counter, histogram};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -107,7 +108,13 @@ impl Host {
             ready_ms = started.elapsed().as_millis(),
             "shard leadership acquired"
         );
+        counter!("sharditem_created_count", "service_name" => "history").increment(1);
+        histogram!("sharditem_acquisition_latency", "service_name" => "history").record(started.elapsed());
         let reason = actor.run().await;
+        counter!("sharditem_removed_count", "service_name" => "history").increment(1);
+        if reason != EpochEndReason::LeadershipTransfer {
+            counter!("shard_closed_count", "service_name" => "history").increment(1);
+        }
         self.leads.send_replace(false);
         self.channels.monitor.epoch_ended(self.group.id(), reason);
         tracing::info!(group = self.group.id(), %reason, "shard epoch ended");

@@ -31,6 +31,7 @@ use super::start_rate::StartRateLimiter;
 use super::{EntityKey, ShardContext, start_rate};
 use crate::config::DynamicConfig;
 use crate::memory::{Budget, Charge, Tenant, weigh};
+use crate::telemetry::Operation;
 
 /// Timeout and validity period of one delivery attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -208,15 +209,23 @@ pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, tar
 }
 
 async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Option<Reply> {
-    let mut backoff = Duration::from_millis(50);
+    const OPERATION: &str = "TransferActiveTaskSend";
+    let (sends, first_began) = (Operation::task(OPERATION), Instant::now());
+    let (mut backoff, mut attempts) = (Duration::from_millis(50), 0u32);
     loop {
         let valid_until = from.valid_until().await?;
         if let Some(origin) = &mut input.origin {
             origin.valid_until = valid_until;
         }
-        if let Ok(reply) = from.ctx.cluster.deliver(target, input.clone(), Instant::now() + ATTEMPT_TIMEOUT).await
-            && !bristlecone_machine::needs_redelivery(&reply)
-        {
+        let began = Instant::now();
+        let reply = from.ctx.cluster.deliver(target, input.clone(), began + ATTEMPT_TIMEOUT).await.ok();
+        let reply = reply.filter(|reply| !bristlecone_machine::needs_redelivery(reply));
+        sends.record(began.elapsed(), reply.is_none());
+        attempts = attempts.saturating_add(1);
+        if let Some(reply) = reply {
+            let labels = [("operation", OPERATION), ("service_name", "history")];
+            metrics::histogram!("task_latency", &labels).record(first_began.elapsed());
+            metrics::histogram!("task_attempt", &labels).record(attempts);
             return Some(reply);
         }
         tokio::time::sleep(backoff).await;

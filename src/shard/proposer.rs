@@ -3,16 +3,18 @@
 use std::sync::Arc;
 
 use bristlecone_proto::FEATURE_LEVEL_MAX;
-use bristlecone_raft::{Decision, Epoch, Group, ProposeError};
+use bristlecone_raft::{Decision, Epoch, Group, ProposeError, ReadError};
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
+use tokio::time::Instant;
 
 use super::limits::BatchLimits;
 use super::mailbox::Mailbox;
 use super::status::EpochEndReason;
 use super::{ShardContext, outbox};
+use crate::telemetry::Operation;
 
 /// Numbers and proposes the decisions of one epoch, and tracks when leadership was last confirmed.
 pub struct Proposer {
@@ -24,12 +26,22 @@ pub struct Proposer {
     feature_level: u32,
     /// The latest wall time at which this node is known to have been the leader.
     led_at: UnixNanos,
+    writes: Operation,
+    confirmations: Operation,
 }
 
 impl Proposer {
     /// Creates the proposer of a new epoch.
     pub fn new(group: Group, epoch: Epoch) -> Self {
-        Self { feature_level: group.cursor().feature_level, group, epoch, number: 0, led_at: 0 }
+        Self {
+            feature_level: group.cursor().feature_level,
+            group,
+            epoch,
+            number: 0,
+            led_at: 0,
+            writes: Operation::persistence("UpdateWorkflowExecution"),
+            confirmations: Operation::persistence("AssertShardOwnership"),
+        }
     }
 
     /// Returns the shard's Raft group.
@@ -63,10 +75,20 @@ impl Proposer {
     ) -> impl Future<Output = Result<(), EpochEndReason>> + use<> {
         let decision = (!rows.is_empty() || meta_index != 0).then(|| self.next_decision(rows, meta_index, time));
         let (group, epoch) = (self.group.clone(), self.epoch);
+        let operation = if decision.is_some() { &self.writes } else { &self.confirmations }.clone();
         async move {
+            let began = Instant::now();
             match decision {
-                Some(decision) => propose(&group, &epoch, decision?).await,
-                None => group.confirm(&epoch).await.map_err(|_| EpochEndReason::Unknown),
+                Some(decision) => {
+                    let outcome = propose(&group, &epoch, decision?).await;
+                    operation.record(began.elapsed(), outcome == Err(EpochEndReason::Unknown));
+                    outcome
+                }
+                None => {
+                    let outcome = group.confirm(&epoch).await;
+                    operation.record(began.elapsed(), matches!(outcome, Err(ReadError::NoQuorum)));
+                    outcome.map_err(|_| EpochEndReason::Unknown)
+                }
             }
         }
     }

@@ -118,10 +118,17 @@ impl Link {
         deadline: Instant,
     ) -> impl Future<Output = Result<Bytes, PeerError>> + Send + use<> {
         let queued = self.queue_call(kind, payload);
+        // Calls on the other lanes wait for a disk or a workflow, so they say little about the network.
+        let queued_at = (self.lane == Lane::Control).then(Instant::now);
         async move {
             let (mut call, answer) = queued?;
             match timeout_at(deadline, answer).await {
-                Ok(Ok(answer)) => answer,
+                Ok(Ok(answer)) => {
+                    if let Some(queued_at) = queued_at.filter(|_| answer.is_ok()) {
+                        call.link.peer_state.round_trips.record(queued_at.elapsed());
+                    }
+                    answer
+                }
                 // A link fails all its calls when it ends, so this happens only when the runtime shuts down.
                 Ok(Err(_)) => Err(PeerError::Lost("this node is stopping".into())),
                 Err(_) => Err(PeerError::TimedOut { sent: call.cancel() }),

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bristlecone_proto::node::{Hello, StopPhase};
+use metrics::{Counter, Histogram, counter, histogram};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
@@ -39,6 +40,8 @@ pub(super) struct PeerState {
     registration: watch::Sender<Registration>,
     inbound: PerLane<InboundLane>,
     pub(super) outage: OutageLog,
+    pub(super) received_bytes: Counter,
+    pub(super) round_trips: Histogram,
 }
 
 /// Ensures that only one inbound connection per lane is served at any time.
@@ -120,6 +123,8 @@ impl PeerState {
             registration: watch::Sender::default(),
             inbound: PerLane::new(|_| InboundLane::default()),
             outage: OutageLog::default(),
+            received_bytes: counter!("peer_received_bytes", "peer" => node_id.to_string()),
+            round_trips: histogram!("peer_round_trip_latency", "peer" => node_id.to_string()),
         }
     }
 

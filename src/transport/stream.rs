@@ -11,6 +11,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use metrics::{Counter, counter};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
@@ -73,7 +74,8 @@ pub(super) fn split_stream(stream: Box<dyn ByteStream>) -> (FrameReader, FrameWr
         read_since_yield: 0,
         silence: Box::pin(sleep(SILENCE_MAX)),
     };
-    (reader, FrameWriter { half: write, buffer: BytesMut::new(), chunks: VecDeque::new(), written: now })
+    let sent_bytes = counter!("peer_sent_bytes");
+    (reader, FrameWriter { half: write, buffer: BytesMut::new(), chunks: VecDeque::new(), written: now, sent_bytes })
 }
 
 #[derive(Debug)]
@@ -126,6 +128,7 @@ impl FrameReader {
                     self.last_read = Instant::now();
                     if let Some(peer) = &self.peer {
                         peer.peer_state.record_received();
+                        peer.peer_state.received_bytes.increment(read as u64);
                     }
                     return Ok(());
                 }
@@ -155,6 +158,7 @@ pub(super) struct FrameWriter {
     /// Data to write before `buffer`.
     chunks: VecDeque<Bytes>,
     written: Instant,
+    sent_bytes: Counter,
 }
 
 impl FrameWriter {
@@ -215,6 +219,7 @@ impl FrameWriter {
         // TLS buffers up to 64 KiB, so a peer that stops reading can block the flush instead of a write.
         timeout(STALL_MAX, self.half.flush()).await.map_err(|_| ConnectionError::Stalled)??;
         self.written = Instant::now();
+        self.sent_bytes.increment(bytes as u64);
         if bytes > BUFFER_BYTES_MAX {
             self.buffer = BytesMut::new();
         }

@@ -96,6 +96,7 @@ impl Renderer {
         let render = move || {
             let started = Instant::now();
             crate::stdio::publish_metrics();
+            super::resources::publish_process();
             let text = handle.render();
             *next_render = Instant::now() + (started.elapsed() * PAUSE_FACTOR).min(Duration::from_secs(1));
             text

@@ -142,7 +142,8 @@ impl Actor {
         if let ReplyTo::Claim(claim) = respond {
             return self.decide_claim(key, entity, *claim, input);
         }
-        if matches!(input.kind, Some(input::Kind::Wake(_))) {
+        let woken_at = matches!(input.kind, Some(input::Kind::Wake(_))).then(Instant::now);
+        if woken_at.is_some() {
             self.wakes.finished();
         }
         if planted::has(Bug::DedupOff) {
@@ -154,7 +155,11 @@ impl Actor {
             }
         }
         let caller = deadline.map_or(0, |deadline| millis(deadline.saturating_duration_since(Instant::now())));
-        let (mut reply, outcome) = match self.step(key, &entity, &input, caller) {
+        let stepped = self.step(key, &entity, &input, caller);
+        if let Some(woken_at) = woken_at {
+            self.meters.wakes.record(woken_at.elapsed(), stepped.is_err());
+        }
+        let (mut reply, outcome) = match stepped {
             Ok(done) => done,
             Err(error) => {
                 let message = ShardMessage { entity, body: Body::Input { input: Box::new(input), respond }, deadline };

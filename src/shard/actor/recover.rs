@@ -102,6 +102,7 @@ impl Actor {
             repairs: Default::default(),
             quarantine_counter: Default::default(),
             size_warnings: Default::default(),
+            meters: super::Meters::new(),
             meta_changes: ctx.meta.clone(),
             is_held,
             expire_at: Instant::now(),

@@ -1,10 +1,19 @@
 //! Metrics of Raft groups, membership and the connections between nodes.
 
-use super::{Metric, counter, gauge};
+use super::Buckets::{Bytes, FineSeconds};
+use super::{Metric, counter, gauge, histogram};
 
 const GROUP: &[&str] = &["group"];
 
 pub(super) const METRICS: &[Metric] = &[
+    gauge("bristlecone_build_info", "Always 1. The labels describe the binary.").by(&["commit", "version"]),
+    gauge("bristlecone_node_info", "Always 1. It maps a node's id, as in the label `peer`, to its scrape target.")
+        .by(&["cluster_id", "node_id", "node_name"])
+        .transient(),
+    gauge("node_ready", "1 while `/readyz` succeeds. Absent until the node has opened its storage and joined."),
+    gauge("node_stalled", "1 while this node declines leadership because it was starved of CPU or disk time."),
+    gauge("node_scheduling_delay_seconds", "Median delay of this node's timers and log syncs in the last 5 seconds."),
+    gauge("clock_offset_seconds", "How far this node's clock is ahead of the median clock. 0 if it hears no peer."),
     gauge("cluster_quorum_lost", "1 if any group has lost its quorum, as this node sees it."),
     gauge("cluster_failures_tolerated", "How many more nodes may fail before a group loses its quorum."),
     gauge("cluster_under_replicated_groups", "Groups with fewer live voters than the replication factor."),
@@ -21,6 +30,35 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("raft_last_index", "The last index in the log of this node's replica.").by(GROUP).transient(),
     gauge("raft_applied_index", "The last index that this node's replica has applied.").by(GROUP).transient(),
     gauge("raft_feature_level", "The highest feature level that the replica has applied.").by(GROUP).transient(),
+    gauge("raft_has_leader", "1 if this node's replica knows a leader of the group.").by(GROUP).transient(),
+    gauge("raft_replica_lag_entries", "Log entries that the replica on `peer` lacks. Only the leader reports it.")
+        .by(&["group", "peer"])
+        .transient(),
+    counter("raft_leader_changes", "Changes of the leader that this replica saw, including planned transfers.")
+        .by(GROUP)
+        .transient(),
+    counter("raft_elections", "Terms in which this replica asked for votes.").by(GROUP).transient(),
+    counter("raft_proposals", "Batches that this node proposed as the leader.").by(GROUP).transient(),
+    counter("raft_proposal_failures", "Proposals that were rejected, or whose outcome is unknown.")
+        .by(GROUP)
+        .transient(),
+    histogram("raft_proposal_bytes", Bytes, "Bytes of rows per proposed batch."),
+    histogram("raft_commit_latency", FineSeconds, "Seconds from a proposal until the leader has applied it."),
+    histogram("raft_apply_latency", FineSeconds, "Seconds per write of committed entries to the state store."),
+    histogram("raft_read_barrier_latency", FineSeconds, "Seconds to confirm leadership with a quorum before a read."),
+    counter("raft_read_barrier_failures", "Read barriers that found no quorum, or another leader."),
+    counter("raft_snapshots_sent", "Snapshots that this node sent and that their receiver installed."),
+    counter("raft_snapshot_send_failures", "Attempts to send a snapshot that failed, or whose receiver was busy."),
+    counter("raft_snapshot_sent_bytes", "Bytes of snapshots that this node sent."),
+    counter("raft_snapshots_installed", "Snapshots that this node installed."),
+    gauge("peer_reachable", "1 if this node has heard from the member in the last two seconds.")
+        .by(&["peer", "peer_name"])
+        .transient(),
+    histogram("peer_round_trip_latency", FineSeconds, "Seconds until the peer responded to a Raft heartbeat or vote.")
+        .by(&["peer"])
+        .transient(),
+    counter("peer_received_bytes", "Bytes that this node received from the peer.").by(&["peer"]).transient(),
+    counter("peer_sent_bytes", "Bytes that this node sent to all other nodes."),
     counter("metadata_barrier_failures", "Times that this node could not confirm that its metadata is current."),
     counter("join_retries", "Rounds in which a new node asked all its seeds and had to keep waiting."),
     counter("members_replaced", "Members that this node removed because they came back with an empty disk."),

@@ -18,6 +18,7 @@ mod cluster;
 mod data_protection;
 mod matching;
 mod nexus;
+mod persistence;
 mod requests;
 mod resources;
 mod security;
@@ -31,6 +32,7 @@ pub const AREAS: &[Area] = &[
     Area { title: "Task queues and workers", metrics: matching::METRICS },
     Area { title: "Nexus and outbound calls", metrics: nexus::METRICS },
     Area { title: "Shards", metrics: shards::METRICS },
+    Area { title: "Persistence and history tasks", metrics: persistence::METRICS },
     Area { title: "Cluster", metrics: cluster::METRICS },
     Area { title: "Memory, disk and connections", metrics: resources::METRICS },
     Area { title: "Backups, archival and repair", metrics: data_protection::METRICS },

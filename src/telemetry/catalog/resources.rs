@@ -1,6 +1,7 @@
 //! Metrics of a node's memory, disk, files, connections and log.
 
-use super::{Metric, counter, gauge};
+use super::Buckets::{FineSeconds, Seconds};
+use super::{Metric, counter, gauge, histogram};
 
 const ACCOUNT: &[&str] = &["account"];
 
@@ -13,8 +14,29 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("memory_budget_peak_bytes", "The most that has been charged to the account.").by(ACCOUNT),
     counter("memory_budget_rejections", "Charges that did not fit.").by(ACCOUNT),
     counter("memory_budget_evictions", "Items that were dropped to make room.").by(ACCOUNT),
-    gauge("storage_disk_bytes", "Size of the data directory."),
+    gauge("storage_disk_bytes", "Size of the state store's files. `wal_disk_bytes` has that of the log."),
     gauge("storage_free_bytes", "Free space on the data directory's disk."),
+    gauge("storage_capacity_bytes", "Size of that disk. 0 for an in-memory server."),
+    gauge("storage_memtable_bytes", "Memory that holds rows which RocksDB has not flushed yet."),
+    histogram("storage_flush_latency", Seconds, "Seconds per flush that the node requested, mostly to trim its log."),
+    counter("storage_flushed_bytes", "Bytes that flushes wrote."),
+    counter("storage_compacted_bytes", "Bytes that compactions wrote."),
+    gauge("storage_compaction_pending_bytes", "Estimated bytes that compactions still have to rewrite."),
+    gauge("storage_level0_files", "Files in level 0. Under load, up to 32 are normal. Writes are slowed at 64."),
+    gauge("storage_write_stalled", "1 while RocksDB slows or stops writes, until flushes and compactions catch up."),
+    counter("storage_write_stall_seconds_total", "Time for which writes were delayed for that reason."),
+    gauge("storage_block_cache_bytes", "Size of RocksDB's block cache."),
+    counter("storage_block_cache_hits", "Lookups that found their block in that cache."),
+    counter("storage_block_cache_misses", "Lookups that did not."),
+    histogram("wal_fsync_latency", FineSeconds, "Seconds to write and sync one batch of the Raft log."),
+    counter("wal_written_bytes", "Bytes that were written to the Raft log."),
+    gauge("wal_queued_bytes", "Bytes that wait to be written to the Raft log."),
+    gauge("wal_disk_bytes", "Size of the Raft log's files, including spare segments."),
+    counter("process_cpu_seconds_total", "User and system CPU time."),
+    gauge("process_resident_memory_bytes", "The standard name of `memory_resident_bytes`."),
+    gauge("process_virtual_memory_bytes", "Size of the process's address space."),
+    gauge("process_threads", "Threads of the process."),
+    gauge("process_start_time_seconds", "When the process started, in Unix time."),
     gauge("process_open_fds", "Open file descriptors."),
     gauge("process_max_fds", "The limit on file descriptors."),
     gauge("file_budget", "File descriptors that are set aside for each use.").by(&["share"]),

@@ -1,0 +1,77 @@
+//! Samples the gauges of replicas, peers and the node's own health.
+
+use std::collections::BTreeSet;
+
+use bristlecone_proto::node::StatusReply;
+use bristlecone_proto::raft::GroupStatus;
+use metrics::{counter, gauge};
+
+use crate::metadata::MetaView;
+use crate::node::reconciler::{ReconcilerContext, alive};
+
+/// Remembers the previous sample, to count changes of the membership.
+#[derive(Debug, Default)]
+pub(super) struct ReplicationGauges {
+    reachable: Option<BTreeSet<u64>>,
+}
+
+impl ReplicationGauges {
+    /// Takes one sample. `status` is this node's own.
+    pub fn publish(&mut self, ctx: &ReconcilerContext, status: &StatusReply, view: &MetaView) {
+        for group in &status.groups {
+            let label = group.group_id.to_string();
+            gauge!("raft_has_leader", "group" => label.clone()).set(u8::from(group.leader != 0));
+            for (peer, lag) in replica_lags(group) {
+                gauge!("raft_replica_lag_entries", "group" => label.clone(), "peer" => peer.to_string())
+                    .set(lag as f64);
+            }
+        }
+        gauge!("numshards_gauge", "service_name" => "history").set(status.shards.len() as f64);
+        self.publish_peers(ctx, view);
+        publish_health(ctx, status, view);
+    }
+
+    fn publish_peers(&mut self, ctx: &ReconcilerContext, view: &MetaView) {
+        let reachable = alive(ctx, view);
+        for member in view.present_members().filter(|member| member.node_id != ctx.me) {
+            let labels = [("peer", member.node_id.to_string()), ("peer_name", member.name.clone())];
+            gauge!("peer_reachable", &labels).set(u8::from(reachable.contains(&member.node_id)));
+        }
+        if self.reachable.as_ref().is_some_and(|before| *before != reachable) {
+            counter!("membership_changed_count").increment(1);
+        }
+        self.reachable = Some(reachable);
+    }
+}
+
+fn publish_health(ctx: &ReconcilerContext, status: &StatusReply, view: &MetaView) {
+    let Some(node) = &status.node else { return };
+    let cluster_id = view.cluster.cluster_id.clone();
+    let labels = [("cluster_id", cluster_id), ("node_id", node.node_id.to_string()), ("node_name", node.name.clone())];
+    gauge!("bristlecone_node_info", &labels).set(1);
+    gauge!("node_ready").set(u8::from(node.ready));
+    gauge!("node_stalled").set(u8::from(ctx.clocks.is_stalled()));
+    gauge!("node_scheduling_delay_seconds").set(ctx.clocks.stall_detector.median_delay());
+    gauge!("clock_offset_seconds").set(node.clock_offset_us.unwrap_or(0) as f64 / 1e6);
+}
+
+/// Returns how many entries of the leader's log each other replica lacks. Only the leader knows that.
+fn replica_lags(group: &GroupStatus) -> impl Iterator<Item = (u64, u64)> {
+    let others = group.matched.iter().filter(|(node, _)| group.role == "leader" && **node != group.leader);
+    others.map(|(node, matched)| (*node, group.last_index.saturating_sub(*matched)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_current_leader_reports_lag() {
+        let matched = [(1, 90), (2, 100), (3, 40)].into();
+        let mut group =
+            GroupStatus { role: "leader".into(), leader: 1, last_index: 100, matched, ..Default::default() };
+        assert_eq!(replica_lags(&group).collect::<Vec<_>>(), [(2, 0), (3, 60)]);
+        group.role = "former leader".into();
+        assert_eq!(replica_lags(&group).count(), 0);
+    }
+}

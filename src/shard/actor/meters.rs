@@ -1,0 +1,25 @@
+//! The actor's handles for the metrics that it records for each message.
+
+use metrics::{Counter, counter};
+
+use crate::telemetry::Operation;
+
+/// Resolved once per epoch.
+#[derive(Debug)]
+pub(super) struct Meters {
+    pub cache_requests: Counter,
+    pub cache_misses: Counter,
+    pub wakes: Operation,
+}
+
+impl Meters {
+    pub fn new() -> Self {
+        let cache =
+            [("cache_type", "mutablestate"), ("operation", "HistoryCacheGetOrCreate"), ("service_name", "history")];
+        Self {
+            cache_requests: counter!("cache_requests", &cache),
+            cache_misses: counter!("cache_miss", &cache),
+            wakes: Operation::task("TimerActiveTaskWake"),
+        }
+    }
+}
