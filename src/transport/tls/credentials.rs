@@ -115,13 +115,14 @@ impl Credentials {
             == (&other.certificate.cert, &other.trusted, &other.required_name, &other.member_keys, &other.tokens)
     }
 
-    pub(super) fn status(&self) -> PeerTlsStatus {
+    pub(super) fn status(&self, now: i64) -> PeerTlsStatus {
         let issued = self.certificate.cert.first().filter(|_| !self.trusted.is_empty());
         let info = issued.and_then(|leaf| CertificateInfo::parse(leaf).ok());
         let initial_token = self.tokens.iter().find(|token| !token::is_expiring(&token.id));
         PeerTlsStatus {
             is_external: self.required_name.is_some(),
             authority_ids: self.trusted.iter().map(|trust| authority::id(&trust.certificate)).collect(),
+            certificate_expires_soon: info.as_ref().is_some_and(|info| info.expires_soon(now)),
             certificate_expires: info.map(|info| Timestamp { seconds: info.not_after, nanos: 0 }),
             token_id: initial_token.map(|token| token.id.clone()).unwrap_or_default(),
         }

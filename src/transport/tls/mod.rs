@@ -112,7 +112,7 @@ impl PeerTls {
 
     /// Describes the current credentials, without secrets.
     pub fn status(&self) -> PeerTlsStatus {
-        self.current().status()
+        self.current().status(self.now())
     }
 
     fn current(&self) -> Arc<Credentials> {
