@@ -6,7 +6,7 @@ import tomllib
 
 import pytest
 
-from support import CHART, PROGRAM, ROOT, CommandFailed, run, until
+from support import CHART, DEPLOY, PROGRAM, ROOT, CommandFailed, run, until
 
 OIDC = {
     "providerUrl": "https://id.test",
@@ -33,7 +33,8 @@ EVERYTHING = {
     "networkPolicy": {"apiFrom": [{"namespaceSelector": {"matchLabels": {"team": "orders"}}}]},
     "metrics": {
         "serviceMonitor": {"enabled": True, "apiKeySecret": "scrape", "labels": {"release": "prometheus"}},
-        "prometheusRule": {"enabled": True, "disabled": ["BristleconeNoRedundancy"]},
+        "prometheusRule": {"enabled": True, "disabled": ["BristleconeNoRedundancy"], "runbookUrl": "https://wiki.test/rb"},
+        "dashboard": {"enabled": True, "annotations": {"grafana_folder": "Workflows"}},
     },
     "objectStorage": {
         "env": {"AWS_ALLOW_HTTP": True},
@@ -97,6 +98,7 @@ def test_lints_and_has_the_servers_version():
         ({"auth": EVERYTHING["auth"]}, "needs tls.clientCASecret"),
         ({"metrics": {"serviceMonitor": {"enabled": True}}}, "apiKeySecret"),
         ({"metrics": {"prometheusRule": {"enabled": True}}}, "serviceMonitor.enabled"),
+        ({"metrics": {**EVERYTHING["metrics"], "prometheusRule": {"enabled": True, "disabled": ["A"]}}}, "no alert A"),
         ({"archival": {"uri": "file:///var/lib/bristlecone/archive"}}, "objectStorage.existingClaim"),
         ({"backup": {"continuous": True}}, "need backup.uri"),
         ({"restore": {"from": "s3://b"}}, "the same point"),
@@ -136,11 +138,18 @@ def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     assert monitor["spec"]["endpoints"][0]["tlsConfig"]["serverName"] in certificate["dnsNames"]
 
     [group] = namespace.get(f"prometheusrules/{name}")["spec"]["groups"]
-    selector = f'{{namespace="{namespace.name}",service="{name}-headless"}}'
-    assert "BristleconeNoRedundancy" not in [rule["alert"] for rule in group["rules"]]
-    pages = "".join(page.read_text() for page in (ROOT / "docs").glob("*.md"))
+    [endpoint] = monitor["spec"]["endpoints"]
+    job = endpoint["relabelings"][0]["replacement"]
+    assert job == f"{namespace.name}/{name}" and endpoint["honorLabels"]
+    alerts = re.findall(r"- alert: (\w+)", (DEPLOY / "monitoring" / "alerts.yaml").read_text())
+    assert [rule["alert"] for rule in group["rules"]] == [each for each in alerts if each != "BristleconeNoRedundancy"]
     for rule in group["rules"]:
-        assert selector in rule["expr"] and f"`{rule['expr'].replace(selector, '')}`" in pages, "it is documented"
+        assert set(re.findall(r"\{([^,}]*)", rule["expr"])) == {f'job="{job}"'}
+        assert rule["annotations"]["runbook_url"] == f"https://wiki.test/rb#{rule['alert'].lower()}"
+        assert rule["labels"]["namespace"] == namespace.name
+    dashboard = namespace.get(f"configmaps/{name}-dashboard")
+    assert dashboard["metadata"]["labels"]["grafana_dashboard"] == "1"
+    assert dashboard["data"] == {"bristlecone.json": (DEPLOY / "monitoring" / "dashboard.json").read_text()}
 
     server = pods[f"{name}-4"]["spec"]
     account = namespace.get(f"serviceaccounts/{server['serviceAccountName']}")

@@ -191,7 +191,16 @@ metrics:
     enabled: false
     # Names of alerts to leave out.
     disabled: []
+    # The address of your copy of docs/runbook.md, for the links in the alerts.
+    runbookUrl: ""
     labels: {}
+  # The Grafana dashboard, as a ConfigMap. Enable it in one release only: it can show all clusters.
+  dashboard:
+    enabled: false
+    # Grafana's sidecar finds dashboards by this label.
+    labels:
+      grafana_dashboard: "1"
+    annotations: {}
 
 # Temporal's Web UI. It holds no credential for the cluster: it passes on the token of the user who signed in, whose
 # issuer must be in auth.jwt. With `insecure` and no sign-in, it is read-only.

@@ -39,6 +39,11 @@ labels:
 {{ $image.repository }}:{{ $image.tag | default (last .) }}{{ with $image.digest }}@{{ . }}{{ end }}
 {{- end -}}
 
+{{/* The `job` label of the release's metrics. The alerts and the dashboard tell clusters apart by it. */}}
+{{- define "bristlecone.job" -}}
+{{ .Release.Namespace }}/{{ include "bristlecone.fullname" . }}
+{{- end -}}
+
 {{/* The client Service's DNS name. */}}
 {{- define "bristlecone.host" -}}
 {{ include "bristlecone.fullname" . }}.{{ .Release.Namespace }}.svc

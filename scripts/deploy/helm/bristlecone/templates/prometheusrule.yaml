@@ -1,33 +1,32 @@
-{{- $rules := .Values.metrics.prometheusRule }}
-{{- if $rules.enabled }}
-{{- $alerts := .Files.Get "alerts.yaml" | fromYaml }}
-{{- range $rules.disabled }}
-{{- if not (hasKey $alerts .) }}
-{{- fail (printf "metrics.prometheusRule.disabled: there is no alert %s. Choose from %s" . (keys $alerts | sortAlpha | join ", ")) }}
+{{- $options := .Values.metrics.prometheusRule }}
+{{- if $options.enabled }}
+{{- $file := .Files.Get "alerts.yaml" | replace `job=~".*bristlecone.*"` (printf "job=%q" (include "bristlecone.job" .)) }}
+{{- $group := first (fromYaml $file).groups }}
+{{- $names := list }}
+{{- $rules := list }}
+{{- range $rule := $group.rules }}
+{{- $names = append $names $rule.alert }}
+{{- /* An AlertmanagerConfig matches only the alerts that have the label of its own Kubernetes namespace. */}}
+{{- $_ := set $rule.labels "namespace" $.Release.Namespace }}
+{{- with $options.runbookUrl }}
+{{- $_ := set $rule.annotations "runbook_url" (replace "docs/runbook.md" . $rule.annotations.runbook_url) }}
+{{- end }}
+{{- if not (has $rule.alert $options.disabled) }}
+{{- $rules = append $rules $rule }}
 {{- end }}
 {{- end }}
-{{- $service := printf "%s-headless" (include "bristlecone.fullname" .) }}
-{{- $selector := printf "{namespace=%q,service=%q}" .Release.Namespace $service }}
+{{- range $options.disabled }}
+{{- if not (has . $names) }}
+{{- fail (printf "metrics.prometheusRule.disabled: there is no alert %s. Choose from %s" . (sortAlpha $names | join ", ")) }}
+{{- end }}
+{{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   {{- $metadata := include "bristlecone.metadata" (list . "server" "") | fromYaml }}
-  {{- merge $metadata (dict "labels" $rules.labels) | toYaml | nindent 2 }}
+  {{- merge $metadata (dict "labels" $options.labels) | toYaml | nindent 2 }}
 spec:
   groups:
-    - name: bristlecone
-      rules:
-        {{- range $name, $alert := $alerts }}
-        {{- if not (has $name $rules.disabled) }}
-        - alert: {{ $name }}
-          expr: {{ $alert.expr | replace "{}" $selector | quote }}
-          for: {{ $alert.for }}
-          labels:
-            severity: {{ $alert.severity }}
-            namespace: {{ quote $.Release.Namespace }}
-            service: {{ $service }}
-          annotations:
-            summary: {{ quote $alert.summary }}
-        {{- end }}
-        {{- end }}
+    - name: {{ $group.name }}
+      rules: {{- toYaml $rules | nindent 8 }}
 {{- end }}

@@ -12,6 +12,12 @@ spec:
     # Only the headless Service has this port, so pods that are not ready are scraped too.
     - port: metrics
       interval: {{ $monitor.interval }}
+      # Otherwise the Kubernetes namespace would take the label `namespace` from the Temporal namespace.
+      honorLabels: true
+      relabelings:
+        - action: replace
+          targetLabel: job
+          replacement: {{ include "bristlecone.job" . | quote }}
       {{- if include "bristlecone.metricsSecure" . }}
       scheme: https
       authorization:

@@ -1,0 +1,355 @@
+# Prometheus alert rules for Bristlecone. See docs/monitoring.md, and docs/runbook.md for the response to each alert.
+#
+# Scrape each cluster as its own job, with "bristlecone" in its name. For other names, replace the `job` matcher
+# throughout. The Helm chart does that, and also replaces the start of each `runbook_url`.
+groups:
+  - name: bristlecone
+    rules:
+      # --- Availability
+
+      # The range covers a cluster whose targets have left service discovery.
+      - alert: BristleconeDown
+        expr: |
+          group by (job) (last_over_time(up{job=~".*bristlecone.*"}[1h]))
+            unless group by (job) (up{job=~".*bristlecone.*"} == 1)
+          or absent(up{job=~".*bristlecone.*"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: No node can be scraped.
+          runbook_url: docs/runbook.md#bristleconedown
+
+      - alert: BristleconeQuorumLost
+        expr: min by (job) (cluster_quorum_lost{job=~".*bristlecone.*"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No node sees a quorum for every group.
+          runbook_url: docs/runbook.md#bristleconequorumlost
+
+      - alert: BristleconeNoLeader
+        expr: |
+          max by (job, group) (raft_has_leader{job=~".*bristlecone.*"}) == 0
+          unless on (job) min by (job) (cluster_quorum_lost{job=~".*bristlecone.*"}) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.group }} has a quorum, but no leader."
+          runbook_url: docs/runbook.md#bristleconenoleader
+
+      - alert: BristleconeShardCannotCommit
+        expr: max by (job) (shards_unable_to_commit{job=~".*bristlecone.*"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: A shard has a leader, but cannot commit.
+          runbook_url: docs/runbook.md#bristleconeshardcannotcommit
+
+      # The first condition keeps a single failure on a quiet cluster from paging.
+      - alert: BristleconeErrorRateHigh
+        expr: |
+          sum by (job) (rate(service_errors{job=~".*bristlecone.*", service_name="frontend"}[5m])) > 0.1
+          and sum by (job) (rate(service_errors{job=~".*bristlecone.*", service_name="frontend"}[5m]))
+            > 0.05 * sum by (job) (rate(service_requests{job=~".*bristlecone.*", service_name="frontend"}[5m]))
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: More than 5 % of the calls fail because of the server.
+          runbook_url: docs/runbook.md#bristleconeerrorratehigh
+
+      - alert: BristleconeHeld
+        expr: max by (job) (cluster_held{job=~".*bristlecone.*"}) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: A restored cluster runs no workflows until it is resumed.
+          runbook_url: docs/runbook.md#bristleconeheld
+
+      # --- Nodes and replication
+
+      # The other nodes report this, so it also fires for a node that has left service discovery.
+      - alert: BristleconeNodeDown
+        expr: max by (job, peer, peer_name) (peer_reachable{job=~".*bristlecone.*"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.peer }} ({{ $labels.peer_name }}) is down."
+          runbook_url: docs/runbook.md#bristleconenodedown
+
+      # Each node has its own timer, so the restarts of a rolling restart do not add up.
+      - alert: BristleconeNoRedundancy
+        expr: |
+          max by (job, peer, peer_name) (peer_reachable{job=~".*bristlecone.*"}) == 0
+          and on (job) max by (job) (cluster_failures_tolerated{job=~".*bristlecone.*"}) == 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.peer }} ({{ $labels.peer_name }}) is down, and the next failure is an outage."
+          runbook_url: docs/runbook.md#bristleconenoredundancy
+
+      - alert: BristleconeUnderReplicated
+        expr: max by (job) (cluster_under_replicated_groups{job=~".*bristlecone.*"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: A group has fewer live replicas than the replication factor.
+          runbook_url: docs/runbook.md#bristleconeunderreplicated
+
+      - alert: BristleconeNodeCutOff
+        expr: |
+          cluster_quorum_lost{job=~".*bristlecone.*"} == 1
+          and on (job) min by (job) (cluster_quorum_lost{job=~".*bristlecone.*"}) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach a quorum, but other nodes can."
+          runbook_url: docs/runbook.md#bristleconenodecutoff
+
+      - alert: BristleconeNodeNotScraped
+        expr: |
+          up{job=~".*bristlecone.*"} == 0
+          and on (job) max by (job) (cluster_unreachable_nodes{job=~".*bristlecone.*"}) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped, although all members are up."
+          runbook_url: docs/runbook.md#bristleconenodenotscraped
+
+      - alert: BristleconeNodeNotReady
+        expr: |
+          bristlecone_build_info{job=~".*bristlecone.*"}
+          unless on (job, instance) node_ready{job=~".*bristlecone.*"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} runs, but is not ready."
+          runbook_url: docs/runbook.md#bristleconenodenotready
+
+      - alert: BristleconeNodeRestarting
+        expr: changes(process_start_time_seconds{job=~".*bristlecone.*"}[30m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} restarted {{ $value }} times in 30 minutes."
+          runbook_url: docs/runbook.md#bristleconenoderestarting
+
+      - alert: BristleconeReplicaLagging
+        expr: |
+          max by (job, peer) (raft_replica_lag_entries{job=~".*bristlecone.*"}) > 1000
+          and on (job, peer) max by (job, peer) (peer_reachable{job=~".*bristlecone.*"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.peer }} is up, but {{ $value }} log entries behind."
+          runbook_url: docs/runbook.md#bristleconereplicalagging
+
+      # A rolling restart moves leaders more often the larger the cluster is, so no threshold can exclude it.
+      - alert: BristleconeLeaderChangesFrequent
+        expr: |
+          max by (job) (increase(raft_leader_changes{job=~".*bristlecone.*"}[15m])) > 5
+          unless time() - max by (job) (process_start_time_seconds{job=~".*bristlecone.*"}) < 20 * 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Leadership keeps moving, although no node has restarted.
+          runbook_url: docs/runbook.md#bristleconeleaderchangesfrequent
+
+      - alert: BristleconeClockOffset
+        expr: abs(clock_offset_seconds{job=~".*bristlecone.*"}) > 0.25
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}."
+          runbook_url: docs/runbook.md#bristleconeclockoffset
+
+      - alert: BristleconeNodeStalled
+        expr: node_stalled{job=~".*bristlecone.*"} == 1
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} declines leadership, because it lacks CPU or disk time."
+          runbook_url: docs/runbook.md#bristleconenodestalled
+
+      # --- Latency and load
+
+      - alert: BristleconeCommitsSlow
+        expr: |
+          histogram_quantile(0.9,
+            sum by (job, le) (rate(raft_commit_latency_bucket{job=~".*bristlecone.*"}[5m]))) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A tenth of the commits take longer than {{ $value | humanizeDuration }}."
+          runbook_url: docs/runbook.md#bristleconecommitsslow
+
+      - alert: BristleconeOverloaded
+        expr: sum by (job) (rate(service_starts_shed{job=~".*bristlecone.*"}[2m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster keeps rejecting new workflows.
+          runbook_url: docs/runbook.md#bristleconeoverloaded
+
+      - alert: BristleconeTimersLate
+        expr: |
+          histogram_quantile(0.9,
+            sum by (job, le) (rate(task_latency_queue_bucket{job=~".*bristlecone.*"}[5m]))) > 5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A tenth of the timers fire more than {{ $value | humanizeDuration }} late."
+          runbook_url: docs/runbook.md#bristleconetimerslate
+
+      - alert: BristleconeTasksWaiting
+        expr: max by (job, namespace, taskqueue) (approximate_backlog_age_seconds{job=~".*bristlecone.*"}) > 600
+        for: 15m
+        labels: {severity: warning, temporal_namespace: "{{ $labels.namespace }}"}
+        annotations:
+          summary: "Tasks have waited on {{ $labels.taskqueue }} for {{ $value | humanizeDuration }}."
+          runbook_url: docs/runbook.md#bristleconetaskswaiting
+
+      - alert: BristleconeWorkflowsQuarantined
+        expr: sum by (job) (quarantined_workflows{job=~".*bristlecone.*"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} workflows are quarantined, and make no progress."
+          runbook_url: docs/runbook.md#bristleconeworkflowsquarantined
+
+      # --- Disk and memory
+
+      - alert: BristleconeDiskAlmostFull
+        expr: |
+          storage_free_bytes{job=~".*bristlecone.*"} / storage_capacity_bytes{job=~".*bristlecone.*"} < 0.1
+          and storage_free_bytes{job=~".*bristlecone.*"} < 50 * 2^30
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left."
+          runbook_url: docs/runbook.md#bristleconediskalmostfull
+
+      # An in-memory server has no capacity.
+      - alert: BristleconeDiskHalfFull
+        expr: |
+          storage_free_bytes{job=~".*bristlecone.*"} < storage_disk_bytes{job=~".*bristlecone.*"}
+          and storage_capacity_bytes{job=~".*bristlecone.*"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no room for a second copy of its store."
+          runbook_url: docs/runbook.md#bristleconediskhalffull
+
+      - alert: BristleconeDiskSlow
+        expr: |
+          histogram_quantile(0.9,
+            sum by (job, instance, le) (rate(wal_fsync_latency_bucket{job=~".*bristlecone.*"}[5m]))) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A tenth of the syncs on {{ $labels.instance }} take over {{ $value | humanizeDuration }}."
+          runbook_url: docs/runbook.md#bristleconediskslow
+
+      - alert: BristleconeWritesStalled
+        expr: rate(storage_write_stall_seconds_total{job=~".*bristlecone.*"}[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "RocksDB on {{ $labels.instance }} delays writes until compactions catch up."
+          runbook_url: docs/runbook.md#bristleconewritesstalled
+
+      # Shedding relieves the pressure for a moment, which must not reset the timer.
+      - alert: BristleconeMemoryPressure
+        expr: avg_over_time(memory_budget_pressure{job=~".*bristlecone.*"}[5m]) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is close to its memory limit."
+          runbook_url: docs/runbook.md#bristleconememorypressure
+
+      # --- Backups, archival and repair
+
+      - alert: BristleconeBackupOverdue
+        expr: max by (job) (backup_overdue{job=~".*bristlecone.*"}) == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: Backups are behind their schedule.
+          runbook_url: docs/runbook.md#bristleconebackupoverdue
+
+      - alert: BristleconeBackupGap
+        expr: sum by (job) (increase(backup_gaps{job=~".*bristlecone.*"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Continuous backup was interrupted, so some time has no restore points.
+          runbook_url: docs/runbook.md#bristleconebackupgap
+
+      - alert: BristleconeArchivalBehind
+        expr: max by (job, namespace) (archival_oldest_age_seconds{job=~".*bristlecone.*"}) > 900
+        for: 15m
+        labels: {severity: warning, temporal_namespace: "{{ $labels.namespace }}"}
+        annotations:
+          summary: "Archival of {{ $labels.namespace }} is {{ $value | humanizeDuration }} behind."
+          runbook_url: docs/runbook.md#bristleconearchivalbehind
+
+      - alert: BristleconeReplicasDisputed
+        expr: max by (job) (replica_check_disputed_groups{job=~".*bristlecone.*"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Replicas differ, and no majority agrees, so none of them can be repaired.
+          runbook_url: docs/runbook.md#bristleconereplicasdisputed
+
+      - alert: BristleconeNodeRepaired
+        expr: repairs_recent{job=~".*bristlecone.*"} > 0 or repair_in_progress{job=~".*bristlecone.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} had to repair its store."
+          runbook_url: docs/runbook.md#bristleconenoderepaired
+
+      # --- Certificates, configuration and audit
+
+      - alert: BristleconeCertificateExpiring
+        expr: certificates_expiring{job=~".*bristlecone.*"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} should have been renewed."
+          runbook_url: docs/runbook.md#bristleconecertificateexpiring
+
+      - alert: BristleconeCertificateExpired
+        expr: certificates_expired{job=~".*bristlecone.*"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} has expired."
+          runbook_url: docs/runbook.md#bristleconecertificateexpired
+
+      # A short-lived certificate is always close to its end, which is fine as long as it is being renewed.
+      - alert: BristleconePeerCertificateExpiring
+        expr: |
+          peer_certificate_expiry_timestamp_seconds{job=~".*bristlecone.*"} - time() < 6 * 3600
+          and changes(peer_certificate_expiry_timestamp_seconds{job=~".*bristlecone.*"}[6h]) == 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "The node certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          runbook_url: docs/runbook.md#bristleconepeercertificateexpiring
+
+      - alert: BristleconeFileRejected
+        expr: |
+          file_reload_failing{job=~".*bristlecone.*"} == 1
+          or dynamic_config_rejected{job=~".*bristlecone.*"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} rejected a changed file, and may not start with it."
+          runbook_url: docs/runbook.md#bristleconefilerejected
+
+      - alert: BristleconeAuditRecordsLost
+        expr: |
+          sum by (job, instance) (
+            increase(audit_records_dropped{job=~".*bristlecone.*", kind="administrative"}[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lost audit records of administrative calls."
+          runbook_url: docs/runbook.md#bristleconeauditrecordslost
