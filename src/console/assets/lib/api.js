@@ -1,6 +1,8 @@
 // Calls to the node that served the console, and the user's session and roles.
 
 const DEFAULT_TIMEOUT_MS = 30_000;
+// The `Date` header has whole seconds and takes time to arrive, so a smaller difference means nothing.
+const CLOCK_TOLERANCE_MS = 5000;
 const HEADERS = { 'Content-Type': 'application/json', 'X-Bristlecone-Console': '1' };
 const ROLES = ['read', 'write', 'admin'];
 
@@ -17,6 +19,7 @@ export const Code = Object.freeze({
 export const apiEvents = new EventTarget();
 
 let current = { authRequired: true, signedIn: false, permissions: [] };
+let clockOffsetMs = 0;
 
 /** A failed call. `status` is the HTTP status, or 0 if there was no response. */
 export class ApiError extends Error {
@@ -55,7 +58,7 @@ export async function rpc(method, request = {}, options = {}) {
 /**
  * Returns the session as last loaded. It is loaded before any page renders.
  * @returns {{authRequired: boolean, signedIn: boolean, subject?: string, method?: string, permissions: string[],
- *   sso?: boolean, codecEndpoint?: string, version?: string, nodeId?: string}}
+ *   sso?: boolean, codecEndpoint?: string, version?: string, nodeId?: string, held?: boolean}}
  */
 export function session() {
   return current;
@@ -106,6 +109,11 @@ export function uuid() {
   return 'xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx'.replace(/x/g, digit);
 }
 
+/** Returns the node's time in Unix milliseconds, to within a few seconds, even if the browser's clock is wrong. */
+export function serverNow() {
+  return Date.now() + clockOffsetMs;
+}
+
 /** Returns whether `error` only says that the user left the page. */
 export function isAbort(error) {
   return error?.name === 'AbortError';
@@ -122,6 +130,8 @@ async function send(method, path, body, { signal, timeoutMs = DEFAULT_TIMEOUT_MS
       cache: 'no-store',
       signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
     });
+    const offset = Date.parse(response.headers.get('Date')) - Date.now();
+    clockOffsetMs = Math.abs(offset) > CLOCK_TOLERANCE_MS ? offset : 0;
     text = await response.text();
   } catch {
     signal?.throwIfAborted();

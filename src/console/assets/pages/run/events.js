@@ -1,0 +1,140 @@
+// Reduces a history event to the few fields that a row shows, so that a long history needs little memory.
+
+import { enumName, formatDuration, timeMs } from '../../lib/format.js';
+import { payloadValue } from '../../lib/payloads.js';
+import { clip } from './phrase.js';
+
+/**
+ * @typedef {object} Entry
+ * @property {number} id
+ * @property {number} time Milliseconds since the Unix epoch.
+ * @property {string} type Such as "ACTIVITY_TASK_FAILED".
+ * @property {string} category A key of `CATEGORIES`.
+ * @property {string} name The activity type, signal name or the like. Empty if only the opening event has it.
+ * @property {string} note One line of detail.
+ * @property {boolean} hasSummary Whether the workflow's code wrote the note.
+ * @property {number} opener The id of the event that began the same activity, timer or the like, or 0.
+ * @property {boolean} failed Whether the event records a failure, a timeout or a termination.
+ */
+
+/** The kinds of event that a user can filter by, each with its label and its event types. The first match wins. */
+export const CATEGORIES = {
+  activity: { label: 'Activities', types: /^ACTIVITY_/ },
+  timer: { label: 'Timers', types: /^TIMER_/ },
+  child: { label: 'Child workflows', types: /CHILD_WORKFLOW/ },
+  nexus: { label: 'Nexus operations', types: /^NEXUS_/ },
+  signal: { label: 'Signals', types: /SIGNAL/ },
+  update: { label: 'Updates', types: /_UPDATE_/ },
+  marker: { label: 'Markers', types: /^MARKER_/ },
+  task: { label: 'Workflow tasks', types: /^WORKFLOW_TASK_/ },
+  workflow: { label: 'Workflow', types: /./ },
+};
+
+/** The event types that close a run. The group is the run's status. */
+export const CLOSING = /^WORKFLOW_EXECUTION_(COMPLETED|FAILED|CANCELED|TERMINATED|TIMED_OUT|CONTINUED_AS_NEW)$/;
+
+const TEXT_MAX = 160;
+const CAUSES_MAX = 50;
+const PLAIN_JSON_CHARS_MAX = 100_000;
+const FAILURE_TYPES = /_(FAILED|TIMED_OUT|TERMINATED|REJECTED)$/;
+/** Caches `kindOf`, which also makes all entries of a type share one string. The API has about 60 types. */
+const kinds = new Map();
+
+/** Returns an event's `...EventAttributes` field. */
+export function attributesOf(event) {
+  return event?.[Object.keys(event).find((key) => key.endsWith('EventAttributes'))] ?? {};
+}
+
+/** Returns the `Entry` of an event in proto JSON. */
+export function summarize(event) {
+  const attributes = attributesOf(event);
+  const { type, category, failed } = kindOf(event.eventType);
+  const { scheduledEventId, initiatedEventId, acceptedEventId, startedEventId } = attributes;
+  const failure = attributes.failure ?? attributes.outcome?.failure;
+  const summary = summaryOf(event);
+  return {
+    id: Number(event.eventId),
+    time: timeMs(event.eventTime),
+    type,
+    category,
+    name: clip(nameOf(attributes), TEXT_MAX),
+    note: clip(failure ? failureText(failure) : summary || noteOf(attributes), TEXT_MAX),
+    hasSummary: summary !== '',
+    opener: Number(scheduledEventId ?? initiatedEventId ?? acceptedEventId ?? startedEventId ?? 0),
+    failed: failed || Boolean(failure),
+  };
+}
+
+/** Returns a failure and its causes, outermost first. */
+export function causesOf(failure) {
+  const chain = [];
+  for (let link = failure; link && chain.length < CAUSES_MAX; link = link.cause) chain.push(link);
+  return chain;
+}
+
+/** Returns the most telling message of a failure: the first that is not the wrapper of an activity or child. */
+export function failureText(failure) {
+  const chain = causesOf(failure);
+  const isWrapper = (link) =>
+    link.activityFailureInfo || link.childWorkflowExecutionFailureInfo || link.nexusOperationExecutionFailureInfo;
+  const link = chain.find((candidate) => !isWrapper(candidate)) ?? chain.at(-1);
+  return [link.applicationFailureInfo?.type, attributesOfFailure(link).message].filter(Boolean).join(': ') || 'no message';
+}
+
+/** Returns a failure's message and stack trace, which an SDK may have moved into a payload. */
+export function attributesOfFailure(failure) {
+  const { message, stack_trace: stackTrace } = plainJson(failure.encodedAttributes) ?? {};
+  if (typeof message !== 'string') return { ...failure, isEncoded: Boolean(failure.encodedAttributes) };
+  return { message, stackTrace: typeof stackTrace === 'string' ? stackTrace : '', isEncoded: false };
+}
+
+/** Returns the value of a small JSON payload, or `undefined` for any other. */
+export function plainJson(payload) {
+  return payload?.data?.length < PLAIN_JSON_CHARS_MAX ? payloadValue(payload) : undefined;
+}
+
+function kindOf(eventType) {
+  if (!kinds.has(eventType)) {
+    const type = String(eventType).replace(/^EVENT_TYPE_/, '');
+    const category = Object.keys(CATEGORIES).find((key) => CATEGORIES[key].types.test(type));
+    kinds.set(eventType, { type, category, failed: FAILURE_TYPES.test(type) });
+  }
+  return kinds.get(eventType);
+}
+
+function nameOf(attributes) {
+  const update = attributes.acceptedRequest ?? attributes.request ?? attributes.rejectedRequest;
+  return (
+    attributes.activityType?.name ??
+    attributes.workflowType?.name ??
+    attributes.signalName ??
+    attributes.timerId ??
+    update?.input?.name ??
+    (attributes.operation && `${attributes.service}/${attributes.operation}`) ??
+    localActivityOf(attributes) ??
+    attributes.markerName
+  );
+}
+
+/** Returns the type of the local activity that a marker records. Each family of SDKs has its own layout. */
+function localActivityOf({ markerName, details }) {
+  if (markerName !== 'core_local_activity' && markerName !== 'LocalActivity') return undefined;
+  const data = plainJson(details?.data?.payloads?.[0]);
+  const type = data?.activity_type ?? data?.ActivityType ?? plainJson(details?.type?.payloads?.[0]);
+  return typeof type === 'string' ? type : undefined;
+}
+
+function summaryOf(event) {
+  const summary = plainJson(event.userMetadata?.summary);
+  return typeof summary === 'string' ? summary : '';
+}
+
+function noteOf(attributes) {
+  const { startToFireTimeout, timeoutType, reason, cause, attempt, identity, taskQueue } = attributes;
+  if (startToFireTimeout) return formatDuration(startToFireTimeout);
+  if (timeoutType) return `${enumName(timeoutType, 'TIMEOUT_TYPE_')} timeout`;
+  if (reason || cause) return reason || cause.replace(/^[A-Z_]+_CAUSE_([A-Z_]+)$/, (_, value) => enumName(value));
+  const workflowId = attributes.workflowExecution?.workflowId ?? attributes.workflowId;
+  const where = workflowId ?? identity ?? taskQueue?.normalName ?? taskQueue?.name;
+  return [attempt > 1 && `attempt ${attempt}`, where].filter(Boolean).join(', ');
+}

@@ -1,0 +1,223 @@
+// Reads a run's history and follows it as it grows.
+//
+// The newest page is read first, for the outcome and the latest events. The rest is read from the beginning, and then
+// through long polls. Every event stays in memory as a small `Entry`, but whole events only in a cache of fixed size.
+// An event that has left the cache is read again with its page's token.
+
+import { isAbort, rpc } from '../../lib/api.js';
+import { poll } from '../../lib/ui.js';
+import { CLOSING, attributesOf, summarize } from './events.js';
+import { Spans } from './spans.js';
+
+/** Reading stops here. By default, the server ends a run at 51,200 events. */
+export const EVENTS_MAX = 250_000;
+
+const CACHE_CHARS_MAX = 16 << 20;
+const PAGE_EVENTS = 256;
+/** The server ends a long poll after 20 s, unless it is configured otherwise. */
+const PAGE_TIMEOUT_MS = 70_000;
+/** The pause between long polls, which batches the events of a busy run. */
+const FOLLOW_PAUSE_MS = 250;
+const RETRY_PAUSE_MS = 1000;
+
+/** The history of one run. Its public fields are for reading. */
+export class History {
+  /** @type {import('./events.js').Entry[]} By event id. It has a gap until `isComplete`. */
+  entries = [];
+  /** The id of the last event before the gap. */
+  loaded = 0;
+  /** The id of the last known event. */
+  length = 0;
+  /** Increases whenever events arrive. */
+  revision = 0;
+  spans = new Spans();
+  /** The first event, and the one that closed the run. */
+  first;
+  closing;
+  /** The id of the event that ended the last workflow task, or 0. */
+  lastTaskId = 0;
+  /** That event's attributes, unless the task completed. */
+  taskFailure;
+  /** The attributes of the event that began this run as a reset of another. */
+  reset;
+  /** The memo and search attributes as of `loaded`, as payloads by name. */
+  memo = {};
+  searchAttributes = {};
+  isArchived = false;
+  /** The error of the last read, if it failed. */
+  error;
+
+  #request;
+  #signal;
+  #changed;
+  #hasTail = false;
+  #token;
+  /** The first event id and the token of each page. */
+  #pages = [];
+  #cache = new Map();
+  #cacheChars = 0;
+
+  /**
+   * Starts reading, until `signal` aborts.
+   * @param {{namespace: string, execution: object}} request
+   * @param {() => void} changed called after each read
+   */
+  constructor(request, signal, changed) {
+    this.#request = { ...request, maximumPageSize: PAGE_EVENTS };
+    this.#signal = signal;
+    this.#changed = changed;
+    poll(() => this.#attempt(() => this.#readTail()), RETRY_PAUSE_MS, signal);
+    poll(() => this.#attempt(() => this.#follow()), () => (this.error ? RETRY_PAUSE_MS : FOLLOW_PAUSE_MS), signal);
+  }
+
+  /** Whether every known event has been read. */
+  get isComplete() {
+    return this.#hasTail && this.loaded >= this.length;
+  }
+
+  /** Returns the whole event of an entry. Throws an `ApiError` if it cannot be read. */
+  async event(id) {
+    if (this.#cache.has(id)) return this.#cache.get(id).event;
+    const page = this.#pages.findLast(({ firstId }) => firstId <= id);
+    const response = id > this.loaded ? await this.#tail() : await this.#page(page.token, { waitNewEvent: true });
+    const event = eventsOf(response).find(({ eventId }) => Number(eventId) === id);
+    if (!event) throw new Error('The event has not been read yet. Try again when the history has loaded.');
+    this.#remember(event);
+    return event;
+  }
+
+  /** Reads the history anew, and yields the events of each page. Throws an `ApiError`. */
+  async *pages() {
+    let token;
+    do {
+      const response = await this.#page(token);
+      yield eventsOf(response);
+      token = response.nextPageToken;
+    } while (token);
+  }
+
+  /** Runs a read, and returns whether to run it again. */
+  async #attempt(read) {
+    try {
+      return await read();
+    } catch (error) {
+      if (isAbort(error)) return true;
+      this.error = error;
+      this.#changed();
+      // Tokens are valid on every node, so reading continues after a failover. A quarantine can be released.
+      return Boolean(error.transient || quarantineOf(error));
+    }
+  }
+
+  async #readTail() {
+    const response = await this.#tail();
+    this.#hasTail = true;
+    for (const event of eventsOf(response)) this.#note(event);
+    this.#finishRead();
+    return false;
+  }
+
+  async #follow() {
+    for (;;) {
+      const response = await this.#nextPage();
+      const events = eventsOf(response);
+      if (events.length > 0) this.#pages.push({ firstId: this.loaded + 1, token: this.#token });
+      for (const event of events) this.#append(event);
+      this.#token = response.nextPageToken;
+      this.isArchived ||= Boolean(response.archived);
+      this.#finishRead();
+      if (!this.#token || this.loaded >= EVENTS_MAX) return false;
+      if (this.isComplete || events.length === 0) return true;
+    }
+  }
+
+  /** A browser opens only six connections to a node without TLS, so a hidden tab must not hold one in a long poll. */
+  async #nextPage() {
+    const hidden = new AbortController();
+    const onChange = () => document.hidden && hidden.abort();
+    document.addEventListener('visibilitychange', onChange);
+    try {
+      return await this.#page(this.#token, { waitNewEvent: true }, AbortSignal.any([this.#signal, hidden.signal]));
+    } finally {
+      document.removeEventListener('visibilitychange', onChange);
+    }
+  }
+
+  #page(nextPageToken, options, signal = this.#signal) {
+    const request = { ...this.#request, ...options, nextPageToken };
+    return rpc('GetWorkflowExecutionHistory', request, { signal, timeoutMs: PAGE_TIMEOUT_MS });
+  }
+
+  #tail() {
+    return rpc('GetWorkflowExecutionHistoryReverse', this.#request, { signal: this.#signal });
+  }
+
+  #finishRead() {
+    if (this.error?.transient || quarantineOf(this.error)) this.error = undefined;
+    this.#changed();
+  }
+
+  /** Applies the next event in order. */
+  #append(event) {
+    const entry = this.#note(event);
+    const attributes = attributesOf(event);
+    this.loaded = entry.id;
+    this.spans.add(entry, event);
+    if (attributes.cause === 'WORKFLOW_TASK_FAILED_CAUSE_RESET_WORKFLOW') this.reset = attributes;
+    if (entry.id === 1 || /^(UPSERT|WORKFLOW_PROPERTIES)_/.test(entry.type)) {
+      this.memo = { ...this.memo, ...(attributes.memo ?? attributes.upsertedMemo)?.fields };
+      this.searchAttributes = { ...this.searchAttributes, ...attributes.searchAttributes?.indexedFields };
+    }
+  }
+
+  /** Records an event, in any order, and returns its entry. */
+  #note(event) {
+    const entry = summarize(event);
+    this.entries[entry.id] = entry;
+    this.length = Math.max(this.length, entry.id);
+    this.revision += 1;
+    this.#remember(event);
+    if (entry.id === 1) this.first = event;
+    if (CLOSING.test(entry.type)) this.closing = event;
+    if (entry.id > this.lastTaskId && endsTask(entry)) {
+      this.lastTaskId = entry.id;
+      this.taskFailure = entry.failed ? attributesOf(event) : undefined;
+    }
+    return entry;
+  }
+
+  #remember(event) {
+    const id = Number(event.eventId);
+    if (this.#cache.has(id)) return;
+    const chars = weigh(event);
+    this.#cache.set(id, { event, chars });
+    this.#cacheChars += chars;
+    if (this.#cacheChars <= CACHE_CHARS_MAX) return;
+    // Evicts down to half, oldest first, so that eviction is rare.
+    for (const [oldId, old] of this.#cache) {
+      if (this.#cacheChars <= CACHE_CHARS_MAX / 2) break;
+      this.#cache.delete(oldId);
+      this.#cacheChars -= old.chars;
+    }
+  }
+}
+
+/** Returns whether an entry ends a workflow task. A run can be reset to such an event. */
+export function endsTask(entry) {
+  return entry.category === 'task' && (entry.failed || entry.type === 'WORKFLOW_TASK_COMPLETED');
+}
+
+/** Returns why the workflow is quarantined, if `error` says that it is. */
+export function quarantineOf(error) {
+  return /^the workflow is quarantined: (.*)/s.exec(error?.message)?.[1];
+}
+
+function eventsOf(response) {
+  return response.history?.events ?? [];
+}
+
+/** Estimates the memory of a JSON value. */
+function weigh(value) {
+  if (typeof value === 'string') return value.length + 16;
+  return Object.values(value ?? {}).reduce((sum, field) => sum + weigh(field), 32);
+}

@@ -1,0 +1,119 @@
+// The page of one workflow run. run.js holds its state, and every part of the page has an `update` that shows it.
+
+import { Code } from '../../lib/api.js';
+import { h, patch, replace } from '../../lib/dom.js';
+import { formatCount, quote } from '../../lib/format.js';
+import { href, reload } from '../../lib/router.js';
+import {
+  badge, copyButton, emptyState, errorState, loadingState, pageHeader, statusBadge, tabs,
+} from '../../lib/ui.js';
+import { actionButtons } from './actions.js';
+import { historyTab } from './history-tab.js';
+import { overviewTab } from './overview-tab.js';
+import { queryTab } from './query-tab.js';
+import { Run } from './run.js';
+import { statusBanner } from './status.js';
+import { summary } from './summary.js';
+
+const TABS = new Map([
+  ['overview', { label: 'Overview', create: overviewTab }],
+  ['history', { label: 'History', create: historyTab }],
+  ['query', { label: 'Query', create: queryTab }],
+]);
+/** The least time between two updates, which leaves the browser time for input while a long history loads. */
+const UPDATE_PAUSE_MS = 100;
+/** Durations and the timeline advance this often. */
+const TICK_MS = 1000;
+
+/** Shows the run `params.runId` of `params.workflowId`, or its latest run. */
+export function render(root, { params, query, signal }) {
+  const changed = throttle(() => signal.aborted || update());
+  const run = new Run(params, signal, changed);
+  const [header, placeholder, facts] = [h('div'), h('div'), h('div')];
+  const banner = statusBanner(run);
+  const panel = tabPanel(run, params.tab, query);
+  const update = () => {
+    const isShown = Boolean(run.description) && run.error?.code !== Code.NOT_FOUND;
+    patch(header, heading(run, isShown));
+    patch(placeholder, !isShown && !run.quarantine && absence(run));
+    patch(facts, isShown && summary(run));
+    banner.element.hidden = !isShown && !run.quarantine;
+    panel.element.hidden = !isShown;
+    if (!banner.element.hidden) banner.update();
+    if (isShown) panel.update();
+  };
+  replace(root, h('div', { class: 'stack' }, header, placeholder, banner.element, facts, panel.element));
+  update();
+  const ticker = setInterval(() => run.isOpen && !document.hidden && changed(), TICK_MS);
+  signal.addEventListener('abort', () => clearInterval(ticker));
+}
+
+function heading(run, isShown) {
+  const { namespace, workflowId } = run;
+  return pageHeader({
+    title: workflowId,
+    crumbs: [
+      { label: 'Workflows', href: href('namespaces', namespace, 'workflows') },
+      { label: 'Runs with this ID', href: allRunsHref(run) },
+    ],
+    badges: [
+      copyButton(workflowId, 'Copy the workflow ID'),
+      isShown && statusBadge(run.info.status),
+      isShown && run.history.isArchived && badge('Archived'),
+    ],
+    actions: isShown && actionButtons(run),
+  });
+}
+
+function absence(run) {
+  const { error } = run;
+  if (!error) return loadingState();
+  if (error.code !== Code.NOT_FOUND || /^namespace/i.test(error.message)) return errorState(error, { retry: reload });
+  return emptyState(run.runId ? 'Run not found' : 'Workflow not found',
+    'Check the ID and the namespace. A run is removed when it is deleted, or when its retention ends without archival.',
+    h('a', { href: allRunsHref(run) }, 'Search for runs with this workflow ID'));
+}
+
+function allRunsHref({ namespace, workflowId, history }) {
+  const list = history?.isArchived ? 'archival' : 'workflows';
+  return href('namespaces', namespace, list, { query: `WorkflowId = ${quote(workflowId)}` });
+}
+
+/** Switches tabs without navigating, because that would read the history again. A tab is created at its first use. */
+function tabPanel(run, initial, query) {
+  let current = TABS.has(initial) ? initial : query.has('event') ? 'history' : 'overview';
+  const created = new Map();
+  const bar = h('div');
+  const element = h('div', { class: 'stack' }, bar);
+  const onselect = (id) => {
+    current = id;
+    const path = ['namespaces', run.namespace, 'workflows', run.workflowId, run.runId];
+    if (run.runId) history.replaceState(history.state, '', href(...path, id === 'overview' ? undefined : id));
+    update();
+  };
+  const update = () => {
+    const count = (id) => (id === 'history' ? formatCount(run.info.historyLength) : undefined);
+    const items = [...TABS].map(([id, { label }]) => ({ id, label, count: count(id) }));
+    patch(bar, tabs({ label: 'Run', current, items, onselect }));
+    if (!created.has(current)) {
+      created.set(current, TABS.get(current).create(run, query));
+      element.append(created.get(current).element);
+    }
+    for (const [id, tab] of created) tab.element.hidden = id !== current;
+    created.get(current).update?.();
+  };
+  return { element, update };
+}
+
+/** Returns a function that makes `fn` run soon, but not within `UPDATE_PAUSE_MS` of its last run. */
+function throttle(fn) {
+  let timer;
+  let next = 0;
+  return () => {
+    timer ??= setTimeout(() => {
+      timer = undefined;
+      fn();
+      next = performance.now() + UPDATE_PAUSE_MS;
+    }, next - performance.now());
+  };
+}

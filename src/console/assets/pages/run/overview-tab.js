@@ -1,0 +1,85 @@
+// The Overview tab: the timeline, pending activities, input and result, and the run's metadata.
+
+import { h } from '../../lib/dom.js';
+import { formatCount, formatDuration } from '../../lib/format.js';
+import { badge, card, idText, keyValues, loadingState, statusBadge, time } from '../../lib/ui.js';
+import { attributesOf } from './events.js';
+import { timeline } from './timeline.js';
+import { failureView, fieldsView, mapView, patchIfChanged, payloads, queueLink, shortPayload } from './values.js';
+
+const PENDING_MAX = 20;
+
+/** Returns the tab's element, and a function that brings it up to date. */
+export function overviewTab(run) {
+  const chart = timeline(run);
+  const [pending, data, metadata, callbacks] = ['', 'columns', 'columns', ''].map((name) => h('div', { class: name }));
+  const update = () => {
+    const { description, history, info, isOpen } = run;
+    // A closed run still lists the activities that were pending, but they never run again.
+    const activities = isOpen ? description.pendingActivities ?? [] : [];
+    const shown = activities.toSorted((a, b) => b.attempt - a.attempt).slice(0, PENDING_MAX);
+    const maps = [info.memo?.fields, info.searchAttributes?.indexedFields, description.executionConfig?.userMetadata];
+    chart.update();
+    patchIfChanged(pending, [shown, activities.length], () => pendingCard(run, shown, activities.length));
+    patchIfChanged(data, [history.first?.eventId, history.closing?.eventId, isOpen], () => dataCards(run));
+    patchIfChanged(metadata, maps, () => metadataCards(run, maps));
+    patchIfChanged(callbacks, description.callbacks ?? [], () => callbacksCard(run, description.callbacks));
+  };
+  return { element: h('div', { class: 'stack' }, chart.element, pending, data, metadata, callbacks), update };
+}
+
+function pendingCard(run, shown, count) {
+  const subtitle = count > shown.length && `${shown.length} of ${formatCount(count)}, those with most attempts first`;
+  return count > 0 && card({ title: 'Pending activities', subtitle, flush: true },
+    shown.map((activity) => pendingActivity(run, activity)));
+}
+
+function pendingActivity(run, activity) {
+  const { activityOptions: options = {}, attempt, maximumAttempts, heartbeatDetails, lastFailure } = activity;
+  const when = (value) => value && time(value);
+  const timeout = (value) => value && value !== '0s' && formatDuration(value);
+  return h('div', { class: 'run-pending', key: activity.activityId },
+    h('div', { class: 'row' }, h('h3', null, idText(activity.activityType?.name)), statusBadge(activity.state),
+      attempt > 1 && badge(`Attempt ${attempt}${maximumAttempts ? ` of ${maximumAttempts}` : ''}`, 'warning')),
+    h('div', { class: 'columns' },
+      keyValues([
+        ['Activity ID', idText(activity.activityId)],
+        ['Task queue', queueLink(run, options.taskQueue?.name)],
+        ['Last worker', activity.lastWorkerIdentity && idText(activity.lastWorkerIdentity)],
+        ['Started', when(activity.lastStartedTime)],
+        ['Next attempt', when(activity.nextAttemptScheduleTime)],
+        ['Gives up', when(activity.expirationTime)],
+        ['Start-to-close timeout', timeout(options.startToCloseTimeout)],
+        ['Heartbeat timeout', timeout(options.heartbeatTimeout)],
+        ['Last heartbeat', when(activity.lastHeartbeatTime)],
+        ['Heartbeat details', heartbeatDetails && payloads(run, heartbeatDetails)],
+      ]),
+      lastFailure && failureView(run, lastFailure, { open: false })));
+}
+
+function dataCards(run) {
+  const { first, closing } = run.history;
+  const { result, details, input } = attributesOf(closing);
+  const absent = (text) => h('p', { class: 'muted' }, text);
+  const view = (value, text) => (value?.payloads ? payloads(run, value) : absent(text));
+  const title = (input && 'Input of the next run') || (details && 'Details') || 'Result';
+  return [
+    card({ title: 'Input' }, first ? view(run.start.input, 'The run has no input.') : loadingState()),
+    card({ title }, closing || run.isOpen
+      ? view(result ?? details ?? input, run.isOpen ? 'The run has not finished.' : 'The run has no result.')
+      : loadingState()),
+  ];
+}
+
+function metadataCards(run, maps) {
+  return ['Memo', 'Search attributes', 'User metadata'].map((title, index) =>
+    Object.keys(maps[index] ?? {}).length > 0 &&
+    card({ title }, mapView(maps[index], (payload) => shortPayload(run, payload))));
+}
+
+function callbacksCard(run, callbacks) {
+  // A callback's headers are left out, because they hold its credentials.
+  const view = ({ callback, trigger, ...rest }) => fieldsView(run, { url: callback?.nexus?.url, ...rest });
+  return callbacks && card({ title: 'Callbacks', flush: true },
+    callbacks.slice(0, PENDING_MAX).map((callback) => h('div', { class: 'run-pending' }, view(callback))));
+}

@@ -1,0 +1,97 @@
+// The Query tab, and the built-in queries that tell a workflow's handlers and its stack trace.
+
+import { Code, isAbort } from '../../lib/api.js';
+import { h, replace } from '../../lib/dom.js';
+import { truncate } from '../../lib/format.js';
+import { applyCodec, codeBlock, encodeInput, payloadValue } from '../../lib/payloads.js';
+import { button, card, emptyState, errorText, field, loadingState, notice, time } from '../../lib/ui.js';
+import { payloads } from './values.js';
+
+const STACK_TRACE = '__stack_trace';
+const METADATA = '__temporal_workflow_metadata';
+const HANDLERS_MAX = 200;
+const INPUT_HELP = 'JSON. For several arguments, put each on its own line.';
+
+/** The form field for the arguments of a signal or query. */
+export const INPUT_FIELD = { name: 'input', label: 'Input', type: 'textarea', help: INPUT_HELP };
+
+/**
+ * Asks a worker about the workflow. Everything is empty if no worker responds, or its SDK is too old.
+ * @returns {Promise<{signals: string[], queries: string[], details: string}>}
+ */
+export async function loadMetadata(run) {
+  const metadata = await runQuery(run, METADATA).then((result) => valueOf(run, result)).catch(() => undefined);
+  const names = (definitions) => (Array.isArray(definitions) ? definitions : [])
+    .map((definition) => definition?.name)
+    .filter((name) => typeof name === 'string' && name !== '' && !name.startsWith('__'))
+    .slice(0, HANDLERS_MAX);
+  const { definition, currentDetails: details } = metadata ?? {};
+  return {
+    signals: names(definition?.signalDefinitions),
+    queries: names(definition?.queryDefinitions),
+    details: typeof details === 'string' ? details : '',
+  };
+}
+
+/**
+ * Returns the tab's element.
+ * @param {URLSearchParams} query with `stack`, the stack trace is fetched at once
+ */
+export function queryTab(run, query) {
+  if (run.isGone) return { element: emptyState('Not available', 'Only a run in the cluster can be queried.') };
+  const result = h('div', { 'aria-live': 'polite' }, h('p', { class: 'muted' }, 'No query has run yet.'));
+  const [handlers, details] = [h('div', { class: 'row' }), h('div')];
+  let latest = 0;
+  const ask = async (type, input = '') => {
+    const turn = ++latest;
+    replace(result, loadingState('Waiting for a worker…'));
+    const view = await resultView(run, type, input);
+    if (turn === latest) replace(result, view);
+  };
+  const onsubmit = (event) => {
+    event.preventDefault();
+    ask(form.elements.type.value, form.elements.input.value);
+  };
+  const form = h('form', { class: 'stack', onsubmit },
+    handlers, field({ name: 'type', label: 'Query type', required: true }), field(INPUT_FIELD),
+    h('div', { class: 'row' }, button('Run query', { type: 'submit', kind: 'primary' }),
+      button('Stack trace', { onclick: () => ask(STACK_TRACE) })));
+  const choose = (name) => {
+    form.elements.type.value = name;
+    form.requestSubmit();
+  };
+  loadMetadata(run).then((metadata) => {
+    replace(handlers, metadata.queries.map((name) =>
+      button(truncate(name, 40), { small: true, icon: 'play', onclick: () => choose(name) })));
+    replace(details, metadata.details && card({ title: 'Current details' }, codeBlock(metadata.details)));
+  });
+  if (query.has('stack')) ask(STACK_TRACE);
+  const columns = h('div', { class: 'run-query' }, card({ title: 'Query' }, form), card({ title: 'Response' }, result));
+  return { element: h('div', { class: 'stack' }, columns, details) };
+}
+
+async function resultView(run, type, input) {
+  try {
+    const result = await runQuery(run, type, await encodeInput(input, run));
+    const trace = type === STACK_TRACE && (await valueOf(run, result));
+    return [
+      h('p', { class: 'hint' }, truncate(type, 100), ' at ', time(run.now, { date: false })),
+      typeof trace === 'string' ? codeBlock(trace || 'The stack is empty.') : payloads(run, result),
+    ];
+  } catch (error) {
+    if (isAbort(error)) return null;
+    const hint = error.code === Code.DEADLINE_EXCEEDED && h('p', null, 'A query needs a running worker.');
+    return notice('danger', h('p', null, errorText(error)), hint);
+  }
+}
+
+async function runQuery(run, queryType, queryArgs) {
+  const response = await run.call('QueryWorkflow', { execution: run.execution, query: { queryType, queryArgs } });
+  if (response.queryRejected) throw new Error('The run does not accept queries while it is paused.');
+  return response.queryResult;
+}
+
+async function valueOf(run, result) {
+  const [payload] = await applyCodec('decode', result?.payloads?.slice(0, 1) ?? [], run);
+  return payloadValue(payload);
+}

@@ -1,0 +1,105 @@
+// The banner of a run: what it is waiting for, or how it ended.
+
+import { h, patch } from '../../lib/dom.js';
+import { enumName, formatCount, formatRelative } from '../../lib/format.js';
+import { href, runHref } from '../../lib/router.js';
+import { errorText, icon, notice, time } from '../../lib/ui.js';
+import { attributesOf, failureText } from './events.js';
+import { name, say } from './phrase.js';
+import { failureView, patchIfChanged } from './values.js';
+import { TONES } from './waiting.js';
+
+const OTHERS_MAX = 20;
+const ICONS = { danger: 'error', warning: 'warning', info: 'clock' };
+/** A time that is nearer than this is shown without its date. */
+const NEAR_MS = 12 * 3_600_000;
+
+/** Returns the banner's element, and a function that brings it up to date. */
+export function statusBanner(run) {
+  const [notices, mark, lead, failure, others] = Array.from({ length: 5 }, () => h('div'));
+  const banner = h('section', { 'aria-label': 'Status' }, mark, h('div', { class: 'grow' }, lead, failure, others));
+  const update = () => {
+    const reasons = [...outcome(run), ...run.reasons()];
+    const [first, ...rest] = reasons;
+    patch(notices, noticeOf(run));
+    banner.hidden = !first;
+    element.hidden = !first && !notices.hasChildNodes();
+    if (!first) return;
+    const tone = first.tone ?? TONES[first.kind];
+    banner.className = `notice run-status tone-${tone}`;
+    patch(mark, icon(ICONS[tone]));
+    patch(lead, h('p', { class: 'run-sentence' }, sentence(run, first.text)), advice(run, first));
+    patchIfChanged(failure, first.failure ?? null, () => first.failure && h('details', { open: !run.isOpen },
+      h('summary', null, run.isOpen ? 'Last failure' : 'Failure'), failureView(run, first.failure)));
+    patch(others, rest.length > 0 && otherReasons(run, rest));
+  };
+  const element = h('div', { class: 'stack' }, notices, banner);
+  return { element, update };
+}
+
+function noticeOf(run) {
+  if (run.error && !run.quarantine) {
+    const retrying = run.error.transient ? ' (trying again)' : '';
+    const text = `This page is not up to date: ${errorText(run.error)}${retrying}`;
+    return h('div', { role: 'status' }, notice('warning', text));
+  }
+  if (!run.isGone) return null;
+  return notice('neutral', run.history.isArchived
+    ? 'This run was read from the archive. It can no longer be queried or reset.'
+    : 'This run is no longer in the cluster: it was deleted, or its retention has ended.');
+}
+
+/** Returns how the run ended, in the form of a reason, unless it is open or simply completed. */
+function outcome(run) {
+  const closing = run.history?.closing;
+  if (!closing || run.isOpen || run.quarantine) return [];
+  const { failure, reason, identity, retryState, newExecutionRunId } = attributesOf(closing);
+  const next = run.description?.workflowExtendedInfo?.resetRunId ?? newExecutionRunId;
+  const by = say`${identity ? say` by ${name(identity)}` : ''}${reason ? say`: ${name(reason)}` : ''}`;
+  const remedy = retryState === 'RETRY_STATE_IN_PROGRESS' ? 'It is retried in a new run.' : undefined;
+  const [tone, text] = {
+    Failed: () => ['danger', say`The workflow failed with ${name(failureText(failure ?? {}))}.`],
+    'Timed out': () => ['warning', say`The workflow did not finish within its run or execution timeout.`],
+    Terminated: () => ['warning', say`The run was terminated${by}.`],
+  }[enumName(closing.eventType, 'EVENT_TYPE_WORKFLOW_EXECUTION_')]?.() ??
+    (next ? ['info', say`The workflow continues in a new run.`] : []);
+  return text ? [{ tone, text, failure, remedy, link: next && { next } }] : [];
+}
+
+function sentence(run, parts) {
+  return parts.map((part, index) => {
+    if (part.time !== undefined) return moment(run, part.time);
+    if (part.name !== undefined) return h('bdi', { class: 'run-name' }, part.name);
+    // A message that ends the sentence may bring its own period.
+    return part === '.' && /[.!?…]$/.test(parts[index - 1]?.name) ? null : part;
+  });
+}
+
+function moment(run, ms) {
+  const relative = h('span', { class: 'muted nowrap' }, `(${formatRelative(ms, run.now)})`);
+  return [time(ms, { date: Math.abs(ms - run.now) > NEAR_MS }), ' ', relative];
+}
+
+function advice(run, { remedy, link }) {
+  // Commands are in backticks, so they are the odd parts.
+  const words = remedy?.split('`').map((part, index) => (index % 2 ? h('code', null, part) : part));
+  return (remedy || link) && h('p', { class: 'run-advice' }, words, ' ', linkOf(run, link));
+}
+
+function linkOf(run, { queue, deployment, child, next, stack } = {}) {
+  const { namespace, workflowId, runId } = run;
+  const link = (label, ...segments) => h('a', { href: href('namespaces', namespace, ...segments) }, label);
+  if (queue) return link('View the task queue', 'task-queues', queue);
+  if (deployment) return link('View the deployment', 'worker-deployments', deployment);
+  if (next) return link('View the next run', 'workflows', workflowId, next);
+  if (stack) return link('See where its code is waiting', 'workflows', workflowId, runId, 'query', { stack: 1 });
+  return child && h('a', { href: runHref(namespace, child.workflowId, child.runId) }, 'View the child workflow');
+}
+
+function otherReasons(run, reasons) {
+  const item = ({ text, link }) => h('li', null, sentence(run, text), ' ', linkOf(run, link));
+  return h('details', null,
+    h('summary', null, `Also pending: ${formatCount(reasons.length)}`),
+    h('ul', null, reasons.slice(0, OTHERS_MAX).map(item),
+      reasons.length > OTHERS_MAX && h('li', null, 'The timeline lists the rest.')));
+}

@@ -1,0 +1,158 @@
+// The timeline: a row for each activity, timer, child, Nexus operation, signal, update and marker, on one time axis.
+
+import { h, patch } from '../../lib/dom.js';
+import { enumName, formatDuration, formatTime, plural, timeMs } from '../../lib/format.js';
+import { card, icon } from '../../lib/ui.js';
+import { eventDetails } from './event-details.js';
+import { progress, select } from './history-tab.js';
+import { VirtualList } from './virtual-list.js';
+
+const FILTERS = [['', 'All'], ['open', 'Pending'], ['failed', 'Failed or retried']];
+const KINDS = {
+  activity: 'Activity', timer: 'Timer', child: 'Child', nexus: 'Nexus', signal: 'Signal', update: 'Update',
+  marker: 'Marker', workflow: 'Cancel',
+};
+const TONES = {
+  Completed: 'success', Fired: 'neutral', Failed: 'danger', 'Timed out': 'danger', Terminated: 'danger',
+  Canceled: 'neutral', Unfinished: 'neutral', Retrying: 'warning', Paused: 'warning', '': 'accent',
+};
+/** The distances between ticks that are round in some unit, in milliseconds. */
+const TICK_STEPS = [
+  ...[1, 2, 5, 10, 20, 50, 100, 200, 500],
+  ...[1, 2, 5, 10, 15, 30].flatMap((count) => [count * 1000, count * 60_000]),
+  ...[1, 2, 3, 6, 12, 24, 48, 168, 720, 2160, 8760].map((hours) => hours * 3_600_000),
+].sort((a, b) => a - b);
+const TICKS_MAX = 7;
+
+/** Returns the timeline's element, and a function that brings it up to date. */
+export function timeline(run) {
+  const status = h('span');
+  const axis = h('span', { class: 'run-track' });
+  const empty = h('p', { class: 'table-empty', hidden: true });
+  const filter = select({ 'aria-label': 'Rows', oninput: () => update() }, FILTERS);
+  const zoom = h('input', { type: 'checkbox', oninput: () => update() });
+  let pending, scale;
+  const rowOf = (id) => describeRow(run, run.history.spans.all.get(id), pending);
+  const list = new VirtualList({
+    label: 'Timeline',
+    signal: run.signal,
+    beforePaint: (ids) => {
+      scale = scaleOf(run, zoom.checked ? ids.map(rowOf) : []);
+      patch(axis, scale.ticks.map((tick) => h('span', { style: { left: scale.percent(tick.time) } }, tick.label)));
+    },
+    paint: (id, row) => {
+      patch(row, cells(rowOf(id), scale));
+      const details = row.nextElementSibling;
+      if (details && details.childElementCount < rowOf(id).span.eventIds.length) patch(details, detailsOf(run, id));
+    },
+    details: (id) => detailsOf(run, id),
+  });
+  const update = () => {
+    const { history } = run;
+    pending = new Map(run.description.pendingActivities?.map((activity) => [activity.activityId, activity]));
+    const ids = matchingIds(run, filter.value, pending);
+    list.update(ids);
+    empty.hidden = ids.length > 0 || !history.isComplete;
+    patch(empty, filter.value ? 'No rows match.' : 'The run has no activities, timers, children or messages.');
+    patch(status, progress(history) ?? plural(ids.length, 'row'));
+  };
+  const actions = [legend(), h('label', { class: 'row hint' }, zoom, 'Zoom to the rows in view'), filter];
+  const head = h('div', { class: 'vlist-head', 'aria-hidden': true },
+    h('span'), h('span', null, 'Name'), axis, h('span', null, 'State'), h('span', { class: 'numeric' }, 'Duration'));
+  const body = h('div', { class: 'run-timeline' }, head, list.element, empty);
+  return { element: card({ title: 'Timeline', subtitle: status, actions, flush: true }, body), update };
+}
+
+function legend() {
+  return h('span', { class: 'run-legend hint tone-neutral', 'aria-hidden': true },
+    h('i', { class: 'run-bar queued' }), 'Queued or retrying', h('i', { class: 'run-bar' }), 'Running');
+}
+
+function detailsOf(run, id) {
+  return run.history.spans.all.get(id).eventIds.map((eventId) => eventDetails(run, eventId));
+}
+
+function matchingIds(run, filter, pending) {
+  const { all, open } = run.history.spans;
+  if (!filter) return [...all.keys()];
+  const isTroubled = (span) => {
+    const { state, attempt } = describeRow(run, span, pending);
+    return TONES[state] === 'danger' || attempt > 1;
+  };
+  const spans = filter === 'open' ? [...open].filter(() => run.isOpen) : [...all.values()].filter(isTroubled);
+  return spans.map((span) => span.entry.id);
+}
+
+/** Completes a span with the description, because an activity's start is an event only once the activity has ended. */
+function describeRow(run, span, pending) {
+  const row = { span, from: span.entry.time, started: span.started, to: span.ended, attempt: span.attempt };
+  if (span.ended !== undefined) return { ...row, state: span.outcome ? enumName(span.outcome) : '' };
+  if (!run.history.isComplete) return { ...row, to: row.started ?? row.from, state: 'Loading' };
+  if (!run.isOpen) return { ...row, to: endOf(run), state: 'Unfinished' };
+  const activity = pending.get(span.activityId);
+  const started = activity ? timeMs(activity.lastStartedTime) ?? undefined : span.started;
+  const attempt = activity?.attempt;
+  return { ...row, started, attempt, to: Math.max(run.now, row.from), state: openState(span, activity, started) };
+}
+
+function openState(span, activity, started) {
+  if (span.due) return 'Waiting';
+  if (activity?.state.endsWith('_CANCEL_REQUESTED')) return 'Canceling';
+  if (started) return 'Running';
+  if (activity?.paused) return 'Paused';
+  return activity?.attempt > 1 ? 'Retrying' : 'Queued';
+}
+
+function endOf(run) {
+  return timeMs(run.info.closeTime) ?? run.now;
+}
+
+/** Returns the time axis for `rows`, or for the whole run if there are none. Ticks count from the run's start. */
+function scaleOf(run, rows) {
+  const origin = run.history.entries[1]?.time ?? timeMs(run.info.startTime);
+  const from = rows.length > 0 ? Math.min(...rows.map((row) => row.from)) : origin;
+  const to = rows.length > 0 ? Math.max(...rows.map((row) => row.to)) : endOf(run);
+  const length = Math.max(to - from, 1);
+  const step = TICK_STEPS.find((candidate) => length / candidate < TICKS_MAX) ?? length;
+  const ticks = [];
+  for (let offset = Math.ceil((from - origin) / step) * step; origin + offset < from + length * 0.94; offset += step) {
+    ticks.push({ time: origin + offset, label: tickLabel(origin, offset, step) });
+  }
+  const fraction = (time) => Math.min(Math.max((time - from) / length, 0), 1);
+  return { ticks, percent: (time) => `${(fraction(time) * 100).toFixed(2)}%` };
+}
+
+function tickLabel(origin, offset, step) {
+  // Far from the start, a rounded duration would be the same for neighboring ticks.
+  if (offset <= step * 2 * TICKS_MAX) return formatDuration(offset);
+  return formatTime(origin + offset, { date: step >= 3_600_000, millis: step < 1000 });
+}
+
+function cells({ span, from, started, to, attempt, state }, scale) {
+  const { entry } = span;
+  const isInstant = span.eventIds.length === 1 && span.ended !== undefined;
+  const bar = (kind, begin, end) => h('i', {
+    class: ['run-bar', kind], style: { left: scale.percent(begin), right: `calc(100% - ${scale.percent(end)})` },
+  });
+  const tone = `tone-${TONES[state] ?? 'info'}`;
+  return [
+    icon('right'),
+    h('span', { class: `run-kind-${entry.category}`, title: entry.name },
+      h('span', { class: 'run-kind' }, KINDS[entry.category]), ' ', entry.name,
+      entry.hasSummary || entry.category === 'timer' || entry.category === 'child'
+        ? h('span', { class: 'muted' }, ` · ${entry.note}`) : null),
+    h('span', { class: ['run-track', tone], title: timesText(from, started, to) },
+      scale.ticks.map((tick) => h('b', { style: { left: scale.percent(tick.time) } })),
+      started !== from && bar('queued', from, started ?? to),
+      started !== undefined && bar(isInstant ? 'instant' : span.due && 'timer', started, to)),
+    h('span', { class: ['run-state', tone] }, state,
+      attempt > 1 && h('span', { class: 'muted' }, ` · attempt ${attempt}`)),
+    h('span', { class: 'numeric muted' }, !isInstant && formatDuration(to - from)),
+  ];
+}
+
+function timesText(from, started, to) {
+  const queued = started === from ? '' : `, queued for ${formatDuration((started ?? to) - from)}`;
+  const ran = started < to ? `, ran for ${formatDuration(to - started)}` : '';
+  return formatTime(from, { millis: true }) + queued + ran;
+}

@@ -1,0 +1,131 @@
+// Shows the values of the API: payloads, failures, and the fields of any message.
+
+import { h, patch } from '../../lib/dom.js';
+import { enumName, formatCount, formatDuration, truncate } from '../../lib/format.js';
+import { codeBlock, payloadSummary, payloadsView } from '../../lib/payloads.js';
+import { href, runHref } from '../../lib/router.js';
+import { idText, keyValues, time } from '../../lib/ui.js';
+import { attributesOfFailure, causesOf, plainJson } from './events.js';
+
+/** Most items of a list or map that are shown. */
+const ITEMS_MAX = 100;
+/** Longer text gets a block of its own, which can scroll. */
+const INLINE_CHARS_MAX = 400;
+/** The fields that are maps, so that their keys are the user's. */
+const MAPS = new Set(['fields', 'indexedFields', 'nexusHeader', 'details']);
+const ENUM = /^(?:[A-Z]+_)*?(?:TYPE|KIND|STATE|POLICY|CAUSE|INITIATOR|BEHAVIOR|ORIGIN|CATEGORY)_([A-Z_]+)$/;
+const ENUM_FIELD = /(?:^k|K)ind$|timeoutType|[sS]tate$|Policy$|cause|initiator|[bB]ehavior$|origin|category/;
+const signatures = new WeakMap();
+
+/** Patches `target` with `view()`, unless `data` is the same as last time. Decoding large payloads is slow. */
+export function patchIfChanged(target, data, view) {
+  const signature = JSON.stringify(data);
+  if (signatures.get(target) === signature) return;
+  signatures.set(target, signature);
+  patch(target, view());
+}
+
+/** Returns the path of an event of a run. */
+export function eventHref(run, id) {
+  const tab = run.runId ? [run.runId, 'history'] : [];
+  return href('namespaces', run.namespace, 'workflows', run.workflowId, ...tab, { event: id });
+}
+
+/** Returns a link to a task queue's page. */
+export function queueLink(run, queue) {
+  return idText(queue, href('namespaces', run.namespace, 'task-queues', queue ?? ''));
+}
+
+/** Returns a view of a `Payloads` message or one payload. */
+export function payloads(run, value) {
+  if (!(value?.payloads?.length > ITEMS_MAX)) return payloadsView(value, run);
+  return [payloadsView(value.payloads.slice(0, ITEMS_MAX), run), omitted(value.payloads.length)];
+}
+
+/** Returns a payload as plain text if it is short JSON, and otherwise like `payloads`. */
+export function shortPayload(run, payload) {
+  const isShort = payload.data?.length < INLINE_CHARS_MAX && plainJson(payload) !== undefined;
+  return isShort ? h('span', { class: 'run-text' }, payloadSummary(payload, INLINE_CHARS_MAX)) : payloads(run, payload);
+}
+
+/** Returns a map of the API as a list, with `view(value)` for each value. */
+export function mapView(map, view) {
+  const entries = Object.entries(map).sort(([a], [b]) => a.localeCompare(b));
+  const shown = entries.slice(0, ITEMS_MAX).map(([key, value]) => [truncate(key, INLINE_CHARS_MAX), view(value)]);
+  return [keyValues(shown), omitted(entries.length)];
+}
+
+/** Returns a failure and its causes. With `open`, the innermost stack trace is expanded. */
+export function failureView(run, failure, { open = true } = {}) {
+  const chain = causesOf(failure).map((link) => ({ link, ...attributesOfFailure(link) }));
+  const innermost = chain.findLast(({ stackTrace }) => stackTrace);
+  return h('ol', { class: 'run-failure', 'aria-label': 'Failure and its causes' }, chain.map((cause, index) => {
+    const [kind, info = {}] = Object.entries(cause.link).find(([field]) => field.endsWith('FailureInfo')) ?? [];
+    const { type, ...fields } = info;
+    const title = type || enumName(kind?.replace(/Info$/, '') ?? 'Failure');
+    return h('li', null,
+      h('div', null, index > 0 && h('span', { class: 'muted' }, 'Caused by '),
+        h('strong', null, truncate(title, INLINE_CHARS_MAX)), cause.message && [': ', text(cause.message)]),
+      cause.isEncoded && payloads(run, cause.link.encodedAttributes),
+      cause.stackTrace && h('details', { key: 'stack', open: open && cause === innermost },
+        h('summary', null, 'Stack trace'), codeBlock(cause.stackTrace)),
+      Object.keys(fields).length > 0 && h('details', null, h('summary', null, 'Details'), fieldsView(run, fields)));
+  }));
+}
+
+/** Returns the fields of a message in proto JSON, with payloads decoded and references as links. */
+export function fieldsView(run, message) {
+  const label = (field) => enumName(field).replace(/\bid\b/i, 'ID');
+  const present = Object.entries(message).filter(([, value]) => value != null);
+  return keyValues(present.map(([field, value]) => [label(field), fieldView(run, field, value, message)]));
+}
+
+function fieldView(run, field, value, message) {
+  if (Array.isArray(value)) {
+    const items = value.slice(0, ITEMS_MAX).map((item) => h('div', null, fieldView(run, field, item, message)));
+    return [items, omitted(value.length)];
+  }
+  return value instanceof Object ? messageView(run, field, value, message) : scalarView(run, field, value, message);
+}
+
+function messageView(run, field, value, parent) {
+  const fields = Object.keys(value);
+  if (fields.length === 0) return null;
+  if (Array.isArray(value.payloads)) return payloads(run, value);
+  if (MAPS.has(field) && !isPayload(value)) return mapView(value, (item) => fieldView(run, '', item, value));
+  if (isPayload(value)) return shortPayload(run, value);
+  if (/[fF]ailure$/.test(field)) return failureView(run, value);
+  if (field === 'taskQueue') return [queueLink(run, value.normalName ?? value.name), value.normalName && ' (sticky)'];
+  if (field.endsWith('Execution')) {
+    const namespace = parent.namespace ?? (field.startsWith('parent') && parent.parentWorkflowNamespace);
+    return idText(value.workflowId, runHref(namespace || run.namespace, value.workflowId, value.runId));
+  }
+  const isWrapper = fields.length === 1 && ['name', 'fields', 'indexedFields'].includes(fields[0]);
+  return isWrapper ? fieldView(run, fields[0], value[fields[0]], value) : fieldsView(run, value);
+}
+
+function scalarView(run, field, value, parent) {
+  if (/^(scheduled|started|initiated|accepted|workflowTaskCompleted)EventId$/.test(field)) {
+    return h('a', { href: eventHref(run, value) }, value);
+  }
+  if (field.endsWith('RunId')) return idText(value, runHref(run.namespace, run.workflowId, value));
+  if (field === 'runId' && parent.workflowId) {
+    return idText(value, runHref(parent.namespace ?? run.namespace, parent.workflowId, value));
+  }
+  if (field.endsWith('Time')) return time(value, { millis: true });
+  if (/(Timeout|Interval|Backoff|Delay)$/.test(field)) return value === '0s' ? null : formatDuration(value);
+  if (ENUM_FIELD.test(field) && ENUM.test(value)) return enumName(ENUM.exec(value)[1]);
+  return text(String(value));
+}
+
+function isPayload(value) {
+  return typeof value.data === 'string' || typeof value.metadata?.encoding === 'string';
+}
+
+function text(content) {
+  return content.length > INLINE_CHARS_MAX ? codeBlock(content) : h('span', { class: 'run-text' }, content);
+}
+
+function omitted(count) {
+  return count > ITEMS_MAX && h('p', { class: 'hint' }, `${formatCount(count - ITEMS_MAX)} more are in the download.`);
+}

@@ -1,0 +1,290 @@
+// Says what a run is waiting for. Pure: it sees only the server's responses and the time.
+
+import { enumName, timeMs } from '../../lib/format.js';
+import { explainDispatch } from './dispatch.js';
+import { failureText } from './events.js';
+import { at, name, say } from './phrase.js';
+
+/**
+ * Messages of the API are in proto JSON, and other times are milliseconds since the Unix epoch.
+ * @typedef {object} Facts
+ * @property {number} now
+ * @property {number} [skipped] How far time skipping has moved the run's clock ahead of `now`.
+ * @property {object} [description] The response of `DescribeWorkflowExecution`.
+ * @property {string} [quarantine] Why the workflow is quarantined. There is no description then.
+ * @property {boolean} [held] Whether the cluster is held after a restore.
+ * @property {object} [start] The attributes of the first event.
+ * @property {object} [taskFailure] The attributes of the event that ended the last workflow task, if that failed.
+ * @property {import('./spans.js').Span[]} [open] The open spans. Unset until the whole history has been read.
+ * @property {Object<string, object>} [queues] Responses of `DescribeTaskQueue`, by `queueKey`.
+ * @property {Object<string, object>} [limits] Responses of `DescribeConcurrencyLimit`, by `queueKey`.
+ */
+
+/**
+ * @typedef {object} Reason
+ * @property {string} kind A key of `TONES`.
+ * @property {import('./phrase.js').Part[]} text One sentence.
+ * @property {string} [remedy] Commands are in backticks.
+ * @property {object} [failure]
+ * @property {{queue: string} | {deployment: string} | {child: object} | {stack: true}} [link]
+ */
+
+/** The kinds of reason with their tones, most urgent first. */
+export const TONES = {
+  quarantine: 'danger',
+  held: 'danger',
+  paused: 'warning',
+  'task-failing': 'danger',
+  'no-worker': 'danger',
+  'busy-workers': 'warning',
+  retry: 'warning',
+  'activity-paused': 'warning',
+  'concurrency-limit': 'warning',
+  'rate-limit': 'warning',
+  backlog: 'warning',
+  canceling: 'warning',
+  'start-delay': 'info',
+  dispatch: 'info',
+  running: 'info',
+  child: 'info',
+  nexus: 'info',
+  callback: 'info',
+  external: 'info',
+  timer: 'info',
+  message: 'info',
+  unknown: 'info',
+};
+const URGENCY = Object.keys(TONES);
+
+/**
+ * Returns everything that a run waits for, most urgent first. An open run always has a reason, and a closed run has
+ * one only for each callback that is not yet delivered.
+ * @param {Facts} facts
+ * @returns {Reason[]}
+ */
+export function explain(facts) {
+  if (facts.quarantine) return [quarantined(facts.quarantine)];
+  const { description } = facts;
+  const reasons = isOpen(description) ? openReasons(facts) : [];
+  reasons.push(...(description.callbacks ?? []).flatMap(callback));
+  if (facts.held && reasons.length > 0) reasons.push(HELD);
+  return reasons.sort((a, b) => URGENCY.indexOf(a.kind) - URGENCY.indexOf(b.kind));
+}
+
+/** Returns whether the described run is running or paused. */
+export function isOpen(description) {
+  return /_(RUNNING|PAUSED)$/.test(description?.workflowExecutionInfo?.status);
+}
+
+/**
+ * Returns the run's tasks that are ready for a worker. `explain` wants to know about their queues.
+ * @returns {import('./dispatch.js').Task[]}
+ */
+export function readyTasks(description) {
+  if (!isOpen(description)) return [];
+  const { workflowExecutionInfo: info, pendingWorkflowTask: task, pendingActivities = [] } = description;
+  const tasks = pendingActivities.filter(isReady).map((activity) => activityTask(activity, info));
+  return task && !task.startedTime ? [workflowTask(task, info), ...tasks] : tasks;
+}
+
+/** Returns the deployment version that a run must stay on or is moving to, if any. */
+export function requiredVersion({ versioningInfo: versioning }) {
+  const override = versioning?.versioningOverride;
+  const isPinned = versioning?.behavior === 'VERSIONING_BEHAVIOR_PINNED' && !override?.autoUpgrade;
+  return (
+    override?.pinned?.version ??
+    override?.oneTime?.targetDeploymentVersion ??
+    (isPinned ? versioning.deploymentVersion : undefined)
+  );
+}
+
+const HELD = {
+  kind: 'held',
+  text: say`The cluster was restored from a backup and is held, so no task starts and no timer fires.`,
+  remedy: 'When the restore has been checked, run `bristlecone cluster resume`.',
+};
+
+function quarantined(cause) {
+  return {
+    kind: 'quarantine',
+    text: say`The workflow is quarantined, so its timers and tasks are suspended: ${name(cause)}.`,
+    remedy: 'Fix the cause and run `bristlecone cluster release`, or delete it with `temporal workflow delete`.',
+  };
+}
+
+function openReasons(facts) {
+  const { description, open } = facts;
+  const { workflowExecutionInfo: info, workflowExtendedInfo: extended } = description;
+  if (info.status.endsWith('_PAUSED')) {
+    const text = say`The workflow is paused${byWhom(extended?.pauseInfo)}.`;
+    return [{ kind: 'paused', text, remedy: 'To let it continue, run `temporal workflow unpause`.' }];
+  }
+  const reasons = [
+    ...startDelay(facts),
+    ...pendingTask(facts),
+    ...(description.pendingActivities ?? []).map((activity) => pendingActivity(activity, facts)),
+    ...(description.pendingChildren ?? []).map(child),
+    ...(description.pendingNexusOperations ?? []).map(nexusOperation),
+    ...(open ?? []).filter((span) => span.due).sort((a, b) => a.due - b.due).map(timer),
+    ...(open ?? []).filter((span) => span.entry.type.includes('_EXTERNAL_')).map(external),
+  ];
+  if (extended?.cancelRequested) reasons.push(CANCELING);
+  return reasons.length > 0 ? reasons : [open ? MESSAGE : UNKNOWN];
+}
+
+const CANCELING = {
+  kind: 'canceling',
+  text: say`Cancellation was requested, and the workflow's code has not finished yet.`,
+  remedy: 'A workflow may clean up first, or ignore the request. Terminating it stops it at once.',
+  link: { stack: true },
+};
+const MESSAGE = {
+  kind: 'message',
+  text: say`The workflow is waiting for a signal or an update; nothing else is pending.`,
+  link: { stack: true },
+};
+const UNKNOWN = { kind: 'unknown', text: say`The workflow is waiting for a timer, a signal or an update.` };
+
+function startDelay({ description, start, now, skipped = 0 }) {
+  const due = timeMs(description.workflowExecutionInfo.executionTime);
+  // A signal can wake a run before its delay ends.
+  const hasBegun = description.pendingWorkflowTask || Number(description.workflowExecutionInfo.historyLength) > 3;
+  if (!(due > now + skipped) || (hasBegun && !start?.cronSchedule)) return [];
+  if (start?.initiator === 'CONTINUE_AS_NEW_INITIATOR_RETRY') {
+    const failure = start.continuedFailure;
+    const text = say`The workflow starts attempt ${start.attempt} at ${at(due)}${after(failure)}.`;
+    return [{ kind: 'retry', failure, text }];
+  }
+  const why = start?.cronSchedule ? say`on its cron schedule ${name(start.cronSchedule)}` : 'after its start delay';
+  return [{ kind: 'start-delay', text: say`The workflow begins ${why}, at ${at(due)}.` }];
+}
+
+function pendingTask(facts) {
+  const { pendingWorkflowTask: task, workflowExecutionInfo: info } = facts.description;
+  if (!task) return [];
+  const reason = task.startedTime
+    ? { kind: 'running', text: say`A worker is running a workflow task, since ${at(timeMs(task.startedTime))}.` }
+    : explainDispatch(workflowTask(task, info), facts);
+  if (!(task.attempt > 1)) return [reason];
+  // Between its attempts, a failing task is queued or running for a moment, which is not worth a mention.
+  return [failingTask(task, facts.taskFailure), ...(TONES[reason.kind] === 'info' ? [] : [reason])];
+}
+
+function failingTask({ attempt }, ended) {
+  const kind = 'task-failing';
+  if (ended?.timeoutType) {
+    return {
+      kind,
+      text: say`The workflow task keeps timing out, and is on attempt ${attempt}.`,
+      remedy: 'Look for workers that crash or are overloaded, and for workflow code that blocks.',
+    };
+  }
+  const cause = ended?.failure ? failureText(ended.failure) : enumName(ended?.cause, 'WORKFLOW_TASK_FAILED_CAUSE_');
+  return {
+    kind,
+    failure: ended?.failure,
+    text: say`The workflow task keeps failing, and is on attempt ${attempt}${ended ? say`: ${name(cause)}` : ''}.`,
+    remedy: ended?.cause?.endsWith('NON_DETERMINISTIC_ERROR')
+      ? 'The code no longer matches the history. Deploy code that does, or reset the run.'
+      : 'It is retried until it succeeds, so deploy a worker with a fix. The history records only the first failure.',
+  };
+}
+
+function pendingActivity(activity, facts) {
+  const task = activityTask(activity, facts.description.workflowExecutionInfo);
+  const { subject } = task;
+  const { attempt = 1, lastFailure: failure } = activity;
+  if (isReady(activity)) return { failure, ...explainDispatch(task, facts) };
+  if (activity.state.endsWith('_PAUSED')) {
+    const { manual, rule } = activity.pauseInfo ?? {};
+    const text = say`${subject} is paused${rule ? say` by the rule ${name(rule.ruleId)}` : byWhom(manual)}.`;
+    return { kind: 'activity-paused', failure, text, remedy: 'To let it continue, run `temporal activity unpause`.' };
+  }
+  if (activity.state.endsWith('_CANCEL_REQUESTED')) {
+    const remedy = 'An activity learns of a cancellation only when it sends a heartbeat.';
+    return { kind: 'canceling', text: say`${subject} was asked to cancel, and has not stopped yet.`, remedy };
+  }
+  const which = say`attempt ${attempt}${activity.maximumAttempts ? say` of ${activity.maximumAttempts}` : ''}`;
+  if (activity.state.endsWith('_SCHEDULED')) {
+    const due = at(timeMs(activity.nextAttemptScheduleTime));
+    if (attempt === 1) return { kind: 'dispatch', text: say`${subject} starts at ${due}.` };
+    return { kind: 'retry', failure, text: say`${subject} starts ${which} at ${due}${after(failure)}.` };
+  }
+  const started = timeMs(activity.lastStartedTime);
+  const heartbeat = timeMs(activity.lastHeartbeatTime);
+  const worker = activity.lastWorkerIdentity ? say` on worker ${name(activity.lastWorkerIdentity)}` : '';
+  const sign = heartbeat > started ? say`; its last heartbeat was at ${at(heartbeat)}` : say` since ${at(started)}`;
+  if (attempt === 1) return { kind: 'running', text: say`${subject} is running${worker}${sign}.` };
+  return { kind: 'retry', failure, text: say`${subject} is running ${which}${worker}${after(failure)}.` };
+}
+
+function child(pending) {
+  const subject = say`child workflow ${name(pending.workflowId)}`;
+  if (!pending.runId) return { kind: 'child', text: say`The workflow is waiting for ${subject} to start.` };
+  return { kind: 'child', text: say`The workflow is waiting for ${subject} to finish.`, link: { child: pending } };
+}
+
+function nexusOperation(pending) {
+  const operation = name(`${pending.service}/${pending.operation}`);
+  const subject = say`Nexus operation ${operation} on endpoint ${name(pending.endpoint)}`;
+  if (!pending.state.endsWith('_STARTED')) return outboundCall('nexus', subject, pending);
+  return { kind: 'nexus', text: say`${subject} has started, and its handler has not completed it yet.` };
+}
+
+function callback(pending) {
+  if (!/_(SCHEDULED|BACKING_OFF|BLOCKED)$/.test(pending.state)) return [];
+  return [outboundCall('callback', say`The callback to ${name(pending.callback?.nexus?.url ?? 'the server')}`, pending)];
+}
+
+function outboundCall(kind, subject, { lastAttemptFailure: failure, nextAttemptScheduleTime: next, blockedReason }) {
+  if (blockedReason) return { kind: 'retry', failure, text: say`${subject} is blocked: ${name(blockedReason)}.` };
+  if (!failure) return { kind, text: say`${subject} is being sent.` };
+  const when = next ? say`is retried at ${at(timeMs(next))}` : 'is being retried';
+  return { kind: 'retry', failure, text: say`${subject} ${when}${after(failure)}.` };
+}
+
+function timer({ entry, due }) {
+  const text = say`The workflow is waiting for timer ${name(entry.name)}, which fires at ${at(due)}.`;
+  return { kind: 'timer', text };
+}
+
+function external({ entry }) {
+  const message = entry.category === 'signal' ? say`Signal ${name(entry.name)}` : 'A cancellation request';
+  return { kind: 'external', text: say`${message} is being delivered to workflow ${name(entry.note)}.` };
+}
+
+function isReady(activity) {
+  return activity.state === 'PENDING_ACTIVITY_STATE_SCHEDULED' && !activity.nextAttemptScheduleTime;
+}
+
+function workflowTask(task, info) {
+  return {
+    type: 'workflow',
+    subject: say`The workflow task`,
+    queue: info.taskQueue,
+    since: timeMs(task.scheduledTime),
+    pinned: requiredVersion(info),
+  };
+}
+
+function activityTask(activity, info) {
+  const queue = activity.activityOptions?.taskQueue?.name ?? info.taskQueue;
+  return {
+    type: 'activity',
+    subject: say`Activity ${name(activity.activityType?.name)}`,
+    queue,
+    since: timeMs(activity.scheduledTime),
+    fairnessKey: activity.priority?.fairnessKey || info.priority?.fairnessKey || '',
+    pinned: requiredVersion(info),
+    // It stays on the workflow's version only if that version has polled its queue, which the API does not report.
+    mayLeaveVersion: queue !== info.taskQueue,
+  };
+}
+
+function after(failure) {
+  return failure ? say`, after failing with ${name(failureText(failure))}` : '';
+}
+
+function byWhom({ identity, reason } = {}) {
+  return say`${identity ? say` by ${name(identity)}` : ''}${reason ? say`: ${name(reason)}` : ''}`;
+}
