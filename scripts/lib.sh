@@ -273,6 +273,10 @@ api_address() { echo "127.0.0.1:$(api_port "$1")"; }
 internal_address() { echo "127.0.0.1:$(($(api_port "$1") + 1))"; }
 http_port() { echo $(($(api_port "$1") + 10)); }
 http_address() { echo "127.0.0.1:$(http_port "$1")"; }
+# As in Temporal, the console is 1000 above the API. With BRISTLECONE_FIRST_PORT it stays among its node's hundred
+# ports instead, where it cannot take a port of another cluster.
+ui_port() { echo $(($(api_port "$1") + (first_port == 7233 ? 1000 : 20))); }
+ui_url() { echo "http$(is_secure && echo s)://127.0.0.1:$(ui_port "$1")"; }
 node_dir() { echo "$cluster_dir/n$1"; }
 
 # Prints the number of each node that has a directory.
@@ -336,8 +340,8 @@ start_node() {
   # Use a separate process group, so that Ctrl-C reaches only this script, which then stops the nodes gracefully.
   set -m
   nohup "$bristlecone" start --data-dir "$dir/data" --node-name "n$n" --listen "$(api_address "$n")" \
-    --internal-listen "$(internal_address "$n")" --http-port "$(http_port "$n")" --bootstrap-expect 3 --join "$seeds" \
-    ${secure[@]+"${secure[@]}"} >>"$dir/log" 2>&1 </dev/null &
+    --internal-listen "$(internal_address "$n")" --http-port "$(http_port "$n")" --ui-port "$(ui_port "$n")" \
+    --bootstrap-expect 3 --join "$seeds" ${secure[@]+"${secure[@]}"} >>"$dir/log" 2>&1 </dev/null &
   echo $! >"$dir/pid"
   set +m
   # Until the child has executed the server, it has another name, and `is_running` would report that it has exited.

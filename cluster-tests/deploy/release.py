@@ -25,9 +25,9 @@ class Release:
     def admin_key(self):
         return self.namespace.secret("bristlecone-admin-key")["key"]
 
-    def get(self, path):
-        """Calls the HTTP API through the Service until it succeeds, and returns the body."""
-        url = f"https://bristlecone.{self.namespace.name}.svc:7243{path}"
+    def get(self, path, service="bristlecone", port=7243):
+        """Calls the HTTP API, or another port, through a Service until it succeeds, and returns the body."""
+        url = f"https://{service}.{self.namespace.name}.svc:{port}{path}"
         request = urllib.request.Request(url, None, {"Authorization": f"Bearer {self.admin_key()}"})
 
         def attempt():

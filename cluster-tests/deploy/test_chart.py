@@ -15,6 +15,7 @@ OIDC = {
     "callbackUrl": "https://ui.test/cb",
 }
 JWT = [{"issuer": "https://id.test", "audience": ["bristlecone"], "allow-http": False}]
+SSO = {"client-id": "c", "redirect-uri": "https://c.test/ui/console/sso/callback", "parameters": {"audience": "a"}}
 EVERYTHING = {
     "replicas": 5,
     "ipv6": True,
@@ -25,7 +26,12 @@ EVERYTHING = {
         "extraDnsNames": ["*.example.com"],
         "clientCASecret": "clients",
     },
-    "auth": {"jwt": JWT, "certificate": [{"common-name": "worker", "permissions": ["orders:write"]}]},
+    "auth": {
+        "jwt": [JWT[0] | {"console": SSO}],
+        "certificate": [{"common-name": "worker", "permissions": ["orders:write"]}],
+        "console": {"session-lifetime": "1h"},
+    },
+    "console": {"publicPath": "/ui", "codecEndpoint": "https://codec.test", "existingFilesSecret": "sso"},
     "dynamicConfig": {"limit.blobSize.error": [{"value": 4194304, "constraints": {"namespace": "reports"}}]},
     "persistence": {"storageClass": "fast"},
     "service": {"type": "LoadBalancer", "annotations": {"a": "b"}, "loadBalancerSourceRanges": ["10.0.0.0/8"]},
@@ -103,6 +109,7 @@ def test_lints_and_has_the_servers_version():
         ({"backup": {"continuous": True}}, "need backup.uri"),
         ({"restore": {"from": "s3://b"}}, "the same point"),
         ({"restore": {"from": "s3://b", "point": "p"}, "backup": {"uri": "s3://b"}}, "restore first"),
+        ({"console": {"enabled": False, "publicPath": "/ui"}}, "need console.enabled"),
         ({"ui": {"enabled": True}}, "sign in"),
         ({"ui": {"enabled": True, "oidc": OIDC}}, "auth.jwt"),
     ],
@@ -121,6 +128,10 @@ def test_renders_the_same_every_time_with_existing_secrets():
     manifest = render(values)
     assert "kind: Secret" not in manifest
     assert render(values) == manifest
+
+
+def test_the_console_can_be_turned_off():
+    assert "8233" not in render({"insecure": True, "console": {"enabled": False}})
 
 
 def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
@@ -156,6 +167,9 @@ def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     assert EVERYTHING["serviceAccountAnnotations"].items() <= account["metadata"]["annotations"].items()
     [restore], [node] = server["initContainers"], server["containers"]
     assert all(restore[key] == node[key] for key in ["env", "envFrom", "volumeMounts"])
+    assert {"--ui-public-path=/ui", "--ui-codec-endpoint=https://codec.test"} <= set(node["args"])
+    assert volumes["console"]["secret"]["secretName"] == "sso"
+    assert namespace.get(f"services/{name}-console")["spec"]["publishNotReadyAddresses"]
 
     # The UI gets the CA's certificate and its own OIDC secret, and nothing that the cluster would accept.
     [ui] = [pod["spec"] for pod in pods.values() if pod["metadata"]["labels"]["app.kubernetes.io/component"] == "ui"]
@@ -177,10 +191,10 @@ def test_only_ports_that_authenticate_are_open_to_other_namespaces(namespace):
     namespace.deploy("bristlecone", {"insecure": True})
     servers = [{"podSelector": namespace.get("statefulsets/bristlecone")["spec"]["selector"]}]
     local = [{"podSelector": {}}]
-    assert sources() == {7233: local, 7234: servers, 7243: local, 9090: local}
+    assert sources() == {7233: local, 7234: servers, 7243: local, 8233: local, 9090: local}
     namespace.helm("uninstall", "bristlecone")
     namespace.deploy("bristlecone", {"metrics": {"insecure": True}})
-    assert sources() == {7233: None, 7234: servers, 7243: None, 9090: local}
+    assert sources() == {7233: None, 7234: servers, 7243: None, 8233: None, 9090: local}
 
 
 def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):

@@ -4,12 +4,13 @@ import json
 import re
 import shlex
 import shutil
+import ssl
 
 import pytest
 
 from containers import Container
 from load import Load
-from support import CommandFailed, run, until
+from support import CommandFailed, http_client, run, until
 
 
 @pytest.fixture
@@ -66,6 +67,8 @@ def test_compose_file_runs_a_secured_cluster(archive, image, network, containers
         until("the health check passes", lambda: node.exec(*services["n1"]["healthcheck"]["test"][1:]))
     with pytest.raises(CommandFailed, match="(?i)API key|unauthenticated"):
         nodes[0].exec("/bin/sh", "-c", "BRISTLECONE_API_KEY_FILE= bristlecone cluster status")
+    with http_client(ssl.create_default_context(cadata=ca)).open("https://n3:8233/console/session") as response:
+        assert json.load(response)["authRequired"]
     with Load("n2:7233", ca, admin_key):
         pass
 

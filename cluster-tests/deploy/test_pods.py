@@ -29,6 +29,7 @@ def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release,
     cluster_id = release.cli("cluster", "status")["cluster_id"]
 
     assert "default" in release.get("/api/v1/namespaces")
+    assert '"signedIn":true' in release.get("/console/session", "bristlecone-console", 8233)
     with Load(release.address, release.ca(), release.admin_key()) as load:
         upgrade, finalize = procedure("Upgrade")
         # Without the flag, the same binary acts as a newer version.

@@ -24,6 +24,7 @@ x-node: &node
   environment:
     BRISTLECONE_DATA_DIR: /var/lib/bristlecone
     BRISTLECONE_LISTEN: 0.0.0.0:7233
+    BRISTLECONE_UI_PORT: "8233"
     BRISTLECONE_BOOTSTRAP_EXPECT: "3"
     BRISTLECONE_JOIN: n1:7234,n2:7234,n3:7234
     BRISTLECONE_TLS_CERT: /etc/bristlecone/server.crt
@@ -49,17 +50,17 @@ services:
   n1:
     <<: *node
     command: [start, --node-name=n1, "--advertise=n1:7233"]
-    ports: ["127.0.0.1:7233:7233", "127.0.0.1:7243:7243"]
+    ports: ["127.0.0.1:7233:7233", "127.0.0.1:7243:7243", "127.0.0.1:8233:8233"]
     volumes: ["n1:/var/lib/bristlecone", "secrets:/etc/bristlecone:ro"]
   n2:
     <<: *node
     command: [start, --node-name=n2, "--advertise=n2:7233"]
-    ports: ["127.0.0.1:7333:7233", "127.0.0.1:7343:7243"]
+    ports: ["127.0.0.1:7333:7233", "127.0.0.1:7343:7243", "127.0.0.1:8333:8233"]
     volumes: ["n2:/var/lib/bristlecone", "secrets:/etc/bristlecone:ro"]
   n3:
     <<: *node
     command: [start, --node-name=n3, "--advertise=n3:7233"]
-    ports: ["127.0.0.1:7433:7233", "127.0.0.1:7443:7243"]
+    ports: ["127.0.0.1:7433:7233", "127.0.0.1:7443:7243", "127.0.0.1:8433:8233"]
     volumes: ["n3:/var/lib/bristlecone", "secrets:/etc/bristlecone:ro"]
 
 volumes:

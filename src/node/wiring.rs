@@ -154,7 +154,8 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         open_circuits: Default::default(),
     });
     let archiver = Archiver::new(shard_context.clone(), shards.clone(), archive_locations.clone()).run(epochs).boxed();
-    let own_ports = [Some(config.listen), Some(config.internal_listen), config.metrics_listen];
+    let console = config.console.as_ref().map(|console| console.listen);
+    let own_ports = [Some(config.listen), Some(config.internal_listen), config.metrics_listen, console];
     let own_ports = own_ports.iter().flatten().map(std::net::SocketAddr::port).collect();
     let services = Services {
         ctx: shard_context.clone(),

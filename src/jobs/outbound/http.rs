@@ -110,7 +110,8 @@ pub enum HttpError {
 }
 
 impl HttpClient {
-    /// Creates a client. `own_ports` are this node's API, internal and metrics ports, which requests may not reach.
+    /// Creates a client. `own_ports` are this node's API, internal, metrics and console ports, which requests may not
+    /// reach.
     pub fn new(
         transport: Arc<dyn HttpTransport>,
         dynamic: Arc<DynamicConfig>,

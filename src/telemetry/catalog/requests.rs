@@ -60,7 +60,7 @@ pub(super) const METRICS: &[Metric] =
             .by(&["reason"])
             .zeroed(&[&["invalid", "too_large"]]),
         counter("http_service_requests", "Calls of the JSON API.").by(&["operation"]),
-        counter("http_requests_blocked", "HTTP requests that failed the check of their host or origin.")
+        counter("http_requests_blocked", "HTTP requests that failed the check of their host, origin or headers.")
             .by(&["reason"])
-            .zeroed(&[&["host", "origin"]]),
+            .zeroed(&[&["host", "origin", "header"]]),
     ];

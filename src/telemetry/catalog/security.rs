@@ -19,6 +19,9 @@ pub(super) const METRICS: &[Metric] = &[
     counter("auth_jwt_checks_shed", "Calls that were rejected because too many tokens were waiting for a check."),
     counter("service_errors_unauthorized", "Calls that were denied.").by(&["cause", "operation"]),
     counter("service_errors_authorize_failed", "Calls whose credentials could not be checked.").by(&["operation"]),
+    counter("console_sign_ins", "Attempts to sign in to the web console.")
+        .by(&["method", "outcome"])
+        .zeroed(&[&["credential", "sso"], &["ok", "denied", "rate_limited", "unavailable"]]),
     counter("audit_records_dropped", "Audit records that were lost.")
         .by(&["kind", "reason"])
         .zeroed(&[&["administrative", "denied"], &["rate_limited", "queue_full", "file_full", "write_failed"]]),

@@ -31,7 +31,7 @@ replaceAfter: 30s
 # Turns off TLS, node TLS and authorization. Whoever reaches a port can read all data and stop the cluster.
 insecure: false
 
-# TLS on the API, HTTP and metrics ports. By default, Helm generates a CA and a certificate.
+# TLS on the API, HTTP, console and metrics ports. By default, Helm generates a CA and a certificate.
 tls:
   # A Secret with tls.crt and tls.key to use instead.
   existingSecret: ""
@@ -61,15 +61,21 @@ nodeTls:
 auth:
   # A Secret whose `key` has admin keys of at least 32 characters, one per line. By default, Helm generates one.
   existingAdminKeySecret: ""
-  # The [[jwt]], [[certificate]] and [api-keys] tables of docs/authentication.md. Changes need no restart.
+  # The [[jwt]], [[certificate]], [api-keys] and [console] tables of docs/authentication.md. Changes need no restart.
   jwt: []
   # - issuer: https://login.example.com/realms/main
   #   audience: bristlecone
+  #   console:  # Single sign-on (docs/console-security.md).
+  #     client-id: bristlecone-console
+  #     client-secret-file: /etc/bristlecone/console/client-secret
+  #     redirect-uri: https://bristlecone.example.com/console/sso/callback
   certificate: []
   # - common-name: orders-worker
   #   permissions: ["orders:write"]
   apiKeys: {}
   #  max-staleness: 1m
+  console: {}
+  #  session-lifetime: 12h
 
 # Temporal's dynamic configuration (docs/dynamic-config.md). Changes need no restart.
 dynamicConfig: {}
@@ -153,6 +159,16 @@ service:
   annotations: {}
   loadBalancerSourceRanges: []
 
+# The web console, on port 8233 of every pod and of the Service NAME-console. It has the API's TLS and authorization.
+console:
+  enabled: true
+  # The path below which it is served, such as /temporal. An ingress must not strip it.
+  publicPath: ""
+  # The URL at which browsers reach a codec server.
+  codecEndpoint: ""
+  # For single sign-on: a Secret whose keys become files in /etc/bristlecone/console, such as the client's secret.
+  existingFilesSecret: ""
+
 clusterDomain: cluster.local
 # Listen on [::] instead of 0.0.0.0. Needed where pods have IPv6 addresses.
 ipv6: false
@@ -173,6 +189,7 @@ spread:
 networkPolicy:
   enabled: true
   apiFrom: []
+  consoleFrom: []
   metricsFrom: []
   uiFrom: []
 

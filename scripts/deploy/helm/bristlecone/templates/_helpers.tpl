@@ -67,7 +67,8 @@ labels:
 {{- $host := include "bristlecone.host" . -}}
 {{- $service := list $name (printf "%s.%s" $name .Release.Namespace) $host (printf "%s.%s" $host .Values.clusterDomain) -}}
 {{- $pods := include "bristlecone.podDomain" . -}}
-{{- concat $service (list $pods (printf "*.%s" $pods)) .Values.tls.extraDnsNames | uniq | join "," -}}
+{{- $console := printf "%s-console.%s.svc" $name .Release.Namespace -}}
+{{- concat $service (list $pods (printf "*.%s" $pods) $console (printf "%s.%s" $console .Values.clusterDomain)) .Values.tls.extraDnsNames | uniq | join "," -}}
 {{- end -}}
 
 {{- define "bristlecone.serverName" -}}

@@ -11,4 +11,5 @@ data:
     {{- with .Values.auth.jwt }}{{ toToml (dict "jwt" .) | nindent 4 }}{{ end }}
     {{- with .Values.auth.certificate }}{{ toToml (dict "certificate" .) | nindent 4 }}{{ end }}
     {{- with .Values.auth.apiKeys }}{{ toToml (dict "api-keys" .) | nindent 4 }}{{ end }}
+    {{- with .Values.auth.console }}{{ toToml (dict "console" .) | nindent 4 }}{{ end }}
   {{- end }}

@@ -15,6 +15,9 @@ spec:
     {{- include "bristlecone.ingressRule" (list 7233 $policy.apiFrom (not .Values.insecure)) | nindent 4 }}
     {{- include "bristlecone.ingressRule" (list 7243 $policy.apiFrom (not .Values.insecure)) | nindent 4 }}
     {{- include "bristlecone.ingressRule" (list 9090 $policy.metricsFrom (include "bristlecone.metricsSecure" .)) | nindent 4 }}
+    {{- if .Values.console.enabled }}
+    {{- include "bristlecone.ingressRule" (list 8233 $policy.consoleFrom (not .Values.insecure)) | nindent 4 }}
+    {{- end }}
     {{- if .Values.backup.uri }}
     {{- $job := dict "matchLabels" (include "bristlecone.selectorLabels" (list . "backup-schedule") | fromYaml) }}
     {{- include "bristlecone.ingressRule" (list 7233 (list (dict "podSelector" $job)) true) | nindent 4 }}

@@ -38,3 +38,19 @@ spec:
     - name: metrics
       port: 9090
       targetPort: metrics
+{{- if .Values.console.enabled }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "bristlecone.metadata" (list . "server" "-console") | nindent 2 }}
+spec:
+  # Without a quorum no pod is ready, and that is when the console is needed most.
+  publishNotReadyAddresses: true
+  selector: {{- include "bristlecone.selectorLabels" (list . "server") | nindent 4 }}
+  ports:
+    - name: console
+      port: 8233
+      targetPort: console
+      appProtocol: {{ ternary "http" "https" .Values.insecure }}
+{{- end }}

@@ -6,7 +6,7 @@
 {{- if $secure -}}
 {{- $secrets = dict "tls" (include "bristlecone.tlsSecret" .) "node" (include "bristlecone.nodeSecret" .) "admin" (include "bristlecone.adminKeySecret" .) -}}
 {{- end -}}
-{{- range $volume, $secret := dict "client-ca" .Values.tls.clientCASecret "backup" .Values.backup.existingKeySecret "object-storage" .Values.objectStorage.existingFilesSecret -}}
+{{- range $volume, $secret := dict "client-ca" .Values.tls.clientCASecret "backup" .Values.backup.existingKeySecret "object-storage" .Values.objectStorage.existingFilesSecret "console" .Values.console.existingFilesSecret -}}
 {{- if $secret }}{{ $_ := set $secrets $volume $secret }}{{ end -}}
 {{- end -}}
 apiVersion: apps/v1
@@ -104,6 +104,14 @@ spec:
             - --advertise=$(POD_NAME).{{ include "bristlecone.podDomain" . }}:7233
             - --http-port=7243
             - --metrics-port=9090
+            {{- if .Values.console.enabled }}
+            - --ui-port=8233
+            {{- end }}
+            {{- range $key, $flag := dict "publicPath" "--ui-public-path" "codecEndpoint" "--ui-codec-endpoint" }}
+            {{- with get $.Values.console $key }}
+            - {{ printf "%s=%s" $flag . | quote }}
+            {{- end }}
+            {{- end }}
             - --bootstrap-expect={{ .Values.bootstrap.expect }}
             - --join={{ include "bristlecone.seeds" . }}
             - --shards={{ .Values.bootstrap.shards }}
@@ -152,6 +160,9 @@ spec:
             - {name: internal, containerPort: 7234}
             - {name: http, containerPort: 7243}
             - {name: metrics, containerPort: 9090}
+            {{- if .Values.console.enabled }}
+            - {name: console, containerPort: 8233}
+            {{- end }}
           # Only readiness depends on other nodes. Restarting a node that waits for a quorum would not help it.
           startupProbe:
             httpGet: {path: /healthz, port: metrics, scheme: {{ $scheme }}}

@@ -25,6 +25,7 @@
   "nodeTls.existingCertificateSecret" .Values.nodeTls.existingCertificateSecret
   "auth.existingAdminKeySecret" .Values.auth.existingAdminKeySecret
   "auth.apiKeys" .Values.auth.apiKeys
+  "auth.console" .Values.auth.console
   "auth.jwt" .Values.auth.jwt
   "auth.certificate" .Values.auth.certificate -}}
 {{- range $key, $value := $ignored -}}
@@ -48,6 +49,12 @@
 {{- end -}}
 {{- if and .Values.auth.certificate (not $tls.clientCASecret) -}}
 {{- fail "auth.certificate needs tls.clientCASecret, the CA that verifies client certificates" -}}
+{{- end -}}
+
+{{- with .Values.console -}}
+{{- if and (not .enabled) (or .publicPath .codecEndpoint .existingFilesSecret $.Values.networkPolicy.consoleFrom) -}}
+{{- fail "the values in `console`, and networkPolicy.consoleFrom, need console.enabled" -}}
+{{- end -}}
 {{- end -}}
 
 {{- with .Values.metrics.serviceMonitor -}}
