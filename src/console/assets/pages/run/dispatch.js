@@ -65,7 +65,7 @@ function missingWorker(task, queue, now) {
     return {
       kind: 'no-worker',
       text: say`${task.subject} cannot start, because ${where} has only versioned workers and no current version.`,
-      remedy: "Set the deployment's current version with `temporal worker deployment set-current-version`.",
+      remedy: 'Choose one with `temporal worker deployment set-current-version`.',
     };
   }
   const last = lastPoll(queue, '');

@@ -72,13 +72,14 @@ export function causesOf(failure) {
   return chain;
 }
 
-/** Returns the most telling message of a failure: the first that is not the wrapper of an activity or child. */
+/** Returns the first message of a failure's chain that is not the wrapper of an activity, child or operation. */
 export function failureText(failure) {
   const chain = causesOf(failure);
   const isWrapper = (link) =>
     link.activityFailureInfo || link.childWorkflowExecutionFailureInfo || link.nexusOperationExecutionFailureInfo;
   const link = chain.find((candidate) => !isWrapper(candidate)) ?? chain.at(-1);
-  return [link.applicationFailureInfo?.type, attributesOfFailure(link).message].filter(Boolean).join(': ') || 'no message';
+  const { message } = attributesOfFailure(link);
+  return [link.applicationFailureInfo?.type, message].filter(Boolean).join(': ') || 'no message';
 }
 
 /** Returns a failure's message and stack trace, which an SDK may have moved into a payload. */

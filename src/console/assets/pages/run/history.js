@@ -4,7 +4,7 @@
 // through long polls. Every event stays in memory as a small `Entry`, but whole events only in a cache of fixed size.
 // An event that has left the cache is read again with its page's token.
 
-import { isAbort, rpc } from '../../lib/api.js';
+import { Code, isAbort, rpc } from '../../lib/api.js';
 import { poll } from '../../lib/ui.js';
 import { CLOSING, attributesOf, summarize } from './events.js';
 import { Spans } from './spans.js';
@@ -19,6 +19,7 @@ const PAGE_TIMEOUT_MS = 70_000;
 /** The pause between long polls, which batches the events of a busy run. */
 const FOLLOW_PAUSE_MS = 250;
 const RETRY_PAUSE_MS = 1000;
+const FINAL_CODES = [Code.INVALID_ARGUMENT, Code.NOT_FOUND, Code.PERMISSION_DENIED, Code.DATA_LOSS];
 
 /** The history of one run. Its public fields are for reading. */
 export class History {
@@ -104,8 +105,8 @@ export class History {
       if (isAbort(error)) return true;
       this.error = error;
       this.#changed();
-      // Tokens are valid on every node, so reading continues after a failover. A quarantine can be released.
-      return Boolean(error.transient || quarantineOf(error));
+      // Tokens are valid on every node, so reading continues after a failover.
+      return !isFinal(error);
     }
   }
 
@@ -153,7 +154,7 @@ export class History {
   }
 
   #finishRead() {
-    if (this.error?.transient || quarantineOf(this.error)) this.error = undefined;
+    if (!isFinal(this.error)) this.error = undefined;
     this.#changed();
   }
 
@@ -205,6 +206,11 @@ export class History {
 /** Returns whether an entry ends a workflow task. A run can be reset to such an event. */
 export function endsTask(entry) {
   return entry.category === 'task' && (entry.failed || entry.type === 'WORKFLOW_TASK_COMPLETED');
+}
+
+/** Returns whether repeating the call that failed with `error` is pointless. */
+export function isFinal(error) {
+  return FINAL_CODES.includes(error?.code);
 }
 
 /** Returns why the workflow is quarantined, if `error` says that it is. */

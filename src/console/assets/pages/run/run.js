@@ -7,7 +7,7 @@ import { timeMs } from '../../lib/format.js';
 import { poll } from '../../lib/ui.js';
 import { queueKey } from './dispatch.js';
 import { CLOSING, attributesOf } from './events.js';
-import { History, quarantineOf } from './history.js';
+import { History, isFinal, quarantineOf } from './history.js';
 import { explain, isOpen, readyTasks } from './waiting.js';
 
 const REFRESH_MS = 2000;
@@ -124,7 +124,7 @@ export class Run {
       this.#error = this.isGone ? undefined : error;
       if (this.isGone) this.#readHistory();
       this.#changed();
-      return Boolean(error.transient || this.quarantine);
+      return !isFinal(error);
     }
     this.#changed();
     await this.#inspectQueues();

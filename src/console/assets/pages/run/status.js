@@ -5,6 +5,7 @@ import { enumName, formatCount, formatRelative } from '../../lib/format.js';
 import { href, runHref } from '../../lib/router.js';
 import { errorText, icon, notice, time } from '../../lib/ui.js';
 import { attributesOf, failureText } from './events.js';
+import { isFinal } from './history.js';
 import { name, say } from './phrase.js';
 import { failureView, patchIfChanged } from './values.js';
 import { TONES } from './waiting.js';
@@ -39,7 +40,7 @@ export function statusBanner(run) {
 
 function noticeOf(run) {
   if (run.error && !run.quarantine) {
-    const retrying = run.error.transient ? ' (trying again)' : '';
+    const retrying = isFinal(run.error) ? '' : ' (trying again)';
     const text = `This page is not up to date: ${errorText(run.error)}${retrying}`;
     return h('div', { role: 'status' }, notice('warning', text));
   }

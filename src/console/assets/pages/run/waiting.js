@@ -233,7 +233,8 @@ function nexusOperation(pending) {
 
 function callback(pending) {
   if (!/_(SCHEDULED|BACKING_OFF|BLOCKED)$/.test(pending.state)) return [];
-  return [outboundCall('callback', say`The callback to ${name(pending.callback?.nexus?.url ?? 'the server')}`, pending)];
+  const subject = say`The callback to ${name(pending.callback?.nexus?.url ?? 'the server')}`;
+  return [outboundCall('callback', subject, pending)];
 }
 
 function outboundCall(kind, subject, { lastAttemptFailure: failure, nextAttemptScheduleTime: next, blockedReason }) {

@@ -1,0 +1,102 @@
+"""Long histories and large payloads on the page of a run. Direct calls write the events faster than an SDK."""
+
+import base64
+import json
+import time
+
+import pytest
+from playwright.sync_api import expect
+
+from harness import eventually, unique
+from run_workflows import rows
+
+# Scrolls through the list for 200 frames, and returns the milliseconds that each took, sorted.
+SCROLL = """async () => {
+    const list = [...document.querySelectorAll('.vlist')].find((candidate) => candidate.offsetHeight);
+    const times = [];
+    for (let frame = 0; frame < 200; frame++) {
+        const start = performance.now();
+        list.scrollTop += 120;
+        await new Promise(requestAnimationFrame);
+        times.push(performance.now() - start);
+    }
+    return times.sort((a, b) => a - b);
+}"""
+
+
+def payloads(value):
+    encode = lambda text: base64.b64encode(text.encode()).decode()
+    return {"payloads": [{"metadata": {"encoding": encode("json/plain")}, "data": encode(json.dumps(value))}]}
+
+
+def marker(name, value):
+    attributes = {"markerName": name, "details": {"value": payloads(value)}}
+    return {"commandType": "COMMAND_TYPE_RECORD_MARKER", "recordMarkerCommandAttributes": attributes}
+
+
+def timer(name):
+    started = {"timerId": name, "startToFireTimeout": "3600s"}
+    return [
+        {"commandType": "COMMAND_TYPE_START_TIMER", "startTimerCommandAttributes": started},
+        {"commandType": "COMMAND_TYPE_CANCEL_TIMER", "cancelTimerCommandAttributes": {"timerId": name}},
+    ]
+
+
+def record(cluster, batches, input=None):
+    """Starts a workflow, completes a workflow task with each batch of commands, and returns the path of its page."""
+    name = unique("long")
+    common = {"namespace": "default", "taskQueue": {"name": name}}
+    start = {"workflowId": name, "workflowType": {"name": "Long"}, "requestId": name, "input": payloads(input)}
+    run_id = cluster.rpc("StartWorkflowExecution", **common, **start, workflowTaskTimeout="30s")["runId"]
+
+    def complete(commands):
+        token = cluster.rpc("PollWorkflowTaskQueue", **common).get("taskToken")
+        request = {"taskToken": token, "commands": commands, "forceCreateNewWorkflowTask": True}
+        cluster.rpc("RespondWorkflowTaskCompleted", namespace="default", **request)
+        return True
+
+    for commands in batches:
+        eventually(lambda: complete(commands), "a workflow task")
+    return f"/namespaces/default/workflows/{name}/{run_id}"
+
+
+def test_renders_only_the_rows_in_view(page, cluster):
+    batches = [[marker(f"m{batch}-{n}", f"value {batch}-{n}") for n in range(300)] for batch in range(3)]
+    page.goto(record(cluster, batches) + "/history?event=400")
+    expanded = page.locator(".run-event")
+    expect(expanded).to_contain_text('"value 1-')
+    expect(expanded).to_be_in_viewport()
+    page.get_by_label("Search events").fill("m0-299")
+    expect(rows(page, "Events").first).to_contain_text("m0-299")
+    page.get_by_label("Search events").fill("")
+    expect(rows(page, "Events").first).to_contain_text("Workflow task scheduled")
+    assert rows(page, "Events").count() < 100
+
+
+@pytest.mark.full
+def test_50_000_events_and_large_payloads(page, cluster):
+    """Prints the measurements; run it with `-s`. The large markers push the first events out of the page's cache."""
+    small = [[c for n in range(330) for c in [*timer(f"{batch}-{n}"), marker("step", n)]] for batch in range(51)]
+    large = [[marker("large", "x" * 1_900_000)] for _ in range(10)]
+    path = record(cluster, small[:25] + large + small[25:], input=["y" * 1_900_000])
+    for suffix, name in (("", "Timeline"), ("/history", "Events")):
+        begin = time.monotonic()
+        page.goto(path + suffix)
+        rows(page, name).first.wait_for()
+        first = time.monotonic() - begin
+        expect(page.locator(".card > header").filter(has_text="Loading")).to_have_count(0)
+        whole = time.monotonic() - begin
+        frames = page.evaluate(SCROLL)
+        session = page.context.new_cdp_session(page)
+        session.send("HeapProfiler.collectGarbage")
+        heap = session.send("Runtime.getHeapUsage")["usedSize"] >> 20
+        print(f"{name}: first rows {first:.2f} s, all {whole:.1f} s, heap {heap} MiB")
+        print(f"{name}: frames of {frames[100]:.0f} ms (median), {frames[197]:.0f} ms (99th percentile)")
+        assert heap < 100
+
+    for search, text in (("execution started", "yyyy"), ("large", "xxxx")):
+        page.get_by_label("Search events").fill(search)
+        begin = time.monotonic()
+        rows(page, "Events").last.click()
+        expect(page.locator(".run-event")).to_contain_text(text)
+        print(f"expanded a payload of 1.9 MB in {time.monotonic() - begin:.2f} s")
