@@ -16,7 +16,7 @@ from pathlib import Path
 from temporalio.client import Client, TLSConfig
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).resolve().parents[2]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
 PROGRAM = os.environ.get("BRISTLECONE_BIN", str(TARGET / "release" / "bristlecone"))
 NODES = (1, 2, 3)
@@ -39,12 +39,14 @@ class RpcError(Exception):
 class Cluster:
     """Three nodes with TLS and authorization. Node 1 serves the tests' pages and clients, so kill another one."""
 
+    PORT_NAMES = ("api", "internal", "ui")
+
     def __init__(self, directory):
         self.directory = directory
         self.certs = directory / "certs"
         self.processes = {}
         ports = free_ports()
-        self.ports = {n: {name: next(ports) for name in ("api", "internal", "ui")} for n in NODES}
+        self.ports = {n: {name: next(ports) for name in self.PORT_NAMES} for n in NODES}
         subprocess.run([PROGRAM, "cert", "init", "--dir", self.certs], check=True, capture_output=True)
         self.admin_key = (self.certs / "admin-key").read_text().strip()
         tls = ssl.create_default_context(cafile=self.certs / "ca.crt")
@@ -58,11 +60,9 @@ class Cluster:
         """Returns the origin of a node's console."""
         return f"https://{self.address(n, 'ui')}"
 
-    def start(self, n):
-        """Starts a node unless it is running, and does not wait for it."""
-        if n in self.processes:
-            return
-        flags = {
+    def flags(self, n):
+        """Returns the flags of `bristlecone start` for a node, without their dashes."""
+        return {
             "data-dir": self.directory / f"n{n}",
             "node-name": f"n{n}",
             "listen": self.address(n),
@@ -76,7 +76,12 @@ class Cluster:
             "join-token-file": self.certs / "join-token",
             "archival-uri": f"file://{self.directory}/archive",
         }
-        command = [PROGRAM, "start", *(f"--{name}={value}" for name, value in flags.items())]
+
+    def start(self, n):
+        """Starts a node unless it is running, and does not wait for it."""
+        if n in self.processes:
+            return
+        command = [PROGRAM, "start", *(f"--{name}={value}" for name, value in self.flags(n).items())]
         with open(self.directory / f"n{n}.log", "ab") as log:
             self.processes[n] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 

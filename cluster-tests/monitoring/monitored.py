@@ -1,0 +1,115 @@
+"""The shipped monitoring files, a cluster that serves metrics, and a real Prometheus that scrapes it."""
+
+import json
+import re
+import subprocess
+import urllib.error
+import urllib.parse
+import urllib.request
+
+from harness import NODES, ROOT, TIMEOUT, Cluster, eventually
+
+ALERTS = ROOT / "scripts" / "deploy" / "monitoring" / "alerts.yaml"
+DASHBOARD = ALERTS.with_name("dashboard.json")
+JOB = "bristlecone"
+
+
+def alert_names():
+    return re.findall(r"- alert: (\w+)", ALERTS.read_text())
+
+
+def dashboard_queries():
+    """Returns (panel title, PromQL) for each query of the dashboard."""
+    panels = json.loads(DASHBOARD.read_text())["panels"]
+    return [(panel["title"], target["expr"]) for panel in panels for target in panel.get("targets", [])]
+
+
+def documented_metrics():
+    """Returns the table row of each metric in the reference, by name."""
+    reference = (ROOT / "docs" / "reference" / "metrics.md").read_text()
+    return {row[1]: row[0] for row in re.finditer(r"^\| `(\w+)` \|.*$", reference, re.MULTILINE)}
+
+
+def promtool(*arguments, **options):
+    """Returns the exit code and the output."""
+    command = ["promtool", *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, **options)
+    return result.returncode, result.stdout + result.stderr
+
+
+class MonitoredCluster(Cluster):
+    """Also has the HTTP and metrics ports, and a dynamic configuration file."""
+
+    PORT_NAMES = (*Cluster.PORT_NAMES, "http", "metrics", "prometheus")
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.dynamic_config = directory / "dynamic.yaml"
+        self.dynamic_config.write_text("history.archivalProcessorArchiveDelay: [{value: 1s}]\n")
+
+    def flags(self, n):
+        ports = {"http-port": self.ports[n]["http"], "metrics-port": self.ports[n]["metrics"]}
+        return super().flags(n) | ports | {"dynamic-config": self.dynamic_config}
+
+    def get(self, n, port, path, key=None):
+        """Returns the status and the body of a response. The default key is the admin's."""
+        headers = {"Authorization": f"Bearer {key or self.admin_key}"}
+        request = urllib.request.Request(f"https://{self.address(n, port)}{path}", headers=headers)
+        try:
+            with self.http.open(request, timeout=TIMEOUT) as response:
+                return response.status, response.read().decode()
+        except urllib.error.HTTPError as error:
+            return error.code, error.read().decode()
+
+
+class Prometheus:
+    """Runs the scrape configuration of docs/monitoring.md and the alert rules, every second."""
+
+    def __init__(self, cluster):
+        directory = cluster.directory / "prometheus"
+        directory.mkdir()
+        (directory / "metrics-key").write_text(cluster.create_key("prometheus", "read"))
+        (directory / "ca.crt").write_bytes((cluster.certs / "ca.crt").read_bytes())
+        (directory / "alerts.yaml").write_text(ALERTS.read_text())
+        config = (ROOT / "docs" / "monitoring.md").read_text().split("```yaml\n")[1].split("```")[0]
+        for n in NODES:
+            config = config.replace(f"n{n}.example.com:9090", cluster.address(n, "metrics"))
+        (directory / "prometheus.yaml").write_text(config.replace("15s", "1s"))
+        self.address = cluster.address(1, "prometheus")
+        self.http = cluster.http
+        command = ["prometheus", "--config.file=prometheus.yaml", "--storage.tsdb.path=data"]
+        with open(directory / "log", "wb") as log:
+            self.process = subprocess.Popen(
+                [*command, f"--web.listen-address={self.address}"], cwd=directory, stdout=log, stderr=log
+            )
+
+    def stop(self):
+        self.process.kill()
+        self.process.wait()
+
+    def get(self, path, **parameters):
+        """Returns the `data` of a call of the HTTP API. A failure is an assertion, so `eventually` retries it."""
+        url = f"http://{self.address}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
+        try:
+            with self.http.open(url, timeout=TIMEOUT) as response:
+                return json.load(response)["data"]
+        except urllib.error.HTTPError as error:
+            raise AssertionError(f"{parameters}: {error.read().decode()}") from None
+        except OSError as error:
+            raise AssertionError(f"Prometheus does not respond: {error}") from None
+
+    def query(self, expression):
+        """Returns (labels, value) for each series of an instant query, except those that are not a number."""
+        series = self.get("query", query=expression)["result"]
+        return [(each["metric"], float(each["value"][1])) for each in series if each["value"][1] != "NaN"]
+
+    def wait_for(self, *expressions):
+        """Waits until each of the queries has returned data."""
+        missing = list(expressions)
+
+        def check():
+            missing[:] = [expression for expression in missing if not self.query(expression)]
+            assert not missing, "\n".join(missing)
+            return True
+
+        eventually(check, "queries to return data")

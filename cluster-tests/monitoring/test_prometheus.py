@@ -1,0 +1,90 @@
+"""A real Prometheus scrapes a loaded cluster. The tests share it, and the last one kills a node."""
+
+import json
+import re
+
+from harness import NODES, eventually
+from monitored import DASHBOARD, JOB, alert_names, dashboard_queries, documented_metrics, promtool
+
+# Temporal's names break these conventions, and ours follow Temporal's.
+NAMING_FINDINGS = (
+    'counter metrics should have "_total" suffix',
+    'non-histogram and non-summary metrics should not have "_count" suffix',
+    "label names should be written in 'snake_case' not 'camelCase'",
+    "metric name should not include type 'gauge'",
+)
+DEFAULTS = {"$job": JOB, "$instance": ".*", "$namespace": ".*", "$__rate_interval": "1m"}
+
+
+def expand(query):
+    """Replaces the dashboard's variables with their defaults."""
+    return re.sub(r"\$\w+", lambda variable: DEFAULTS[variable[0]], query)
+
+
+def test_every_query_of_the_dashboard_returns_data(prometheus, load):
+    prometheus.wait_for(*(expand(query) for _, query in dashboard_queries()))
+    for variable in json.loads(DASHBOARD.read_text())["templating"]["list"]:
+        if variable["type"] == "query":
+            selector, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
+            assert prometheus.get(f"label/{label}/values", **{"match[]": expand(selector)}), variable
+
+
+def test_every_documented_metric_exists_with_help(prometheus, load):
+    documented = documented_metrics()
+    expected = {name for name, row in documented.items() if "first use" not in row}
+    seen = {}
+
+    def check():
+        seen.update(prometheus.get("metadata"))
+        assert not expected - seen.keys(), sorted(expected - seen.keys())
+        return True
+
+    eventually(check, "all metrics")
+    assert not seen.keys() - documented.keys()
+    assert not [name for name, variants in seen.items() if not all(each["help"] for each in variants)]
+
+
+def test_promtool_objects_only_to_temporals_naming(cluster, load):
+    for n in NODES:
+        status, text = cluster.get(n, "metrics", "/metrics")
+        assert status == 200
+        _, findings = promtool("check", "metrics", input=text)
+        assert not [line for line in findings.splitlines() if not line.endswith(NAMING_FINDINGS)]
+
+
+def test_values_are_plausible(prometheus, load):
+    prometheus.wait_for(
+        "sum(node_ready) == 3 and sum(peer_reachable) == 6 and sum(restarts) == 3",
+        "sum(numshards_gauge) == count(count by (group) (raft_has_leader)) - 1",
+        "count(raft_replica_lag_entries) == 2 * count(count by (group) (raft_has_leader))",
+        "max(abs(clock_offset_seconds)) < 0.25",
+        "min(storage_capacity_bytes - storage_free_bytes) > 0",
+        "min(time() - process_start_time_seconds) > 0 < 3600",
+        "min(rate(process_cpu_seconds_total[1m])) > 0 < 64",
+        "min(rate(wal_fsync_latency_count[1m])) > 0 and min(rate(wal_written_bytes[1m])) > 0",
+        "sum(rate(peer_sent_bytes[1m])) / sum(rate(peer_received_bytes[1m])) > 0.5 < 2",
+        "sum(task_latency_queue_sum) / sum(task_latency_queue_count) < 60",
+        "max(backup_point_age_seconds) > 0 and sum(archival_runs) > 0",
+    )
+
+
+def test_rules_load_and_notice_a_killed_node(cluster, prometheus, load):
+    def evaluated():
+        [group] = prometheus.get("rules")["groups"]
+        assert [(rule["name"], rule["health"]) for rule in group["rules"]] == [(name, "ok") for name in alert_names()]
+        return True
+
+    eventually(evaluated, "the rules to be evaluated")
+    assert not prometheus.query('ALERTS{alertstate="firing"}')
+    cluster.kill(3)
+    # The alerts are pending now. test_alerts.py covers their delays.
+    prometheus.wait_for(
+        'ALERTS{alertname="BristleconeNodeDown", peer_name="n3"}',
+        'ALERTS{alertname="BristleconeNoRedundancy", peer_name="n3"}',
+        "sum(membership_changed_count) > 0",
+        "sum(numshards_gauge) == count(count by (group) (raft_has_leader)) - 1",
+        'max(raft_replica_lag_entries and on (peer) peer_reachable{peer_name="n3"}) > 0',
+    )
+    eventually(evaluated, "the rules to be evaluated")
+    summaries = [alert["annotations"]["summary"] for alert in prometheus.get("alerts")["alerts"]]
+    assert any(re.fullmatch(r"Node \d+ \(n3\) is down\.", summary) for summary in summaries), summaries
