@@ -39,6 +39,7 @@ REQUESTS, ERRORS = 'service_requests{service_name="frontend"}', 'service_errors{
 LEADER, LEADER_CHANGES = 'raft_has_leader{group="2"}', 'raft_leader_changes{group="2"}'
 LAG = 'raft_replica_lag_entries{group="2",peer="3"}'
 BACKLOG_AGE = 'approximate_backlog_age_seconds{namespace="orders",taskqueue="q"}'
+AUDIT_LOSSES = 'audit_records_dropped{kind="administrative"}'
 PEER_EXPIRY, STARTED = "peer_certificate_expiry_timestamp_seconds", "process_start_time_seconds"
 
 # The series of a healthy, idle node. A value is a number, a function of the minute, or None for no sample.
@@ -167,7 +168,7 @@ FIRING = {
     "not-renewed": ("PeerCertificateExpiring", cluster(first={PEER_EXPIRY: 7_200})),
     "bad-certificate-file": ("FileRejected", cluster(first={'file_reload_failing{files="tls_certificate"}': 1})),
     "bad-configuration": ("FileRejected", cluster(first={"dynamic_config_rejected": 1})),
-    "audit": ("AuditRecordsLost", cluster(first={'audit_records_dropped{kind="administrative"}': between(0, 20, 0, 1)})),
+    "audit": ("AuditRecordsLost", cluster(first={AUDIT_LOSSES: between(0, 20, 0, 1)})),
 }
 
 
