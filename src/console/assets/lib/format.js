@@ -96,7 +96,7 @@ export function truncate(text, length) {
 
 /** Returns `text` as a string literal of the filter language. */
 export function quote(text) {
-  return `"${text.replace(/[\\"]/g, '\\$&')}"`;
+  return `"${text.replace(/[\\"]/g, '\\$&').replaceAll('\n', '\\n').replaceAll('\r', '\\r')}"`;
 }
 
 function timeFormat() {

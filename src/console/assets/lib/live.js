@@ -14,7 +14,7 @@ const SLOW_CALL_PAUSE_MS_MAX = 120_000;
  * Calls `fn` now, and again `ms` after each call ends, until `signal` aborts or `fn` returns `false`. Calls never
  * overlap, and pause while the tab is hidden. `fn` handles its own errors; one that escapes is logged.
  * @param {() => Promise<boolean|void>} fn
- * @param {number|(() => number)} ms
+ * @param {number|(() => number|null)} ms `null` waits until the returned function is called
  * @param {AbortSignal} signal
  * @returns {() => void} a function that makes the next call happen without waiting
  */
@@ -29,7 +29,8 @@ export function poll(fn, ms, signal) {
     const timer = delay === null ? null : setTimeout(resolve, delay);
     wake = () => resolve(clearTimeout(timer));
   });
-  document.addEventListener('visibilitychange', () => document.hidden || refresh(), { signal });
+  const interval = () => (typeof ms === 'function' ? ms() : ms);
+  document.addEventListener('visibilitychange', () => document.hidden || interval() === null || refresh(), { signal });
   signal.addEventListener('abort', refresh);
   (async () => {
     while (!signal.aborted) {
@@ -39,7 +40,7 @@ export function poll(fn, ms, signal) {
       } catch (error) {
         if (!isAbort(error)) reportError(error);
       }
-      if (!due) await pause(typeof ms === 'function' ? ms() : ms);
+      if (!due) await pause(interval());
       if (!due && document.hidden) await pause(null);
     }
   })();
@@ -51,10 +52,11 @@ export function poll(fn, ms, signal) {
  * refresh fails transiently, the last data stays, under a warning.
  * @param {Element} target
  * @param {{load: () => Promise<*>, view: (data, refresh: () => void) => Child, signal: AbortSignal, ms?: number,
- *   failed?: (error, refresh: () => void) => Child}} options `failed` may return a view to replace the usual one
+ *   paused?: () => boolean, failed?: (error, refresh: () => void) => Child}} options while `paused` returns true, data
+ *   is refreshed only on request. `failed` may return a view to replace the usual error state
  * @returns {() => void} a function that refreshes now
  */
-export function live(target, { load, view, signal, ms = 5000, failed }) {
+export function live(target, { load, view, signal, ms = 5000, paused, failed }) {
   let last = null;
   let delay = ms;
   const showError = (error) => {
@@ -74,7 +76,7 @@ export function live(target, { load, view, signal, ms = 5000, failed }) {
       return;
     }
     if (!signal.aborted) patch(target, view(last.data, refresh));
-  }, () => delay, signal);
+  }, () => (paused?.() ? null : delay), signal);
   return refresh;
 }
 

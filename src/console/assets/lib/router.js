@@ -32,7 +32,13 @@ export function runHref(namespace, workflowId, runId) {
 /** Shows the page at `url`. With `replace`, the current history entry is replaced. `state` is stored with the entry. */
 export function navigate(url, { replace = false, state = null } = {}) {
   const isCurrent = new URL(url, location.href).href === location.href;
-  history[replace || isCurrent ? 'replaceState' : 'pushState'](state, '', url);
+  if (replace || isCurrent) {
+    history.replaceState(state, '', url);
+  } else {
+    // The frame restores the position when the user comes back.
+    history.replaceState({ ...history.state, scrollY }, '');
+    history.pushState(state, '', url);
+  }
   reload();
 }
 

@@ -120,7 +120,8 @@ export function button(label, { onclick, kind, icon: name, small, disabled, ...p
 export function tabs({ label, current, items, onselect }) {
   return h('nav', { class: 'tabs', 'aria-label': label }, items.filter(Boolean).map((item) => {
     const action = item.href ? { href: item.href } : { type: 'button', onclick: () => onselect(item.id) };
-    return h(item.href ? 'a' : 'button', { ...action, key: item.id, 'aria-current': item.id === current || null },
+    const state = { key: item.id, 'data-focus': `tab-${item.id}`, 'aria-current': item.id === current || null };
+    return h(item.href ? 'a' : 'button', { ...action, ...state },
       item.label, item.count != null && h('span', { class: 'count' }, item.count));
   }));
 }

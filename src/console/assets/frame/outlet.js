@@ -1,0 +1,98 @@
+// Renders the page that matches the URL, and looks after the focus and the scroll position.
+
+import { isAbort, session } from '../lib/api.js';
+import { h, replace } from '../lib/dom.js';
+import { currentSegments, href, match, reload } from '../lib/router.js';
+import { emptyState, errorState, pageHeader, setTitle } from '../lib/ui.js';
+
+// How long after a navigation the arrival of content may still scroll the page.
+const RESTORE_MS = 3000;
+const styles = new Map();
+
+/** Returns `{render, leave}`, which show the current URL's page in `layout.main` and stop it. */
+export function createOutlet(routes, layout) {
+  let controller = null;
+  let version;
+  const leave = () => {
+    controller?.abort();
+    controller = null;
+    for (const dialog of document.querySelectorAll('dialog')) dialog.close();
+    replace(layout.main);
+  };
+  const render = () => {
+    // After an upgrade, modules that are not loaded yet may not fit those that are.
+    version ??= session().version;
+    if (version !== session().version) return location.reload();
+    const focusName = document.activeElement?.dataset?.focus;
+    const isFirst = controller === null;
+    leave();
+    controller = new AbortController();
+    const { route, params } = findRoute(routes);
+    const root = h('div', { class: 'stack' });
+    layout.showRoute(route?.section, params?.namespace);
+    layout.main.append(root);
+    // The first page leaves the focus at the top of the document, where the skip link is.
+    if (!isFirst) layout.main.focus({ preventScroll: true });
+    restoreView(root, focusName, controller.signal);
+    if (route) renderPage(route, root, params, controller.signal);
+    else renderNotFound(root);
+  };
+  addEventListener('unhandledrejection', (event) => isAbort(event.reason) && event.preventDefault());
+  return { render, leave };
+}
+
+function findRoute(routes) {
+  const segments = currentSegments();
+  return routes.map((route) => ({ route, params: match(route.path, segments) })).find(({ params }) => params) ?? {};
+}
+
+async function renderPage(route, root, params, signal) {
+  const loading = Promise.all([import(`../pages/${route.page}`), route.style && loadStyle(route.style)]);
+  // Browsers remember a failed import, so only a new document can try again.
+  let retry = () => location.reload();
+  try {
+    const [page] = await loading;
+    retry = reload;
+    if (!signal.aborted) await page.render(root, { params, query: new URLSearchParams(location.search), signal });
+  } catch (error) {
+    if (signal.aborted) return;
+    setTitle('Error');
+    replace(root, errorState(error, { retry, title: retry === reload ? undefined : 'This page could not be loaded' }));
+    if (retry === reload && error.name !== 'ApiError') reportError(error);
+  }
+}
+
+function renderNotFound(root) {
+  replace(root, pageHeader({ title: 'Page not found' }),
+    emptyState('There is no page at this address', 'Check the link for typing errors.',
+      h('a', { class: 'button', href: href() }, 'Go to workflows')));
+}
+
+function loadStyle(name) {
+  if (!styles.has(name)) {
+    styles.set(name, new Promise((onload, reject) => {
+      const onerror = () => reject(new Error(`Failed to fetch ${name}`));
+      document.head.append(h('link', { rel: 'stylesheet', href: `assets/styles/${name}`, onload, onerror }));
+    }));
+  }
+  return styles.get(name);
+}
+
+// Content arrives after the navigation. Once it has, this returns the focus to the control with the same `data-focus`
+// as the one that was used, and scrolls to where the user was before they left.
+function restoreView(root, focusName, signal) {
+  let top = history.state?.scrollY;
+  scrollTo(0, 0);
+  const observer = new MutationObserver(() => {
+    if (focusName && document.activeElement === root.parentElement) {
+      root.querySelector(`[data-focus="${CSS.escape(focusName)}"]`)?.focus({ preventScroll: true });
+    }
+    if (top && document.documentElement.scrollHeight >= top + innerHeight) {
+      scrollTo(0, top);
+      top = null;
+    }
+  });
+  observer.observe(root, { childList: true, subtree: true });
+  signal.addEventListener('abort', () => observer.disconnect());
+  if (!focusName) setTimeout(() => observer.disconnect(), RESTORE_MS);
+}

@@ -1,0 +1,45 @@
+// Finds the namespaces that the user may open. Listing them needs a cluster role, which many users lack.
+
+import { CLUSTER, can, rpc, session } from './api.js';
+import { preference } from './preferences.js';
+
+const PAGE_SIZE = 1000;
+const PAGES_MAX = 20;
+
+/** Returns the sorted names of the namespaces in which the user has a role of their own. */
+export function heldNamespaces() {
+  const names = session().permissions.map((permission) => permission.slice(0, permission.lastIndexOf(':')));
+  return [...new Set(names)].filter((name) => name !== CLUSTER && can(name, 'read')).sort();
+}
+
+/** Returns the namespace to show if the URL names none. It may not exist. */
+export function likelyNamespace() {
+  return [preference('namespace'), ...heldNamespaces()].find((name) => name && can(name, 'read')) ?? 'default';
+}
+
+/**
+ * Returns `{namespaces, isComplete}`, with up to 20,000 `DescribeNamespaceResponse` messages. For a user without a
+ * cluster role, they have only `namespaceInfo.name`.
+ * @throws {ApiError}
+ */
+export async function listNamespaces(signal) {
+  if (!can(CLUSTER, 'read')) {
+    return { namespaces: heldNamespaces().map((name) => ({ namespaceInfo: { name } })), isComplete: true };
+  }
+  const namespaces = [];
+  let nextPageToken;
+  for (let count = 0; count < PAGES_MAX; count++) {
+    const page = await rpc('ListNamespaces', { pageSize: PAGE_SIZE, nextPageToken }, { signal });
+    namespaces.push(...(page.namespaces ?? []));
+    nextPageToken = page.nextPageToken;
+    if (!nextPageToken) break;
+  }
+  return { namespaces, isComplete: !nextPageToken };
+}
+
+/** Returns the names that contain `text`, ignoring case. An exact match comes first, then those that start with it. */
+export function matchingNames(names, text) {
+  const wanted = text.toLowerCase();
+  const rank = (name) => (name === text ? 0 : 2 - Number(name.toLowerCase().startsWith(wanted)));
+  return names.filter((name) => name.toLowerCase().includes(wanted)).sort((a, b) => rank(a) - rank(b));
+}

@@ -1,0 +1,48 @@
+// One standalone activity: its state, input and outcome.
+
+import { rpc } from '../lib/api.js';
+import { h, replace } from '../lib/dom.js';
+import { enumName } from '../lib/format.js';
+import { codeBlock, payloadsView } from '../lib/payloads.js';
+import { href } from '../lib/router.js';
+import { card, idText, keyValues, live, pageHeader, statusBadge, time } from '../lib/ui.js';
+import { elapsed, taskQueueLink } from './list/cells.js';
+
+/** Renders the page. */
+export function render(root, { params: { namespace, activityId, runId }, signal }) {
+  const body = h('div', { class: 'stack' });
+  const crumbs = [{ label: 'Activities', href: href('namespaces', namespace, 'activities') }];
+  const request = { namespace, activityId, runId, includeInput: true, includeOutcome: true, includeLastFailure: true };
+  replace(root, pageHeader({ title: activityId, crumbs }), body);
+  live(body, {
+    load: () => rpc('DescribeActivityExecution', request, { signal }),
+    view: (activity) => view(activity, { namespace, signal }),
+    signal,
+  });
+}
+
+function view({ runId, info, input, outcome }, options) {
+  const failure = outcome?.failure ?? (outcome ? null : info.lastFailure);
+  return [
+    card({ title: 'Summary' }, keyValues([
+      ['Status', statusBadge(info.status)],
+      !info.closeTime && ['State', enumName(info.runState, 'PENDING_ACTIVITY_STATE')],
+      ['Type', idText(info.activityType?.name)],
+      ['Run ID', runId],
+      ['Task queue', taskQueueLink(options.namespace, info.taskQueue)],
+      ['Scheduled', time(info.scheduleTime)],
+      ['Duration', elapsed(info.scheduleTime, info.closeTime)],
+      ['Attempt', info.attempt],
+      info.nextAttemptScheduleTime && ['Next attempt', time(info.nextAttemptScheduleTime)],
+      ['Last worker', info.lastWorkerIdentity],
+    ])),
+    failure && card({ title: outcome ? 'Failure' : 'Last failure' }, codeBlock(failureText(failure))),
+    h('div', { class: 'columns' },
+      card({ title: 'Input' }, payloadsView(input, options)),
+      card({ title: 'Result' }, payloadsView(outcome?.result, options))),
+  ];
+}
+
+function failureText({ message, stackTrace, cause }) {
+  return [message, stackTrace, cause && `Caused by: ${failureText(cause)}`].filter(Boolean).join('\n');
+}

@@ -1,0 +1,43 @@
+// The worker deployments of a namespace.
+
+import { rpc } from '../lib/api.js';
+import { replace } from '../lib/dom.js';
+import { formatNumber } from '../lib/format.js';
+import { href } from '../lib/router.js';
+import { emptyState, idText, pageHeader, time } from '../lib/ui.js';
+import { PAGE_SIZE, pagedTable } from './list/paged.js';
+
+/** Renders the page. */
+export function render(root, { params: { namespace }, signal }) {
+  const load = async (nextPageToken) => {
+    const page = await rpc('ListWorkerDeployments', { namespace, nextPageToken, pageSize: PAGE_SIZE }, { signal });
+    return { ...page, rows: page.workerDeployments };
+  };
+  const link = ({ name }) => idText(name, href('namespaces', namespace, 'worker-deployments', name));
+  replace(root, pageHeader({ title: 'Worker deployments' }), pagedTable({
+    label: 'Worker deployments', load, key: (row) => row.name, signal,
+    columns: [
+      { title: 'Name', cell: link },
+      { title: 'Current version', class: 'narrow', cell: (row) => currentVersion(row.routingConfig) },
+      { title: 'Ramping version', class: 'narrow', cell: (row) => rampingVersion(row.routingConfig) },
+      {
+        title: 'Latest version', class: 'narrow optional',
+        cell: (row) => idText(row.latestVersionSummary?.deploymentVersion?.buildId),
+      },
+      { title: 'Created', cell: (row) => time(row.createTime) },
+    ],
+    empty: () => emptyState('No worker deployments',
+      'A deployment appears when a worker that has a deployment name and a build ID first polls.'),
+  }));
+}
+
+/** Returns the build that a `RoutingConfig` sends new workflows to. */
+export function currentVersion({ currentDeploymentVersion: version } = {}) {
+  return version ? idText(version.buildId) : 'Unversioned';
+}
+
+/** Returns the ramping build of a `RoutingConfig` with its share, or `null` if there is no ramp. */
+export function rampingVersion({ rampingDeploymentVersion: version, rampingVersionPercentage: percent = 0 } = {}) {
+  if (!version && !percent) return null;
+  return [version ? idText(version.buildId) : 'Unversioned', ` at ${formatNumber(percent)}%`];
+}

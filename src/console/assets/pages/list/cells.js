@@ -1,0 +1,49 @@
+// Links and table columns that several pages share.
+
+import { h } from '../../lib/dom.js';
+import { formatDuration, quote, timeMs } from '../../lib/format.js';
+import { href } from '../../lib/router.js';
+import { idText, statusBadge, time } from '../../lib/ui.js';
+
+/** Returns a link to a task queue. */
+export function taskQueueLink(namespace, name) {
+  return idText(name, href('namespaces', namespace, 'task-queues', name ?? ''));
+}
+
+/** Returns a link to the deployment of a `WorkerDeploymentVersion`, or `null` if there is no version. */
+export function versionLink(namespace, version) {
+  if (!version?.deploymentName) return null;
+  const { deploymentName, buildId } = version;
+  return idText(`${deploymentName}:${buildId}`, href('namespaces', namespace, 'worker-deployments', deploymentName));
+}
+
+/** Returns the path of the workflows whose `attribute` is `value`. Other query parameters may be added. */
+export function workflowsHref(namespace, attribute, value, parameters = {}) {
+  return href('namespaces', namespace, 'workflows', { query: `${attribute} = ${quote(value)}`, ...parameters });
+}
+
+/** Returns the time between two timestamps, or since the first if the second is missing. */
+export function elapsed(start, end) {
+  if (!start) return null;
+  return formatDuration(end ? timeMs(end) - timeMs(start) : Math.round((Date.now() - timeMs(start)) / 1000) * 1000);
+}
+
+/** Returns the `columns` and `key` of a table of `WorkflowExecutionInfo` messages, with links into `section`. */
+export function workflowTable(namespace, section) {
+  const page = (...rest) => href('namespaces', namespace, section, ...rest);
+  const typeLink = (name = '') => idText(name, page({ query: `WorkflowType = ${quote(name)}` }));
+  const runLink = ({ workflowId, runId }) => h('strong', null, idText(workflowId, page(workflowId, runId)));
+  const shortRunId = ({ runId }) => h('span', { class: 'mono muted nowrap', title: runId }, runId.slice(-8));
+  return {
+    key: (run) => `${run.execution.runId} ${section === 'archival' ? run.closeTime : ''}`,
+    columns: [
+      { title: 'Status', cell: (run) => statusBadge(run.status) },
+      { title: 'Workflow ID', cell: (run) => runLink(run.execution) },
+      { title: 'Run ID', class: 'optional', cell: (run) => shortRunId(run.execution) },
+      { title: 'Type', class: 'secondary', cell: (run) => typeLink(run.type?.name) },
+      { title: 'Task queue', class: 'secondary optional', cell: (run) => taskQueueLink(namespace, run.taskQueue) },
+      { title: 'Started', cell: (run) => time(run.startTime) },
+      { title: 'Duration', class: 'numeric', cell: (run) => elapsed(run.startTime, run.closeTime) },
+    ],
+  };
+}

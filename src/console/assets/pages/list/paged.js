@@ -1,0 +1,71 @@
+// A table that shows one page of a list RPC and refreshes itself.
+//
+// The page's token is in the URL, so a page can be shared and the browser's back button works. The API pages only
+// forwards, so the tokens of earlier pages are kept in the history entry.
+
+import { h, patch } from '../../lib/dom.js';
+import { preference, setPreference } from '../../lib/preferences.js';
+import { navigate } from '../../lib/router.js';
+import { button, card, emptyState, live, table } from '../../lib/ui.js';
+
+/** The number of rows to ask for. */
+export const PAGE_SIZE = 50;
+const EARLIER_PAGES_MAX = 200;
+
+/**
+ * Returns the table with its controls.
+ * @param {{label: string, columns: Object[], key: Function, empty: () => Child, signal: AbortSignal,
+ *   load: (token?: string) => Promise<{rows?: Object[], nextPageToken?: string}>, failed?: (error) => Child,
+ *   isCostly?: boolean}} options a costly list refreshes only on request. See `table` and `live` for the others
+ */
+export function pagedTable({ label, columns, key, empty, load, failed, isCostly = false, signal }) {
+  const token = new URLSearchParams(location.search).get('page') ?? undefined;
+  const body = h('div');
+  const pager = h('nav', { class: 'row push', 'aria-label': 'Pages' }, pageButtons(token));
+  const view = ({ rows = [], nextPageToken }) => {
+    patch(pager, pageButtons(token, nextPageToken));
+    if (rows.length > 0) return table({ label, columns, key, rows });
+    if (nextPageToken) return emptyState('Nothing found so far', 'The search is not finished. Select Next to go on.');
+    return token ? emptyState('No more results') : empty();
+  };
+  const paused = () => isCostly || isRefreshPaused();
+  const refresh = live(body, { load: () => load(token), view, failed, paused, signal });
+  const toggle = (event) => {
+    setPreference('autoRefresh', event.currentTarget.checked ? 'on' : 'off');
+    refresh();
+  };
+  return card({ flush: true },
+    h('div', { class: 'row list-controls' },
+      button('Refresh', { kind: 'quiet', small: true, icon: 'refresh', onclick: refresh }),
+      !isCostly && h('label', { class: 'row hint' },
+        h('input', { type: 'checkbox', checked: !isRefreshPaused(), onchange: toggle }), 'Auto-refresh'),
+      pager),
+    body);
+}
+
+/** Returns whether the user has turned off the automatic refresh of lists. */
+export function isRefreshPaused() {
+  return preference('autoRefresh') === 'off';
+}
+
+function pageButtons(token, nextToken) {
+  // `number` is unknown on a page that was opened from a link, and `earlier` then lacks the pages before it.
+  const { earlier = [], number = token ? null : 1 } = history.state ?? {};
+  const open = (page, state) => {
+    const url = new URL(location.href);
+    if (page) url.searchParams.set('page', page);
+    else url.searchParams.delete('page');
+    navigate(url.href, { state: page ? state : null });
+  };
+  const back = () => open(earlier.at(-1), { earlier: earlier.slice(0, -1), number: number && number - 1 });
+  const forward = () =>
+    open(nextToken, { earlier: [...earlier, token].slice(-EARLIER_PAGES_MAX), number: number && number + 1 });
+  const step = (label, enabled, onclick) =>
+    button(label, { small: true, key: label, 'data-focus': label, disabled: !enabled, onclick });
+  return [
+    number && h('span', { class: 'hint' }, `Page ${number}`),
+    token && step('First', true, () => open(null)),
+    step('Previous', earlier.length > 0, back),
+    step('Next', nextToken, forward),
+  ];
+}

@@ -1,0 +1,128 @@
+// A searchable list: the filter field with completion and examples, counts by status, and the paged table.
+
+import { Code, rpc } from '../../lib/api.js';
+import { combobox } from '../../lib/combobox.js';
+import { h, patch } from '../../lib/dom.js';
+import { STATUSES, completions, narrow, splitQuery } from '../../lib/filter.js';
+import { enumName, formatCount, quote, truncate } from '../../lib/format.js';
+import { payloadValue } from '../../lib/payloads.js';
+import { href, navigate } from '../../lib/router.js';
+import { button, dialog, emptyState, errorState, errorText, icon, live, statusBadge } from '../../lib/ui.js';
+import { isRefreshPaused, pagedTable } from './paged.js';
+
+/**
+ * Returns the parts of a list page below its header. The URL holds the `query`, the `status` and the `page`.
+ * @param {{params: Object, query: URLSearchParams, signal: AbortSignal}} context the page's context
+ * @param {Object} list the options of `pagedTable`, and:
+ * @param {string} list.section the page's path segment
+ * @param {string} list.idAttribute the attribute that holds a row's id
+ * @param {[string, string][]} list.examples descriptions and their queries
+ * @param {(query: string, token?: string) => Promise<Object>} list.search takes the place of `load`
+ * @param {string} [list.countMethod] the RPC that counts by status
+ * @param {[string, string][]} [list.attributes] names and types to complete instead of those of workflows
+ */
+export function searchableList({ params: { namespace }, query: url, signal }, list) {
+  const query = url.get('query')?.trim() ?? '';
+  const status = list.countMethod ? url.get('status') : null;
+  const link = (changes) => href('namespaces', namespace, list.section, { query, status, ...changes });
+  const input = h('input', {
+    type: 'search', class: 'mono', 'aria-label': 'Filter', 'data-focus': 'filter', value: query.replace(/\n/g, ' '),
+    placeholder: `Filter, such as ${list.examples[0][1]}`,
+  });
+  const load = async (token) => {
+    try {
+      return await list.search(status ? narrow(query, `ExecutionStatus = ${quote(status)}`) : query, token);
+    } catch (error) {
+      // The error should describe the text that the user typed, so it comes from that text alone if possible.
+      if (status && error.code === Code.INVALID_ARGUMENT) await list.search(query);
+      throw error;
+    }
+  };
+  const failed = (error) => {
+    if (error.code !== Code.INVALID_ARGUMENT || !(query || status) || url.has('page')) return list.failed?.(error);
+    input.ariaInvalid = 'true';
+    return filterError(error, query, list, link);
+  };
+  const empty = () => (query || status
+    ? emptyState('Nothing matches this filter',
+      h('a', { class: 'button', href: link({ query: '', status: '' }) }, 'Clear the filter'))
+    : list.empty());
+  return [
+    searchForm(input, () => searchAttributes(namespace, list.attributes, signal), list.examples, link),
+    list.countMethod && statusCounts({ namespace, method: list.countMethod, query, status, link, signal }),
+    pagedTable({ ...list, load, failed, empty, signal }),
+  ];
+}
+
+function searchForm(input, loadAttributes, examples, link) {
+  let attributes = new Map();
+  const choose = ({ label, start }) => {
+    input.setRangeText(`${label} `, start, input.selectionEnd, 'end');
+    box.update();
+  };
+  const suggest = () => completions(input.value.slice(0, input.selectionStart), attributes);
+  const box = combobox(input, { suggest, choose });
+  input.addEventListener('focus', async () => {
+    if (attributes.size > 0) return;
+    const before = input.value;
+    // Completion is only a convenience, so a failure is left for the list to report.
+    attributes = await loadAttributes().catch(() => attributes);
+    if (document.activeElement === input && input.value !== before) box.update();
+  });
+  const onsubmit = (event) => {
+    event.preventDefault();
+    navigate(link({ query: input.value.trim() }));
+  };
+  return h('form', { class: 'row search', role: 'search', onsubmit }, icon('search'), box.element,
+    button('Search', { type: 'submit', 'data-focus': 'search' }),
+    button('Examples', { kind: 'quiet', onclick: () => showExamples(examples, link) }));
+}
+
+async function searchAttributes(namespace, builtIn, signal) {
+  const { systemAttributes, customAttributes } = await rpc('ListSearchAttributes', { namespace }, { signal });
+  const named = (types) => Object.entries(types ?? {}).map(([name, at]) => [name, enumName(at, 'INDEXED_VALUE_TYPE')]);
+  const isRare = (name) => Number(/^(Temporal|Binary|Batcher|BuildIds)/.test(name));
+  const entries = [...(builtIn ?? named(systemAttributes)), ...named(customAttributes)];
+  return new Map(entries.sort(([a], [b]) => isRare(a) - isRare(b) || a.localeCompare(b)));
+}
+
+function showExamples(examples, link) {
+  dialog({ title: 'Filter examples', wide: true }, h('div', { class: 'stack' },
+    h('dl', { class: 'key-values' }, examples.map(([description, query]) => h('div', null, h('dt', null, description),
+      h('dd', null, h('a', { class: 'mono', href: link({ query, status: '' }) }, query))))),
+    h('p', { class: 'hint' }, 'Combine comparisons with AND, OR, NOT and parentheses. Put text and times in quotes. ',
+      'Attribute names are case-sensitive. Press the down arrow in the filter field to see what can come next.')));
+}
+
+function filterError(error, query, { idAttribute }, link) {
+  const state = errorState({ message: errorText(error) }, { title: 'The filter is not valid' });
+  // A pasted id is the most common mistake.
+  if (query && !/[=<>]|\s(in|is|between|starts_with|by)\s/i.test(query)) {
+    state.append(h('a', { href: link({ query: `${idAttribute} STARTS_WITH ${quote(query)}` }) },
+      `Search for ids that start with ${truncate(query, 60)}`));
+  }
+  return state;
+}
+
+// Counting can take much longer than listing one page, so it has its own call and never delays the table.
+function statusCounts({ namespace, method, query, status, link, signal }) {
+  const target = h('nav', { class: 'row chips', 'aria-label': 'Status' });
+  const request = { namespace, query: `${splitQuery(query).condition} GROUP BY ExecutionStatus`.trim() };
+  const chip = (name, label, count) => h('a', {
+    key: name, href: link({ status: name === status ? '' : name }), 'data-focus': `status-${name}`,
+    'aria-current': name === (status ?? '') || null,
+  }, label, ' ', h('strong', null, count));
+  const chips = (total, counts) => [
+    chip('', 'All', total),
+    [...new Set([...STATUSES, ...counts.keys()])].filter((name) => counts.has(name) || name === status)
+      .map((name) => chip(name, statusBadge(name), total && formatCount(counts.get(name)))),
+  ];
+  const view = ({ count, groups = [] }) =>
+    chips(formatCount(count), new Map(groups.map((group) => [payloadValue(group.groupValues?.[0]), group.count])));
+  const failed = (error) =>
+    [chips(null, new Map()), error.transient && h('span', { class: 'hint' }, 'Counts are not available.')];
+  // Old counts next to a current list would mislead, so a failure replaces them.
+  const load = () => rpc(method, request, { signal }).then(view, failed);
+  live(target, { load, view: (content) => content, paused: isRefreshPaused, signal });
+  return patch(target, chips(null, new Map()));
+}

@@ -1,0 +1,38 @@
+// Loads and sums up the state of a task queue, which the API describes one task type at a time.
+
+import { rpc } from '../lib/api.js';
+import { durationMs, timeMs } from '../lib/format.js';
+
+// A poll lasts up to a minute. The server remembers a poller for several minutes after it has gone.
+const POLL_GAP_MS_MAX = 90_000;
+
+/** The task types of a queue. */
+export const TASK_TYPES = ['Workflow', 'Activity', 'Nexus'];
+
+/** Returns a `DescribeTaskQueueResponse` for each of `types`, with its `type` added. Throws an `ApiError`. */
+export function describeQueue(namespace, name, types, signal) {
+  return Promise.all(types.map(async (type) => {
+    const taskQueueType = `TASK_QUEUE_TYPE_${type.toUpperCase()}`;
+    const request = { namespace, taskQueue: { name }, taskQueueType, reportStats: true, reportConfig: true };
+    return { type, stats: {}, pollers: [], ...(await rpc('DescribeTaskQueue', request, { signal })) };
+  }));
+}
+
+/** Returns the totals of `describeQueue`. `unserved` has the types with waiting tasks and no recent poller. */
+export function summarize(parts) {
+  const sum = (name) => parts.reduce((total, { stats }) => total + Number(stats[name] ?? 0), 0);
+  return {
+    backlog: sum('approximateBacklogCount'),
+    ageMs: Math.max(...parts.map(({ stats }) => durationMs(stats.approximateBacklogAge) ?? 0)),
+    addRate: sum('tasksAddRate'),
+    dispatchRate: sum('tasksDispatchRate'),
+    workers: new Set(parts.flatMap(({ pollers }) => pollers.filter(isRecent).map((at) => at.identity))).size,
+    unserved: parts.filter(({ stats, pollers }) => stats.approximateBacklogCount > 0 && !pollers.some(isRecent))
+      .map(({ type }) => type),
+  };
+}
+
+/** Returns whether a `PollerInfo` has polled recently enough to be considered present. */
+export function isRecent(poller) {
+  return Date.now() - timeMs(poller.lastAccessTime) < POLL_GAP_MS_MAX;
+}

@@ -1,0 +1,154 @@
+// One schedule: its rules, its recent and upcoming runs, and its actions.
+
+import { denied, identity, rpc, uuid } from '../lib/api.js';
+import { h, patch, replace } from '../lib/dom.js';
+import { durationMs, enumName, formatCount, formatDuration, truncate } from '../lib/format.js';
+import { payloadsView } from '../lib/payloads.js';
+import { href, navigate, runHref } from '../lib/router.js';
+import {
+  badge, button, card, confirm, formDialog, idText, keyValues, live, notice, pageHeader, stats, statusBadge, table, time,
+  toast,
+} from '../lib/ui.js';
+import { taskQueueLink, workflowsHref } from './list/cells.js';
+import { describeSpec } from './schedule-spec.js';
+
+const REFRESH_MS = 3000;
+const OVERLAP = 'SCHEDULE_OVERLAP_POLICY';
+const OVERLAP_CHOICES = [
+  ['UNSPECIFIED', 'Follow the schedule’s policy'], ['ALLOW_ALL', 'Start anyway'], ['SKIP', 'Do not start'],
+  ['BUFFER_ALL', 'Start when it ends'], ['CANCEL_OTHER', 'Cancel it'], ['TERMINATE_OTHER', 'Terminate it'],
+].map(([name, label]) => ({ value: `${OVERLAP}_${name}`, label }));
+
+/** Renders the page. */
+export function render(root, { params: { namespace, scheduleId }, signal }) {
+  const [header, body] = [h('div'), h('div', { class: 'stack' })];
+  const listHref = href('namespaces', namespace, 'schedules');
+  const showHeader = (extra) =>
+    patch(header, pageHeader({ title: scheduleId, crumbs: [{ label: 'Schedules', href: listHref }], ...extra }));
+  replace(root, showHeader(), body);
+  live(body, {
+    load: () => rpc('DescribeSchedule', { namespace, scheduleId }, { signal }),
+    view: ({ schedule, info = {} }, refresh) => {
+      const isPaused = schedule.state?.paused;
+      showHeader({
+        badges: isPaused ? badge('Paused', 'warning') : badge('Active', 'success'),
+        actions: actions({ namespace, scheduleId, isPaused, refresh, listHref, signal }),
+      });
+      return view({ namespace, scheduleId, signal }, schedule, info);
+    },
+    failed: () => void showHeader(),
+    ms: REFRESH_MS,
+    signal,
+  });
+}
+
+function view(page, { spec = {}, action, policies = {}, state = {} }, info) {
+  const count = (label, value, hint) => ({ label, value: formatCount(value), hint, tone: value > 0 && 'warning' });
+  return [
+    state.paused && notice('warning', h('strong', null, 'This schedule is paused. '), truncate(state.notes ?? '', 1000)),
+    stats([
+      { label: 'Started', value: formatCount(info.actionCount), hint: 'runs in total' },
+      { label: 'Running', value: info.runningWorkflows?.length ?? 0, hint: `${formatCount(info.bufferSize)} waiting` },
+      count('Skipped', info.overlapSkipped, 'an earlier run was open'),
+      count('Missed', info.missedCatchupWindow, 'past the catch-up window'),
+      info.bufferDropped > 0 && count('Dropped', info.bufferDropped, 'too many were waiting'),
+    ]),
+    h('div', { class: 'columns' },
+      card({ title: 'Rules' }, keyValues([
+        ['When', describeSpec(spec).map((line) => h('div', null, line))],
+        spec.startTime && ['From', time(spec.startTime)],
+        spec.endTime && ['Until', time(spec.endTime)],
+        durationMs(spec.jitter) > 0 && ['Jitter', `up to ${formatDuration(spec.jitter)}`],
+        state.limitedActions && ['Runs left', formatCount(state.remainingActions)],
+        ['Overlap policy', enumName(policies.overlapPolicy ?? 'SKIP', OVERLAP)],
+        ['Catch-up window', formatDuration(policies.catchupWindow)],
+        ['Pause on failure', policies.pauseOnFailure ? 'Yes' : 'No'],
+        !state.paused && ['Notes', state.notes],
+        ['Created', time(info.createTime)],
+        info.updateTime && ['Updated', time(info.updateTime)],
+      ])),
+      workflowCard(page, action?.startWorkflow ?? {}),
+      recentCard(page, info),
+      upcomingCard(state.paused ? [] : info.futureActionTimes ?? [])),
+  ];
+}
+
+function workflowCard(page, start) {
+  return card({ title: 'Workflow' }, keyValues([
+    ['Type', idText(start.workflowType?.name)],
+    ['Workflow ID', idText(start.workflowId)],
+    ['Task queue', taskQueueLink(page.namespace, start.taskQueue?.name)],
+    ['Input', payloadsView(start.input, page)],
+  ]));
+}
+
+function recentCard({ namespace, scheduleId }, { recentActions = [] }) {
+  const all = h('a', { href: workflowsHref(namespace, 'TemporalScheduledById', scheduleId) }, 'All runs');
+  const link = (run) => run && idText(run.workflowId, runHref(namespace, run.workflowId, run.runId));
+  return card({ title: 'Recent runs', actions: all, flush: true }, table({
+    rows: recentActions.toReversed(), key: (row) => row.startWorkflowResult?.runId, empty: 'No run has started yet.',
+    columns: [
+      { title: 'Status', cell: (row) => row.startWorkflowStatus && statusBadge(row.startWorkflowStatus) },
+      { title: 'Workflow ID', class: 'narrow', cell: (row) => link(row.startWorkflowResult) },
+      { title: 'Started', cell: (row) => time(row.actualTime) },
+    ],
+  }));
+}
+
+function upcomingCard(times) {
+  return card({ title: 'Upcoming runs', flush: true }, table({
+    rows: times, key: (at) => at, empty: 'No run is planned.',
+    columns: [
+      { title: 'Time', cell: (at) => time(at, { zone: true }) },
+      { title: 'Starts', class: 'numeric', cell: (at) => time(at, { relative: true }) },
+    ],
+  }));
+}
+
+function actions(page) {
+  const disabled = denied(page.namespace, 'write');
+  return [
+    button(page.isPaused ? 'Unpause' : 'Pause', {
+      icon: page.isPaused ? 'play' : 'pause', disabled, onclick: () => togglePause(page),
+    }),
+    button('Trigger', { disabled, onclick: () => trigger(page) }),
+    button('Delete', { kind: 'danger', disabled, onclick: () => remove(page) }),
+  ];
+}
+
+function togglePause(page) {
+  const [verb, name] = page.isPaused ? ['Unpause', 'unpause'] : ['Pause', 'pause'];
+  return askAndPatch(page, `Schedule ${name}d`, ({ note }) => ({ [name]: note || `${verb}d by ${identity()}` }), {
+    title: `${verb} this schedule?`, submitLabel: verb, fields: [{ name: 'note', label: 'Note' }],
+    message: page.isPaused
+      ? 'It starts workflows again from its next time. Times that passed while it was paused are not made up.'
+      : 'It starts no workflows until it is unpaused. Running workflows continue.',
+  });
+}
+
+function trigger(page) {
+  return askAndPatch(page, 'Schedule triggered', (values) => ({ triggerImmediately: values }), {
+    title: 'Trigger this schedule?', submitLabel: 'Trigger', message: 'This starts its workflow now.',
+    fields: [{ name: 'overlapPolicy', label: 'If a run is still open', type: 'select', options: OVERLAP_CHOICES }],
+  });
+}
+
+async function askAndPatch({ namespace, scheduleId, refresh }, outcome, toPatch, form) {
+  // One id for the dialog, so that submitting again after a lost response does not trigger twice.
+  const request = { namespace, scheduleId, identity: identity(), requestId: uuid() };
+  const submit = (values) => rpc('PatchSchedule', { ...request, patch: toPatch(values) });
+  if (!(await formDialog({ ...form, submit }))) return;
+  toast(outcome);
+  refresh();
+}
+
+async function remove({ namespace, scheduleId, listHref, signal }) {
+  const isDeleted = await confirm({
+    title: 'Delete this schedule?', confirmLabel: 'Delete', danger: true,
+    message: [idText(scheduleId), ' will be deleted. This cannot be undone. Workflows that it has started continue.'],
+    action: () => rpc('DeleteSchedule', { namespace, scheduleId, identity: identity() }),
+  });
+  if (!isDeleted) return;
+  toast('Schedule deleted');
+  if (!signal.aborted) navigate(listHref);
+}

@@ -1,0 +1,38 @@
+// The schedules of a namespace.
+
+import { rpc } from '../lib/api.js';
+import { h, replace } from '../lib/dom.js';
+import { truncate } from '../lib/format.js';
+import { href, runHref } from '../lib/router.js';
+import { badge, emptyState, idText, pageHeader, time } from '../lib/ui.js';
+import { PAGE_SIZE } from './list/paged.js';
+import { searchableList } from './list/search.js';
+import { describeSpec } from './schedule-spec.js';
+
+/** Renders the page. */
+export function render(root, context) {
+  const { params: { namespace }, signal } = context;
+  const search = async (query, nextPageToken) => {
+    const page = await rpc('ListSchedules', { namespace, query, nextPageToken, maximumPageSize: PAGE_SIZE }, { signal });
+    return { ...page, rows: page.schedules?.map(({ scheduleId, info }) => ({ id: scheduleId, ...info })) };
+  };
+  const lastRun = ({ actualTime, startWorkflowResult: run } = {}) =>
+    run && h('a', { href: runHref(namespace, run.workflowId, run.runId) }, time(actualTime, { relative: true }));
+  const nextRun = (row) => (row.paused ? null : time(row.futureActionTimes?.[0], { relative: true }));
+  replace(root, pageHeader({ title: 'Schedules' }), searchableList(context, {
+    label: 'Schedules', section: 'schedules', idAttribute: 'ScheduleId', search, key: (row) => row.id,
+    attributes: [['ScheduleId', 'Keyword'], ['TemporalSchedulePaused', 'Bool']],
+    examples: [['Ids with a prefix', 'ScheduleId STARTS_WITH "report-"'], ['Paused', 'TemporalSchedulePaused = true']],
+    columns: [
+      { title: 'State', cell: (row) => (row.paused ? badge('Paused', 'warning') : badge('Active', 'success')) },
+      { title: 'Schedule ID', cell: (row) => idText(row.id, href('namespaces', namespace, 'schedules', row.id)) },
+      { title: 'Workflow type', class: 'secondary optional', cell: (row) => idText(row.workflowType?.name) },
+      { title: 'When', cell: (row) => truncate(describeSpec(row.spec).join('; '), 120) },
+      { title: 'Last run', cell: (row) => lastRun(row.recentActions?.at(-1)) },
+      { title: 'Next run', cell: nextRun },
+    ],
+    empty: () => emptyState('No schedules', 'A schedule starts a workflow at set times. Create one with an SDK, or:',
+      h('pre', { class: 'command' }, 'temporal schedule create --schedule-id hourly --interval 1h \\\n',
+        '  --type MyWorkflow --task-queue my-queue')),
+  }));
+}

@@ -1,0 +1,76 @@
+// The workflows of a namespace, and the form that starts one.
+
+import { denied, identity, rpc, uuid } from '../lib/api.js';
+import { h, replace } from '../lib/dom.js';
+import { hoursAgo } from '../lib/filter.js';
+import { encodeInput } from '../lib/payloads.js';
+import { navigate, runHref } from '../lib/router.js';
+import { button, emptyState, formDialog, pageHeader } from '../lib/ui.js';
+import { workflowTable } from './list/cells.js';
+import { PAGE_SIZE } from './list/paged.js';
+import { searchableList } from './list/search.js';
+
+/** Renders the page. */
+export function render(root, context) {
+  const { params: { namespace }, signal } = context;
+  // The rows on screen, whose types and task queues the form suggests.
+  let shown = [];
+  const search = async (query, nextPageToken) => {
+    const request = { namespace, query, nextPageToken, pageSize: PAGE_SIZE };
+    const page = await rpc('ListWorkflowExecutions', request, { signal });
+    shown = page.executions ?? [];
+    return { ...page, rows: shown };
+  };
+  const start = button('Start workflow', {
+    kind: 'primary', icon: 'plus', disabled: denied(namespace, 'write'), onclick: () => startWorkflow(context, shown),
+  });
+  replace(root, pageHeader({ title: 'Workflows', actions: start }), searchableList(context, {
+    ...workflowTable(namespace, 'workflows'),
+    label: 'Workflows', section: 'workflows', idAttribute: 'WorkflowId', countMethod: 'CountWorkflowExecutions',
+    examples: examples(), search, empty: firstRun,
+  }));
+}
+
+function examples() {
+  return [
+    ['One type', 'WorkflowType = "Order"'],
+    ['Ids with a prefix', 'WorkflowId STARTS_WITH "order-"'],
+    ['Failed in the last hour', `ExecutionStatus IN ("Failed", "TimedOut") AND CloseTime > ${hoursAgo(1)}`],
+    ['Running for over a day', `ExecutionStatus = "Running" AND StartTime < ${hoursAgo(24)}`],
+    ['Failing workflow tasks', 'TemporalReportedProblems IS NOT NULL AND ExecutionStatus = "Running"'],
+    ['Without child workflows', 'ParentWorkflowId IS NULL'],
+    ['Slowest first', 'ExecutionDuration > "1m" ORDER BY ExecutionDuration DESC'],
+  ];
+}
+
+function firstRun() {
+  return emptyState('No workflows yet',
+    'Connect a worker from any Temporal SDK to this namespace. Then select Start workflow, or start one from your '
+      + 'code or with the Temporal CLI. It appears here at once.',
+    h('pre', { class: 'command' }, 'temporal workflow start --type MyWorkflow --task-queue my-queue'),
+    h('p', { class: 'hint' }, 'Closed workflows leave this list when the namespace’s retention ends.'));
+}
+
+async function startWorkflow({ params: { namespace }, signal }, shown) {
+  const distinct = (value) => [...new Set(shown.map(value).filter(Boolean))].sort();
+  // Submitting the same values again, after a lost response, must not start a second run.
+  let attempt = {};
+  const submit = async (values) => {
+    if (attempt.values !== JSON.stringify(values)) attempt = { values: JSON.stringify(values), requestId: uuid() };
+    const { runId } = await rpc('StartWorkflowExecution', {
+      namespace, workflowId: values.id, workflowType: { name: values.type }, taskQueue: { name: values.queue },
+      input: await encodeInput(values.input, { namespace }), identity: identity(), requestId: attempt.requestId,
+    });
+    return runHref(namespace, values.id, runId);
+  };
+  const url = await formDialog({
+    title: 'Start a workflow', submitLabel: 'Start', submit,
+    fields: [
+      { name: 'type', label: 'Workflow type', required: true, options: distinct((run) => run.type?.name) },
+      { name: 'queue', label: 'Task queue', required: true, options: distinct((run) => run.taskQueue) },
+      { name: 'id', label: 'Workflow ID', required: true, value: uuid() },
+      { name: 'input', label: 'Input', type: 'textarea', help: 'Optional JSON. For several arguments, one per line.' },
+    ],
+  });
+  if (url && !signal.aborted) navigate(url);
+}
