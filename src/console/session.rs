@@ -184,6 +184,7 @@ impl Sessions {
     /// `reason` says why the request's credential was not accepted, if it had one.
     fn description(&self, claims: Option<&Claims>, reason: &str) -> Response {
         let node = self.frontend.node();
+        let is_admitted = claims.is_some() || !self.frontend.guard().is_enforcing();
         let body = json!({
             "authRequired": self.frontend.guard().is_enforcing(),
             "signedIn": claims.is_some(),
@@ -195,6 +196,7 @@ impl Sessions {
             "codecEndpoint": self.site.options.codec_endpoint().unwrap_or_default(),
             "version": node.version,
             "held": self.frontend.meta().is_held(),
+            "unreadyReason": self.frontend.health().unready_reason().filter(|_| is_admitted),
             // A string, like the node ids in the API's JSON.
             "nodeId": node.node_id.to_string(),
         });
