@@ -16,6 +16,7 @@
 //! | [`query`] | The visibility query language |
 //! | [`config`] | Dynamic configuration |
 //! | [`tls`] | Certificates and TLS for listeners and clients |
+//! | [`trace`] | OpenTelemetry traces |
 //! | [`transport`] | RPC between nodes |
 //! | [`health`] | Readiness, clock skew, stalls and disk space |
 //! | [`blob`] | Object stores |
@@ -82,5 +83,6 @@ pub mod stdio;
 pub mod telemetry;
 pub mod tls;
 pub mod token;
+pub mod trace;
 pub mod transport;
 pub mod visibility;

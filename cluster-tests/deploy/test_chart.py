@@ -106,6 +106,8 @@ def test_lints_and_has_the_servers_version():
         ({"metrics": {"prometheusRule": {"enabled": True}}}, "serviceMonitor.enabled"),
         ({"metrics": {**EVERYTHING["metrics"], "prometheusRule": {"enabled": True, "disabled": ["A"]}}}, "no alert A"),
         ({"archival": {"uri": "file:///var/lib/bristlecone/archive"}}, "objectStorage.existingClaim"),
+        ({"tracing": {"sampleRatio": 0.1}}, "need tracing.endpoint"),
+        ({"tracing": {"endpoint": "http://otel:4317", "existingCASecret": "ca"}}, "with https://"),
         ({"backup": {"continuous": True}}, "need backup.uri"),
         ({"restore": {"from": "s3://b"}}, "the same point"),
         ({"restore": {"from": "s3://b", "point": "p"}, "backup": {"uri": "s3://b"}}, "restore first"),
@@ -117,6 +119,17 @@ def test_lints_and_has_the_servers_version():
 def test_rejects_bad_values(values, message):
     with pytest.raises(CommandFailed, match=message):
         render(values)
+
+
+def test_tracing_values_become_flags_and_mounts():
+    assert "--otlp" not in render({})
+    secrets = {"existingHeadersSecret": "a", "existingCASecret": "b", "existingCertificateSecret": "c"}
+    manifest = render({"tracing": {"endpoint": "https://otel:4317", "sampleRatio": 0.05, **secrets}})
+    flags = dict(re.findall(r'(--otlp-[a-z-]+)=([^"\n]+)', manifest))
+    assert (flags["--otlp-endpoint"], flags["--otlp-sample-ratio"]) == ("https://otel:4317", "0.05")
+    for flag in ("--otlp-headers-file", "--otlp-ca", "--otlp-cert", "--otlp-key"):
+        assert f"mountPath: {flags[flag].rpartition('/')[0]}," in manifest
+    assert set(flags) <= set(re.findall(r"--otlp-[a-z-]+", run(PROGRAM, "start", "--help")))
 
 
 def test_renders_the_same_every_time_with_existing_secrets():

@@ -59,6 +59,7 @@ const LAYERS: &[&str] = &[
     "query",
     "config",
     "tls",
+    "trace",
     "transport",
     "health",
     "blob",

@@ -105,7 +105,7 @@ impl Report {
 
 fn check(args: Args) -> Report {
     let mut report = Report::default();
-    let mut flags = args.settings.with_set_split();
+    let mut flags = args.settings.with_set_split().with_otel_variables();
     let (set, dynamic_config) = flags.take_dynamic();
     let (mut node_files, mut dynamic_files): (Vec<_>, Vec<_>) =
         args.files.into_iter().partition(|path| path.extension().is_some_and(|extension| extension == "toml"));

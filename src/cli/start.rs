@@ -21,7 +21,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let signals = Signals::install(&runtime)?;
     Signals::forbid_suspension(&runtime)?;
     let file = args.config.as_deref().map(Settings::from_file).transpose()?;
-    let settings = args.settings.with_set_split().or(file.unwrap_or_default());
+    let settings = args.settings.with_set_split().with_otel_variables().or(file.unwrap_or_default());
     logging::init(settings.log_level(), settings.log_format())?;
     environment::log_service_links::<Args>();
     let config = settings.into_config()?;

@@ -20,6 +20,7 @@ use crate::server::archival_flags::ArchivalFlags;
 use crate::server::console_flags::{ConsoleFlags, parse_ip};
 use crate::server::settings::LogFormat;
 use crate::server::tls_flags::TlsFlags;
+use crate::server::trace_flags::{OtelVariables, TraceFlags};
 use crate::stdio::{self, Urgency};
 
 /// The prefixes of the flags that protect the server.
@@ -114,6 +115,8 @@ pub(super) struct Args {
     log_config: bool,
     #[command(flatten)]
     tls: TlsFlags,
+    #[command(flatten)]
+    trace: TraceFlags,
     /// Serve the metrics port without TLS or authorization.
     #[arg(long)]
     metrics_insecure: bool,
@@ -180,6 +183,7 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         metrics_listen: args.metrics_port.map(|port| SocketAddr::new(args.ip, port)),
         metrics_insecure: args.metrics_insecure,
         tls: args.tls.into_options()?,
+        tracing: args.trace.into_options(OtelVariables::of_process())?,
         insecure: args.insecure,
         ..NodeConfig::development(listen)
     };

@@ -15,6 +15,7 @@
 //! A namespace's rate limit and memory share apply when the handler resolves the namespace (`namespaces.rs`), because
 //! some requests name it only inside a task token.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use bristlecone_machine::reply::code;
@@ -29,6 +30,7 @@ use super::freshness::Freshness;
 use super::observe::{Meter, Outcome};
 use super::rates::Quota;
 use super::rpcs::{Action, EncodedHandler, LongPoll, MetadataAccess, Policy, Rpc, RpcRequest, UnhandledRequest};
+use super::traced::CallTrace;
 use super::{Call, CallMetadata, Frontend, Result, errors, hold, version};
 use crate::auth::{Caller, Origin, Requirement};
 use crate::memory::{self, CallMemory, Priority};
@@ -56,6 +58,7 @@ pub(crate) struct Endpoint {
 pub(crate) struct Admission<'a> {
     endpoint: &'a Endpoint,
     call: Call,
+    trace: CallTrace,
     verdict: Result<AdmittedCall>,
 }
 
@@ -69,6 +72,7 @@ pub(crate) struct AdmittedCall {
     frontend: Frontend,
     call: Call,
     memory: CallMemory,
+    trace: CallTrace,
 }
 
 impl Endpoint {
@@ -85,8 +89,16 @@ impl Endpoint {
     pub async fn admit(&self, frontend: &Frontend, metadata: &CallMetadata<'_>, origin: Origin<'_>) -> Admission<'_> {
         let call = Call::new(metadata, Instant::now());
         let caller = frontend.guard().authenticate(self.rpc.method(), origin).await;
-        let verdict = caller.map_err(Into::into).and_then(|caller| self.check(frontend, metadata, &call, caller));
-        Admission { endpoint: self, call, verdict }
+        // Anonymous callers must not be able to write to the trace collector, or to use up the limit on spans.
+        let trace = match &caller {
+            Ok(caller) if !caller.as_deref().is_some_and(Caller::is_guest) => {
+                CallTrace::new(frontend.tracer(), self.rpc, metadata.headers)
+            }
+            _ => CallTrace::default(),
+        };
+        let check = |caller| self.check(frontend, metadata, &call, caller, trace.clone());
+        let verdict = caller.map_err(Into::into).and_then(check);
+        Admission { endpoint: self, call, trace, verdict }
     }
 
     fn check(
@@ -95,6 +107,7 @@ impl Endpoint {
         metadata: &CallMetadata<'_>,
         call: &Call,
         caller: Option<Arc<Caller>>,
+        trace: CallTrace,
     ) -> Result<AdmittedCall> {
         let rpc = self.rpc;
         let (policy, encoded_handler): (_, EncodedHandler) = match &rpc.action {
@@ -120,6 +133,7 @@ impl Endpoint {
             frontend: frontend.for_call(rpc.name, policy.quota),
             call: call.clone(),
             memory: CallMemory::new(frontend.memory(), policy.priority),
+            trace,
         })
     }
 }
@@ -128,7 +142,7 @@ impl Admission<'_> {
     /// Runs `exchange`, in which the transport reads the request, passes it to the [`AdmittedCall`] and builds the
     /// response. If the call was rejected, returns the rejection without running `exchange`.
     pub async fn run<R: Outcome, F: Future<Output = R>>(self, exchange: impl FnOnce(AdmittedCall) -> F) -> R {
-        let Self { endpoint, call, verdict } = self;
+        let Self { endpoint, call, trace, verdict } = self;
         let caller = verdict.as_ref().ok().and_then(|admitted| admitted.caller.clone());
         let work = async {
             match verdict {
@@ -138,6 +152,7 @@ impl Admission<'_> {
         };
         let span = tracing::debug_span!("rpc", method = endpoint.rpc.name);
         let outcome = endpoint.meter.observe(&call, work).instrument(span).await;
+        trace.finish(&call, || outcome.failure().map(|(code, _)| code));
         if let Some(caller) = caller {
             caller.finish(|| outcome.failure().map(|(code, _)| code));
         }
@@ -158,8 +173,13 @@ impl AdmittedCall {
 
     /// Checks and decodes a protobuf request, [handles](Self::handle) it, and encodes the response.
     pub fn handle_encoded(self, request: Bytes) -> EncodedResponse {
-        let handler = self.encoded_handler;
-        encoded::offload_if_large(request, move |request| handler(self, request))
+        let (handler, trace) = (self.encoded_handler, self.trace.clone());
+        encoded::offload_if_large(request, move |request| trace.scope(handler(self, request)))
+    }
+
+    /// Decides whether the call is traced, now that its request is decoded.
+    pub(super) fn begin_trace(&self, request: &dyn Any, namespace: Option<&str>) {
+        self.trace.note_request(&self.call, request, namespace);
     }
 
     /// Runs the RPC's handler. A long poll ends early if its namespace is deleted.
@@ -170,7 +190,7 @@ impl AdmittedCall {
     /// - `UNAVAILABLE`: the node could not confirm that its metadata is current, or the cluster is held.
     /// - Any rejection from the handler.
     pub async fn handle<Q: RpcRequest>(self, request: Q) -> Result<Q::Response> {
-        let Self { rpc, caller, policy, frontend, call, .. } = self;
+        let Self { rpc, caller, policy, frontend, call, trace, .. } = self;
         debug_assert_eq!(rpc.name, Q::RPC, "the request belongs to another endpoint");
         if let Some(caller) = &caller {
             // Boxed, so that it does not enlarge every call while authorization is off.
@@ -209,7 +229,10 @@ impl AdmittedCall {
             outcome = deleted => outcome,
         };
         match outcome {
-            Ok(response) => Ok(response),
+            Ok(response) => {
+                trace.note_response(&frontend, &response);
+                Ok(response)
+            }
             Err(rejection) => Err(adapt(freshness.confirm(&frontend, rejection).await)),
         }
     }

@@ -16,6 +16,7 @@ use crate::routing::{
 };
 use crate::shard::TestClock;
 use crate::token::Tokens;
+use crate::trace::Tracer;
 
 /// The arguments of [`Frontend::new`]. Handlers reach each one through an accessor on [`Frontend`].
 #[derive(Debug, Clone)]
@@ -58,6 +59,8 @@ pub struct Backends {
     pub entropy: Arc<dyn Entropy>,
     /// Runs background tasks.
     pub tasks: Tasks,
+    /// Samples calls and exports their spans.
+    pub tracer: Tracer,
 }
 
 impl Frontend {
@@ -147,6 +150,11 @@ impl Frontend {
     /// Returns the runner of background tasks.
     pub fn tasks(&self) -> &Tasks {
         &self.backends().tasks
+    }
+
+    /// Returns the tracer of this node.
+    pub fn tracer(&self) -> &Tracer {
+        &self.backends().tracer
     }
 
     /// Returns this node's copy of the metadata, without I/O.

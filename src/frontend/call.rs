@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use http::HeaderMap;
 use tokio::time::Instant;
 
 use super::{Result, errors, version};
@@ -36,6 +37,8 @@ pub struct CallMetadata<'a> {
     pub timeout: Option<Duration>,
     /// When a long poll must return because its connection is about to close.
     pub polls_end: Option<Instant>,
+    /// All headers, which hold the caller's trace context. They are searched only if the node exports traces.
+    pub headers: Option<&'a HeaderMap>,
 }
 
 /// The context that a handler receives with its request.

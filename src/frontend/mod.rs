@@ -41,6 +41,7 @@ mod shape;
 mod standalone;
 mod starts;
 mod task;
+mod traced;
 mod updates;
 mod version;
 mod visibility;

@@ -33,8 +33,8 @@ use crate::metadata::NamespaceEntry;
 use crate::nexus::server::bad_request;
 use crate::nexus::{Completion, CompletionToken, ErrorType, HandlerError, NexusFailure, Outcome, Reply, failure};
 
-/// The service name under which authorizers and the audit log see these requests. It is Temporal's.
-const SERVICE: &str = "temporal.api.nexusservice.v1.NexusService";
+/// The service name under which authorizers, the audit log and traces see these requests. It is Temporal's.
+pub(crate) const SERVICE: &str = "temporal.api.nexusservice.v1.NexusService";
 /// Stands in for the timeout of a caller that states none. The task's own time limit ends the wait earlier.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(120);
 

@@ -120,9 +120,9 @@ pub(super) enum LongPoll {
 }
 
 /// The request message of an RPC that has a handler. Implemented by the RPC table.
-pub(crate) trait RpcRequest: Message + Name + Default {
+pub(crate) trait RpcRequest: Message + Name + Default + 'static {
     /// The response message.
-    type Response: Message + Default;
+    type Response: Message + Default + 'static;
     /// Name of the RPC.
     const RPC: &'static str;
 

@@ -17,6 +17,7 @@ use super::service::OTHER_REQUEST_BYTES_MAX;
 use super::{headers, status};
 use crate::auth::{Caller, Claims, Method, Requirement, TargetIds};
 use crate::frontend::admin_service::{self, Admin};
+use crate::trace::{Span, Tracer, propagation};
 
 /// Timeout for calls that have none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
@@ -26,6 +27,14 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// Returns the gRPC admin service of a cluster member.
 pub fn admin_server(admin: Admin) -> AdminServiceServer<Admin> {
     AdminServiceServer::new(admin).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
+}
+
+/// Starts the span of a request, if it is an admin call in a sampled trace. An admin call never starts a trace, because
+/// the console and `cluster status --watch` make one every second.
+pub(super) fn start_span<B>(tracer: &Tracer, request: &http::Request<B>) -> Option<Span> {
+    let caller = tracer.is_on().then(|| propagation::from_headers(request.headers()))??;
+    let method = ADMIN_METHODS.iter().find(|method| method.path() == request.uri().path())?;
+    Some(tracer.sample(Some(caller))?.serve_grpc(method.service, method.name, Instant::now()))
 }
 
 macro_rules! admin_rpcs {

@@ -16,6 +16,7 @@ pub(crate) fn metadata(headers: &HeaderMap) -> CallMetadata<'_> {
         supported_server_versions: header("supported-server-versions"),
         timeout: timeout(headers),
         polls_end: None,
+        headers: Some(headers),
     }
 }
 

@@ -21,14 +21,16 @@ use tonic_reflection::server::Builder;
 use tower::ServiceExt;
 
 use super::test_service::{TestCall, served_descriptors};
-use super::{access, codec, headers, status, upload};
+use super::{access, admin, codec, headers, status, upload};
 use crate::auth::{Caller, Origin};
 use crate::connection::{self, Client, Options, Pools, Running, STREAMS_MAX, Unsent, Uploads};
 use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
+use crate::frontend::observe::Outcome;
 use crate::frontend::rpcs::{self, OPERATOR_SERVICE, WORKFLOW_SERVICE};
 use crate::frontend::{Call, CallMetadata, Frontend, errors};
 use crate::memory::{Account, Charge, Exhausted, Priority, Tenant};
 use crate::tls::{Listener, Port};
+use crate::trace::{self, Span};
 
 /// Service names that health checks may ask about. The empty name means the whole node.
 pub(super) const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
@@ -162,8 +164,15 @@ impl ApiService {
 
     async fn serve_other_in_time(&self, request: http::Request<Body>) -> http::Response<Body> {
         let deadline = Call::new(&headers::metadata(request.headers()), Instant::now()).hard_deadline();
-        let response = tokio::time::timeout_at(deadline, self.serve_other(request)).await;
-        response.unwrap_or_else(|_| status::of(errors::deadline_exceeded()).into_http())
+        let span = admin::start_span(self.frontend.tracer(), &request);
+        let response = async move {
+            let response = tokio::time::timeout_at(deadline, self.serve_other(request)).await;
+            response.unwrap_or_else(|_| status::of(errors::deadline_exceeded()).into_http())
+        };
+        let record_status = |span: &Span, response: &http::Response<Body>| {
+            span.set_grpc_status(response.failure().map_or(tonic::Code::Ok, |(code, _)| code.into()));
+        };
+        trace::within(span, response, record_status).await
     }
 
     /// Serves a call to an auxiliary service. Admin calls and health checks are small and get the highest memory

@@ -20,10 +20,11 @@ use crate::frontend::admission::{AdmittedCall, Endpoint};
 use crate::frontend::{CallMetadata, Frontend, Result, SERVER_VERSION, rpcs};
 use crate::grpc::{ApiService, headers, request_bytes_max, status};
 use crate::memory;
+use crate::trace::propagation::{TRACEPARENT, TRACESTATE};
 
 /// The request headers that become metadata of the call. Others do only if they have [`METADATA_PREFIX`].
-const FORWARDED_HEADERS: [&str; 5] =
-    ["authorization", "authorization-extras", "client-name", "client-version", "grpc-timeout"];
+const FORWARDED_HEADERS: [&str; 7] =
+    ["authorization", "authorization-extras", "client-name", "client-version", "grpc-timeout", TRACEPARENT, TRACESTATE];
 const METADATA_PREFIX: &str = "grpc-metadata-";
 /// The client name of a call that has none, as in Temporal.
 const CLIENT_NAME_DEFAULT: &str = "temporal-server-http";

@@ -15,12 +15,13 @@ use http::request::Parts;
 use super::transfer::Transfer;
 use crate::auth::Origin;
 use crate::connection::UploadError;
-use crate::frontend::nexus_gateway::{Admitted, NexusCall, NexusResult, NexusRoute};
+use crate::frontend::nexus_gateway::{Admitted, NexusCall, NexusResult, NexusRoute, SERVICE};
 use crate::frontend::observe::Meter;
 use crate::frontend::{Call, CallMetadata, Frontend};
 use crate::memory::{self, CallMemory, Priority};
 use crate::nexus::server::{self, bad_request};
-use crate::nexus::{BODY_BYTES_MAX, Completion, HandlerError, Reply, header, link, payload};
+use crate::nexus::{BODY_BYTES_MAX, Completion, ErrorType, HandlerError, Reply, header, link, payload};
+use crate::trace::{self, Span, attribute, propagation};
 
 /// Allowance for a request's headers and for the task that serves it.
 const REQUEST_EXTRA_BYTES: usize = 16 << 10;
@@ -55,10 +56,8 @@ pub(super) async fn handle(frontend: &Frontend, head: &Parts, transfer: &mut Tra
         let origin = Origin::of(&head.headers, &head.extensions);
         let caller = NexusCall::authenticate(frontend, &route, origin, call.clone()).await?;
         timeout?;
-        match rest {
-            Some(rest) => exchange.dispatch(&caller, route, rest).await.map(Some),
-            None => exchange.complete(&caller, route).await.map(|()| None),
-        }
+        trace::within(start_span(frontend, method, head, &call), exchange.serve(&caller, route, rest), record_outcome)
+            .await
     };
     let work = memory::within(Some(CallMemory::new(frontend.memory(), priority)), Box::pin(work));
     // The outer error is a deadline or a panic.
@@ -73,6 +72,14 @@ pub(super) async fn handle(frontend: &Frontend, head: &Parts, transfer: &mut Tra
 }
 
 impl Exchange<'_> {
+    /// Serves an authenticated request. `rest` is as [`route`] returns it.
+    async fn serve(&mut self, caller: &NexusCall, route: NexusRoute, rest: Option<&str>) -> NexusResult<Option<Reply>> {
+        match rest {
+            Some(rest) => self.dispatch(caller, route, rest).await.map(Some),
+            None => self.complete(caller, route).await.map(|()| None),
+        }
+    }
+
     async fn dispatch(&mut self, caller: &NexusCall, route: NexusRoute, path: &str) -> NexusResult<Reply> {
         let mut request = server::request(self.head, path)?;
         let target = self.admit(caller, route).await?;
@@ -98,6 +105,7 @@ impl Exchange<'_> {
     async fn admit(&mut self, caller: &NexusCall, route: NexusRoute) -> NexusResult<Admitted> {
         let target = caller.admit(route, &header::text(&self.head.headers, header::CALLBACK_TOKEN)).await?;
         self.labels = Some((target.namespace.record.name.clone(), target.endpoint.clone()));
+        trace::with_current(|span| span.set_text(attribute::NAMESPACE, &target.namespace.record.name));
         Ok(target)
     }
 
@@ -134,6 +142,25 @@ fn route(path: &str) -> Option<(Option<NexusRoute>, Option<&str>)> {
     }
 }
 
+/// Starts the server span of an authenticated request, if it is sampled.
+fn start_span(frontend: &Frontend, method: &'static str, head: &Parts, call: &Call) -> Option<Span> {
+    let tracer = Some(frontend.tracer()).filter(|tracer| tracer.is_on())?;
+    let span = tracer.sample(propagation::from_headers(&head.headers))?.serve("nexus", SERVICE, method, call.started);
+    // This remains if the caller disconnects or its deadline passes.
+    span.set(attribute::OUTCOME, "canceled");
+    Some(span)
+}
+
+/// Records how a traced request ended. As with gRPC, an error that blames the caller does not make the span fail.
+fn record_outcome(span: &Span, result: &NexusResult<Option<Reply>>) {
+    use ErrorType::{Internal, NotImplemented, Unavailable, UpstreamTimeout};
+    span.set_text(attribute::OUTCOME, &outcome_label(result));
+    let error_type = result.as_ref().err().and_then(HandlerError::error_type);
+    if let Some(error_type @ (Internal | NotImplemented | Unavailable | UpstreamTimeout)) = error_type {
+        span.fail(error_type.name());
+    }
+}
+
 /// Records a request under Temporal's metric names.
 fn record_metrics(
     method: &'static str,
@@ -166,7 +193,7 @@ fn outcome_label(result: &NexusResult<Option<Reply>>) -> String {
         Err(error) => error,
     };
     // Workers choose the type's name, so only the known ones become labels.
-    let name = error.error_type().map_or("UNKNOWN", crate::nexus::ErrorType::name);
+    let name = error.error_type().map_or("UNKNOWN", ErrorType::name);
     if *error == crate::nexus::worker::timeout() {
         "handler_timeout".into()
     } else if error.is_from_worker {

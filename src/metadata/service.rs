@@ -199,6 +199,7 @@ impl Meta {
         // a barrier that starts after this point counts.
         let too_old = self.barriers.started.load(Ordering::Acquire);
         let barrier = async {
+            let _span = crate::trace::child("metadata read barrier");
             let mut passed = self.barriers.passed.lock().await;
             while *passed <= too_old {
                 let number = self.barriers.started.fetch_add(1, Ordering::AcqRel) + 1;

@@ -16,6 +16,7 @@ use crate::console::ConsoleOptions;
 use crate::memory::Plan;
 use crate::routing::ArchivalOptions;
 use crate::tls::TlsOptions;
+use crate::trace::TraceOptions;
 
 /// The default of [`NodeConfig::replace_after`].
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(30);
@@ -69,6 +70,8 @@ pub struct NodeConfig {
     pub metrics_listen: Option<SocketAddr>,
     /// Serves the metrics port without TLS or authorization, even if the API port has them.
     pub metrics_insecure: bool,
+    /// Where the node sends traces; `None` disables them.
+    pub tracing: Option<TraceOptions>,
     /// Allows ports that other machines can reach to lack TLS or authorization. It turns neither off.
     pub insecure: bool,
     /// Where namespaces may archive to.
@@ -174,6 +177,7 @@ impl NodeConfig {
             search_attributes: Vec::new(),
             metrics_listen: None,
             metrics_insecure: false,
+            tracing: None,
             insecure: false,
             archival: ArchivalOptions { allows_any_directory: true, ..ArchivalOptions::default() },
             settings: Settings::default(),

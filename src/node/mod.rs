@@ -68,6 +68,7 @@ use crate::memory::Budget;
 use crate::metadata::{Meta, MetaObserver};
 use crate::routing::{ClusterControl, LocalLevels, NamespaceData, NodeInfo, PeerHandler};
 use crate::token::Tokens;
+use crate::trace::{NodeIdentity, Tracer};
 use crate::transport::{Identity, Peers, Policy};
 
 /// This program's version.
@@ -315,6 +316,11 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     if let Some(audit) = &ports.guard.audit {
         audit.set_node(&name);
     }
+    let tracer = config.tracing.as_ref().map_or_else(Tracer::default, |options| {
+        let (cluster_id, node_id) = (identity.cluster_id.as_str(), identity.node_id);
+        let node = NodeIdentity { cluster_id, node_id, name: &name, version: VERSION };
+        Tracer::start(options, node, env.clock.clone(), &env.tasks)
+    });
     let foundation = wiring::Foundation {
         info: NodeInfo {
             node_id: identity.node_id,
@@ -328,6 +334,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         },
         tokens: Tokens::new(&identity.token_key).on_timeline(identity.timeline),
         guard: Arc::clone(&ports.guard),
+        tracer,
         disk: Disk::new(Arc::clone(&env.vfs), config.data_dir.as_deref()),
         health: Arc::clone(&ports.health),
         memory: Arc::clone(&memory),

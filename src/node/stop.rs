@@ -12,7 +12,7 @@ use std::time::Duration;
 use bristlecone_proto::node::StopPhase;
 use bristlecone_raft::Group;
 use bristlecone_storage::planted::{self, Bug};
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -72,7 +72,7 @@ impl Node {
         if let Some(audit) = &service.frontend().guard().audit {
             audit.flush().await;
         }
-        close_storage(&ctx, flushed_by).await;
+        join(close_storage(&ctx, flushed_by), service.frontend().tracer().flush()).await;
         env.tasks.stop();
         Ok(())
     }

@@ -30,6 +30,7 @@ use crate::routing::{
 };
 use crate::shard::{ShardContext, Shards, TestClock};
 use crate::token::Tokens;
+use crate::trace::Tracer;
 use crate::transport::Peers;
 
 /// Most idle entities that one shard caches.
@@ -40,6 +41,7 @@ pub(super) struct Foundation {
     pub info: NodeInfo,
     pub tokens: Tokens,
     pub guard: Arc<Guard>,
+    pub tracer: Tracer,
     pub disk: Disk,
     pub health: Arc<Health>,
     pub memory: Arc<Budget>,
@@ -68,8 +70,21 @@ pub(super) struct Components {
 
 /// Constructs the components of a node. Starts no tasks.
 pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -> Components {
-    let Foundation { info, tokens, guard, disk, health, memory, dynamic, backup_keys, groups, peers, view, fatal } =
-        foundation;
+    let Foundation {
+        info,
+        tokens,
+        guard,
+        tracer,
+        disk,
+        health,
+        memory,
+        dynamic,
+        backup_keys,
+        groups,
+        peers,
+        view,
+        fatal,
+    } = foundation;
     let (me, tokens, disk) = (info.node_id, Arc::new(tokens), Arc::new(disk));
     let clocks = Arc::new(Clocks::new(env.clock.clone()));
     let test_clock =
@@ -152,6 +167,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         archiver: new_epochs,
         outbound: new_call_epochs,
         open_circuits: Default::default(),
+        tracer: tracer.clone(),
     });
     let archiver = Archiver::new(shard_context.clone(), shards.clone(), archive_locations.clone()).run(epochs).boxed();
     let console = config.console.as_ref().map(|console| console.listen);
@@ -176,6 +192,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         backup.clone(),
         queues.clone(),
         clocks.clone(),
+        tracer.clone(),
     );
     let admin = Admin::new(
         meta.clone(),
@@ -202,6 +219,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         node: info,
         tokens,
         guard,
+        tracer,
         dynamic,
         health: health.clone(),
         memory,

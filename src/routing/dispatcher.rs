@@ -41,6 +41,7 @@ use crate::config::DynamicConfig;
 use crate::matching::{Delivered, Queues};
 use crate::memory;
 use crate::token::Tokens;
+use crate::trace::{self, attribute};
 
 /// Maximum number of events that are read for the first history page of a workflow task.
 const PAGE_EVENTS: u32 = 256;
@@ -190,6 +191,10 @@ impl TaskDispatcher {
     ) -> Result<Option<Delivered>> {
         poll.request_id = new_id(&*self.entropy);
         let name = poll.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default();
+        poll.trace = trace::with_current(|span| {
+            span.set_text(attribute::TASK_QUEUE, &name);
+            span.as_parent().to_message()
+        });
         let queue = QueueKey { namespace_id: namespace.id.clone(), name, kind: kind.into() };
         let delivered = self.queues.park(queue, poll, deadline).wait().await;
         let Some(delivered) = delivered.map_err(|error| overloaded(&error.to_string()))? else { return Ok(None) };

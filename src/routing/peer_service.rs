@@ -26,6 +26,7 @@ use super::{
 use crate::health::{Clocks, Health};
 use crate::matching::Queues;
 use crate::memory::{self, Priority};
+use crate::trace::{self, Tracer};
 use crate::transport::{Handler, Lane, PeerIdentity};
 
 /// Timeout of a request that does not specify one.
@@ -93,7 +94,8 @@ impl Handler for PeerHandler {
             };
             return async { Response { kind: Some(kind) } }.boxed();
         };
-        async move {
+        let span = trace::peer::serve(&service.tracer, from.node_id, &request);
+        let response = async move {
             let time =
                 if request.timeout_ms == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(request.timeout_ms) };
             let failed =
@@ -114,8 +116,8 @@ impl Handler for PeerHandler {
                 Some(Err(exhausted)) => failed(exhausted),
                 Some(Ok(())) | None => response,
             }
-        }
-        .boxed()
+        };
+        trace::within(span, response, trace::peer::record_response).boxed()
     }
 
     fn notice(&self, from: &PeerIdentity, notice: Notice) {
@@ -174,6 +176,7 @@ pub struct PeerService {
     backup: Arc<BackupAgent>,
     queues: Queues,
     clocks: Arc<Clocks>,
+    tracer: Tracer,
 }
 
 impl PeerService {
@@ -190,8 +193,21 @@ impl PeerService {
         backup: Arc<BackupAgent>,
         queues: Queues,
         clocks: Arc<Clocks>,
+        tracer: Tracer,
     ) -> Self {
-        Self { router, history, dispatcher, visibility, namespace_data, workers, control, backup, queues, clocks }
+        Self {
+            router,
+            history,
+            dispatcher,
+            visibility,
+            namespace_data,
+            workers,
+            control,
+            backup,
+            queues,
+            clocks,
+            tracer,
+        }
     }
 
     fn handle_notice(&self, from: u64, kind: notice::Kind) {

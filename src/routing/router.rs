@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_machine::entity::load::runs_needed;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, Input, Origin, Rejection, Reply, input, reply::Kind as ReplyKind};
 use bristlecone_proto::node::{AwaitHistory, EntityCall, NotLeader, StopPhase, request, response};
@@ -23,6 +24,7 @@ use super::errors::{deadline_exceeded, overloaded, peer_failure, shard_failure, 
 use super::requests::{EntityRequest, typed_reply};
 use crate::metadata::{Meta, MetaView};
 use crate::shard::{CallError, Shard, Shards};
+use crate::trace::{self, Span, attribute};
 use crate::transport::{PeerError, Peers};
 
 /// How long a call waits for a shard to elect a leader. This is longer than an election takes, because some clients
@@ -66,6 +68,19 @@ impl Ask {
     /// Returns how long to keep retrying while no leader responds.
     fn leaderless_timeout(&self) -> Duration {
         if self.is_long_poll() { LEADERLESS_LONG_POLL_MAX } else { LEADERLESS_MAX }
+    }
+
+    /// Adds the ids of the entity and of the run that the request names to the span of its call.
+    fn describe(&self, entity: &EntityId, span: &Span) {
+        span.set_text(attribute::NAMESPACE, &entity.namespace);
+        span.set_text(attribute::id_of(entity.kind()), entity.business_id());
+        let run_id = match self {
+            Self::Input(input) => runs_needed(input, None).pop(),
+            Self::AwaitHistory(wait) => {
+                wait.head.as_ref().and_then(|head| Some(head.execution.as_ref()?.run_id.clone()))
+            }
+        };
+        span.set_text(attribute::RUN_ID, &run_id.unwrap_or_default());
     }
 
     fn is_long_poll(&self) -> bool {
@@ -240,6 +255,7 @@ impl Router {
     /// # Errors
     /// Fails only if the entity did not reply. A rejection by the entity is returned as a reply.
     pub(super) async fn ask(&self, entity: &EntityId, mut ask: Ask, deadline: Instant) -> Result<Reply> {
+        trace::with_current(|span| ask.describe(entity, span));
         let leaderless_timeout = ask.leaderless_timeout();
         let mut give_up = None;
         let mut hint = None;

@@ -23,6 +23,7 @@ use super::{LocalStore, Result, Router};
 use crate::memory::{self, Budget, Charge, Priority, Tenant};
 use crate::query::Filter;
 use crate::telemetry::Operation;
+use crate::trace::{self, Span, attribute};
 use crate::visibility::{SearchError, page_bytes, rows_in_page, search};
 
 /// Time limit of a search's first attempt. A search that exceeds it is restarted as a long search.
@@ -175,7 +176,16 @@ impl VisibilityClient {
 
     async fn query_shard(&self, list: VisibilityQuery, deadline: Instant) -> Result<ListPage> {
         let (group_id, serve) = (list.group_id, |list| self.serve_list(list, deadline));
-        match self.router.ask_leader(group_id, list, request::Kind::List, serve, deadline).await? {
+        let response = trace::within(
+            shard_span("visibility query", group_id),
+            self.router.ask_leader(group_id, list, request::Kind::List, serve, deadline),
+            |span, response| {
+                if let Err(rejection) = response {
+                    span.set_grpc_status(rejection.code.into());
+                }
+            },
+        );
+        match response.await? {
             response::Kind::List(page) => Ok(page),
             _ => Err(unexpected_response(group_id)),
         }
@@ -185,12 +195,15 @@ impl VisibilityClient {
     pub(super) async fn serve_list(&self, list: VisibilityQuery, deadline: Instant) -> response::Kind {
         let not_leader = self.router.not_leader(list.group_id);
         let Some(shard) = self.router.local_shards().get(list.group_id) else { return not_leader };
+        let group_id = list.group_id;
+        let barrier = shard_span("raft read barrier", group_id);
         if shard.group.read_barrier().await.is_err() {
             return not_leader;
         }
+        drop(barrier);
+        let _search = shard_span("visibility search", group_id);
         let Some(extent) = shard.group.extent() else { return not_leader };
         let slots = Slot::try_from(extent.first_slot).unwrap_or(0)..Slot::try_from(extent.end_slot).unwrap_or(0);
-        let group_id = list.group_id;
         let busy = || {
             let message =
                 format!("shard {group_id} is busy with slow searches; retry, or filter on an indexed attribute");
@@ -233,6 +246,11 @@ async fn measured(operation: &'static str, search: impl Future<Output = Result<L
     let page = search.await;
     Operation::visibility(operation).record(began.elapsed(), page.is_err());
     page
+}
+
+/// Starts a span for the work of one shard, if the query is traced.
+fn shard_span(name: &'static str, group_id: u64) -> Option<Span> {
+    trace::child(name).inspect(|span| span.set_number(attribute::GROUP, group_id))
 }
 
 /// The rows that sort first among all pages that the shards have returned so far. Holds at most one page of rows.

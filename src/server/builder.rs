@@ -16,6 +16,7 @@ use super::{Error, Server};
 use crate::auth::{AuthOptions, Authorizer, ClaimMapper, ClaimMapperWrapper};
 use crate::node::{NodeConfig, PeerTlsOptions, Role};
 use crate::tls::{ClientAuth, TlsOptions};
+use crate::trace::Protocol;
 
 /// The CLI's default is all the memory that the process may use, which would leave none for the application.
 const MEMORY_LIMIT_DEFAULT: &str = "1GiB";
@@ -128,6 +129,46 @@ impl ServerBuilder {
     /// application has already installed its own; then only the probes are served.
     pub fn metrics_port(self, port: u16) -> Self {
         self.with(|settings| settings.metrics_port = Some(port))
+    }
+
+    /// Sends traces to the OpenTelemetry collector at this URL. The application's own tracer provider is not used.
+    pub fn otlp_endpoint(self, url: impl ToString) -> Self {
+        self.with(|settings| settings.otlp_endpoint = Some(url.to_string()))
+    }
+
+    /// Sets the protocol of the collector. The default is gRPC.
+    pub fn otlp_protocol(self, protocol: Protocol) -> Self {
+        self.with(|settings| settings.otlp_protocol = Some(protocol))
+    }
+
+    /// Sets the share of the requests without a trace context that are traced, from 0 to 1. The default is 1.
+    pub fn otlp_sample_ratio(self, ratio: f64) -> Self {
+        self.with(|settings| settings.otlp_sample_ratio = Some(ratio))
+    }
+
+    /// Traces no further requests while the node produces more spans per second than this. The default is 2,000.
+    pub fn otlp_spans_per_second(self, spans: u32) -> Self {
+        self.with(|settings| settings.otlp_spans_per_second = Some(spans))
+    }
+
+    /// Sets the service name in traces. The default is `bristlecone`.
+    pub fn otlp_service_name(self, name: impl Into<String>) -> Self {
+        self.with(|settings| settings.otlp_service_name = Some(name.into()))
+    }
+
+    /// Sends the headers in this file to the collector. It has one `name=value` per line.
+    pub fn otlp_headers_file(self, path: impl Into<PathBuf>) -> Self {
+        self.with(|settings| settings.otlp_headers_file = Some(path.into()))
+    }
+
+    /// Verifies the collector's certificate with the CAs in this PEM file, instead of the system's.
+    pub fn otlp_ca(self, path: impl Into<PathBuf>) -> Self {
+        self.with(|settings| settings.otlp_ca = Some(path.into()))
+    }
+
+    /// Presents the certificate and key in these PEM files to the collector.
+    pub fn otlp_cert(self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.with(|settings| (settings.otlp_cert, settings.otlp_key) = (Some(cert.into()), Some(key.into())))
     }
 
     /// Creates a new cluster if the data directory is empty.

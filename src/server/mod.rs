@@ -29,6 +29,7 @@ mod supervisor;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tls_flags;
+pub(crate) mod trace_flags;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -19,6 +19,7 @@ use super::console_flags::{ConsoleFlags, parse_ip};
 use super::membership::{self, RoleFlags};
 use super::peer_tls_flags::{PeerTlsFlags, Token};
 use super::tls_flags::TlsFlags;
+use super::trace_flags::{OtelVariables, TraceFlags};
 use crate::backup::Keys;
 use crate::config;
 use crate::console::ConsoleOptions;
@@ -27,6 +28,7 @@ use crate::memory::Plan;
 use crate::node::config::REPLACE_AFTER_DEFAULT;
 use crate::node::{NodeConfig, PeerTlsOptions, Role};
 use crate::tls::{ClientAuth, TlsOptions, TlsVersion};
+use crate::trace::{Protocol, TraceOptions};
 
 const API_PORT_DEFAULT: u16 = 7233;
 const HTTP_PORT_DEFAULT: u16 = 7243;
@@ -131,6 +133,38 @@ pub(crate) struct Settings {
     /// (/healthz, /readyz) [default: disabled].
     #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
     pub(super) metrics_port: Option<u16>,
+    /// Send traces to the OpenTelemetry collector at this URL, such as `http://localhost:4317` [default: no traces,
+    /// unless the standard OTEL_* variables turn them on].
+    #[arg(long, env = "BRISTLECONE_OTLP_ENDPOINT", value_name = "URL")]
+    pub(super) otlp_endpoint: Option<String>,
+    /// Protocol of the collector [default: grpc].
+    #[arg(long, env = "BRISTLECONE_OTLP_PROTOCOL", value_enum, value_name = "PROTOCOL")]
+    pub(super) otlp_protocol: Option<Protocol>,
+    /// Share of the requests without a trace context that are traced, from 0 to 1 [default: 1].
+    #[arg(long, env = "BRISTLECONE_OTLP_SAMPLE_RATIO", value_name = "RATIO")]
+    pub(super) otlp_sample_ratio: Option<f64>,
+    /// Trace no further requests while the node produces more spans per second than this [default: 2000].
+    #[arg(long, env = "BRISTLECONE_OTLP_SPANS_PER_SECOND", value_name = "N")]
+    pub(super) otlp_spans_per_second: Option<u32>,
+    /// Service name in traces [default: bristlecone].
+    #[arg(long, env = "BRISTLECONE_OTLP_SERVICE_NAME", value_name = "NAME")]
+    pub(super) otlp_service_name: Option<String>,
+    /// File with headers for the collector, one NAME=VALUE per line.
+    #[arg(long, env = "BRISTLECONE_OTLP_HEADERS_FILE", value_name = "FILE")]
+    pub(super) otlp_headers_file: Option<PathBuf>,
+    /// PEM file with the CAs of the collector's certificate [default: the system's CAs].
+    #[arg(long, env = "BRISTLECONE_OTLP_CA", value_name = "FILE")]
+    pub(super) otlp_ca: Option<PathBuf>,
+    /// PEM file with a client certificate for the collector.
+    #[arg(long, env = "BRISTLECONE_OTLP_CERT", value_name = "FILE")]
+    pub(super) otlp_cert: Option<PathBuf>,
+    /// PEM file with the private key of --otlp-cert.
+    #[arg(long, env = "BRISTLECONE_OTLP_KEY", value_name = "FILE")]
+    pub(super) otlp_key: Option<PathBuf>,
+    /// The fallback for the `otlp` settings. Only the CLI fills it in.
+    #[arg(skip)]
+    #[serde(skip)]
+    otel_variables: OtelVariables,
     /// TOML file with the JWT issuers to trust and the roles of client certificates. Turns authorization on, and is
     /// reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_AUTH_CONFIG", value_name = "FILE")]
@@ -298,6 +332,16 @@ impl Settings {
             ui_codec_endpoint: self.ui_codec_endpoint.or(other.ui_codec_endpoint),
             headless: self.headless.or(other.headless),
             metrics_port: self.metrics_port.or(other.metrics_port),
+            otlp_endpoint: self.otlp_endpoint.or(other.otlp_endpoint),
+            otlp_protocol: self.otlp_protocol.or(other.otlp_protocol),
+            otlp_sample_ratio: self.otlp_sample_ratio.or(other.otlp_sample_ratio),
+            otlp_spans_per_second: self.otlp_spans_per_second.or(other.otlp_spans_per_second),
+            otlp_service_name: self.otlp_service_name.or(other.otlp_service_name),
+            otlp_headers_file: self.otlp_headers_file.or(other.otlp_headers_file),
+            otlp_ca: self.otlp_ca.or(other.otlp_ca),
+            otlp_cert: self.otlp_cert.or(other.otlp_cert),
+            otlp_key: self.otlp_key.or(other.otlp_key),
+            otel_variables: self.otel_variables,
             auth_config: self.auth_config.or(other.auth_config),
             admin_key_file: self.admin_key_file.or(other.admin_key_file),
             backup_key_file: self.backup_key_file.or(other.backup_key_file),
@@ -333,6 +377,11 @@ impl Settings {
     pub(crate) fn with_set_split(self) -> Self {
         let split = |lists: Vec<String>| lists.iter().flat_map(|list| config::split_list(list)).collect();
         Self { set: self.set.map(split), ..self }
+    }
+
+    /// Lets the process's `OTEL_*` variables supply the tracing settings that are not given otherwise.
+    pub(crate) fn with_otel_variables(self) -> Self {
+        Self { otel_variables: OtelVariables::of_process(), ..self }
     }
 
     /// Removes and returns the values of `--set` and `--dynamic-config`.
@@ -407,6 +456,7 @@ impl Settings {
         let http_listen = self.http_listen(listen)?;
         let console = self.console(listen)?;
         let tls = self.tls_options()?;
+        let tracing = self.trace_options()?;
         let role = self.role()?;
         let peer_tls = self.peer_tls_options()?;
         let given: Result<Vec<config::Setting>, String> =
@@ -455,6 +505,7 @@ impl Settings {
             search_attributes: Vec::new(),
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),
             metrics_insecure: self.metrics_insecure.unwrap_or(false),
+            tracing,
             insecure: self.insecure.unwrap_or(false),
             settings,
             feature_level_max: feature_level_max(self.feature_level_max)?,
@@ -486,6 +537,22 @@ impl Settings {
         let ip = self.ui_ip.as_deref().map(parse_ip).transpose().map_err(anyhow::Error::msg).context("--ui-ip")?;
         let (public_path, codec_endpoint) = (self.ui_public_path.clone(), self.ui_codec_endpoint.clone());
         ConsoleFlags { port: self.ui_port, ip, public_path, codec_endpoint }.into_options(api.ip())
+    }
+
+    fn trace_options(&self) -> anyhow::Result<Option<TraceOptions>> {
+        let given = self.clone();
+        let flags = TraceFlags {
+            otlp_endpoint: given.otlp_endpoint,
+            otlp_protocol: given.otlp_protocol,
+            otlp_sample_ratio: given.otlp_sample_ratio,
+            otlp_spans_per_second: given.otlp_spans_per_second,
+            otlp_service_name: given.otlp_service_name,
+            otlp_headers_file: given.otlp_headers_file,
+            otlp_ca: given.otlp_ca,
+            otlp_cert: given.otlp_cert,
+            otlp_key: given.otlp_key,
+        };
+        flags.into_options(given.otel_variables)
     }
 
     fn role(&self) -> anyhow::Result<Role> {
@@ -585,148 +652,4 @@ fn memory_bytes(text: &str) -> anyhow::Result<u64> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use clap::Parser;
-
-    #[derive(Debug, Parser)]
-    struct Line {
-        #[command(flatten)]
-        settings: Settings,
-    }
-
-    fn config(argv: &str) -> Result<NodeConfig, String> {
-        let line = Line::try_parse_from(std::iter::once("start").chain(argv.split_whitespace()));
-        line.map_err(|error| error.to_string())?
-            .settings
-            .with_set_split()
-            .into_config()
-            .map_err(|error| format!("{error:#}"))
-    }
-
-    #[test]
-    fn the_http_port_has_a_default_only_next_to_the_default_api_port() {
-        let http = |flags: &str| {
-            let config = config(&format!("--data-dir /d {flags}"))?;
-            Ok::<_, String>(config.http_listen.map(|address| (address.port(), config.is_http_optional)))
-        };
-        assert_eq!(http(""), Ok(Some((7243, true))));
-        assert_eq!(http("--listen 127.0.0.1:7333 --http-port 7343"), Ok(Some((7343, false))));
-        assert_eq!((http("--listen 127.0.0.1:7333"), http("--no-http")), (Ok(None), Ok(None)));
-        assert!(http("--no-http --http-port 1").is_err());
-    }
-
-    #[test]
-    fn the_console_needs_a_port_and_yields_to_headless() {
-        let console = |flags: &str| {
-            config(&format!("--data-dir /d {flags}")).expect(flags).console.map(|console| console.listen.to_string())
-        };
-        assert_eq!(console("--ui-port 8080").as_deref(), Some("127.0.0.1:8080"));
-        assert_eq!((console(""), console("--ui-port 8080 --headless")), (None, None));
-    }
-
-    #[test]
-    fn applies_defaults_for_a_new_cluster() {
-        let config = config("--data-dir /d --bootstrap").expect("valid flags");
-        assert_eq!(config.listen.to_string(), "127.0.0.1:7233");
-        assert_eq!(config.internal_listen.to_string(), "127.0.0.1:7234");
-        assert_eq!(config.role, Role::Bootstrap { shards: 3, replication_factor: 3 });
-        assert_eq!(config.metrics_listen, None);
-        assert!(config.memory.limit as u64 <= crate::process::machine_memory_bytes().max(4 << 30));
-    }
-
-    #[test]
-    fn flags_determine_the_role() {
-        let role = |argv: &str| config(&format!("--data-dir /d {argv}")).expect(argv).role;
-        assert_eq!(role(""), Role::Restart);
-        assert_eq!(role("--bootstrap-expect 1"), Role::Bootstrap { shards: 3, replication_factor: 3 });
-        let together =
-            |expect, shards| Role::JoinOrBootstrap { seeds: vec!["a:1".into()], expect, shards, replication_factor: 3 };
-        assert_eq!(role("--bootstrap-expect 5 --join a:1"), together(5, 5));
-        assert_eq!(role("--bootstrap --join a:1"), together(1, 3));
-        assert_eq!(
-            role("--bootstrap --shards 1 --replication-factor 1"),
-            Role::Bootstrap { shards: 1, replication_factor: 1 }
-        );
-        assert_eq!(
-            role("--join a:1,b:2 --join c:3"),
-            Role::Join { seeds: vec!["a:1".into(), "b:2".into(), "c:3".into()] }
-        );
-    }
-
-    #[test]
-    fn rejects_invalid_settings_with_a_hint() {
-        for (argv, expected) in [
-            ("--bootstrap", "--data-dir is required"),
-            ("--data-dir /d --bootstrap-expect 3", "needs --join"),
-            ("--data-dir /d --bootstrap-expect 0", "1 to 64 nodes"),
-            ("--data-dir /d --join a", "is not HOST:PORT"),
-            ("--data-dir /d --join ::1:7234", "[::1]:7234"),
-            ("--data-dir /d --advertise [::]:7233", "wildcard"),
-            ("--data-dir /d --locality zone", "is not KEY=VALUE"),
-            ("--data-dir /d --locality zone=a,zone=b", "twice"),
-            ("--data-dir /d --replace-after 5", "is not a duration"),
-            ("--data-dir /d --join a:1 --shards 3", "add --bootstrap"),
-            ("--data-dir /d --bootstrap --shards 0", "1 to 1024 shards"),
-            ("--data-dir /d --listen 127.0.0.1:65535", "set --internal-listen"),
-            ("--data-dir /d --listen 127.0.0.1:1 --internal-listen 127.0.0.1:1", "the same address"),
-            ("--data-dir /d --listen nonsense", "is not HOST:PORT"),
-            ("--data-dir /d --listen 192.0.2.1:7233", "Pass --insecure"),
-            ("--data-dir /d --internal-listen 192.0.2.1:7234", "Pass --insecure"),
-            ("--data-dir /d --listen 0.0.0.0:7233 --insecure", "set --advertise HOST:PORT"),
-            ("--data-dir /d --ui-port 8080 --ui-ip 0.0.0.0", "the console address 0.0.0.0:8080 is reachable"),
-            ("--data-dir /d --ui-public-path /ui", "need --ui-port"),
-            ("--data-dir /d --advertise here", "is not HOST:PORT"),
-            ("--data-dir /d --set limit.x=1,limit.maxIDLength=x", "limit.maxIDLength: \"x\" is not a whole number"),
-            ("--data-dir /d --memory-limit 1GB", "neither a size"),
-            ("--data-dir /d --memory-limit 255MiB", "needs at least 256 MiB"),
-            ("--data-dir /d --feature-level-max 999", "this version supports feature levels"),
-            ("--data-dir /d --listn x", "unexpected argument"),
-        ] {
-            let error = config(argv).expect_err(argv);
-            assert!(error.contains(expected), "{argv}: {error}");
-        }
-    }
-
-    #[test]
-    fn wildcard_listener_uses_the_advertised_addresses() {
-        let argv = "--data-dir /d --listen 0.0.0.0:7233 --insecure --advertise n1.example:7233 \
-                     --internal-advertise n1.example:7234";
-        let config = config(argv).expect("valid flags");
-        assert_eq!(
-            (config.advertise.as_str(), config.internal_advertise.as_str()),
-            ("n1.example:7233", "n1.example:7234")
-        );
-    }
-
-    #[test]
-    fn internal_address_defaults_to_the_advertised_host() {
-        for (listen, host) in [("0.0.0.0", "n1.example"), ("[::]", "[fd00::1]")] {
-            let config = config(&format!("--data-dir /d --listen {listen}:7233 --insecure --advertise {host}:443"));
-            assert_eq!(config.expect("valid flags").internal_advertise, format!("{host}:7234"));
-        }
-    }
-
-    #[test]
-    fn flags_override_the_file() {
-        let file: Settings = toml::from_str(
-            "data-dir = '/file'\nnode-name = 'f'\nbootstrap = true\nset = ['limit.maxIDLength=7']\nlog-format = 'json'",
-        )
-        .expect("toml");
-        let line = Line::parse_from(["start", "--data-dir", "/flag"]);
-        let merged = line.settings.or(file);
-        assert_eq!(merged.log_format(), LogFormat::Json);
-        let config = merged.into_config().expect("valid settings");
-        assert_eq!(config.data_dir.as_deref(), Some(Path::new("/flag")));
-        assert_eq!((config.node_name.as_str(), config.settings.core.id_bytes_max), ("f", 7));
-        assert!(toml::from_str::<Settings>("data_dir = '/d'").is_err());
-    }
-
-    #[test]
-    fn the_shutdown_delay_needs_a_unit() {
-        let shutdown_delay = |text: &str| duration("--shutdown-delay", text);
-        assert_eq!(shutdown_delay("1m30s").ok(), Some(Duration::from_secs(90)));
-        assert_eq!(shutdown_delay("0").ok(), Some(Duration::ZERO));
-        assert!(["5", "-1s", "soon", ""].iter().all(|text| shutdown_delay(text).is_err()));
-    }
-}
+mod tests;

@@ -41,7 +41,11 @@ pub fn finish_claim(
     outcome: Outcome,
     delivery: Option<Delivery>,
 ) {
-    let Claim { task, poll, backlog_count_hint, poller_delta, done, .. } = claim;
+    let Claim { task, poll, backlog_count_hint, poller_delta, trace, done, .. } = claim;
+    // After any other outcome the poll keeps waiting, and its own span may never be exported.
+    if let Some(trace) = trace.filter(|_| outcome == Outcome::Started) {
+        trace.finish(None);
+    }
     deliver(ctx, mailbox, group_id, task, &poll, (backlog_count_hint, poller_delta), delivery);
     // Report only after the delivery has begun, so that a stopping node that waits for the claim also waits for the
     // delivery. The task stays started even if the broker is gone.

@@ -39,6 +39,7 @@ pub fn new(group: Group, ctx: Arc<ShardContext>) -> (Shard, Host) {
         leads: leading,
         stop: Arc::new(stopping),
         monitor: Arc::clone(&monitor),
+        tracer: ctx.tracer.clone(),
     };
     (shard, Host { ctx, group, channels: Channels { mailbox, reoffer, stop, monitor }, leads })
 }

@@ -26,6 +26,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::CallError;
+use super::traced::RequestTrace;
 use crate::memory::{Budget, Charge, Exhausted, Priority, weigh};
 use crate::visibility::Repair;
 
@@ -78,6 +79,21 @@ pub enum Body {
     Repair { slot: Slot, repair: Box<Repair>, respond: Responder },
 }
 
+impl Body {
+    /// Returns the record of the request, if it is traced.
+    pub fn trace(&self) -> Option<&RequestTrace> {
+        match self {
+            Self::Input { respond: ReplyTo::Caller(respond), .. }
+            | Self::Query { respond, .. }
+            | Self::AnswerQuery { respond, .. }
+            | Self::AwaitHistory { respond, .. }
+            | Self::Repair { respond, .. } => respond.trace(),
+            Self::Input { respond: ReplyTo::Claim(claim), .. } => claim.trace.as_ref(),
+            Self::Input { respond: ReplyTo::Discard, .. } | Self::QueryEvent { .. } => None,
+        }
+    }
+}
+
 /// Why a direct query did not reach a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueryEvent {
@@ -95,23 +111,37 @@ pub struct Responder {
     sender: oneshot::Sender<Result<Reply, CallError>>,
     charge: Charge,
     budget: Arc<Budget>,
+    trace: Option<RequestTrace>,
 }
 
 impl Responder {
-    /// Wraps a reply channel and the charge for its request.
-    pub fn new(sender: oneshot::Sender<Result<Reply, CallError>>, charge: Charge, budget: Arc<Budget>) -> Self {
-        Self { sender, charge, budget }
+    /// Wraps a reply channel, the charge for its request, and the request's record if it is traced.
+    pub fn new(
+        sender: oneshot::Sender<Result<Reply, CallError>>,
+        charge: Charge,
+        budget: Arc<Budget>,
+        trace: Option<RequestTrace>,
+    ) -> Self {
+        Self { sender, charge, budget, trace }
     }
 
     #[cfg(test)]
     pub fn for_test() -> (Self, super::ReplyReceiver) {
         let (budget, (sender, answered)) = (Budget::new(crate::memory::Plan::development()), oneshot::channel());
-        (Self::new(sender, budget.requests.charge(crate::memory::Tenant::NONE, 1), budget), answered)
+        (Self::new(sender, budget.requests.charge(crate::memory::Tenant::NONE, 1), budget, None), answered)
     }
 
     /// Sends the outcome. Returns it if the caller has stopped waiting.
     pub fn send(self, outcome: Result<Reply, CallError>) -> Option<Result<Reply, CallError>> {
+        if let Some(trace) = self.trace {
+            trace.finish(outcome.as_ref().err());
+        }
         self.sender.send(outcome).err()
+    }
+
+    /// Returns the record of the request, if it is traced.
+    pub fn trace(&self) -> Option<&RequestTrace> {
+        self.trace.as_ref()
     }
 
     /// Returns whether the caller has stopped waiting.
@@ -175,6 +205,8 @@ pub struct Claim {
     pub poller_delta: i32,
     /// The broker's permission to start the task, if the queue has a concurrency limit.
     pub ticket: Option<node::Ticket>,
+    /// The record of the claim, if its poll is traced.
+    pub trace: Option<RequestTrace>,
     /// Reports the outcome to the broker.
     pub done: oneshot::Sender<node::claim_result::Outcome>,
 }

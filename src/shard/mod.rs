@@ -49,6 +49,7 @@ mod sizes;
 mod start_rate;
 mod status;
 mod test_clock;
+mod traced;
 mod updates;
 
 use std::collections::BTreeMap;
@@ -79,8 +80,10 @@ use crate::health::{Clocks, ReadFailures};
 use crate::matching::{LocalShards, Queues};
 use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
 use crate::metadata::{Meta, MetaView};
+use crate::trace::{self, Tracer};
 use crate::visibility::Repair;
 use mailbox::{Body, Mailbox, QueryEvent, ReplyTo, Responder, ShardMessage};
+use traced::RequestTrace;
 
 /// Identifies an entity within its shard. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -193,6 +196,8 @@ pub struct ShardContext {
     pub outbound: mpsc::UnboundedSender<CallEpoch>,
     /// The destinations to which this node sends no calls for now.
     pub open_circuits: OpenCircuits,
+    /// Continues the traces of polls.
+    pub tracer: Tracer,
 }
 
 impl ShardContext {
@@ -218,6 +223,7 @@ pub struct Shard {
     leads: watch::Receiver<bool>,
     stop: Arc<watch::Sender<bool>>,
     monitor: Arc<status::Monitor>,
+    tracer: Tracer,
 }
 
 impl Shard {
@@ -304,7 +310,8 @@ impl Shard {
     ) -> Result<(Responder, ReplyReceiver), CallError> {
         let charge = self.memory.requests.try_charge(Tenant::of(&entity.namespace_id), MESSAGE_BYTES + bytes, priority);
         let (sender, answered) = oneshot::channel();
-        Ok((Responder::new(sender, charge.map_err(CallError::OverBudget)?, Arc::clone(&self.memory)), answered))
+        let trace = trace::parent().map(|parent| RequestTrace::new(parent, self.group.id()));
+        Ok((Responder::new(sender, charge.map_err(CallError::OverBudget)?, Arc::clone(&self.memory), trace), answered))
     }
 
     fn send_one_way(&self, entity: EntityId, input: input::Kind) {
@@ -417,6 +424,7 @@ impl LocalShards for Shards {
         let (done, outcome) = oneshot::channel();
         let entity = task.entity.clone().unwrap_or_default();
         let (backlog_count_hint, poller_delta) = (claim.backlog_count_hint, claim.poller_delta);
+        let trace = shard.tracer.follow(poll.trace.as_deref()).map(|parent| RequestTrace::new(parent, claim.group_id));
         let claim = Box::new(mailbox::Claim {
             queue,
             task,
@@ -424,6 +432,7 @@ impl LocalShards for Shards {
             backlog_count_hint,
             poller_delta,
             ticket: claim.ticket,
+            trace,
             done,
         });
         let input = Box::new(claim.input());

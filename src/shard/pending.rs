@@ -12,6 +12,7 @@ use super::due_calls::NewCall;
 use super::due_runs::DueChange;
 use super::mailbox::{Claim, Responder, ShardMessage, reject};
 use super::metrics::BatchMetrics;
+use super::traced::RequestTrace;
 use super::{CallError, EntityKey};
 
 /// The batch that is being built.
@@ -138,6 +139,18 @@ impl PendingBatch {
 }
 
 impl Effects {
+    /// Returns an item for each request that waits for the batch: its record if it is traced.
+    pub fn requests(&self) -> impl Iterator<Item = Option<&RequestTrace>> {
+        self.actions.iter().filter_map(|action| match action {
+            PostCommit::Reply { respond, .. } => Some(respond.trace()),
+            PostCommit::Claim { claim, .. } => Some(claim.trace.as_ref()),
+            PostCommit::CancelActivities { .. }
+            | PostCommit::OfferQuery(_)
+            | PostCommit::Requeue(_)
+            | PostCommit::CountQuarantined => None,
+        })
+    }
+
     /// Fails everything that waits for a batch whose commit failed or was never attempted.
     pub fn fail(self, error: &CallError) {
         for action in self.actions {

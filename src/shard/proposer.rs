@@ -62,8 +62,9 @@ impl Proposer {
         BatchLimits::new(self.group.mutation_bytes_max())
     }
 
-    /// Returns a future that completes when `rows` are applied. If there is nothing to write, it only confirms the
-    /// epoch with a read barrier. It does not borrow `self`, so the actor can keep working while it waits.
+    /// Returns a future that completes with the log index of `rows` once they are applied. If there is nothing to
+    /// write, it only confirms the epoch with a read barrier, and there is no index. It does not borrow `self`, so the
+    /// actor can keep working while it waits.
     ///
     /// # Errors
     /// Any failure ends the epoch, and the rows may still be applied.
@@ -72,7 +73,7 @@ impl Proposer {
         rows: BatchBuilder,
         meta_index: u64,
         time: UnixNanos,
-    ) -> impl Future<Output = Result<(), EpochEndReason>> + use<> {
+    ) -> impl Future<Output = Result<Option<u64>, EpochEndReason>> + use<> {
         let decision = (!rows.is_empty() || meta_index != 0).then(|| self.next_decision(rows, meta_index, time));
         let (group, epoch) = (self.group.clone(), self.epoch);
         let operation = if decision.is_some() { &self.writes } else { &self.confirmations }.clone();
@@ -87,7 +88,7 @@ impl Proposer {
                 None => {
                     let outcome = group.confirm(&epoch).await;
                     operation.record(began.elapsed(), matches!(outcome, Err(ReadError::NoQuorum)));
-                    outcome.map_err(|_| EpochEndReason::Unknown)
+                    outcome.map(|()| None).map_err(|_| EpochEndReason::Unknown)
                 }
             }
         }
@@ -118,15 +119,15 @@ impl Proposer {
     }
 }
 
-async fn propose(group: &Group, epoch: &Epoch, decision: Decision) -> Result<(), EpochEndReason> {
+async fn propose(group: &Group, epoch: &Epoch, decision: Decision) -> Result<Option<u64>, EpochEndReason> {
     let outcome = group.propose(epoch, decision).await;
     if planted::has(Bug::LostMemoryApplied) && matches!(outcome, Err(ProposeError::Unknown)) {
-        return Ok(());
+        return Ok(None);
     }
     if planted::has(Bug::HoleApplied) && outcome.is_err() && group.leadership().borrow().is_local {
-        return Ok(());
+        return Ok(None);
     }
-    outcome.map(|_| ()).map_err(|error| match error {
+    outcome.map(|applied| Some(applied.index)).map_err(|error| match error {
         ProposeError::NotLeader { .. } => EpochEndReason::NotLeader,
         // An oversized batch was not written. The next epoch decides its inputs in smaller batches.
         ProposeError::TooLarge { .. } | ProposeError::Rejected | ProposeError::Unknown => EpochEndReason::Unknown,

@@ -142,22 +142,7 @@ impl ClientTls {
     /// # Errors
     /// The server name is invalid.
     pub fn new(trust: Trust, identity: Option<CertifiedKey>, server_name: Option<&str>) -> anyhow::Result<Self> {
-        let provider = super::provider();
-        let algorithms = provider.signature_verification_algorithms;
-        let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let builder = match trust {
-            Trust::System => {
-                let mut roots = RootCertStore::empty();
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-                builder.with_root_certificates(roots)
-            }
-            Trust::Only(roots) => builder.with_root_certificates(roots),
-            Trust::Unverified => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer(algorithms))),
-        };
-        let mut config = match identity {
-            Some(pair) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair))),
-            None => builder.with_no_client_auth(),
-        };
+        let mut config = client_config(trust, identity)?;
         config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
         let parse = |name: &str| {
             ServerName::try_from(name.to_string())
@@ -190,13 +175,33 @@ impl Interceptor for ApiKey {
     }
 }
 
+/// Builds the rustls settings of a client, without application protocols.
+pub(crate) fn client_config(trust: Trust, identity: Option<CertifiedKey>) -> anyhow::Result<ClientConfig> {
+    let provider = super::provider();
+    let algorithms = provider.signature_verification_algorithms;
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let builder = match trust {
+        Trust::System => {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            builder.with_root_certificates(roots)
+        }
+        Trust::Only(roots) => builder.with_root_certificates(roots),
+        Trust::Unverified => builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyServer(algorithms))),
+    };
+    Ok(match identity {
+        Some(pair) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair))),
+        None => builder.with_no_client_auth(),
+    })
+}
+
 fn parse_address(scheme: &str, address: &str) -> anyhow::Result<Uri> {
     let uri = Uri::builder().scheme(scheme).authority(address).path_and_query("/").build();
     uri.ok().filter(|uri| uri.port().is_some()).with_context(|| format!("{address:?} is not HOST:PORT"))
 }
 
 /// Connects to the first reachable IP address of `host`.
-async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, String> {
+pub(crate) async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, String> {
     let found = timeout(LOOKUP_TIMEOUT, lookup_host((host, port))).await;
     let found = found.map_err(|_| format!("the name lookup timed out after {LOOKUP_TIMEOUT:?}"))?;
     let mut failure = "the name has no address".to_string();

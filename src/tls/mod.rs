@@ -23,7 +23,7 @@ pub use server::ServerTls;
 pub use verified::VerifiedClient;
 
 /// The name of HTTP/2 in TLS's protocol negotiation.
-const ALPN_HTTP2: &[u8] = b"h2";
+pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 /// The first byte of a TLS record that holds an alert.
 const ALERT_RECORD: u8 = 21;
 /// The first byte of a TLS record that holds a handshake message.

@@ -32,6 +32,7 @@ use super::peer_state::PeerState;
 use super::stream::ConnectionError;
 use super::tls::PeerTls;
 use crate::memory::Budget;
+use crate::trace::{self, Span, attribute};
 
 /// Limit on the number of known peers.
 const PEERS_MAX: usize = 256;
@@ -213,9 +214,10 @@ impl Peers {
         // Set the timeout before the request is measured, so that its encoded size cannot grow later. The value is
         // replaced by the remaining time when the request is sent.
         request.timeout_ms = timeout_ms;
+        let span = trace::peer::call(to, &mut request);
         let payload = Payload::Request(Box::new(request), deadline);
         let response = self.link(to, Lane::Calls).map(|link| link.call(Kind::Request, payload, deadline));
-        async move { decode(response?.await?) }
+        trace::within(span, async move { decode(response?.await?) }, record_outcome)
     }
 
     /// Like [`Peers::call`], but takes a deadline and works on the request and response kinds directly.
@@ -321,6 +323,19 @@ impl Peers {
 fn deadline(timeout: Duration) -> (Instant, u64) {
     let timeout = timeout.min(CALL_TIME_MAX);
     (Instant::now() + timeout, u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1))
+}
+
+/// Records how a traced call ended.
+fn record_outcome(span: &Span, outcome: &Result<Response, PeerError>) {
+    let failure = match outcome {
+        Ok(response) => return trace::peer::record_response(span, response),
+        Err(PeerError::TimedOut { .. }) => "timed_out",
+        Err(PeerError::Busy(_)) => "overloaded",
+        Err(error) if error.outcome_unknown() => "outcome_unknown",
+        Err(_) => "not_delivered",
+    };
+    span.set(attribute::OUTCOME, failure);
+    span.fail(failure);
 }
 
 fn decode(response: Bytes) -> Result<Response, PeerError> {

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use bristlecone_proto::entity::{PersistTaskStart, input};
 use bristlecone_storage::runtime::Clock;
+use tokio::time::Instant;
 
 use super::Actor;
 use crate::shard::delivery::finish_claim;
 use crate::shard::mailbox::{Body, ShardMessage};
 use crate::shard::pending::{Effects, PostCommit};
 use crate::shard::status::EpochEndReason;
+use crate::shard::traced::Commit;
 use crate::shard::{CallError, EntityKey, outbox};
 
 /// During a commit, the actor stops taking from the mailbox once this many messages are ready.
@@ -24,8 +26,13 @@ impl Actor {
         }
         let (rows, meta_index, effects) = self.pending.take();
         let began_at = self.ctx.clocks.wall();
+        let traced = effects.requests().any(|trace| trace.is_some()).then(|| (Instant::now(), rows.bytes_len()));
         let commit = self.proposer.commit(rows, meta_index, self.time.last());
-        if let Err(reason) = self.prefetch_during(commit).await {
+        let outcome = self.prefetch_during(commit).await;
+        if let Some((began, bytes)) = traced {
+            trace_commit(&effects, began, bytes, &outcome);
+        }
+        if let Err(reason) = outcome {
             effects.fail(&CallError::Unknown);
             return Err(reason);
         }
@@ -128,5 +135,14 @@ impl Actor {
             }
             self.decide(ShardMessage::one_way(id, input::Kind::PersistTaskStart(PersistTaskStart { run_id })));
         }
+    }
+}
+
+/// Notes a batch's commit in the record of each traced request that waited for it.
+fn trace_commit(effects: &Effects, began: Instant, bytes: usize, outcome: &Result<Option<u64>, EpochEndReason>) {
+    let (requests, index) = (effects.requests().count(), outcome.as_ref().ok().copied().flatten());
+    let commit = Commit { began, ended: Instant::now(), bytes, requests, index, is_failed: outcome.is_err() };
+    for trace in effects.requests().flatten() {
+        trace.set_commit(commit);
     }
 }

@@ -26,6 +26,7 @@ use crate::shard::erase::Target;
 use crate::shard::freshness::Lookup;
 use crate::shard::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage, is_wake, reject};
 use crate::shard::queries::{HistoryWaiter, WaitingQuery};
+use crate::shard::traced::RequestTrace;
 use crate::shard::{CallError, EntityKey, memory, updates};
 
 /// Maximum number of history long polls per entity.
@@ -68,6 +69,7 @@ impl Actor {
             return self.await_barrier(&key, message);
         }
         let Some(ShardMessage { entity, body, deadline }) = self.screen(&key, message) else { return };
+        let trace = body.trace().cloned().inspect(RequestTrace::begin_step);
         match body {
             Body::Input { input, respond } => self.decide_input(&key, entity, *input, respond, deadline),
             Body::Query { request, respond } => {
@@ -93,6 +95,9 @@ impl Actor {
                 self.read_history_end(&key, &entity, waiter);
             }
             body @ Body::Repair { .. } => self.admit(ShardMessage { entity, body, deadline }),
+        }
+        if let Some(trace) = trace {
+            trace.end_step();
         }
     }
 

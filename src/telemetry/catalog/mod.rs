@@ -23,6 +23,7 @@ mod requests;
 mod resources;
 mod security;
 mod shards;
+mod traces;
 mod workflows;
 
 /// All areas, in the order of the reference page.
@@ -37,6 +38,7 @@ pub const AREAS: &[Area] = &[
     Area { title: "Memory, disk and connections", metrics: resources::METRICS },
     Area { title: "Backups, archival and repair", metrics: data_protection::METRICS },
     Area { title: "Security", metrics: security::METRICS },
+    Area { title: "Traces", metrics: traces::METRICS },
 ];
 
 /// A group of related metrics.

@@ -219,6 +219,23 @@ metrics:
       grafana_dashboard: "1"
     annotations: {}
 
+# docs/tracing.md. The standard OTEL_* variables, such as OTEL_SERVICE_NAME, can be set in extraEnv.
+tracing:
+  # The OpenTelemetry collector, such as http://otel-collector.monitoring:4317. Without it, tracing is off.
+  endpoint: ""
+  # grpc or http/protobuf.
+  protocol: grpc
+  # The share of the calls without a trace context that are traced.
+  sampleRatio: 1
+  # For each node.
+  spansPerSecond: 2000
+  # A Secret whose `headers` has one name=value per line.
+  existingHeadersSecret: ""
+  # A Secret whose `ca.crt` verifies the collector.
+  existingCASecret: ""
+  # A Secret with a client certificate in `tls.crt` and `tls.key`.
+  existingCertificateSecret: ""
+
 # Temporal's Web UI. It holds no credential for the cluster: it passes on the token of the user who signed in, whose
 # issuer must be in auth.jwt. With `insecure` and no sign-in, it is read-only.
 ui:

@@ -9,6 +9,9 @@
 {{- range $volume, $secret := dict "client-ca" .Values.tls.clientCASecret "backup" .Values.backup.existingKeySecret "object-storage" .Values.objectStorage.existingFilesSecret "console" .Values.console.existingFilesSecret -}}
 {{- if $secret }}{{ $_ := set $secrets $volume $secret }}{{ end -}}
 {{- end -}}
+{{- range $volume, $secret := dict "otlp-ca" .Values.tracing.existingCASecret "otlp-client" .Values.tracing.existingCertificateSecret "otlp-headers" .Values.tracing.existingHeadersSecret -}}
+{{- if $secret }}{{ $_ := set $secrets $volume $secret }}{{ end -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -150,6 +153,24 @@ spec:
             {{- range $key := list "allow" "default" }}
             {{- with get $.Values.archival $key }}
             - {{ printf "--archival-%s=%s" $key (join "," .) | quote }}
+            {{- end }}
+            {{- end }}
+            {{- with .Values.tracing }}
+            {{- if .endpoint }}
+            - {{ printf "--otlp-endpoint=%s" .endpoint | quote }}
+            - --otlp-protocol={{ .protocol }}
+            - --otlp-sample-ratio={{ .sampleRatio }}
+            - --otlp-spans-per-second={{ int .spansPerSecond }}
+            {{- end }}
+            {{- if .existingHeadersSecret }}
+            - --otlp-headers-file=/etc/bristlecone/otlp-headers/headers
+            {{- end }}
+            {{- if .existingCASecret }}
+            - --otlp-ca=/etc/bristlecone/otlp-ca/ca.crt
+            {{- end }}
+            {{- if .existingCertificateSecret }}
+            - --otlp-cert=/etc/bristlecone/otlp-client/tls.crt
+            - --otlp-key=/etc/bristlecone/otlp-client/tls.key
             {{- end }}
             {{- end }}
             {{- range .Values.extraArgs }}

@@ -70,6 +70,15 @@
 {{- fail "the alerts select the series that the ServiceMonitor scrapes. Set metrics.serviceMonitor.enabled=true" -}}
 {{- end -}}
 
+{{- with .Values.tracing -}}
+{{- if and (not .endpoint) (or .existingHeadersSecret (ne .protocol "grpc") (ne (float64 .sampleRatio) 1.0) (ne (int .spansPerSecond) 2000)) -}}
+{{- fail "the values in `tracing` need tracing.endpoint" -}}
+{{- end -}}
+{{- if and (or .existingCASecret .existingCertificateSecret) (not (hasPrefix "https://" .endpoint)) -}}
+{{- fail "the certificates in `tracing` need a tracing.endpoint with https://" -}}
+{{- end -}}
+{{- end -}}
+
 {{- if and .Values.serviceAccountName .Values.serviceAccountAnnotations -}}
 {{- fail "serviceAccountAnnotations creates a service account. Remove serviceAccountName, or annotate that account yourself" -}}
 {{- end -}}
