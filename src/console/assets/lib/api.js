@@ -59,7 +59,8 @@ export async function rpc(method, request = {}, options = {}) {
 /**
  * Returns the session as last loaded. It is loaded before any page renders.
  * @returns {{authRequired: boolean, signedIn: boolean, subject?: string, method?: string, permissions: string[],
- *   sso?: boolean, codecEndpoint?: string, version?: string, nodeId?: string, held?: boolean}}
+ *   sso?: boolean, codecEndpoint?: string, version?: string, nodeId?: string, held?: boolean, unreadyReason?: string,
+ *   reason?: string}} `reason` says why a credential is no longer accepted
  */
 export function session() {
   return current;

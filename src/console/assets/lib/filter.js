@@ -73,7 +73,8 @@ function candidates(words, attributes) {
     return values(words[subject]?.replaceAll('`', ''), typeOf(words[subject]));
   }
   if (BEFORE_ATTRIBUTE.includes(previous.toUpperCase()) || previous === ',') {
-    return [...attributes].map(([name, detail]) => ({ label: /^[a-z_]\w*$/i.test(name) ? name : `\`${name}\``, detail }));
+    const written = (name) => (/^[a-z_]\w*$/i.test(name) ? name : `\`${name}\``);
+    return [...attributes].map(([name, detail]) => ({ label: written(name), detail }));
   }
   if (words.some((word) => word.toUpperCase() === 'ORDER')) return labels(typeOf(previous) ? ['DESC', 'ASC'] : []);
   if (typeOf(previous)) return labels([...(OPERATORS.get(typeOf(previous)) ?? ORDERED), 'IS NULL', 'IS NOT NULL']);

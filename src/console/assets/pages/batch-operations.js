@@ -12,7 +12,7 @@ import { PAGE_SIZE, pagedTable } from './list/paged.js';
 /** Renders the list, or one job if the path names it. */
 export function render(root, { params: { namespace, jobId }, signal }) {
   const link = (...rest) => href('namespaces', namespace, 'batch-operations', ...rest);
-  if (jobId === undefined) return replace(root, pageHeader({ title: 'Batch operations' }), list(namespace, link, signal));
+  if (!jobId) return replace(root, pageHeader({ title: 'Batch operations' }), list(namespace, link, signal));
   const body = h('div', { class: 'stack' });
   replace(root, pageHeader({ title: jobId, crumbs: [{ label: 'Batch operations', href: link() }] }), body);
   live(body, { load: () => rpc('DescribeBatchOperation', { namespace, jobId }, { signal }), view: jobView, signal });

@@ -21,7 +21,8 @@ export function render(root, { query, signal }) {
     if (listed) patch(body, view(listed, input.value.trim()));
   };
   const input = h('input', {
-    type: 'search', class: 'grow', 'aria-label': 'Name', placeholder: 'Filter by name', value: query.get('name'), oninput,
+    type: 'search', class: 'grow', 'aria-label': 'Name', placeholder: 'Filter by name', value: query.get('name'),
+    oninput,
   });
   const subtitle = !can(CLUSTER, 'read') && 'These are the namespaces in which you have a role.';
   replace(root, pageHeader({ title: 'Namespaces', subtitle }),
@@ -58,7 +59,7 @@ function view({ byName, isComplete }, text) {
       columns: [
         { title: 'Name', cell: ({ name }) => idText(name, href('namespaces', name)) },
         { title: 'State', cell: stateBadge },
-        { title: 'Description', class: 'optional', cell: ({ description }) => idText(truncate(description ?? '', 300)) },
+        { title: 'Description', class: 'optional', cell: (row) => idText(truncate(row.description ?? '', 300)) },
         { title: 'Retention', cell: ({ config }) => formatDuration(config?.workflowExecutionRetentionTtl) },
         { title: 'Archival', cell: ({ config }) => config && enumName(config.historyArchivalState, 'ARCHIVAL_STATE') },
         { title: 'Open', cell: workflows },

@@ -44,7 +44,8 @@ function describeClock(hour, minute, second) {
   };
   const [hours, minutes, seconds] = [hour, minute, second].map(single);
   if (hours && minutes && seconds) return `${hours}:${minutes}${seconds === '00' ? '' : `:${seconds}`}`;
-  const part = (name, ranges, last) => (covers(ranges, 0, last) ? `every ${name}` : `${name} ${describeRanges(ranges)}`);
+  const part = (name, ranges, last) =>
+    (covers(ranges, 0, last) ? `every ${name}` : `${name} ${describeRanges(ranges)}`);
   return [seconds !== '00' && part('second', second, 59), part('minute', minute, 59), part('hour', hour, 23)]
     .filter(Boolean).join(' of ');
 }

@@ -2,12 +2,12 @@
 
 import { denied, identity, rpc, uuid } from '../lib/api.js';
 import { h, patch, replace } from '../lib/dom.js';
-import { durationMs, enumName, formatCount, formatDuration, truncate } from '../lib/format.js';
+import { durationMs, enumName, formatCount, formatDuration } from '../lib/format.js';
 import { payloadsView } from '../lib/payloads.js';
 import { href, navigate, runHref } from '../lib/router.js';
 import {
-  badge, button, card, confirm, formDialog, idText, keyValues, live, notice, pageHeader, stats, statusBadge, table, time,
-  toast,
+  badge, button, card, confirm, formDialog, idText, keyValues, live, notice, pageHeader, stats, statusBadge, table,
+  time, toast,
 } from '../lib/ui.js';
 import { taskQueueLink, workflowsHref } from './list/cells.js';
 import { describeSpec } from './schedule-spec.js';
@@ -45,7 +45,7 @@ export function render(root, { params: { namespace, scheduleId }, signal }) {
 function view(page, { spec = {}, action, policies = {}, state = {} }, info) {
   const count = (label, value, hint) => ({ label, value: formatCount(value), hint, tone: value > 0 && 'warning' });
   return [
-    state.paused && notice('warning', h('strong', null, 'This schedule is paused. '), truncate(state.notes ?? '', 1000)),
+    state.paused && notice('warning', h('strong', null, 'This schedule is paused. '), state.notes),
     stats([
       { label: 'Started', value: formatCount(info.actionCount), hint: 'runs in total' },
       { label: 'Running', value: info.runningWorkflows?.length ?? 0, hint: `${formatCount(info.bufferSize)} waiting` },

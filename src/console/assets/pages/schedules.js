@@ -13,7 +13,8 @@ import { describeSpec } from './schedule-spec.js';
 export function render(root, context) {
   const { params: { namespace }, signal } = context;
   const search = async (query, nextPageToken) => {
-    const page = await rpc('ListSchedules', { namespace, query, nextPageToken, maximumPageSize: PAGE_SIZE }, { signal });
+    const request = { namespace, query, nextPageToken, maximumPageSize: PAGE_SIZE };
+    const page = await rpc('ListSchedules', request, { signal });
     return { ...page, rows: page.schedules?.map(({ scheduleId, info }) => ({ id: scheduleId, ...info })) };
   };
   const lastRun = ({ actualTime, startWorkflowResult: run } = {}) =>

@@ -54,7 +54,7 @@ function diagnosis(total, parts, limit) {
   if (total.unserved.length > 0) {
     const types = total.unserved.join(' and ').toLowerCase();
     return notice('danger', h('strong', null, `No worker is polling for ${types} tasks. `),
-      'Start a worker on this queue, or check the namespace and queue name of your workers, and that they are not full.');
+      'Start one, or check that your workers use this namespace and queue, and have free slots.');
   }
   if (limit?.waiting > 0 && (limit.hold === 'LIMIT_HOLD_QUEUE' || limit.keysAtLimit > 0)) {
     return notice('warning', 'Activities may be waiting for a concurrency limit. They start as running ones end.');
@@ -66,7 +66,8 @@ function diagnosis(total, parts, limit) {
 function typesCard(parts) {
   const rows = parts.flatMap((part) => {
     const priorities = Object.entries(part.statsByPriorityKey ?? {}).filter(([, at]) => at.approximateBacklogCount > 0);
-    const details = priorities.map(([key, stats]) => ({ type: `${part.type}, priority ${key}`, stats, isDetail: true }));
+    const details = priorities
+      .map(([key, stats]) => ({ type: `${part.type}, priority ${key}`, stats, isDetail: true }));
     return details.length > 1 ? [part, ...details] : [part];
   });
   const figure = (title, text) => ({ title, class: 'numeric', cell: (row) => text(row.stats) });
@@ -148,7 +149,7 @@ function limitsCard({ queue, error }) {
       ['Each fairness key', limit.keyDefaultMax ?? 'No limit'],
       ['Running', status ? formatCount(status.running) : 'Unknown: the queue’s broker did not respond'],
       status && ['Waiting', formatCount(status.waiting)],
-      status && ['Held by', hold(status) ?? (status.keysAtLimit > 0 && `The limit of ${plural(status.keysAtLimit, 'key')}`)],
+      status && ['Held by', hold(status) ?? (status.keysAtLimit && plural(status.keysAtLimit, 'key limit'))],
       ['Reason', limit.reason],
       ['Set by', limit.updatedBy],
     ])),

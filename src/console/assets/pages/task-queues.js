@@ -50,7 +50,7 @@ async function load(namespace, signal) {
   const describeNext = async () => {
     for (let queue = pending.shift(); queue; queue = pending.shift()) {
       // A queue that cannot be described is still listed, without figures.
-      queue.state = await describeQueue(namespace, queue.name, TASK_TYPES.slice(0, 2), signal).then(summarize, () => {});
+      queue.state = await describeQueue(namespace, queue.name, TASK_TYPES, signal).then(summarize, () => null);
     }
   };
   await Promise.all(Array.from({ length: DESCRIBED_AT_ONCE }, describeNext));

@@ -1,0 +1,66 @@
+"""Locators and helpers that the tests of the frame and of the namespace pages share."""
+
+import base64
+import json
+import uuid
+
+from playwright.sync_api import expect
+
+
+def start_workflow(cluster, namespace, workflow_id, kind="Order", queue="orders", **request):
+    """Starts a workflow, which stays open because its queue has no worker."""
+    request |= {"workflowType": {"name": kind}, "taskQueue": {"name": queue}, "requestId": str(uuid.uuid4())}
+    cluster.rpc("StartWorkflowExecution", namespace=namespace, workflowId=workflow_id, **request)
+
+
+def payload(value):
+    encode = lambda text: base64.b64encode(text.encode()).decode()
+    return {"metadata": {"encoding": encode("json/plain")}, "data": encode(json.dumps(value))}
+
+
+def heading(page):
+    return page.get_by_role("heading", level=1)
+
+
+def rows(scope):
+    return scope.locator("tbody tr")
+
+
+def region(page, name):
+    return page.get_by_role("region", name=name, exact=True)
+
+
+def button(scope, name):
+    return scope.get_by_role("button", name=name, exact=True)
+
+
+def link(scope, name):
+    return scope.get_by_role("link", name=name, exact=True)
+
+
+def go_to(page, section):
+    link(page.get_by_role("navigation", name="Main"), section).click()
+
+
+def search(page, query):
+    page.get_by_role("combobox", name="Filter").fill(query)
+    page.keyboard.press("Enter")
+
+
+def submit(page, name):
+    """Submits the open dialog, again if the cluster was briefly unavailable."""
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_be_visible()
+    for _ in range(5):
+        button(dialog, name).click()
+        expect(page.locator("dialog [aria-busy]")).to_have_count(0)
+        if not dialog.is_visible():
+            return
+    raise AssertionError(dialog.inner_text())
+
+
+def assert_fits(page):
+    """Checks that neither the page nor one of its tables scrolls sideways."""
+    overflowing = """[document.documentElement, ...document.querySelectorAll('.table-scroll')]
+        .filter((element) => element.scrollWidth > element.clientWidth + 1).map((element) => element.innerText)"""
+    assert page.evaluate(overflowing) == []

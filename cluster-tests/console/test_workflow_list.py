@@ -1,0 +1,197 @@
+"""The lists of workflows: filters, counts, paging, starting a workflow, the archive, and hostile ids."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+from playwright.sync_api import expect
+
+from harness import RpcError, eventually
+from pages import assert_fits, button, go_to, heading, link, payload, rows, search, start_workflow, submit
+
+HOSTILE_IDS = [
+    ".",
+    "..",
+    "$..",
+    "a/../b/",
+    "%2F %2e%2e 100% +",
+    "?a=b&c#d",
+    "it's \"quoted\" \\ `x` ORDER BY -- y",
+    "<img src=x onerror=alert(1)>",
+    "__proto__",
+    "invoice\u202egpj.exe",
+    "two\nlines",
+    "w" * 1000,
+]
+
+
+def terminate(cluster, namespace, workflow_id):
+    try:
+        cluster.rpc("TerminateWorkflowExecution", namespace=namespace, workflowExecution={"workflowId": workflow_id})
+    except RpcError as error:
+        # A retry finds the workflow closed.
+        assert error.code == 5
+
+
+def chip(page, name):
+    return page.get_by_role("navigation", name="Status").get_by_role("link", name=name)
+
+
+def test_filters_counts_and_pages_are_in_the_url(cluster, page, screenshot):
+    namespace = cluster.create_namespace("shop")
+    customer = {"Customer": "INDEXED_VALUE_TYPE_KEYWORD"}
+    cluster.create("AddSearchAttributes", namespace=namespace, searchAttributes=customer)
+    page.goto(f"/namespaces/{namespace}/workflows")
+    expect(page.get_by_text("No workflows yet")).to_be_visible()
+    screenshot("workflows-empty")
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda n: start_workflow(cluster, namespace, f"order-{n:03}"), range(102)))
+    ada = {"indexedFields": {"Customer": payload("ada")}}
+    start_workflow(cluster, namespace, "refund-1", "Refund", searchAttributes=ada)
+    start_workflow(cluster, namespace, "refund-2", "Refund")
+    terminate(cluster, namespace, "refund-2")
+    page.reload()
+    expect(chip(page, "All")).to_have_text("All 104")
+    expect(rows(page)).to_have_count(50)
+    screenshot("workflows")
+
+    for number in (2, 3):
+        expect(button(page, "Next")).to_be_enabled()
+        button(page, "Next").press("Enter")
+        expect(page.get_by_text(f"Page {number}")).to_be_visible()
+        expect(button(page, "Next")).to_be_focused()
+    expect(rows(page)).to_have_count(4)
+    expect(button(page, "Next")).to_be_disabled()
+    last_page = page.url
+    button(page, "Previous").click()
+    expect(page.get_by_text("Page 2")).to_be_visible()
+    page.go_back()
+    expect(rows(page)).to_have_count(4)
+    button(page, "First").click()
+    page.goto(last_page)
+    expect(rows(page)).to_have_count(4)
+
+    # The status applies to both sides of an OR, and survives a comment and an ORDER BY.
+    query = 'WorkflowType != "Order" OR WorkflowId = "order-007" ORDER BY WorkflowId DESC -- a comment'
+    search(page, query)
+    expect(rows(page)).to_have_text([re.compile(name) for name in ("refund-2", "refund-1", "order-007")])
+    chip(page, "Running").click()
+    expect(rows(page)).to_have_text([re.compile(name) for name in ("refund-1", "order-007")])
+    page.reload()
+    expect(chip(page, "Running")).to_have_attribute("aria-current", "true")
+    expect(chip(page, "Terminated")).to_have_text("Terminated 1")
+    field = page.get_by_role("combobox", name="Filter")
+    expect(field).to_have_value(query)
+
+    search(page, "WorkflowType = = 1")
+    expect(page.get_by_role("alert")).to_contain_text("The filter is not valid")
+    expect(field).to_have_attribute("aria-invalid", "true")
+    screenshot("workflows-error")
+    search(page, "order-10")
+    page.get_by_role("link", name="Search for ids that start with").click()
+    expect(rows(page)).to_have_count(2)
+
+    field.fill("cust")
+    expect(page.get_by_role("listbox").get_by_role("option")).to_have_text(["Customer Keyword"])
+    for key in ("ArrowDown", "Enter", "ArrowDown", "Enter"):
+        page.keyboard.press(key)
+    page.keyboard.type('"ada" AND ExecutionStatus = ')
+    screenshot("workflows-completion")
+    page.get_by_role("option", name="Running").click()
+    expect(field).to_have_value('Customer = "ada" AND ExecutionStatus = "Running" ')
+    page.keyboard.press("Enter")
+    expect(rows(page)).to_have_text([re.compile("refund-1")])
+
+    # A count that never returns does not hold up the list.
+    page.route("**/CountWorkflowExecutions", lambda route: None)
+    page.reload()
+    expect(rows(page)).to_have_count(1)
+
+
+def test_every_example_is_a_valid_filter(cluster, page):
+    page.goto("/namespaces/default/workflows")
+    for section, method in (("Workflows", "Workflow"), ("Activities", "Activity"), ("Schedules", None)):
+        go_to(page, section)
+        button(page, "Examples").click()
+        for query in page.get_by_role("dialog").get_by_role("link").all_inner_texts():
+            cluster.rpc(f"List{method}Executions" if method else "ListSchedules", namespace="default", query=query)
+        page.keyboard.press("Escape")
+
+
+def test_a_started_workflow_opens_and_is_listed_in_the_archive_once_closed(cluster, page, screenshot):
+    enabled = "ARCHIVAL_STATE_ENABLED"
+    namespace = cluster.create_namespace("kept", historyArchivalState=enabled, visibilityArchivalState=enabled)
+    page.goto(f"/namespaces/{namespace}/workflows")
+    button(page, "Start workflow").click()
+    values = {"Workflow type": "Order", "Task queue": "orders", "Workflow ID": "by-hand", "Input": "{oops"}
+    for label, value in values.items():
+        page.get_by_role("dialog").get_by_label(label).fill(value)
+    button(page, "Start").click()
+    expect(page.get_by_role("dialog")).to_contain_text("not valid JSON")
+    screenshot("start-workflow")
+    page.get_by_label("Input").fill('9007199254740993\n"second"')
+    submit(page, "Start")
+    expect(heading(page)).to_have_text("by-hand")
+    history = cluster.rpc("GetWorkflowExecutionHistory", namespace=namespace, execution={"workflowId": "by-hand"})
+    started = history["history"]["events"][0]["workflowExecutionStartedEventAttributes"]
+    assert started["input"]["payloads"] == [payload(9007199254740993), payload("second")]
+
+    terminate(cluster, namespace, "by-hand")
+    page.goto("/namespaces/default/archival")
+    expect(page.get_by_text("does not archive its workflows")).to_be_visible()
+    eventually(lambda: cluster.rpc("ListArchivedWorkflowExecutions", namespace=namespace).get("executions"), "archival")
+    page.goto(f"/namespaces/{namespace}/archival")
+
+    def is_listed():
+        button(page, "Refresh").click()
+        expect(link(page, "by-hand")).to_be_visible(timeout=5000)
+        return True
+
+    eventually(is_listed, "the archived run")
+    screenshot("archive")
+    link(page, "by-hand").click()
+    expect(heading(page)).to_have_text("by-hand")
+    expect(page.locator(".page-header")).to_contain_text("Terminated")
+
+
+def test_hostile_ids_survive_links_filters_and_reloads(cluster, open_page, screenshot):
+    namespace = cluster.create_namespace("hostile")
+    for name in HOSTILE_IDS:
+        start_workflow(cluster, namespace, name, kind=name, queue=name)
+    page = open_page(cluster.admin_key)
+    page.goto(f"/namespaces/{namespace}/workflows")
+    expect(rows(page)).to_have_count(len(HOSTILE_IDS))
+    assert_fits(page)
+    screenshot("hostile", page)
+
+    def follow(column, name, method):
+        """Follows a link in the row of `name`, and returns the request that the next page makes."""
+        row = rows(page).nth(len(HOSTILE_IDS) - 1 - HOSTILE_IDS.index(name))
+        expect(rows(page)).to_have_count(len(HOSTILE_IDS))
+        with page.expect_request(f"**/{method}") as request:
+            row.get_by_role("link").nth(column).click()
+        return request.value.post_data_json
+
+    for name in HOSTILE_IDS:
+        shown = name.replace("\u202e", "\\u202e")
+        assert follow(0, name, "DescribeWorkflowExecution")["execution"]["workflowId"] == name
+        expect(heading(page)).to_have_text(shown)
+        if "." in name or "%" in name:
+            page.reload()
+            expect(heading(page)).to_have_text(shown)
+        page.go_back()
+        assert follow(2, name, "DescribeTaskQueue")["taskQueue"]["name"] == name
+        assert_fits(page)
+        page.go_back()
+        follow(1, name, "ListWorkflowExecutions")
+        expect(rows(page)).to_have_count(1)
+        expect(rows(page)).to_contain_text(shown)
+        page.go_back()
+
+    page.set_viewport_size({"width": 900, "height": 700})
+    expect(rows(page)).to_have_count(len(HOSTILE_IDS))
+    assert_fits(page)
+    screenshot("narrow", page)
+    go_to(page, "Task queues")
+    expect(rows(page)).to_have_count(len(HOSTILE_IDS))
+    assert_fits(page)
