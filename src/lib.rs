@@ -13,6 +13,7 @@
 //! | [`process`], [`stdio`], [`in_flight`], [`rate_limit`], [`token`], [`memory`], [`listen`] | Utilities |
 //! | [`telemetry`] | The catalog of metrics, their recorder and the limits on their labels |
 //! | [`proto_json`] | The JSON form of Temporal's messages |
+//! | [`statistics`] | The last 15 minutes of activity, for live charts |
 //! | [`query`] | The visibility query language |
 //! | [`config`] | Dynamic configuration |
 //! | [`tls`] | Certificates and TLS for listeners and clients |
@@ -79,6 +80,7 @@ pub mod recovery;
 pub mod routing;
 pub mod server;
 pub mod shard;
+pub mod statistics;
 pub mod stdio;
 pub mod telemetry;
 pub mod tls;

@@ -56,6 +56,7 @@ const LAYERS: &[&str] = &[
     "listen",
     "telemetry",
     "proto_json",
+    "statistics",
     "query",
     "config",
     "tls",

@@ -109,6 +109,7 @@ Columns:
 
 Examples:
   bristlecone cluster status --watch
+  bristlecone cluster status --watch --interval 10s -o json >> status.jsonl
   bristlecone cluster status --address 10.0.0.1:7233,10.0.0.2:7233 -o json
 
 Exit codes:

@@ -35,6 +35,7 @@ use super::{Call, CallMetadata, Frontend, Result, errors, hold, version};
 use crate::auth::{Caller, Origin, Requirement};
 use crate::memory::{self, CallMemory, Priority};
 use crate::routing;
+use crate::statistics::CallRecord;
 
 /// The memory tenant of all anonymous calls of open RPCs. No namespace has this id.
 pub(crate) const GUESTS: &str = "guests";
@@ -60,6 +61,7 @@ pub(crate) struct Admission<'a> {
     call: Call,
     trace: CallTrace,
     verdict: Result<AdmittedCall>,
+    record: CallRecord,
 }
 
 /// A call that passed the checks on its metadata and is ready for its request.
@@ -88,6 +90,7 @@ impl Endpoint {
     /// Starts a call and makes the checks that do not need its request.
     pub async fn admit(&self, frontend: &Frontend, metadata: &CallMetadata<'_>, origin: Origin<'_>) -> Admission<'_> {
         let call = Call::new(metadata, Instant::now());
+        let record = frontend.backends().statistics.begin_call(call.started, self.rpc.may_wait());
         let caller = frontend.guard().authenticate(self.rpc.method(), origin).await;
         // Anonymous callers must not be able to write to the trace collector, or to use up the limit on spans.
         let trace = match &caller {
@@ -98,7 +101,7 @@ impl Endpoint {
         };
         let check = |caller| self.check(frontend, metadata, &call, caller, trace.clone());
         let verdict = caller.map_err(Into::into).and_then(check);
-        Admission { endpoint: self, call, trace, verdict }
+        Admission { endpoint: self, call, trace, verdict, record }
     }
 
     fn check(
@@ -142,7 +145,7 @@ impl Admission<'_> {
     /// Runs `exchange`, in which the transport reads the request, passes it to the [`AdmittedCall`] and builds the
     /// response. If the call was rejected, returns the rejection without running `exchange`.
     pub async fn run<R: Outcome, F: Future<Output = R>>(self, exchange: impl FnOnce(AdmittedCall) -> F) -> R {
-        let Self { endpoint, call, trace, verdict } = self;
+        let Self { endpoint, call, trace, verdict, record } = self;
         let caller = verdict.as_ref().ok().and_then(|admitted| admitted.caller.clone());
         let work = async {
             match verdict {
@@ -153,6 +156,7 @@ impl Admission<'_> {
         let span = tracing::debug_span!("rpc", method = endpoint.rpc.name);
         let outcome = endpoint.meter.observe(&call, work).instrument(span).await;
         trace.finish(&call, || outcome.failure().map(|(code, _)| code));
+        record.finish(outcome.failure().map(|(code, _)| code));
         if let Some(caller) = caller {
             caller.finish(|| outcome.failure().map(|(code, _)| code));
         }

@@ -15,6 +15,7 @@ use crate::routing::{
     WorkerRegistry, WorkflowClient,
 };
 use crate::shard::TestClock;
+use crate::statistics::Statistics;
 use crate::token::Tokens;
 use crate::trace::Tracer;
 
@@ -55,6 +56,8 @@ pub struct Backends {
     pub clock: Arc<dyn Clock>,
     /// The clock that the test service controls. `None` unless this is an in-memory development server.
     pub test_clock: Option<Arc<TestClock>>,
+    /// Records calls for the live charts.
+    pub statistics: Arc<Statistics>,
     /// The source of generated ids.
     pub entropy: Arc<dyn Entropy>,
     /// Runs background tasks.

@@ -55,6 +55,11 @@ pub(crate) struct Rpc {
 }
 
 impl Rpc {
+    /// Returns whether a call may wait for a task, an event or a worker, so that its latency says nothing of the server.
+    pub(super) fn may_wait(&self) -> bool {
+        matches!(&self.action, Action::Handle(policy, _) if policy.long_poll != LongPoll::Never)
+    }
+
     /// Returns what authorization needs to know about the RPC.
     pub fn method(&self) -> Method {
         Method { service: self.service, name: self.name, requirement: self.requirement }

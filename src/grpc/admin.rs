@@ -61,7 +61,7 @@ macro_rules! admin_rpcs {
 }
 
 admin_rpcs! {
-    ClusterStatus(ClusterStatusRequest) -> ClusterStatusResponse: ClusterRead, cluster_status();
+    ClusterStatus(ClusterStatusRequest) -> ClusterStatusResponse: ClusterRead, cluster_status(request);
     UpgradeStatus(UpgradeStatusRequest) -> UpgradeStatusResponse: ClusterRead, upgrade_status();
     FinalizeUpgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse: ClusterAdmin, finalize_upgrade(deadline);
     ResumeCluster(ResumeClusterRequest) -> ResumeClusterResponse: ClusterAdmin, resume_cluster(deadline);

@@ -33,7 +33,7 @@ const READING_TTL: Duration = Duration::from_secs(4);
 /// Readings kept per peer. This is more than arrive within `READING_TTL`.
 const READINGS_MAX: usize = 16;
 /// Largest offset from the cluster's median clock at which this node may lead.
-const CLOCK_SKEW_NANOS_MAX: i64 = 500_000_000;
+pub const CLOCK_SKEW_NANOS_MAX: i64 = 500_000_000;
 /// The wall clock has made a step if, between two reads, it diverges from the monotonic clock by more than this.
 const STEP_NANOS_MIN: i64 = 250_000_000;
 /// How long a single-node cluster waits before it accepts a step. A new process has twice this long to find a majority
@@ -209,6 +209,11 @@ impl Clocks {
 
     /// Returns how far the median clock is ahead of ours, in nanoseconds, if the skew exceeds the limit.
     pub fn excessive_skew(&self) -> Option<i64> {
+        self.median_offset().filter(|median| median.abs() > CLOCK_SKEW_NANOS_MAX)
+    }
+
+    /// Returns how far the median clock is ahead of ours, in nanoseconds, or `None` if no peer has a recent reading.
+    pub fn median_offset(&self) -> Option<i64> {
         let wall = self.clock.wall();
         let mut offsets: Vec<i64> = {
             let mut known = self.readings.lock();
@@ -218,14 +223,16 @@ impl Clocks {
             });
             known.values().filter_map(|readings| readings.iter().map(|reading| reading.ahead_of(wall)).max()).collect()
         };
+        if offsets.is_empty() {
+            return None;
+        }
         offsets.push(0);
         offsets.sort_unstable();
         // With an even count, use the middle value nearer to ours: two nodes cannot determine which one is wrong.
         let middle = offsets.len() / 2;
         let upper = offsets.get(middle).copied().unwrap_or(0);
         let lower = if offsets.len().is_multiple_of(2) { offsets.get(middle - 1).copied().unwrap_or(0) } else { upper };
-        let median = if lower.abs() < upper.abs() { lower } else { upper };
-        (median.abs() > CLOCK_SKEW_NANOS_MAX).then_some(median)
+        Some(if lower.abs() < upper.abs() { lower } else { upper })
     }
 }
 

@@ -22,12 +22,19 @@ pub struct Disk {
     dir: Option<PathBuf>,
     free: AtomicU64,
     used: AtomicU64,
+    size: AtomicU64,
 }
 
 impl Disk {
     /// Creates a monitor for `dir`, which is `None` for an in-memory node.
     pub fn new(vfs: Arc<dyn Vfs>, dir: Option<&Path>) -> Self {
-        Self { vfs, dir: dir.map(Path::to_path_buf), free: AtomicU64::new(0), used: AtomicU64::new(0) }
+        Self {
+            vfs,
+            dir: dir.map(Path::to_path_buf),
+            free: AtomicU64::new(0),
+            used: AtomicU64::new(0),
+            size: AtomicU64::new(0),
+        }
     }
 
     /// Deletes the ballast file if the disk is full, or creates it if there is plenty of space.
@@ -68,6 +75,7 @@ impl Disk {
         let dir = self.dir.as_ref()?;
         let space = self.vfs.space(dir).ok()?;
         self.free.store(space.free, Ordering::Relaxed);
+        self.size.store(space.total, Ordering::Relaxed);
         let needed = if shedding { free_min(space) / 4 * 5 } else { free_min(space) };
         (space.free < needed)
             .then(|| format!("the disk has {} MiB free, {} are needed", space.free >> 20, free_min(space) >> 20))
@@ -76,6 +84,11 @@ impl Disk {
     /// Returns the bytes used by this node and the bytes free, as of the last check.
     pub fn usage(&self) -> (u64, u64) {
         (self.used.load(Ordering::Relaxed), self.free.load(Ordering::Relaxed))
+    }
+
+    /// Returns the size of the file system in bytes, as of the last check. It is 0 for an in-memory node.
+    pub fn size(&self) -> u64 {
+        self.size.load(Ordering::Relaxed)
     }
 }
 

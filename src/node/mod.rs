@@ -61,12 +61,13 @@ use self::second_cluster::Callers;
 use crate::auth::Guard;
 use crate::config::DynamicConfig;
 use crate::grpc::{self, ApiService};
-use crate::health::{Disk, Health};
+use crate::health::{Clocks, Disk, Health};
 use crate::in_flight::InFlight;
 use crate::matching::Queues;
 use crate::memory::Budget;
 use crate::metadata::{Meta, MetaObserver};
-use crate::routing::{ClusterControl, LocalLevels, NamespaceData, NodeInfo, PeerHandler};
+use crate::routing::{ClusterControl, LocalLevels, NamespaceData, NodeInfo, PeerHandler, Sensors};
+use crate::statistics::Statistics;
 use crate::token::Tokens;
 use crate::trace::{NodeIdentity, Tracer};
 use crate::transport::{Identity, Peers, Policy};
@@ -198,7 +199,8 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     peers.set_memory(Arc::clone(&memory));
     // Watch the process's resident memory only if it is all the node's own. A simulated or embedded node shares its
     // process, and an in-memory node's stored data would be counted as memory in use.
-    if env.tasks.has_threads() && !config.is_embedded && config.data_dir.is_some() {
+    let owns_memory = env.tasks.has_threads() && !config.is_embedded && config.data_dir.is_some();
+    if owns_memory {
         tracing::info!(limit_bytes = config.memory.limit, "memory budget");
         env.tasks.spawn(Arc::clone(&memory).watch_resident_size());
     }
@@ -321,6 +323,11 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         let node = NodeIdentity { cluster_id, node_id, name: &name, version: VERSION };
         Tracer::start(options, node, env.clock.clone(), &env.tasks)
     });
+    let statistics = Arc::new(Statistics::new(boot));
+    // The simulation must not read the process's usage.
+    if env.tasks.has_threads() {
+        env.tasks.spawn(Arc::clone(&statistics).run());
+    }
     let foundation = wiring::Foundation {
         info: NodeInfo {
             node_id: identity.node_id,
@@ -335,7 +342,13 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         tokens: Tokens::new(&identity.token_key).on_timeline(identity.timeline),
         guard: Arc::clone(&ports.guard),
         tracer,
-        disk: Disk::new(Arc::clone(&env.vfs), config.data_dir.as_deref()),
+        sensors: Sensors {
+            disk: Arc::new(Disk::new(Arc::clone(&env.vfs), config.data_dir.as_deref())),
+            clocks: Arc::new(Clocks::new(Arc::clone(&env.clock))),
+            memory: owns_memory.then(|| Arc::clone(&memory)),
+            tls: ports.api_tls(),
+            statistics,
+        },
         health: Arc::clone(&ports.health),
         memory: Arc::clone(&memory),
         dynamic: Arc::clone(&dynamic),

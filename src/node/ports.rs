@@ -108,6 +108,11 @@ impl Ports {
         })
     }
 
+    /// Returns the certificates of the API port, if it has TLS.
+    pub fn api_tls(&self) -> Option<ServerTls> {
+        self.listeners.as_ref()?.api.tls.clone()
+    }
+
     /// Reports a step of startup that needs no other node.
     pub fn report(&self, step: &str) {
         self.health.set_unready_reason(Some(format!("the node is starting: {step}")));

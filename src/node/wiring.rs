@@ -15,7 +15,7 @@ use crate::backup::Keys;
 use crate::config::DynamicConfig;
 use crate::frontend::admin_service::Admin;
 use crate::frontend::{Backends, Frontend};
-use crate::health::{Clocks, Disk, Health, ReadFailures};
+use crate::health::{Health, ReadFailures};
 use crate::jobs::archival::Archiver;
 use crate::jobs::backup::BackupJob;
 use crate::jobs::namespace_deletion::NamespaceDeletion;
@@ -26,7 +26,7 @@ use crate::memory::{Budget, CacheShare};
 use crate::metadata::{META_GROUP, Meta, MetaActor, MetaView};
 use crate::routing::{
     ArchiveLocations, BackupAgent, BackupContext, ClusterControl, HistoryClient, LocalStore, NamespaceData, NodeInfo,
-    PeerService, Router, ShardSender, TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
+    PeerService, Router, Sensors, ShardSender, TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
 };
 use crate::shard::{ShardContext, Shards, TestClock};
 use crate::token::Tokens;
@@ -42,7 +42,7 @@ pub(super) struct Foundation {
     pub tokens: Tokens,
     pub guard: Arc<Guard>,
     pub tracer: Tracer,
-    pub disk: Disk,
+    pub sensors: Sensors,
     pub health: Arc<Health>,
     pub memory: Arc<Budget>,
     pub dynamic: Arc<DynamicConfig>,
@@ -75,7 +75,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         tokens,
         guard,
         tracer,
-        disk,
+        sensors,
         health,
         memory,
         dynamic,
@@ -85,8 +85,8 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         view,
         fatal,
     } = foundation;
-    let (me, tokens, disk) = (info.node_id, Arc::new(tokens), Arc::new(disk));
-    let clocks = Arc::new(Clocks::new(env.clock.clone()));
+    let (me, tokens) = (info.node_id, Arc::new(tokens));
+    let (disk, clocks, statistics) = (sensors.disk.clone(), sensors.clocks.clone(), sensors.statistics.clone());
     let test_clock =
         config.test_service.map(|start| Arc::new(TestClock::new(clocks.clone(), start == TestService::Locked)));
     let read_failures = ReadFailures::new(fatal);
@@ -126,7 +126,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         groups.clone(),
         queues.clone(),
         health.clone(),
-        disk.clone(),
+        sensors,
         archive_locations.clone(),
     );
     let control = Arc::new(control);
@@ -164,6 +164,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         entities_max: ENTITIES_MAX,
         memory: memory.clone(),
         read_failures,
+        statistics: statistics.clone(),
         archiver: new_epochs,
         outbound: new_call_epochs,
         open_circuits: Default::default(),
@@ -225,6 +226,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         memory,
         clock: env.clock.clone(),
         test_clock,
+        statistics,
         entropy: env.entropy.clone(),
         tasks: env.tasks.clone(),
     });

@@ -5,13 +5,17 @@
 
 mod archival;
 mod checks;
+mod kinds;
+mod summary;
 #[cfg(test)]
 pub(crate) mod tests;
 mod view;
+mod warnings;
 
 use bristlecone_proto::admin::problem::Severity;
 use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 
+pub use summary::summarize;
 pub use view::{ClusterView, GroupView, NodeView, ReplicaView, RestoreView, shard_status};
 
 /// The flags that decide what counts as a problem.
@@ -25,6 +29,15 @@ pub struct Criteria {
 /// Returns the cluster's problems with their remedies, the most severe first. The cluster is healthy if all of them are
 /// warnings. `status` must have the nodes' full reports, and its own `problems` are ignored.
 pub fn problems(status: &ClusterStatusResponse) -> Vec<Problem> {
-    let summaries = ClusterView::new(status.clone()).problems.into_iter();
-    summaries.map(|summary| Problem { severity: Severity::Error.into(), summary, ..Problem::default() }).collect()
+    ClusterView::new(status).findings
+}
+
+/// Returns the name of a severity in JSON output.
+fn severity_name(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Unspecified => "unknown",
+        Severity::Warning => "warning",
+        Severity::Error => "error",
+        Severity::Critical => "critical",
+    }
 }

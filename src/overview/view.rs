@@ -5,14 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_proto::admin::ClusterStatusResponse;
+use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 use bristlecone_proto::node::ShardStatus;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Member, Shard};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
+use serde_json::json;
 
-use super::Criteria;
+use super::{Criteria, checks, kinds, severity_name, warnings};
 use crate::health::quorum::Redundancy;
 use crate::metadata::{META_GROUP, voters_wanted};
 
@@ -34,6 +35,9 @@ pub struct ClusterView {
     pub healthy: bool,
     /// The conditions that make the cluster unhealthy, beginning with lost quorums.
     pub problems: Vec<String>,
+    /// Those conditions and all warnings, with their remedies. The most severe come first.
+    #[serde(serialize_with = "serialize_findings")]
+    pub findings: Vec<Problem>,
     /// Some group cannot elect a leader or commit.
     pub quorum_lost: bool,
     /// Some group has fewer live voters than the replication factor.
@@ -170,6 +174,8 @@ pub struct GroupView {
     pub last_index: u64,
     /// The lag in entries of each responding voter that is too far behind to take part in commits soon, by node id.
     pub far_behind: BTreeMap<u64, u64>,
+    /// The number of the leader's entries that each replica lacks, by node id. A replica has no entry if that is unknown.
+    pub lag: BTreeMap<u64, u64>,
     /// The applied index and state hash of each responding replica, by node id.
     pub replicas: BTreeMap<u64, ReplicaView>,
 }
@@ -185,14 +191,14 @@ pub struct ReplicaView {
 
 impl ClusterView {
     /// Creates the view with the default criteria.
-    pub fn new(status: ClusterStatusResponse) -> Self {
+    pub fn new(status: &ClusterStatusResponse) -> Self {
         Self::judged(status, Criteria::default())
     }
 
     /// Creates the view, with the problems that count under `criteria`.
-    pub fn judged(status: ClusterStatusResponse, criteria: Criteria) -> Self {
-        let groups = groups(&status);
-        let nodes = status.members.iter().map(|member| NodeView::new(member, &status, &groups)).collect();
+    pub fn judged(status: &ClusterStatusResponse, criteria: Criteria) -> Self {
+        let groups = groups(status);
+        let nodes = status.members.iter().map(|member| NodeView::new(member, status, &groups)).collect();
         let cluster = status.cluster.clone().unwrap_or_default();
         let mut view = Self {
             cluster_id: cluster.cluster_id,
@@ -201,6 +207,7 @@ impl ClusterView {
             replication_factor: cluster.replication_factor,
             healthy: true,
             problems: Vec::new(),
+            findings: Vec::new(),
             quorum_lost: groups.iter().any(|group| group.quorum_lost),
             under_replicated: groups.iter().any(|group| group.under_replicated),
             failures_tolerated: groups.iter().map(|group| group.failures_tolerated).min().unwrap_or(0),
@@ -214,12 +221,15 @@ impl ClusterView {
                 inconsistent: restore.is_inconsistent,
             }),
             backup_warnings: status.backup_warnings.clone(),
-            archival_warnings: super::archival::warnings(&status),
+            archival_warnings: super::archival::warnings(status),
             nodes,
             groups,
         };
-        view.problems = super::checks::problems(&view, criteria);
-        view.healthy = view.problems.is_empty();
+        let mut found = checks::faults(&view, criteria);
+        view.problems = found.iter().map(|fault| fault.problem.summary.clone()).collect();
+        view.healthy = found.is_empty();
+        found.extend(warnings::warnings(&view, status));
+        view.findings = kinds::combine(found);
         view
     }
 
@@ -322,9 +332,13 @@ impl GroupView {
         };
         let far_behind = reports.iter().filter(|_| leader.is_some());
         let far_behind = far_behind.filter_map(|(node, own)| Some((*node, large_lag(&best, *node, own)?))).collect();
+        let replicas = best.voters.iter().chain(&best.learners).filter(|_| leader.is_some());
+        let own_report = |node: u64| reports.iter().find(|(of, _)| *of == node).map(|(_, own)| *own);
+        let lag = replicas.filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?))).collect();
         Self {
             id,
             far_behind,
+            lag,
             kind: if id == META_GROUP { "meta" } else { "shard" },
             first_slot: shard.map_or(best.first_slot, |shard| shard.first_slot),
             end_slot: shard.map_or(best.end_slot, |shard| shard.end_slot),
@@ -377,11 +391,20 @@ fn is_development_server(status: &ClusterStatusResponse) -> bool {
     members.count() == 1 && status.nodes.values().flat_map(|reply| &reply.node).any(|node| node.is_development)
 }
 
+/// Returns how many of the leader's entries a replica lacks, if the leader or the replica's `own` report tells.
+fn lag(leader: &GroupStatus, node: u64, own: Option<&GroupStatus>) -> Option<u64> {
+    if node == leader.leader {
+        return Some(0);
+    }
+    // A new leader does not know its followers' match indexes yet.
+    let matched = leader.matched.get(&node).copied().filter(|index| *index > 0);
+    Some(leader.last_index.saturating_sub(matched.max(own.map(|own| own.applied_index))?))
+}
+
 /// Returns a voter's lag in entries, if it exceeds `LAG_ENTRIES_MAX` or the voter needs a snapshot.
 fn large_lag(leader: &GroupStatus, node: u64, own: &GroupStatus) -> Option<u64> {
-    // A new leader does not know its followers' match indexes yet.
-    let held = leader.matched.get(&node).copied().unwrap_or(0).max(own.applied_index);
-    let lag = leader.last_index.saturating_sub(held);
+    let lag = lag(leader, node, Some(own))?;
+    let held = leader.last_index - lag;
     let is_follower = node != leader.leader && leader.voters.contains(&node) && !leader.quarantined.contains(&node);
     (is_follower && (lag > LAG_ENTRIES_MAX || held < leader.purged_index)).then_some(lag)
 }
@@ -405,4 +428,17 @@ fn state_name(state: State) -> &'static str {
         State::Leaving => "leaving",
         State::Removed => "removed",
     }
+}
+
+fn serialize_findings<S: Serializer>(findings: &[Problem], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(findings.iter().map(|finding| {
+        json!({
+            "severity": severity_name(finding.severity()),
+            "kind": finding.kind,
+            "summary": finding.summary,
+            "details": finding.details,
+            "remedy": finding.remedy,
+            "commands": finding.commands,
+        })
+    }))
 }

@@ -18,10 +18,13 @@ use tokio::time::{Instant, timeout};
 
 use super::errors::{peer_failure, unavailable};
 use super::{ArchiveLocations, Result, Router};
-use crate::health::{Disk, Health};
+use crate::health::{Clocks, Disk, Health};
 use crate::matching::Queues;
+use crate::memory::Budget;
 use crate::metadata::META_GROUP;
 use crate::shard::Shard;
+use crate::statistics::Statistics;
+use crate::tls::ServerTls;
 
 pub use comparison::Comparison;
 pub use level_lock::LocalLevels;
@@ -50,6 +53,21 @@ pub struct NodeInfo {
     pub started: Instant,
 }
 
+/// The sources of the measurements in this node's status.
+#[derive(Debug)]
+pub struct Sensors {
+    /// The usage of the data directory's disk.
+    pub disk: Arc<Disk>,
+    /// The offset from the other nodes' clocks.
+    pub clocks: Arc<Clocks>,
+    /// The memory budget, or `None` if its limit does not apply to the size of the process.
+    pub memory: Option<Arc<Budget>>,
+    /// The certificates of the API port, if it has TLS.
+    pub tls: Option<ServerTls>,
+    /// The recent activity.
+    pub statistics: Arc<Statistics>,
+}
+
 /// Inspects and controls this node and its peers, for the admin service and the node's background tasks.
 #[derive(Debug)]
 pub struct ClusterControl {
@@ -58,7 +76,7 @@ pub struct ClusterControl {
     groups: Groups,
     queues: Queues,
     health: Arc<Health>,
-    disk: Arc<Disk>,
+    sensors: Sensors,
     archives: Arc<ArchiveLocations>,
 }
 
@@ -70,10 +88,10 @@ impl ClusterControl {
         groups: Groups,
         queues: Queues,
         health: Arc<Health>,
-        disk: Arc<Disk>,
+        sensors: Sensors,
         archives: Arc<ArchiveLocations>,
     ) -> Self {
-        Self { info, router, groups, queues, health, disk, archives }
+        Self { info, router, groups, queues, health, sensors, archives }
     }
 
     /// Returns the identity and addresses of this node.
@@ -88,11 +106,15 @@ impl ClusterControl {
 
     /// Returns the status of any member, or `None` if it does not respond within `time`.
     pub async fn status_of(&self, node_id: u64, time: Duration) -> Option<StatusReply> {
+        self.ask_status(node_id, StatusRequest::default(), time).await
+    }
+
+    /// Like [`ClusterControl::status_of`], with the additions that `request` asks for.
+    pub async fn ask_status(&self, node_id: u64, request: StatusRequest, time: Duration) -> Option<StatusReply> {
         if node_id == self.info.node_id {
-            return Some(self.local_status());
+            return Some(self.serve_status(request));
         }
-        let request =
-            Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest::default())) };
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(request)) };
         match self.router.peers().call(node_id, request, time).await.ok()?.kind {
             Some(response::Kind::Status(status)) => Some(status),
             _ => None,
@@ -112,10 +134,16 @@ impl ClusterControl {
         self.router.peers().connection_failure(node_id)
     }
 
+    /// Returns the status of this node, with the additions that `request` asks for.
+    pub fn serve_status(&self, request: StatusRequest) -> StatusReply {
+        let samples = request.samples_from.map(|cursor| self.sensors.statistics.samples_from(cursor));
+        StatusReply { samples, ..self.local_status() }
+    }
+
     /// Returns the status of this node and its replicas.
     pub fn local_status(&self) -> StatusReply {
-        let info = &self.info;
-        let (data_bytes, free_bytes) = self.disk.usage();
+        let (info, Sensors { disk, clocks, memory, tls, .. }) = (&self.info, &self.sensors);
+        let (data_bytes, free_bytes) = disk.usage();
         let unready_reason = self.health.unready_reason();
         let node = NodeStatus {
             node_id: info.node_id,
@@ -138,7 +166,11 @@ impl ClusterControl {
             api_address: info.api_address.clone(),
             internal_address: info.internal_address.clone(),
             archival_problem: self.archives.problem(),
-            ..NodeStatus::default()
+            disk_bytes: disk.size(),
+            memory_limit_bytes: memory.as_ref().map_or(0, |memory| memory.plan.limit as u64),
+            is_under_memory_pressure: memory.as_ref().is_some_and(|memory| memory.is_under_pressure()),
+            clock_offset_us: clocks.median_offset().map(|ahead| ahead / -1_000),
+            certificate: tls.as_ref().and_then(ServerTls::served_certificate),
         };
         let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let view = self.router.meta();

@@ -42,8 +42,8 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::runtime::Entropy;
 
 pub use archive_locations::{ArchivalOptions, ArchiveLocations};
-pub use backup::{BackupAgent, BackupContext, overdue};
-pub use control::{ClusterControl, Comparison, LocalLevels, NodeInfo};
+pub use backup::{BackupAgent, BackupContext, current_as_of, overdue};
+pub use control::{ClusterControl, Comparison, LocalLevels, NodeInfo, Sensors};
 pub use dispatcher::TaskDispatcher;
 pub(crate) use errors::{deadline_exceeded, overloaded};
 pub use history::HistoryClient;

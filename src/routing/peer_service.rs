@@ -264,7 +264,7 @@ impl PeerService {
             }
             request::Kind::Join(join) => self.serve_join(from, join, deadline).await,
             request::Kind::Promise(_) => response::Kind::Failed(unavailable("the node is in a cluster already")),
-            request::Kind::Status(_) => response::Kind::Status(self.control.local_status()),
+            request::Kind::Status(status) => response::Kind::Status(self.control.serve_status(status)),
             request::Kind::DescribeQueue(describe) => response::Kind::Queue(self.queues.describe(describe)),
             request::Kind::DescribeLimits(describe) => response::Kind::Limits(self.queues.describe_limits(&describe)),
             request::Kind::QueryTaskResult(answer) => self.dispatcher.serve_query_result(answer).await,

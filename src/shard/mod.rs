@@ -80,6 +80,7 @@ use crate::health::{Clocks, ReadFailures};
 use crate::matching::{LocalShards, Queues};
 use crate::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
 use crate::metadata::{Meta, MetaView};
+use crate::statistics::Statistics;
 use crate::trace::{self, Tracer};
 use crate::visibility::Repair;
 use mailbox::{Body, Mailbox, QueryEvent, ReplyTo, Responder, ShardMessage};
@@ -190,6 +191,8 @@ pub struct ShardContext {
     pub memory: Arc<Budget>,
     /// Receives failed reads of `store`.
     pub read_failures: ReadFailures,
+    /// Records commits and runs for the live charts.
+    pub statistics: Arc<Statistics>,
     /// Gives the archiver the due runs of each epoch that begins.
     pub archiver: mpsc::UnboundedSender<Arc<DueRuns>>,
     /// Gives the outbound job the due calls of each epoch that begins.

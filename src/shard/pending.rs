@@ -14,6 +14,7 @@ use super::mailbox::{Claim, Responder, ShardMessage, reject};
 use super::metrics::BatchMetrics;
 use super::traced::RequestTrace;
 use super::{CallError, EntityKey};
+use crate::statistics::RunCounts;
 
 /// The batch that is being built.
 #[derive(Debug, Default)]
@@ -41,6 +42,8 @@ pub struct Effects {
     pub calls: Vec<NewCall>,
     /// Counter increments to publish.
     pub metrics: BatchMetrics,
+    /// The runs that the batch starts and closes.
+    pub runs: RunCounts,
 }
 
 /// An action that must wait until its batch has committed.
@@ -129,6 +132,7 @@ impl PendingBatch {
     /// Adds a step's counter increments.
     pub fn record_metrics(&mut self, namespace: &str, step: &Step) {
         self.effects.metrics.record(namespace, step);
+        self.effects.runs.add(step);
     }
 
     /// Takes the writes, the fence's meta index and the effects, and leaves an empty batch.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bristlecone_proto::node::ServedCertificate;
 use bristlecone_storage::runtime::Tasks;
 use rustls::ServerConfig;
 use rustls::server::danger::ClientCertVerifier;
@@ -73,6 +74,17 @@ impl ServerTls {
         let shared = Arc::new(Shared { options: options.clone(), identity, client_cas, api_gate, metrics_gate });
         tasks.spawn(report_expiry(Arc::downgrade(&shared)));
         Ok(Some(Self(shared)))
+    }
+
+    /// Describes the certificate in the server's chain that expires first.
+    pub fn served_certificate(&self) -> Option<ServedCertificate> {
+        let identity = self.0.identity.current();
+        let first = identity.chain.iter().min_by_key(|info| info.not_after)?;
+        Some(ServedCertificate {
+            path: self.0.options.cert.display().to_string(),
+            expires: Some(prost_types::Timestamp { seconds: first.not_after, nanos: 0 }),
+            expires_soon: first.expires_soon(unix_now()),
+        })
     }
 
     /// Checks the files as [`ServerTls::load`] does, blocking the calling thread. Returns the problems of the

@@ -33,7 +33,8 @@ async fn cli_prints_tables_json_and_exit_codes() {
     assert_eq!(status["groups"].as_array().map(Vec::len), Some(4));
     assert_eq!(json(&cluster.cli(1, &["members", "-o", "json"]), 0).as_array().map(Vec::len), Some(3));
     let health = assert_success(&wait_cli_success(&cluster, 3, &["health"]).await);
-    assert_eq!(health, "healthy\nfurther node failures tolerated: 1\n");
+    // A warning may follow, if the disk of the test machine is nearly full.
+    assert!(health.starts_with("healthy\nfurther node failures tolerated: 1\n"), "{health}");
 
     assert_error(&cluster.cli(1, &["drain", "n9"]), "no node named n9");
     assert_error(&cluster.cli(1, &["drain", "9"]), "no node 9");

@@ -12,7 +12,7 @@ use tonic::{Code, Response, Status};
 
 use super::super::Outcome;
 use super::Output;
-use crate::cli::connection::ConnectionFlags;
+use crate::cli::connection::{Connection, ConnectionFlags};
 use crate::cli::output::print_line;
 use crate::tls::client::ApiChannel;
 
@@ -46,7 +46,15 @@ impl Target {
     /// # Errors
     /// The connection settings are invalid.
     pub(in crate::cli) fn profile_namespace(&self) -> anyhow::Result<Option<String>> {
-        Ok(self.connection.resolve(&self.address)?.namespace)
+        Ok(self.resolve()?.namespace)
+    }
+
+    /// Returns the addresses, and the settings to connect to them with.
+    ///
+    /// # Errors
+    /// The connection settings are invalid.
+    pub(in crate::cli) fn resolve(&self) -> anyhow::Result<Connection> {
+        self.connection.resolve(&self.address)
     }
 
     /// Connects to the first reachable node. `timeout` applies to each request on the connection.
@@ -54,7 +62,7 @@ impl Target {
     /// # Errors
     /// The connection settings are invalid, or no node is reachable. The message gives the reason for each address.
     pub(in crate::cli) async fn connect(&self, timeout: Duration) -> anyhow::Result<Admin> {
-        let connection = self.connection.resolve(&self.address)?;
+        let connection = self.resolve()?;
         let mut failures = Vec::new();
         for address in &connection.addresses {
             let channel = connection.connector.channel(address, Some(timeout))?;

@@ -1,5 +1,6 @@
 //! `bristlecone cluster health`: derives a list of problems from the cluster status.
 
+use bristlecone_proto::admin::problem::Severity;
 use serde_json::json;
 
 use super::super::Outcome;
@@ -18,12 +19,13 @@ pub(in crate::cli) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
-    let view = ClusterView::judged(status, args.criteria);
+    let view = ClusterView::judged(&status, args.criteria);
     match args.target.output {
         Output::Json => {
             let health = json!({
                 "healthy": view.healthy,
                 "problems": view.problems,
+                "findings": serde_json::to_value(&view)?.get("findings"),
                 "quorum_lost": view.quorum_lost,
                 "under_replicated": view.under_replicated,
                 "failures_tolerated": view.failures_tolerated,
@@ -42,34 +44,23 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     Ok(outcome(&view))
 }
 
-/// Returns the lines that follow the verdict: the tolerance for failures, and what else needs attention.
+/// Returns the lines that follow the verdict: the tolerance for failures, the warnings, and the remedies.
 pub(super) fn notes(view: &ClusterView) -> Vec<String> {
-    let mut notes = vec![if view.quorum_lost {
-        format!(
-            "Start the missing nodes with their original data and addresses, or with --join if all addresses have \
-             changed. If they are running like that, {} is cut off from them: ask another node. If their disks are \
-             lost, see docs/disaster-recovery.md.",
-            view.node_label(view.answered_by)
-        )
-    } else {
-        format!("further node failures tolerated: {}", view.failures_tolerated)
-    }];
-    if let Some(from) = view.restored_from.as_ref().filter(|_| view.held) {
-        notes.push(format!(
-            "warning: held: the cluster was restored to {}, and runs no workflows until `bristlecone cluster resume`",
-            from.time
-        ));
+    let mut notes = Vec::new();
+    if !view.quorum_lost {
+        notes.push(format!("further node failures tolerated: {}", view.failures_tolerated));
     }
-    notes.extend(view.archival_warnings.iter().map(|warning| format!("warning: {warning}")));
-    for node in view.nodes.iter().filter(|node| node.recent_repairs > 0) {
-        let (label, count, reason) = (view.node_label(node.id), node.recent_repairs, &node.repair_reason);
-        notes.push(format!("warning: repairs of {label} in the last 24 hours: {count}; check its disk ({reason})"));
+    let warnings = view.findings.iter().filter(|finding| finding.severity() == Severity::Warning);
+    notes.extend(warnings.map(|warning| format!("warning: {}", warning.summary)));
+    for finding in &view.findings {
+        // Several nodes can have the same problem.
+        let remedy = format!("remedy ({}): {}", finding.kind, finding.remedy);
+        for line in std::iter::once(remedy).chain(finding.commands.iter().map(|command| format!("    {command}"))) {
+            if !notes.contains(&line) {
+                notes.push(line);
+            }
+        }
     }
-    let count = view.quarantined_workflows;
-    if count > 0 {
-        notes.push(format!("warning: quarantined workflows: {count} (see `bristlecone cluster quarantined`)"));
-    }
-    notes.extend(view.backup_warnings.iter().map(|warning| format!("warning: {warning}")));
     notes
 }
 

@@ -22,7 +22,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         .iter()
         .map(|member| member.locality.iter().map(|(key, value)| format!("{key}={value}")).collect())
         .collect();
-    let view = ClusterView::new(status);
+    let view = ClusterView::new(&status);
     if args.target.output == Output::Json {
         print_line(format_args!("{:#}", json!(view.nodes)));
         return Ok(Outcome::Done);

@@ -19,6 +19,7 @@ mod transfer_leader;
 mod undelete;
 mod upgrade;
 mod view;
+mod watch;
 
 use clap::{Subcommand, ValueEnum};
 use comfy_table::Table;

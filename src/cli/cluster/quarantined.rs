@@ -16,7 +16,7 @@ pub(in crate::cli) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
-    let view = ClusterView::new(status.clone());
+    let view = ClusterView::new(&status);
     let mut workflows = Vec::new();
     for group in view.groups.iter().filter(|group| group.kind == "shard") {
         let shard = group.leader.and_then(|leader| shard_status(&status, leader, group.id));

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use bristlecone_machine::time::{Units, parse_duration};
+
 use super::super::Outcome;
-use super::Output;
 use super::client::{self, REQUEST_TIMEOUT, Target};
-use super::health;
-use super::view::{group_table, node_table};
+use super::view::render;
+use super::{Output, health, watch};
 use crate::cli::output::{print_line, print_text};
 use crate::overview::{ClusterView, Criteria};
 
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+const INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
@@ -18,16 +20,20 @@ pub(in crate::cli) struct Args {
     target: Target,
     #[command(flatten)]
     criteria: Criteria,
-    /// Refresh the status every second until interrupted.
+    /// Refresh the status until interrupted, and add throughput and latency. If the node fails, ask another member.
     #[arg(long)]
     watch: bool,
+    /// Time between refreshes, such as 5s. A node collects new reports at most once a second.
+    #[arg(long, requires = "watch", default_value = "1s", value_parser = parse_interval, value_name = "DURATION")]
+    interval: Duration,
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if args.watch {
-        watch(&args).await;
+        return watch::run(&args.target, args.criteria, args.interval).await;
     }
-    let view = fetch_view(&args).await?;
+    let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
+    let view = ClusterView::judged(&status, args.criteria);
     match args.target.output {
         Output::Json => print_line(serde_json::to_string_pretty(&view)?),
         Output::Table => print_text(render(&view)),
@@ -35,33 +41,22 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     Ok(health::outcome(&view))
 }
 
-/// Redraws the status until the process is interrupted.
-async fn watch(args: &Args) -> ! {
-    loop {
-        let text = match fetch_view(args).await {
-            Ok(view) => render(&view),
-            Err(error) => format!("{error:#}\n"),
-        };
-        // Clear the screen and move the cursor to the top.
-        print_text(format_args!("\x1b[2J\x1b[H{text}"));
-        tokio::time::sleep(WATCH_INTERVAL).await;
-    }
+/// A number without a unit is in seconds, as for `watch -n`.
+fn parse_interval(text: &str) -> Result<Duration, &'static str> {
+    let nanos = parse_duration(text, Units::Go).or_else(|| parse_duration(&format!("{text}s"), Units::Go));
+    let interval = nanos.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
+    let interval = interval.filter(|interval| (INTERVAL_MIN..=INTERVAL_MAX).contains(interval));
+    interval.ok_or("expected a duration from 100ms to 1h, such as 5s")
 }
 
-async fn fetch_view(args: &Args) -> anyhow::Result<ClusterView> {
-    let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
-    Ok(ClusterView::judged(status, args.criteria))
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn render(view: &ClusterView) -> String {
-    let mut text = format!("cluster {} ({})\n\n", view.name, view.cluster_id);
-    text += &format!("{}\n\n{}\n", node_table(view), group_table(view));
-    for problem in &view.problems {
-        text += &format!("\n! {problem}");
+    #[test]
+    fn parses_intervals() {
+        let millis = |text| parse_interval(text).ok().map(|interval| interval.as_millis());
+        assert_eq!(["2", "0.5", "250ms", "1m"].map(millis), [2_000, 500, 250, 60_000].map(Some));
+        assert_eq!(["0", "-1s", "1ms", "2h", "soon", ""].map(millis), [None; 6]);
     }
-    if view.healthy {
-        text += "\nhealthy";
-    }
-    text += &format!("\n{}\n", health::notes(view).join("\n"));
-    text
 }

@@ -4,11 +4,25 @@ use std::fmt::Display;
 
 use comfy_table::Table;
 
-use super::table;
+use super::{health, table};
 use crate::overview::ClusterView;
 
+/// Returns the text of `cluster status`: the tables, the verdict and the notes.
+pub(super) fn render(view: &ClusterView) -> String {
+    let mut text = format!("cluster {} ({})\n\n", view.name, view.cluster_id);
+    text += &format!("{}\n\n{}\n", node_table(view), group_table(view));
+    for problem in &view.problems {
+        text += &format!("\n! {problem}");
+    }
+    if view.healthy {
+        text += "\nhealthy";
+    }
+    text += &format!("\n{}\n", health::notes(view).join("\n"));
+    text
+}
+
 /// Returns a row for each current member.
-pub(super) fn node_table(view: &ClusterView) -> Table {
+fn node_table(view: &ClusterView) -> Table {
     let mut rows = table(&[
         "NODE", "NAME", "STATE", "HEALTH", "VERSION", "LEADS", "REPLICAS", "API", "INTERNAL", "DATA", "FREE", "MEMORY",
         "UP", "SEEN",
@@ -42,7 +56,7 @@ pub(super) fn node_table(view: &ClusterView) -> Table {
 }
 
 /// Returns a row for each Raft group.
-pub(super) fn group_table(view: &ClusterView) -> Table {
+fn group_table(view: &ClusterView) -> Table {
     let mut rows =
         table(&["GROUP", "KIND", "SLOTS", "LEADER", "TERM", "VOTERS", "LIVE", "SPARE", "LEARNERS", "BEHIND"]);
     for group in &view.groups {
@@ -102,7 +116,7 @@ mod tests {
 
     #[test]
     fn renders_a_healthy_cluster() {
-        let view = ClusterView::new(three_nodes());
+        let view = ClusterView::new(&three_nodes());
         assert_eq!(view.problems, Vec::<String>::new());
         let nodes = node_table(&view);
         assert_eq!(
@@ -117,7 +131,7 @@ mod tests {
     fn renders_unknown_values_of_a_dead_node_as_dashes() {
         let mut status = three_nodes();
         status.nodes.remove(&3);
-        let view = ClusterView::new(status);
+        let view = ClusterView::new(&status);
         let node = row(&node_table(&view), 3);
         assert_eq!(node, "3 n3 active unreachable 0.1.0 0 2 127.0.0.1:7433 127.0.0.1:7434 - - - - 45s ago");
         assert_eq!(row(&group_table(&view), 2), "2 shard 0-1023 1 4 1,2,3 2 0 - -");
@@ -135,7 +149,7 @@ mod tests {
         let group =
             status.nodes.get_mut(&2).and_then(|node| node.groups.get_mut(1)).expect("the shard's replica on node 2");
         (group.leader, group.term) = (2, 9);
-        let view = ClusterView::new(status);
+        let view = ClusterView::new(&status);
         assert_eq!(view.groups.get(1).map(|group| (group.leader, group.term)), Some((Some(2), 9)));
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_proto::admin::{ArchiveStatusRequest, ArchiveStatusResponse, NamespaceArchive};
+use bristlecone_proto::admin::{ArchiveStatusRequest, ArchiveStatusResponse, ClusterStatusRequest, NamespaceArchive};
 use bristlecone_proto::node::ShardStatus;
 use bristlecone_proto::record;
 
@@ -10,7 +10,7 @@ use super::super::{Result, errors};
 use super::{Admin, cluster_status};
 
 pub(crate) async fn archive_status(admin: &Admin, request: ArchiveStatusRequest) -> Result<ArchiveStatusResponse> {
-    let cluster = cluster_status(admin).await?;
+    let cluster = cluster_status(admin, ClusterStatusRequest::default()).await?;
     let view = admin.meta.view();
     let mut namespaces: Vec<NamespaceArchive> = match request.namespace.as_str() {
         "" => view.namespaces().map(|entry| settings(&entry.record)).filter(has_uri).collect(),

@@ -30,6 +30,7 @@ mod revoke_join_token;
 mod rotate_ca;
 mod run_backup;
 mod schedule_backup;
+mod shared_rounds;
 mod transfer_leader;
 mod undelete_namespace;
 mod undrain_node;
@@ -101,6 +102,7 @@ pub struct Admin {
     control: Arc<ClusterControl>,
     backup: Arc<BackupAgent>,
     clock: Arc<dyn Clock>,
+    reports: Arc<cluster_status::StatusReports>,
 }
 
 impl Admin {
@@ -116,7 +118,7 @@ impl Admin {
         backup: Arc<BackupAgent>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { meta, router, dispatcher, namespace_data, visibility, control, backup, clock }
+        Self { meta, router, dispatcher, namespace_data, visibility, control, backup, clock, reports: Arc::default() }
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {

@@ -28,7 +28,7 @@ use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-pub use self::status::overdue;
+pub use self::status::{current_as_of, overdue};
 use self::uploads::Limits;
 use super::errors::unavailable;
 use super::{LocalStore, Result};

@@ -51,6 +51,13 @@ impl BackupAgent {
     }
 }
 
+/// Returns the time up to which the newest restore point has all writes, or `None` if there is no restore point.
+pub fn current_as_of(state: &State, nodes: &BTreeMap<u64, NodeReport>) -> Option<UnixNanos> {
+    let saved = state.progress.as_ref().and_then(|progress| progress.point.as_ref()?.time);
+    let reported = nodes.values().filter_map(|report| report.coordinator.as_ref()?.current_as_of);
+    reported.chain(saved).map(|time| nanos(&time)).max()
+}
+
 /// Describes how the backups are behind their schedule, if they are. The newest restore point has all writes up to
 /// `current_as_of`.
 pub fn overdue(
@@ -88,9 +95,7 @@ fn warnings(state: &State, nodes: &BTreeMap<u64, NodeReport>, settings: BackupSe
     let Some(target) = &state.target else { return Vec::new() };
     let progress = state.progress.as_ref();
     let coordinators = || nodes.values().filter_map(|report| report.coordinator.as_ref());
-    let saved = progress.and_then(|progress| progress.point.as_ref()?.time);
-    let current_as_of = coordinators().map(|report| report.current_as_of).chain([saved]).flatten();
-    let mut warnings = Vec::from_iter(overdue(state, current_as_of.map(|time| nanos(&time)).max(), settings, now));
+    let mut warnings = Vec::from_iter(overdue(state, current_as_of(state, nodes), settings, now));
     for failure in coordinators().flat_map(|report| &report.failures) {
         let since = failure.since.as_ref().map_or(now, nanos);
         // A shorter failure, such as one during an election, has not cost a restore point yet.

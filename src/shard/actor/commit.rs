@@ -27,6 +27,7 @@ impl Actor {
         let (rows, meta_index, effects) = self.pending.take();
         let began_at = self.ctx.clocks.wall();
         let traced = effects.requests().any(|trace| trace.is_some()).then(|| (Instant::now(), rows.bytes_len()));
+        let proposed_at = (!rows.is_empty()).then(Instant::now);
         let commit = self.proposer.commit(rows, meta_index, self.time.last());
         let outcome = self.prefetch_during(commit).await;
         if let Some((began, bytes)) = traced {
@@ -37,6 +38,9 @@ impl Actor {
             return Err(reason);
         }
         self.proposer.confirmed(began_at);
+        if let Some(proposed_at) = proposed_at {
+            self.ctx.statistics.record_commit(proposed_at.elapsed());
+        }
         self.perform(effects);
         Ok(())
     }
@@ -63,8 +67,9 @@ impl Actor {
         }
     }
 
-    fn perform(&mut self, Effects { actions, touched, grown, delivered, due_changes, calls, metrics }: Effects) {
+    fn perform(&mut self, Effects { actions, touched, grown, delivered, due_changes, calls, metrics, runs }: Effects) {
         metrics.publish();
+        self.ctx.statistics.record_runs(runs);
         self.due_runs.applied(due_changes);
         if !calls.is_empty() {
             let now = self.now();

@@ -1,0 +1,215 @@
+"""The cluster page and `cluster status --watch`, under load and while nodes fail."""
+
+import contextlib
+import json
+import os
+import pty
+import re
+import signal
+import subprocess
+import threading
+import time
+
+import pytest
+from playwright.sync_api import expect
+
+from harness import PROGRAM, TIMEOUT, RpcError, unique
+
+HOSTILE = '<img src=x onerror="alert(1)">'
+NONZERO = r"(0\.0*)?[1-9]"
+
+
+def test_charts_show_the_load(page, cluster, screenshot):
+    page.goto("/cluster?range=1m")
+    expect(headline(page)).to_contain_text("Tolerates 1 more node failure")
+    expect(page.get_by_role("meter", name="Disk")).to_have_count(3)
+    expect(page.get_by_role("meter", name="Memory")).to_have_count(3)
+    expect(page.get_by_text("No backups configured")).to_be_visible()
+    with load(cluster):
+        expect_reading(page, "Requests", f"Requests {NONZERO}")
+        expect_reading(page, "Workflows", f"Started {NONZERO}.*Closed {NONZERO}")
+        expect_reading(page, "Request latency", r"p50 \d.*p99 \d")
+        expect_reading(page, "Commit latency", r"p50 \d.*p99 \d")
+        expect_reading(page, "Memory", r"Node \d+ \d.*Node \d+ \d.*Node \d+ \d")
+        screenshot("cluster")
+
+    # The cursor is shared, stays where it is put, and keeps the focus while the page refreshes.
+    chart(page, "Requests").press("End")
+    chart(page, "Requests").press("ArrowLeft")
+    at = chart(page, "Requests").get_attribute("aria-valuenow")
+    expect(chart(page, "CPU")).to_have_attribute("aria-valuenow", at)
+    with page.expect_response("**/ClusterStatus"):
+        pass
+    expect(chart(page, "Requests")).to_be_focused()
+    chart(page, "Requests").press("Escape")
+    expect(page.locator(".cluster-chart .cursor")).to_have_count(0)
+    chart(page, "CPU").hover()
+    expect(page.locator(".cluster-chart .cursor")).to_have_count(6)
+
+    ordinary = cluster.rpc("ClusterStatus")
+    assert "statistics" not in ordinary and "overview" not in ordinary
+    assert not any("samples" in reply for reply in ordinary["nodes"].values())
+    assert "statistics" not in cluster.rpc("ClusterStatus", statisticsSince="9999-01-01T00:00:00Z")
+
+
+def test_many_shards_and_hostile_names(page, cluster, screenshot):
+    status = cluster.rpc("ClusterStatus", overview=True)
+    ids = [node["nodeId"] for node in status["overview"]["nodes"]]
+    status["members"][0]["name"] = HOSTILE
+    status["problems"] = [{"severity": "SEVERITY_ERROR", "summary": HOSTILE, "remedy": HOSTILE, "commands": [HOSTILE]}]
+    status["overview"]["groups"][1:] = [shard(number, ids) for number in range(256)]
+    status["overview"]["groups"][40]["replicas"][1] |= {"lag": "4900", "isFarBehind": True}
+    status["overview"]["groups"][70]["replicas"][1]["role"] = "learner"
+    page.route("**/ClusterStatus", lambda route: route.fulfill(json=status))
+    page.goto("/cluster")
+    expect(page.get_by_role("img", name="Follower, lag 4,900")).to_be_visible()
+    expect(page.get_by_role("img", name="Learner")).to_have_count(1)
+    expect(page.get_by_role("heading", name=HOSTILE)).to_be_visible()
+    expect(page.locator(".cluster img")).to_have_count(0)
+    screenshot("cluster-many-shards")
+    page.get_by_role("button", name="Table").click()
+    expect(page.get_by_role("row", name="Shard 41 ")).to_contain_text("lag 4,900")
+    expect(page).to_have_url(re.compile("shards=table"))
+
+
+def test_a_namespace_role_is_not_enough(reader_page, reader_key, cluster, screenshot):
+    reader_page.goto("/cluster")
+    expect(reader_page.get_by_role("heading", name="You need a cluster role")).to_be_visible()
+    screenshot("cluster-denied", reader_page)
+    with watch(cluster, 1, key=reader_key, stderr=subprocess.PIPE) as process:
+        assert process.wait(TIMEOUT) == 1
+        assert "permission denied" in process.stderr.read()
+
+
+def test_watch_redraws_a_terminal_and_appends_to_a_pipe(cluster):
+    ours, theirs = pty.openpty()
+    with open(ours, "rb", buffering=0) as terminal, watch(cluster, 1, stdout=theirs) as process:
+        os.close(theirs)
+        screen = b""
+        while screen.count(b"\x1b[H") < 2 or b"requests/s" not in screen:
+            screen += terminal.read(65536)
+        process.send_signal(signal.SIGINT)
+        assert process.wait(TIMEOUT) == 0
+
+    with watch(cluster, 1, stderr=subprocess.PIPE) as process:
+        frames = 0
+        while frames < 2:
+            line = process.stdout.readline()
+            assert line and "\x1b" not in line
+            frames += line.startswith("latency: requests")
+        process.stdout.close()
+        assert (process.wait(TIMEOUT), process.stderr.read()) == (0, "")
+
+
+@pytest.mark.kills_nodes
+def test_failover_lost_quorum_and_recovery(page, cluster, screenshot):
+    page.goto("/cluster?range=1m")
+    expect(headline(page)).to_contain_text("Healthy")
+    with watch(cluster, 3, "-o", "json") as process:
+        first = next_document(process, lambda status: status.get("activity") and status["healthy"])
+        node_id = next(node["id"] for node in first["nodes"] if node["name"] == "n3")
+
+        cluster.kill(3)
+        expect(node_row(page, 3)).to_contain_text("Unreachable")
+        expect(headline(page)).to_contain_text("Tolerates no further node failure")
+        expect(page.get_by_role("button", name=f"Copy bristlecone cluster remove {node_id}")).to_be_visible()
+        expect(node_row(page, 3)).to_contain_text(f"0 of {len(first['groups'])}")
+        expect(replicas(page).get_by_text("Leader", exact=True)).to_have_count(len(first["groups"]))
+        expect_reading(page, "Memory", f"Node {node_id} —")
+        expect(page.get_by_text("Nodes missing").first).to_be_visible()
+        screenshot("cluster-failover")
+        moved = next_document(process, lambda status: status.get("answered_by") not in (None, node_id))
+        assert "node-unreachable" in [finding["kind"] for finding in moved["findings"]]
+
+        # A suspended node keeps its connections open, and never responds.
+        cluster.processes[2].send_signal(signal.SIGSTOP)
+        try:
+            expect(headline(page)).to_contain_text("Quorum lost")
+            page.reload()
+            expect(headline(page)).to_contain_text("Quorum lost")
+            expect(node_row(page, 2)).to_contain_text("Unreachable")
+            expect(page.get_by_text("Start the missing nodes")).to_be_visible()
+            screenshot("cluster-no-quorum")
+        finally:
+            cluster.kill(2)
+
+        cluster.kill(1)
+        expect(headline(page)).to_contain_text(re.compile(r"This data is stale.*last update was at \d\d:\d\d:\d\d"))
+        screenshot("cluster-stale")
+        assert next_document(process, lambda status: "error" in status)["last_success"]
+
+        cluster.start_all()
+        expect(headline(page)).to_contain_text("Healthy")
+        next_document(process, lambda status: status.get("healthy"))
+
+
+def headline(page):
+    return page.locator(".cluster-headline")
+
+
+def node_row(page, n):
+    return page.get_by_role("table", name="Nodes").get_by_role("row").filter(has=page.get_by_text(f"n{n}", exact=True))
+
+
+def replicas(page):
+    return page.get_by_role("table", name="Replicas")
+
+
+def chart(page, title):
+    return page.get_by_role("slider", name=f"{title} chart", exact=True)
+
+
+def expect_reading(page, title, pattern):
+    expect(chart(page, title)).to_have_attribute("aria-valuetext", re.compile(pattern))
+
+
+def shard(number, node_ids):
+    """Returns a made-up `Overview.Group`."""
+    leader = node_ids[number % len(node_ids)]
+    replicas = [{"nodeId": id, "role": "leader" if id == leader else "follower", "lag": "0"} for id in node_ids]
+    slots = {"firstSlot": number * 4, "endSlot": number * 4 + 4}
+    return {"groupId": str(number + 2), "leader": leader, "term": "1", "replicas": replicas, **slots}
+
+
+@contextlib.contextmanager
+def load(cluster):
+    """Starts and terminates workflows in the background."""
+    namespace, stop = cluster.create_namespace("load"), threading.Event()
+
+    def run():
+        while not stop.wait(0.05):
+            id = unique("load")
+            start = {"workflowType": {"name": "Load"}, "taskQueue": {"name": "load"}, "requestId": id}
+            # A retried termination finds the workflow closed.
+            with contextlib.suppress(RpcError):
+                cluster.rpc("StartWorkflowExecution", namespace=namespace, workflowId=id, **start)
+                cluster.rpc("TerminateWorkflowExecution", namespace=namespace, workflowExecution={"workflowId": id})
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+@contextlib.contextmanager
+def watch(cluster, n, *arguments, key=None, **options):
+    """Runs `cluster status --watch` with the address of only one node."""
+    command = [PROGRAM, "cluster", "status", "--watch", "--interval=200ms", f"--address={cluster.address(n)}"]
+    command += [f"--tls-ca-path={cluster.certs / 'ca.crt'}", *arguments]
+    environment = {"TERM": "xterm", "TEMPORAL_API_KEY": key or cluster.admin_key}
+    with subprocess.Popen(command, env=environment, text=True, **{"stdout": subprocess.PIPE} | options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def next_document(process, matches):
+    """Returns the next line of JSON output that `matches`. Every line on the way must be a document."""
+    deadline = time.monotonic() + TIMEOUT
+    while not matches(document := json.loads(process.stdout.readline())):
+        assert time.monotonic() < deadline, document
+    return document

@@ -1,0 +1,91 @@
+// The charts of throughput, latency and resource use. They share one time axis and one cursor.
+
+import { h } from '../../lib/dom.js';
+import { formatBytes, formatDuration, formatNumber, timeMs } from '../../lib/format.js';
+import { tabs } from '../../lib/ui.js';
+import { chart } from './chart.js';
+import { POINT_MS } from './model.js';
+import { formatCpu } from './nodes.js';
+
+/** The periods that the charts can show, each with the distance between the labels of its time axis. */
+export const RANGES = [
+  { id: '1m', label: '1 min', ms: 60_000, tickMs: 15_000 },
+  { id: '5m', label: '5 min', ms: 300_000, tickMs: 60_000 },
+  { id: '15m', label: '15 min', ms: 900_000, tickMs: 180_000 },
+];
+
+const TONES = ['info', 'accent', 'success', 'warning', 'neutral'];
+const CLUSTER_CHARTS = [
+  {
+    title: 'Requests',
+    unit: 'per second',
+    series: [rate('Requests', 'requestsPerSecond', 'info'), rate('Errors', 'errorsPerSecond', 'danger', true)],
+    format: formatNumber,
+  },
+  {
+    title: 'Request latency',
+    unit: 'without long polls',
+    series: percentiles('requestLatency'),
+    format: formatDuration,
+  },
+  {
+    title: 'Workflows',
+    unit: 'per second',
+    series: [
+      rate('Started', 'workflowsStartedPerSecond', 'info'),
+      rate('Closed', 'workflowsClosedPerSecond', 'success', true),
+    ],
+    format: formatNumber,
+  },
+  { title: 'Commit latency', unit: 'of all shards', series: percentiles('commitLatency'), format: formatDuration },
+];
+const NODE_CHARTS = [
+  { title: 'CPU', unit: '100% is one core', field: 'cpuCores', format: formatCpu, least: 0.1 },
+  { title: 'Memory', unit: 'resident', field: 'memoryBytes', format: formatBytes, binary: true },
+];
+
+/**
+ * Returns the charts with their heading.
+ * @param {Cluster} cluster
+ * @param {Timeline} timeline
+ * @param {{range: Object, cursor: number|null}} choices an entry of `RANGES`, and the time to read out
+ * @param {(changes: Object) => void} choose changes either choice
+ */
+export function activity(cluster, timeline, { range, cursor }, choose) {
+  // The newest point that all nodes can have reported.
+  const end = Math.floor(cluster.time / POINT_MS) * POINT_MS - POINT_MS;
+  const start = end - range.ms;
+  const points = timeline.points.filter(({ at }) => at >= start && at <= end);
+  const axis = { start, end, tickMs: range.tickMs, points, cursor, oncursor: (at) => choose({ cursor: at }) };
+  const joined = cluster.nodes.map(({ nodeId, member }) => [nodeId, timeMs(member.joined) ?? 0]);
+  const isPartial = (point) => joined.some(([id, since]) => !point.nodes[id] && since < point.at);
+  const onselect = (id) => choose({ range: RANGES.find((option) => option.id === id) });
+  return [
+    h('div', { class: 'row' }, h('h2', { class: 'grow' }, 'Activity'),
+      tabs({ label: 'Period', current: range.id, items: RANGES, onselect })),
+    h('div', { class: 'cluster-charts' },
+      CLUSTER_CHARTS.map((options) => chart({ ...options, isPartial }, axis)),
+      NODE_CHARTS.map((options) => chart({ ...options, series: byNode(cluster, options.field) }, axis))),
+  ];
+}
+
+// Proto JSON omits zeros, so a missing field of a present point is 0.
+function rate(name, field, tone, dashed = false) {
+  return { name, tone, dashed, value: (point) => point[field] ?? 0 };
+}
+
+function percentiles(field) {
+  return [
+    { name: 'p50', tone: 'info', value: (point) => point[field]?.p50Ms },
+    { name: 'p99', tone: 'accent', dashed: true, value: (point) => point[field]?.p99Ms },
+  ];
+}
+
+function byNode(cluster, field) {
+  return cluster.nodes.map(({ nodeId }, index) => ({
+    name: `Node ${nodeId}`,
+    tone: TONES[index % TONES.length],
+    dashed: index % 2 === 1,
+    value: (point) => point.nodes[nodeId] && Number(point.nodes[nodeId][field] ?? 0),
+  }));
+}

@@ -1,0 +1,96 @@
+// The table of nodes. A node that does not respond stays in it, with dashes for the values that only it knows.
+
+import { h } from '../../lib/dom.js';
+import { durationMs, enumName, formatBytes, formatDuration } from '../../lib/format.js';
+import { badge, card, idText, table } from '../../lib/ui.js';
+
+const HEALTH = new Map([
+  ['ready', ['Ready', 'success']],
+  ['starting', ['Starting', 'info']],
+  ['unready', ['Not ready', 'warning']],
+  ['stopping', ['Stopping', 'warning']],
+  ['repairing', ['Repairing', 'warning']],
+  ['shedding', ['Disk full', 'danger']],
+  ['no-quorum', ['No quorum', 'warning']],
+  ['unreachable', ['Unreachable', 'danger']],
+  ['wrong-cluster', ['Wrong cluster', 'danger']],
+]);
+const BAR_WARNING_SHARE = 0.88;
+// A node does not lead while its clock is further off than this.
+const CLOCK_OFFSET_MS_MAX = 500;
+
+/** Returns the card with all current members. `point` is the current `StatisticsPoint`, or `null`. */
+export function nodes(cluster, point) {
+  const reported = (cell) => (node) => (node.report ? cell(node.report) : null);
+  const columns = [
+    { title: 'Node', cell: identity },
+    { title: 'State', cell: state, class: 'nowrap' },
+    { title: 'Version', cell: (node) => node.report?.version || node.member.version, class: 'nowrap' },
+    { title: 'Uptime', cell: reported(uptime), class: 'numeric' },
+    { title: 'Leads', cell: (node) => `${node.leads ?? 0} of ${node.replicas ?? 0}`, class: 'numeric' },
+    { title: 'CPU', cell: (node) => node.report && cpu(point?.nodes[node.nodeId]), class: 'numeric' },
+    { title: 'Memory', cell: reported(memory) },
+    { title: 'Disk', cell: reported(disk) },
+    { title: 'Clock offset', cell: reported(clockOffset), class: 'numeric' },
+  ];
+  return card({ title: 'Nodes', flush: true },
+    table({ label: 'Nodes', columns, rows: cluster.nodes, key: (node) => node.nodeId }));
+}
+
+/** Formats CPU seconds per second as a percentage of one core. */
+export function formatCpu(cores) {
+  return `${Number((cores * 100).toFixed(cores < 0.1 ? 1 : 0))}%`;
+}
+
+function identity({ nodeId, member }) {
+  return [
+    h('div', { class: 'nowrap' }, h('strong', null, `Node ${nodeId}`), ' ', member.name && idText(member.name)),
+    h('div', { class: 'hint' }, idText(member.apiAddress)),
+  ];
+}
+
+function state({ health, member, report, lastSeenMs }) {
+  const [name, tone] = HEALTH.get(health) ?? [health, 'neutral'];
+  const seen = lastSeenMs == null ? 'Not seen yet' : `Seen ${formatDuration(Math.ceil(lastSeenMs / 1000) * 1000)} ago`;
+  return [
+    badge(name, tone),
+    member.state !== 'STATE_ACTIVE' && [' ', badge(enumName(member.state, 'STATE'))],
+    !report && h('div', { class: 'hint' }, seen),
+  ];
+}
+
+function uptime(report) {
+  return report.uptime ? formatDuration(Math.floor(durationMs(report.uptime) / 1000) * 1000) : null;
+}
+
+function cpu(load) {
+  return load ? formatCpu(load.cpuCores ?? 0) : null;
+}
+
+function memory({ memoryBytes, memoryLimitBytes }) {
+  if (!memoryBytes) return null;
+  if (!memoryLimitBytes) return formatBytes(memoryBytes);
+  const text = `${formatBytes(memoryBytes)} of ${formatBytes(memoryLimitBytes)}`;
+  return bar('Memory', memoryBytes / memoryLimitBytes, text);
+}
+
+// The bar shows the whole file system, because other files can fill it too.
+function disk({ diskBytes, freeBytes = 0, dataBytes = 0 }) {
+  if (!diskBytes) return null;
+  return bar('Disk', 1 - freeBytes / diskBytes, `${formatBytes(dataBytes)} data, ${formatBytes(freeBytes)} free`);
+}
+
+function bar(label, share, text) {
+  const percent = Math.round(Math.min(share, 1) * 100);
+  const meter = { role: 'meter', 'aria-label': label, 'aria-valuenow': percent, title: `${percent}% used` };
+  return h('div', { class: ['cluster-bar', share > BAR_WARNING_SHARE ? 'tone-warning' : 'tone-info'] },
+    h('div', meter, h('span', { style: { width: `${percent}%` } })),
+    h('span', { class: 'hint' }, text));
+}
+
+function clockOffset({ clockOffsetUs }) {
+  if (clockOffsetUs == null) return null;
+  const ms = Math.abs(clockOffsetUs / 1000);
+  const text = ms < 1 ? '<1ms' : `${clockOffsetUs < 0 ? '−' : '+'}${formatDuration(ms)}`;
+  return ms > CLOCK_OFFSET_MS_MAX ? badge(text, 'danger') : text;
+}

@@ -1,0 +1,104 @@
+//! Lets concurrent calls share the result of an expensive round of requests.
+//!
+//! # Contract
+//! At most one round is in flight. It runs in one of the waiting calls, and if that call is canceled, the next one
+//! begins a new round.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// The latest result of a repeated round.
+#[derive(Debug)]
+pub(super) struct SharedRounds<T> {
+    /// The number of rounds that have begun.
+    begun: AtomicU64,
+    latest: Mutex<Option<Round<T>>>,
+}
+
+#[derive(Debug)]
+struct Round<T> {
+    number: u64,
+    ended: Instant,
+    result: Arc<T>,
+}
+
+impl<T> Default for SharedRounds<T> {
+    fn default() -> Self {
+        Self { begun: AtomicU64::new(0), latest: Mutex::new(None) }
+    }
+}
+
+impl<T> SharedRounds<T> {
+    /// Returns the result of a round that begins after this call. Runs `round` unless another call has run one.
+    pub async fn next(&self, round: impl Future<Output = T>) -> Arc<T> {
+        let too_old = self.begun.load(Ordering::SeqCst);
+        self.reuse_or_run(|latest| latest.number > too_old, round).await
+    }
+
+    /// Returns the result of a round that ended less than `age_max` before this call, or runs `round`.
+    pub async fn recent(&self, age_max: Duration, round: impl Future<Output = T>) -> Arc<T> {
+        let arrived = Instant::now();
+        self.reuse_or_run(|latest| arrived < latest.ended + age_max, round).await
+    }
+
+    async fn reuse_or_run(&self, is_usable: impl Fn(&Round<T>) -> bool, round: impl Future<Output = T>) -> Arc<T> {
+        let mut latest = self.latest.lock().await;
+        if let Some(latest) = latest.as_ref().filter(|latest| is_usable(latest)) {
+            return Arc::clone(&latest.result);
+        }
+        let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let result = Arc::new(round.await);
+        *latest = Some(Round { number, ended: Instant::now(), result: Arc::clone(&result) });
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::{join, join_all};
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// A round that waits for a hung node. Returns when it began, in milliseconds after `origin`.
+    async fn slow_round(origin: Instant) -> u128 {
+        let began = origin.elapsed().as_millis();
+        sleep(SECOND).await;
+        began
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_share_the_first_round_that_begins_after_them() {
+        let (rounds, origin) = (SharedRounds::default(), Instant::now());
+        let call = async |arrival_ms| {
+            sleep(Duration::from_millis(arrival_ms)).await;
+            *rounds.next(slow_round(origin)).await
+        };
+        assert_eq!(join_all([0, 10, 500, 990, 1_500].map(call)).await, [0, 1_000, 1_000, 1_000, 2_000]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_periodic_calls_cause_few_rounds() {
+        let (rounds, origin) = (SharedRounds::default(), Instant::now());
+        let call = async |number: u64| {
+            sleep(Duration::from_millis(number * 10)).await;
+            rounds.recent(SECOND, slow_round(origin)).await
+        };
+        join_all((0..1_000).map(call)).await;
+        assert_eq!(rounds.begun.load(Ordering::SeqCst), 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_canceled_call_does_not_fail_the_others() {
+        let (rounds, origin) = (SharedRounds::default(), Instant::now());
+        let canceled = async { timeout(SECOND / 2, rounds.next(slow_round(origin))).await.is_err() };
+        let (was_canceled, began) = join(canceled, rounds.next(slow_round(origin))).await;
+        assert_eq!((was_canceled, *began), (true, 500));
+    }
+}
