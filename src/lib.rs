@@ -20,6 +20,7 @@
 //! | [`trace`] | OpenTelemetry traces |
 //! | [`transport`] | RPC between nodes |
 //! | [`health`] | Readiness, clock skew, stalls and disk space |
+//! | [`diagnostics`] | Measurements and recent warnings, for `bristlecone doctor` |
 //! | [`blob`] | Object stores |
 //! | [`backup`] | The format of backups |
 //! | [`archive`] | The format of archives |
@@ -58,6 +59,7 @@ pub mod cli;
 pub mod config;
 pub mod connection;
 pub mod console;
+pub mod diagnostics;
 pub mod frontend;
 pub mod grpc;
 pub mod health;

@@ -44,6 +44,11 @@ pub fn raise_open_files() -> usize {
     files.map_or(usize::MAX, |files| usize::try_from(files).unwrap_or(usize::MAX))
 }
 
+/// Returns the number of open files, or `None` if it is unknown. Reads a directory, so it may block.
+pub fn open_files() -> Option<u64> {
+    Some(std::fs::read_dir("/proc/self/fd").ok()?.count() as u64)
+}
+
 /// Returns the resident set size in bytes, or 0 if it is unknown.
 pub fn resident_bytes() -> u64 {
     let Ok(statm) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
@@ -79,7 +84,8 @@ fn parse_stat(stat: &str, ticks_per_second: u64) -> Option<Usage> {
     })
 }
 
-fn physical_memory_bytes() -> u64 {
+/// Returns the machine's physical memory in bytes, or 0 if it is unknown.
+pub fn physical_memory_bytes() -> u64 {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
     let kibibytes: u64 = total.and_then(|rest| rest.trim().trim_end_matches(" kB").parse().ok()).unwrap_or(0);

@@ -6,7 +6,6 @@ use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
 use bytes::{Buf, Bytes};
 use prost::{DecodeError, Name};
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor};
-use serde::Serialize;
 
 /// Built on first use, because it takes several megabytes.
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
@@ -18,11 +17,11 @@ pub fn pool() -> &'static DescriptorPool {
     &POOL
 }
 
-/// Decodes an `M`, which must be a message of Temporal's API, into a value that `serde_json` writes as canonical JSON.
+/// Decodes an `M`, which must be a message of [`pool`], into a value that `serde_json` writes as canonical JSON.
 ///
 /// # Errors
 /// `encoded` is not a valid `M`.
-pub fn from_encoded<M: Name>(encoded: Bytes) -> Result<impl Serialize, DecodeError> {
+pub fn from_encoded<M: Name>(encoded: Bytes) -> Result<DynamicMessage, DecodeError> {
     DynamicMessage::decode(descriptor_of::<M>(), encoded)
 }
 

@@ -63,6 +63,7 @@ const LAYERS: &[&str] = &[
     "trace",
     "transport",
     "health",
+    "diagnostics",
     "blob",
     "backup",
     "archive",
@@ -146,6 +147,19 @@ fn assert_none(found: Vec<String>) {
 #[test]
 fn every_file_has_a_module_doc() {
     assert_none(sources().into_iter().filter(|(_, text)| !text.starts_with("//! ")).map(|(name, _)| name).collect());
+}
+
+/// Support bundles hold each warning's message up to its first placeholder (`src/diagnostics/warnings.rs`).
+#[test]
+fn warnings_begin_with_literal_text() {
+    let begins_with_placeholder = |call: &str| {
+        let arguments = call.split(");").next().unwrap_or_default();
+        arguments.starts_with("\"{") || arguments.contains(" \"{")
+    };
+    let has_one =
+        |text: &str| ["warn!(", "error!("].iter().any(|name| text.split(name).skip(1).any(begins_with_placeholder));
+    let server = sources().into_iter().filter(|(name, _)| !name.starts_with("cluster-tests/"));
+    assert_none(server.filter(|(_, text)| has_one(text)).map(|(name, _)| name).collect());
 }
 
 #[test]

@@ -73,6 +73,13 @@ pub(super) fn run(Command::Validate(args): Command) -> anyhow::Result<Outcome> {
     }
 }
 
+/// Returns the problems that `config validate` finds in the arguments of `start`.
+pub(super) fn problems(start: super::start::Args) -> Vec<(Severity, String)> {
+    let report =
+        check(Args { files: Vec::new(), config: start.config, output: Output::default(), settings: start.flags });
+    report.problems.iter().map(|found| (found.problem.severity, found.text())).collect()
+}
+
 #[derive(Debug, Default)]
 struct Report {
     checked: Vec<String>,

@@ -248,6 +248,20 @@ Exit codes:
   1  The command failed
   2  A queue's broker did not respond, or is waiting for a shard (describe and list)";
 
+pub(super) const DOCTOR: &str = "\
+Examples:
+  # Check every node, and write a file to attach to a bug report
+  bristlecone doctor --address n1.example.com:7233 --bundle support.tar.gz
+
+  # Find out why a node does not start
+  bristlecone doctor --data-dir /var/lib/bristlecone -- --config node.toml
+
+Exit codes:
+  0  No check failed; there may be warnings
+  1  No node could be queried, or the bundle could not be written
+  2  A check failed
+  4  The cluster has lost a quorum";
+
 pub(super) const AUTH: &str = "\
 Examples:
   # Check which roles a key or a JWT has

@@ -7,9 +7,12 @@ use std::panic;
 use std::time::{Duration, Instant};
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use self::writer::Lines;
 use crate::auth::AUDIT_TARGET;
+use crate::diagnostics::warnings::Recorder;
 use crate::server::settings::LogFormat;
 use crate::stdio;
 
@@ -44,8 +47,8 @@ pub(super) fn init(level: &str, format: LogFormat) -> anyhow::Result<()> {
     let ansi = std::io::stderr().is_terminal();
     let base = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Lines::new(format)).with_ansi(ansi);
     match format {
-        LogFormat::Pretty => base.init(),
-        LogFormat::Json => base.json().flatten_event(true).init(),
+        LogFormat::Pretty => base.finish().with(Recorder::global()).init(),
+        LogFormat::Json => base.json().flatten_event(true).finish().with(Recorder::global()).init(),
     }
     log_panics();
     Ok(())

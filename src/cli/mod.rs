@@ -21,6 +21,7 @@ mod completion;
 mod config;
 mod connection;
 mod debug;
+mod doctor;
 mod environment;
 mod help;
 mod logging;
@@ -87,6 +88,12 @@ enum Command {
     /// Inspect and manage a cluster.
     #[command(subcommand, after_help = help::CLUSTER)]
     Cluster(cluster::Command),
+    /// Check a cluster's clocks, disks, limits, certificates, versions and settings, and write a support bundle.
+    ///
+    /// Needs the cluster's admin role, but no quorum. With --data-dir, it checks this machine instead, before a node is
+    /// started or when it does not start.
+    #[command(after_help = help::DOCTOR)]
+    Doctor(Box<doctor::Args>),
     /// Manage API keys, and check credentials.
     #[command(subcommand, after_help = help::AUTH)]
     Auth(auth::Command),
@@ -182,6 +189,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Start(args) => start::run(*args),
         Command::StartDev(args) | Command::Server(Server::StartDev(args)) => start_dev::run(args),
         Command::Cluster(command) => cluster::run(command),
+        Command::Doctor(args) => doctor::run(&args),
         Command::Auth(command) => auth::run(command),
         Command::TaskQueue(command) => task_queue::run(command),
         Command::Visibility(command) => visibility::run(command),

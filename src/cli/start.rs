@@ -11,17 +11,24 @@ use crate::server::settings::Settings;
 pub(super) struct Args {
     /// TOML configuration file. Its keys have the same names as the flags.
     #[arg(long, env = "BRISTLECONE_CONFIG", value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub(super) config: Option<PathBuf>,
     #[command(flatten)]
-    settings: Settings,
+    pub(super) flags: Settings,
+}
+
+impl Args {
+    /// Returns the settings from the flags, the environment and the configuration file.
+    pub(super) fn settings(&self) -> anyhow::Result<Settings> {
+        let file = self.config.as_deref().map(Settings::from_file).transpose()?;
+        Ok(self.flags.clone().with_set_split().with_otel_variables().or(file.unwrap_or_default()))
+    }
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let runtime = serve::runtime()?;
     let signals = Signals::install(&runtime)?;
     Signals::forbid_suspension(&runtime)?;
-    let file = args.config.as_deref().map(Settings::from_file).transpose()?;
-    let settings = args.settings.with_set_split().with_otel_variables().or(file.unwrap_or_default());
+    let settings = args.settings()?;
     logging::init(settings.log_level(), settings.log_format())?;
     environment::log_service_links::<Args>();
     let config = settings.into_config()?;

@@ -44,9 +44,13 @@ pub struct Entry {
 /// Restricts where a value applies. Without constraints, it applies everywhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Constraints {
+    /// The name of a namespace.
     pub namespace: Option<String>,
+    /// The name of a task queue.
     pub task_queue: Option<String>,
+    /// The type of the task queue.
     pub task_type: Option<TaskType>,
+    /// The destination of outbound calls.
     pub destination: Option<String>,
 }
 

@@ -50,7 +50,12 @@ impl Key {
 
     /// Returns the default value in the syntax of `--set`, or `unlimited` for a limit that is off by default.
     pub fn default_value(&self) -> String {
-        (self.display)(&Settings::default())
+        self.value_in(&Settings::default())
+    }
+
+    /// Returns the key's value in `settings`, in the same syntax as [`Key::default_value`].
+    pub(super) fn value_in(&self, settings: &Settings) -> String {
+        (self.display)(settings)
     }
 }
 

@@ -161,6 +161,14 @@ impl Clocks {
         self.readings.lock().get(&node_id).and_then(VecDeque::back).map(|reading| reading.at)
     }
 
+    /// Returns how far the peer's clock appears to be ahead of ours, in nanoseconds, if it has sent a recent reading.
+    pub fn offset_of(&self, node_id: u64) -> Option<i64> {
+        let readings = self.readings.lock();
+        let wall = self.clock.wall();
+        let fresh = readings.get(&node_id)?.iter().filter(|reading| reading.at.elapsed() < READING_TTL);
+        fresh.map(|reading| reading.ahead_of(wall)).max()
+    }
+
     /// Sets the number of members that count towards a majority, including this node. Call this only once the local
     /// metadata is current.
     pub fn set_members(&self, members: usize) {

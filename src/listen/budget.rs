@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 use anyhow::ensure;
 
 /// Lowest accepted limit. Below it, the shares are too small for a three-node cluster.
-const LIMIT_MIN: usize = 256;
+pub const LIMIT_MIN: usize = 256;
 /// Recommended minimum limit. Below it, storage and the ports get less than they can use in a small production cluster.
-const LIMIT_ADVISED: usize = 4_096;
+pub const LIMIT_ADVISED: usize = 4_096;
 /// Descriptors for standard streams, the runtime, listeners, the directory lock, configuration files and name lookups.
 const BASE: usize = 24;
 /// RocksDB rounds its table cache up to a multiple of its number of shards.
@@ -76,8 +76,8 @@ impl FileBudget {
     /// Sets the gauges of the budget and of its use. Reads a directory, so it may block.
     pub fn publish(&self) {
         metrics::gauge!("process_max_fds").set(self.limit as f64);
-        if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-            metrics::gauge!("process_open_fds").set(open.count() as f64);
+        if let Some(open) = crate::process::open_files() {
+            metrics::gauge!("process_open_fds").set(open as f64);
         }
         for (share, files) in self.shares() {
             metrics::gauge!("file_budget", "share" => share).set(files as f64);

@@ -14,7 +14,7 @@ use socket2::SockRef;
 use tokio::net::{TcpListener, ToSocketAddrs};
 
 pub use address::host_of;
-pub use budget::FileBudget;
+pub use budget::{FileBudget, LIMIT_ADVISED as OPEN_FILES_ADVISED, LIMIT_MIN as OPEN_FILES_MIN};
 pub use pool::{Pool, Slot, State, Usage};
 
 /// Connections that may wait to be accepted. The default of 128 overflows when all clients of a stopping node reconnect

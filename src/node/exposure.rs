@@ -61,6 +61,7 @@ impl NodeConfig {
     }
 }
 
-fn is_exposed(address: SocketAddr) -> bool {
+/// Returns whether other machines can reach a listen address.
+pub(super) fn is_exposed(address: SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback()
 }

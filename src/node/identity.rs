@@ -235,6 +235,26 @@ impl DataDir {
         }
     }
 
+    /// Returns the identity, after those checks of a start that change nothing and open neither the log nor the store.
+    ///
+    /// # Errors
+    /// A node would refuse to start from this directory.
+    pub fn inspect(&self, supported: FeatureLevels) -> anyhow::Result<Option<NodeIdentity>> {
+        let Some(identity) = self.identity()? else {
+            match self.restored()? {
+                Some(restored) => self.require_complete(&restored)?,
+                None if self.is_in_first_start()? => {}
+                None => self.require_empty()?,
+            }
+            return Ok(None);
+        };
+        self.check_feature_level(&identity, supported)?;
+        self.keyring()?;
+        let has_log = self.list(&self.log())?.iter().any(|name| is_log_file(name));
+        ensure!(has_log, "{} holds no log: {REPLACE_ADVICE}", self.log().display());
+        Ok(Some(identity))
+    }
+
     /// Reads the description of restored rows. Returns `None` if there are none, or a node has adopted them.
     ///
     /// # Errors
@@ -372,7 +392,7 @@ impl DataDir {
     /// Checks that restored rows can be started, and discards the log of an interrupted first start. The rows stay.
     fn prepare_restored(&self, restored: &RestoredData, role: &Role) -> anyhow::Result<()> {
         let dir = self.dir.display();
-        ensure!(restored.is_complete, "the restore into {dir} did not finish: run `bristlecone backup restore` again");
+        self.require_complete(restored)?;
         ensure!(
             *role != Role::Restart,
             "{dir} holds a restored backup: use --bootstrap, or --bootstrap-expect with --join, to create a cluster \
@@ -380,6 +400,12 @@ impl DataDir {
         );
         self.remove_own_files(&self.log(), is_log_file)?;
         self.remove(&mark_path(&self.log()))
+    }
+
+    fn require_complete(&self, restored: &RestoredData) -> anyhow::Result<()> {
+        let dir = self.dir.display();
+        ensure!(restored.is_complete, "the restore into {dir} did not finish: run `bristlecone backup restore` again");
+        Ok(())
     }
 
     fn is_in_first_start(&self) -> io::Result<bool> {

@@ -77,6 +77,11 @@ pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: 
     Ok(Collector { address, handle })
 }
 
+/// Returns the metrics in Prometheus's text format, unless an application has its own recorder. It may block.
+pub fn render() -> Option<String> {
+    RECORDER.as_ref().map(PrometheusHandle::render)
+}
+
 fn ready(health: &Health) -> (StatusCode, String) {
     match health.unready_reason() {
         None => (StatusCode::OK, "ready".to_string()),

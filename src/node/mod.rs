@@ -26,6 +26,7 @@ mod metrics;
 mod namespaces;
 mod peer_tls;
 mod ports;
+mod profile;
 mod quorum;
 mod readiness;
 mod reconciler;
@@ -60,6 +61,7 @@ use self::ports::{Listeners, Ports};
 use self::second_cluster::Callers;
 use crate::auth::Guard;
 use crate::config::DynamicConfig;
+use crate::diagnostics::{Inspector, Running};
 use crate::grpc::{self, ApiService};
 use crate::health::{Clocks, Disk, Health};
 use crate::in_flight::InFlight;
@@ -328,7 +330,10 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     if env.tasks.has_threads() {
         env.tasks.spawn(Arc::clone(&statistics).run());
     }
+    let render_metrics = if config.metrics_listen.is_some() { metrics::render } else { || None };
+    let running = Running { dynamic: Arc::clone(&dynamic), tls: ports.api_tls(), render_metrics };
     let foundation = wiring::Foundation {
+        inspector: Inspector::new(config.profile(), Some(running), env.tasks.clone()),
         info: NodeInfo {
             node_id: identity.node_id,
             name,

@@ -40,7 +40,9 @@ pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
             let led = led_by_peers(&ctx, &live).await;
             lacking.retain(|group, _| !led.contains(group));
         }
-        let described = lacking.iter().map(|(group, redundancy)| (*group, describe(ctx.me, *group, redundancy)));
+        let described = lacking
+            .iter()
+            .map(|(group, redundancy)| (*group, format!("quorum lost: {}", describe(ctx.me, *group, redundancy))));
         ctx.meta.lost_quorums().set(described.collect());
         if std::mem::replace(&mut logged, !lacking.is_empty()) != logged {
             log_change(&ctx, &lacking);
@@ -107,16 +109,16 @@ fn log_change(ctx: &ReconcilerContext, lost: &BTreeMap<u64, Redundancy>) {
     let (description, groups) = (describe(ctx.me, *group, redundancy), lost.len());
     let has_vanished = |node: &u64| ctx.peers.stop_phase(*node) == StopPhase::Running;
     if ctx.health.has_been_ready() && !ctx.health.is_stopping() && redundancy.down.iter().any(has_vanished) {
-        tracing::warn!(groups, "{description}");
+        tracing::warn!(groups, "quorum lost: {description}");
     } else {
-        tracing::info!(groups, "{description}");
+        tracing::info!(groups, "quorum lost: {description}");
     }
 }
 
 fn describe(me: u64, group_id: u64, redundancy: &Redundancy) -> String {
     let down: Vec<String> = redundancy.down.iter().map(|node| format!("node {node}")).collect();
     format!(
-        "quorum lost: node {me} reaches {} of the {} voters of {} (missing: {})",
+        "node {me} reaches {} of the {} voters of {} (missing: {})",
         redundancy.live.len(),
         redundancy.voters(),
         group_name(group_id),

@@ -13,6 +13,7 @@ use super::{Env, NodeConfig, TestService};
 use crate::auth::Guard;
 use crate::backup::Keys;
 use crate::config::DynamicConfig;
+use crate::diagnostics::Inspector;
 use crate::frontend::admin_service::Admin;
 use crate::frontend::{Backends, Frontend};
 use crate::health::{Health, ReadFailures};
@@ -25,8 +26,9 @@ use crate::matching::Queues;
 use crate::memory::{Budget, CacheShare};
 use crate::metadata::{META_GROUP, Meta, MetaActor, MetaView};
 use crate::routing::{
-    ArchiveLocations, BackupAgent, BackupContext, ClusterControl, HistoryClient, LocalStore, NamespaceData, NodeInfo,
-    PeerService, Router, Sensors, ShardSender, TaskDispatcher, VisibilityClient, WorkerRegistry, WorkflowClient,
+    ArchiveLocations, BackupAgent, BackupContext, ClusterControl, Diagnoser, HistoryClient, LocalStore, NamespaceData,
+    NodeInfo, PeerService, Router, Sensors, ShardSender, TaskDispatcher, VisibilityClient, WorkerRegistry,
+    WorkflowClient,
 };
 use crate::shard::{ShardContext, Shards, TestClock};
 use crate::token::Tokens;
@@ -39,6 +41,7 @@ const ENTITIES_MAX: usize = 8_000;
 /// The resources that startup has opened by the time the components can be constructed.
 pub(super) struct Foundation {
     pub info: NodeInfo,
+    pub inspector: Inspector,
     pub tokens: Tokens,
     pub guard: Arc<Guard>,
     pub tracer: Tracer,
@@ -72,6 +75,7 @@ pub(super) struct Components {
 pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -> Components {
     let Foundation {
         info,
+        inspector,
         tokens,
         guard,
         tracer,
@@ -145,6 +149,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         entropy: env.entropy.clone(),
         tasks: env.tasks.clone(),
     }));
+    let diagnoser = Arc::new(Diagnoser::new(me, router.clone(), inspector, clocks.clone(), env.clock.clone()));
     let backup_job = BackupJob::new(backup.clone(), clocks.clone());
 
     let (new_epochs, epochs) = mpsc::unbounded_channel();
@@ -191,6 +196,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         workers.clone(),
         control.clone(),
         backup.clone(),
+        diagnoser.clone(),
         queues.clone(),
         clocks.clone(),
         tracer.clone(),
@@ -203,6 +209,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         visibility.clone(),
         control.clone(),
         backup,
+        diagnoser,
         env.clock.clone(),
     );
     let namespace_deletion =

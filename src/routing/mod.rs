@@ -12,6 +12,7 @@
 //! | [`ArchiveLocations`] | Checks of archival URIs on all members |
 //! | [`WorkerRegistry`] | Worker heartbeats and shutdowns |
 //! | [`ClusterControl`] | Node status, comparison of replicas, leadership transfer and retirement |
+//! | [`Diagnoser`] | Measurements of all members, for `bristlecone doctor` |
 //! | [`BackupAgent`] | Holds and uploads for the backup coordinator |
 //! | [`ShardSender`] | Outbox deliveries on behalf of shards |
 //! | [`PeerService`] | The receiving side of all of these |
@@ -23,6 +24,7 @@
 mod archive_locations;
 mod backup;
 mod control;
+mod diagnosis;
 mod dispatcher;
 mod errors;
 mod history;
@@ -44,6 +46,7 @@ use bristlecone_storage::runtime::Entropy;
 pub use archive_locations::{ArchivalOptions, ArchiveLocations};
 pub use backup::{BackupAgent, BackupContext, current_as_of, overdue};
 pub use control::{ClusterControl, Comparison, LocalLevels, NodeInfo, Sensors};
+pub use diagnosis::Diagnoser;
 pub use dispatcher::TaskDispatcher;
 pub(crate) use errors::{deadline_exceeded, overloaded};
 pub use history::HistoryClient;

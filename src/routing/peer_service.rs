@@ -21,7 +21,8 @@ use tokio::time::Instant;
 use super::errors::unavailable;
 use super::router::Ask;
 use super::{
-    BackupAgent, ClusterControl, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient, WorkerRegistry,
+    BackupAgent, ClusterControl, Diagnoser, HistoryClient, NamespaceData, Router, TaskDispatcher, VisibilityClient,
+    WorkerRegistry,
 };
 use crate::health::{Clocks, Health};
 use crate::matching::Queues;
@@ -174,6 +175,7 @@ pub struct PeerService {
     workers: Arc<WorkerRegistry>,
     control: Arc<ClusterControl>,
     backup: Arc<BackupAgent>,
+    diagnoser: Arc<Diagnoser>,
     queues: Queues,
     clocks: Arc<Clocks>,
     tracer: Tracer,
@@ -191,6 +193,7 @@ impl PeerService {
         workers: Arc<WorkerRegistry>,
         control: Arc<ClusterControl>,
         backup: Arc<BackupAgent>,
+        diagnoser: Arc<Diagnoser>,
         queues: Queues,
         clocks: Arc<Clocks>,
         tracer: Tracer,
@@ -204,6 +207,7 @@ impl PeerService {
             workers,
             control,
             backup,
+            diagnoser,
             queues,
             clocks,
             tracer,
@@ -296,9 +300,11 @@ impl PeerService {
                 response::Kind::Done(Done {})
             }
             request::Kind::CheckArchive(check) => self.control.archives().serve_check(check).await,
-            request::Kind::Measure(_) | request::Kind::Collect(_) => {
-                response::Kind::Failed(reply::not_understood("request"))
+            // Boxed, so that these rare requests do not enlarge the future of every other one.
+            request::Kind::Measure(_) => {
+                response::Kind::Measurements(Box::new(self.diagnoser.local_measurements().boxed().await))
             }
+            request::Kind::Collect(_) => response::Kind::Details(self.diagnoser.local_details().boxed().await),
             request::Kind::Ping(_) => response::Kind::Done(Done {}),
             request::Kind::Retire(_) => {
                 self.control.retire_local(StopPhase::Drained).await;

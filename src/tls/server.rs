@@ -105,6 +105,12 @@ impl ServerTls {
         checked.into_iter().map(|(path, loaded)| (path.clone(), problems(path, loaded))).collect()
     }
 
+    /// Returns the current certificate with its intermediates, and the client CAs.
+    pub fn certificates(&self) -> (Vec<CertificateInfo>, Vec<CertificateInfo>) {
+        let client_cas = self.0.client_cas.as_ref().map(|cas| cas.current().certificates.clone());
+        (self.0.identity.current().chain.clone(), client_cas.unwrap_or_default())
+    }
+
     pub(super) fn gate(&self, port: Port) -> &Gate {
         match port {
             Port::Api | Port::Http => &self.0.api_gate,
@@ -180,7 +186,7 @@ async fn report_expiry(shared: Weak<Shared>) {
     while let Some(warnings) = shared.upgrade().map(|shared| shared.publish_expiry()) {
         if warnings != warned || warned_at.elapsed() >= WARN_INTERVAL {
             for warning in &warnings {
-                tracing::warn!("{warning}");
+                tracing::warn!("certificate expiry: {warning}");
             }
             (warned, warned_at) = (warnings, Instant::now());
         }

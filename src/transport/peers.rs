@@ -109,6 +109,11 @@ impl Peers {
         self.context.tls.get().map(|tls| tls.status())
     }
 
+    /// Returns the credentials for TLS between nodes, or `None` if this node does not use it.
+    pub fn tls_credentials(&self) -> Option<Arc<super::tls::Credentials>> {
+        self.context.tls.get().map(|tls| tls.current())
+    }
+
     /// Subscribes to connection events. Only the first call has an effect. Events are dropped if the channel is full.
     pub fn changes(&self) -> mpsc::Receiver<Change> {
         let (sender, changes) = mpsc::channel(CHANGES_MAX);

@@ -67,7 +67,7 @@ impl Target {
         for address in &connection.addresses {
             let channel = connection.connector.channel(address, Some(timeout))?;
             match connection.connector.check(address).await {
-                Ok(()) => return Ok(AdminServiceClient::new(channel)),
+                Ok(()) => return Ok(AdminServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)),
                 Err(error) => failures.push(format!("{address}: {error}")),
             }
         }
@@ -87,16 +87,23 @@ pub(in crate::cli) async fn call_with_retries<T>(
     target: &Target,
     call: impl AsyncFn(&mut Admin) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
-    let mut admin = target.connect(REQUEST_TIMEOUT).await?.max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let mut outcome = call(&mut admin).await;
+    retry(&mut target.connect(REQUEST_TIMEOUT).await?, call).await.map_err(rpc_error)
+}
+
+/// Like [`call_with_retries`], on an open connection.
+pub(in crate::cli) async fn retry<T>(
+    admin: &mut Admin,
+    call: impl AsyncFn(&mut Admin) -> Result<Response<T>, Status>,
+) -> Result<T, Status> {
+    let mut outcome = call(admin).await;
     for _ in 1..ATTEMPTS {
         if !outcome.as_ref().is_err_and(is_transient) {
             break;
         }
         tokio::time::sleep(RETRY_PAUSE).await;
-        outcome = call(&mut admin).await;
+        outcome = call(admin).await;
     }
-    outcome.map(Response::into_inner).map_err(rpc_error)
+    outcome.map(Response::into_inner)
 }
 
 fn is_transient(status: &Status) -> bool {

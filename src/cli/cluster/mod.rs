@@ -18,7 +18,7 @@ mod token;
 mod transfer_leader;
 mod undelete;
 mod upgrade;
-mod view;
+pub(super) mod view;
 mod watch;
 
 use clap::{Subcommand, ValueEnum};

@@ -88,7 +88,7 @@ pub(super) fn list<T: Display>(items: &[T]) -> String {
     }
 }
 
-pub(super) fn size(bytes: u64) -> String {
+pub(in crate::cli) fn size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut rest = bytes;
     for unit in UNITS {
@@ -100,7 +100,7 @@ pub(super) fn size(bytes: u64) -> String {
     format!("{bytes}B")
 }
 
-fn period(seconds: i64) -> String {
+pub(in crate::cli) fn period(seconds: i64) -> String {
     match seconds {
         ..120 => format!("{seconds}s"),
         120..7_200 => format!("{}m", seconds / 60),

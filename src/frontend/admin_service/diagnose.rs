@@ -1,16 +1,23 @@
 //! `Diagnose` and `CollectDetails` return the measurements and details of members, for `bristlecone doctor`.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::admin::{CollectDetailsRequest, CollectDetailsResponse, DiagnoseResponse};
 use tokio::time::Instant;
 
 use super::super::Result;
 use super::Admin;
 
-pub(crate) async fn diagnose(_: &Admin, _: Instant) -> Result<DiagnoseResponse> {
-    Err(reply::not_understood("request"))
+pub(crate) async fn diagnose(admin: &Admin, deadline: Instant) -> Result<DiagnoseResponse> {
+    // A node that has just joined has no metadata yet, and would report a cluster without members.
+    if !admin.meta.view().is_initialized() {
+        admin.meta.catch_up().await?;
+    }
+    Ok(admin.diagnoser.measure_all(deadline).await)
 }
 
-pub(crate) async fn collect_details(_: &Admin, _: CollectDetailsRequest, _: Instant) -> Result<CollectDetailsResponse> {
-    Err(reply::not_understood("request"))
+pub(crate) async fn collect_details(
+    admin: &Admin,
+    request: CollectDetailsRequest,
+    deadline: Instant,
+) -> Result<CollectDetailsResponse> {
+    Ok(CollectDetailsResponse { details: Some(admin.diagnoser.details_of(request.node_id, deadline).await?) })
 }

@@ -48,7 +48,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Result;
 use crate::metadata::Meta;
-use crate::routing::{BackupAgent, ClusterControl, NamespaceData, Router, TaskDispatcher, VisibilityClient};
+use crate::routing::{BackupAgent, ClusterControl, Diagnoser, NamespaceData, Router, TaskDispatcher, VisibilityClient};
 
 pub(crate) use archive_status::archive_status;
 pub(crate) use backup_status::backup_status;
@@ -101,6 +101,7 @@ pub struct Admin {
     visibility: Arc<VisibilityClient>,
     control: Arc<ClusterControl>,
     backup: Arc<BackupAgent>,
+    diagnoser: Arc<Diagnoser>,
     clock: Arc<dyn Clock>,
     reports: Arc<cluster_status::StatusReports>,
 }
@@ -116,9 +117,21 @@ impl Admin {
         visibility: Arc<VisibilityClient>,
         control: Arc<ClusterControl>,
         backup: Arc<BackupAgent>,
+        diagnoser: Arc<Diagnoser>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { meta, router, dispatcher, namespace_data, visibility, control, backup, clock, reports: Arc::default() }
+        Self {
+            meta,
+            router,
+            dispatcher,
+            namespace_data,
+            visibility,
+            control,
+            backup,
+            diagnoser,
+            clock,
+            reports: Arc::default(),
+        }
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {

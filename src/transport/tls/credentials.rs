@@ -80,6 +80,13 @@ impl Credentials {
         Ok(())
     }
 
+    /// Returns the node's certificate with its intermediates, and the trusted CAs.
+    pub fn certificates(&self) -> (Vec<CertificateInfo>, Vec<CertificateInfo>) {
+        let parse = |der: &CertificateDer<'static>| CertificateInfo::parse(der).ok();
+        let authorities = self.trusted.iter().filter_map(|trust| parse(&trust.certificate));
+        (self.certificate.cert.iter().filter_map(parse).collect(), authorities.collect())
+    }
+
     /// Verifies the chain that `side` of a connection presented, as of `now`.
     pub(super) fn verify(&self, chain: &[CertificateDer<'_>], side: Side, now: i64) -> Result<Names, Failure> {
         let (leaf, intermediates) = chain.split_first().ok_or(Failure::NoCredentials)?;

@@ -115,7 +115,7 @@ impl PeerTls {
         self.current().status(self.now())
     }
 
-    fn current(&self) -> Arc<Credentials> {
+    pub(super) fn current(&self) -> Arc<Credentials> {
         Arc::clone(&self.credentials.borrow())
     }
 

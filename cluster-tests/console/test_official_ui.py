@@ -1,0 +1,332 @@
+"""Opens every page of Temporal's own Web UI against the secured cluster, and performs its actions.
+
+BRISTLECONE_WEB_UI names the directory of the UI's server, which `need_web_ui` in scripts/lib.sh builds.
+"""
+
+import contextlib
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+from playwright.sync_api import expect
+
+from harness import TIMEOUT, eventually, free_ports
+
+pytestmark = pytest.mark.full
+
+NAMESPACE = "official-ui"
+HOME = f"/namespaces/{NAMESPACE}"
+# Responses that an election or a stall can cause at any time.
+TRANSIENT_STATUSES = (429, 503, 504)
+# The error page, an error alert, and an error toast.
+ERROR_BANNER = "[role=alert]:has-text('Uh oh'), .alert.error:visible, [role=log] .bg-surface-danger"
+
+# The path of each page, and text that it shows once it has its data. Names in braces are keys of the `places` fixture.
+PAGES = {
+    "namespaces": ("/namespaces", NAMESPACE),
+    "select-namespace": ("/select-namespace", NAMESPACE),
+    "namespace": (HOME, "Customer"),
+    "workflows": (HOME + "/workflows", "order/1"),
+    "workflows-filtered": (HOME + "/workflows?query=" + quote('`Customer`="ada"'), "1 Workflow"),
+    "workflows-failing": (HOME + "/workflows?query=" + quote('`TemporalReportedProblems` IN ("a")'), "No Workflows Found"),
+    "workflow-latest-run": (HOME + "/workflows/greeting", "Hello, Bob"),
+    "timeline": ("{order/1}/timeline", "greets the customer"),
+    "history": ("{order/1}/history", "Nexus Operation Started"),
+    "event": ("{order/1}/history/events/1", "Workflow Execution Started"),
+    "relationships": ("{order/1}/relationships", "packing"),
+    "relationships-of-child": ("{packing}/relationships", "order/1"),
+    "nexus-links": ("{order/1}/nexus-links", "ship-1"),
+    "nexus-links-of-handler": ("{ship-1}/nexus-links", "order/1"),
+    "workflow-workers": ("{order/1}/workers", "Python"),
+    "versioned-workflow-workers": ("{invoice}/workers", "Pinned"),
+    "pending-activities": ("{order/1}/pending-activities", "the card was declined"),
+    "call-stack": ("{order/1}/call-stack", "official_ui_data.py"),
+    "user-metadata": ("{order/1}/user-metadata", "Current Details"),
+    "search-attributes": ("{order/1}/search-attributes", "ada"),
+    "memo": ("{order/1}/memo", "wrap it"),
+    "activities": (HOME + "/activities", "hello"),
+    "activity": ("{activity}/details", "Hello, Cy"),
+    "activity-workers": ("{activity}/workers", "Python"),
+    "activity-search-attributes": ("{activity}/search-attributes", "Run ID"),
+    "activity-metadata": ("{activity}/metadata", "No summary available"),
+    "activity-start": (HOME + "/activities/start", "Activity Type"),
+    "operations": (HOME + "/nexus-operations", "shipment"),
+    "operation": ("{operation}/details", "Operation Token"),
+    "operation-search-attributes": ("{operation}/search-attributes", "Run ID"),
+    "operation-metadata": ("{operation}/metadata", "Run ID"),
+    "operation-start": (HOME + "/nexus-operations/start", "Operation ID"),
+    "schedules": (HOME + "/schedules", "nightly"),
+    "schedule": (HOME + "/schedules/nightly", "report-"),
+    "task-queue": (HOME + "/task-queues/orders", "Python"),
+    "workers": (HOME + "/workers", "orders"),
+    "worker": ("{worker}", "Python"),
+    "deployments": (HOME + "/workers/deployments", "billing"),
+    "deployment": (HOME + "/workers/deployments/billing", "v2"),
+    "deployment-create": (HOME + "/workers/deployments/create", "Build ID"),
+    "version-create": (HOME + "/workers/deployments/billing/versions/create", "Build ID"),
+    "version-edit": (HOME + "/workers/deployments/billing/versions/v1/edit", "Save"),
+    "endpoints": ("/nexus", "warehouse"),
+    "archive": (HOME + "/archival", "greeting"),
+    "archived-history": ("{archived}", "Workflow Execution Completed"),
+    "import": ("/import/events", "Import"),
+}
+
+
+class Visitor:
+    """A page of the UI that records the API's error responses."""
+
+    def __init__(self, context):
+        self.page, self.errors, self.pending = context.new_page(), [], set()
+        self.page.on("request", self._on_request)
+        self.page.on("requestfinished", lambda request: self.pending.discard(request))
+        self.page.on("requestfailed", lambda request: self.pending.discard(request))
+        self.page.on("response", self._on_response)
+
+    def open(self, path, text):
+        """Loads a page until it shows `text`. Most pages fetch their data only once."""
+
+        def load():
+            self.pending.clear()
+            self.page.goto(path)
+            self.sees(text, timeout=TIMEOUT * 1000 / 3)
+            return True
+
+        eventually(load, f"{path} to show {text!r}")
+
+    def sees(self, text, **options):
+        expect(self.page.get_by_text(text).locator("visible=true").first).to_be_visible(**options)
+
+    def click(self, name):
+        self.page.get_by_role("button", name=name, exact=True).first.click()
+
+    def choose(self, action):
+        """Selects an entry of the page's menu of actions."""
+        self.click("More Actions")
+        self.page.get_by_role("menuitem", name=action).first.click()
+
+    def confirm(self, *texts):
+        """Fills in the first text fields of the open dialog, and confirms it."""
+        dialog = self.page.locator("dialog[open]")
+        for index, text in enumerate(texts):
+            dialog.get_by_role("textbox").nth(index).fill(text)
+        with self.write():
+            dialog.get_by_test_id("confirm-modal-button").click()
+
+    def write(self):
+        """Returns a context that waits for the response to a change."""
+        return self.page.expect_response(lambda response: response.request.method != "GET" and "/query/" not in response.url)
+
+    def check(self):
+        """Waits for the calls in flight, and fails if the UI has met an error."""
+        eventually(lambda: self.page.evaluate("true") and not self.pending, "the page's calls to finish")
+        assert not self.errors
+        expect(self.page.locator(ERROR_BANNER)).to_have_count(0, timeout=1)
+
+    def _on_request(self, request):
+        if "/api/v1/" in request.url and not re.search("waitNewEvent=true|longPollToken=[^&]|/poll", request.url):
+            self.pending.add(request)
+
+    def _on_response(self, response):
+        if "/api/v1/" in response.url and response.status >= 400 and response.status not in TRANSIENT_STATUSES:
+            self.errors.append(f"{response.status} for {response.request.method} {response.url}")
+
+
+@contextlib.contextmanager
+def running(command, environment, **options):
+    with subprocess.Popen(command, env=os.environ | environment, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.fixture(scope="module")
+def ui_url(cluster, tmp_path_factory):
+    """Runs the UI's server as docs/web-ui.md describes."""
+    source, root = Path(os.environ["BRISTLECONE_WEB_UI"]), tmp_path_factory.mktemp("ui")
+    (root / "config").mkdir()
+    (root / "config/docker.yaml").write_text((source / "config/docker.yaml").read_text() + "host: 127.0.0.1\n")
+    port = next(free_ports())
+    environment = {
+        "TEMPORAL_ADDRESS": cluster.address(),
+        "TEMPORAL_UI_PORT": str(port),
+        "TEMPORAL_DISABLE_NEWS_FETCH": "true",
+        "TEMPORAL_CSRF_COOKIE_INSECURE": "true",
+        "TEMPORAL_TLS_CA": str(cluster.certs / "ca.crt"),
+        "TEMPORAL_TLS_SERVER_NAME": "localhost",
+        "TEMPORAL_TLS_ENABLE_HOST_VERIFICATION": "true",
+    }
+
+    def is_listening():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with running([source / "server", "--root", root, "--env", "docker", "start"], environment, stdout=subprocess.DEVNULL):
+        eventually(is_listening, "the UI's server")
+        yield f"http://127.0.0.1:{port}"
+
+
+@pytest.fixture(scope="module")
+def places(cluster):
+    """Fills the namespace and runs its workers. Returns the UI's path of each workflow id, and of the other things."""
+    environment = {
+        "TEMPORAL_ADDRESS": cluster.address(),
+        "TEMPORAL_API_KEY": cluster.admin_key,
+        "TEMPORAL_TLS_SERVER_CA_CERT_PATH": str(cluster.certs / "ca.crt"),
+    }
+    command = [sys.executable, Path(__file__).with_name("official_ui_data.py"), NAMESPACE]
+    with running(command, environment, stdout=subprocess.PIPE) as program:
+        ids = json.loads(program.stdout.readline())
+        yield {id: f"{HOME}/workflows/{quote(id, safe='')}/{run}" for id, run in ids["runs"].items()} | {
+            "activity": f"{HOME}/activities/hello/{ids['activity']}",
+            "operation": f"{HOME}/nexus-operations/shipment/{ids['operation']}",
+            "worker": f"{HOME}/workers/{ids['worker']}",
+            "archived": f"{HOME}/archival/greeting/{ids['runs']['greeting']}/history",
+        }
+
+
+@pytest.fixture(scope="module")
+def context(browser, cluster, ui_url, places):
+    """A browser profile whose requests carry a credential, as they do after a sign-in."""
+    headers = {"Authorization": f"Bearer {cluster.admin_key}"}
+    with browser.new_context(base_url=ui_url, extra_http_headers=headers, viewport={"width": 1400, "height": 900}) as context:
+        context.set_default_timeout(TIMEOUT * 1000)
+        yield context
+
+
+@pytest.fixture
+def ui(context, request):
+    """A `Visitor`. Any error that it meets fails the test."""
+    visitor = Visitor(context)
+    with visitor.page:
+        yield visitor
+        if directory := os.environ.get("BRISTLECONE_SCREENSHOTS"):
+            visitor.page.screenshot(path=Path(directory) / f"official-{request.node.name}.png")
+        visitor.check()
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_page(ui, places, name):
+    path, text = PAGES[name]
+    ui.open(path.format_map(places), text)
+
+
+def test_the_ui_has_no_access_of_its_own(browser, ui_url):
+    with browser.new_context(base_url=ui_url) as anonymous:
+        assert anonymous.request.get("/api/v1/namespaces").status == 401
+
+
+def test_signal_update_and_query(ui, places):
+    ui.open(places["order/1"] + "/history", "Nexus Operation Started")
+    ui.choose("Send a Signal")
+    ui.confirm()
+    ui.sees("Workflow Execution Signaled")
+    ui.choose("Send an Update")
+    ui.confirm()
+    ui.open(places["order/1"] + "/query", "Run Query")
+    ui.page.locator("#query-select").click()
+    ui.page.get_by_role("option", name="status").click()
+    ui.click("Run Query")
+    ui.sees("unpaid with 1 notes")
+
+
+def test_pause_and_unpause_an_activity(ui, places):
+    ui.open(places["order/1"] + "/pending-activities", "the card was declined")
+    for action in ["Pause", "Unpause"]:
+        ui.click(action)
+        ui.confirm()
+
+
+def test_cancel_terminate_and_reset(ui, places):
+    ui.open(places["to-cancel"] + "/history", "Workflow Task Completed")
+    ui.click("Request Cancellation")
+    ui.confirm()
+    ui.sees("Workflow Execution Canceled")
+    ui.open(places["to-terminate"] + "/history", "Workflow Task Completed")
+    ui.choose("Terminate")
+    ui.confirm("no longer needed")
+    ui.sees("Workflow Execution Terminated")
+    ui.open(places["to-reset"] + "/history", "Workflow Task Completed")
+    ui.choose("Reset")
+    ui.page.locator("#reset-event-id").click()
+    ui.page.get_by_role("option").locator("visible=true").first.click()
+    ui.confirm()
+    ui.sees("This Workflow has been reset")
+
+
+def test_start_a_workflow_and_download_its_history(ui):
+    ui.open(HOME + "/workflows/start-workflow", "Random UUID")
+    for field, text in {"workflowId": "started", "taskQueue": "orders", "workflowType": "Waiting"}.items():
+        ui.page.get_by_test_id(field).fill(text)
+    with ui.write():
+        ui.page.get_by_test_id("start-workflow-button").click()
+    ui.open(HOME + "/workflows/started", "Running")
+    ui.click("Download")
+    with ui.page.expect_download() as download:
+        ui.page.locator("dialog[open]").get_by_test_id("confirm-modal-button").click()
+    assert json.loads(download.value.path().read_text())["events"]
+
+
+def test_batch_operation(ui):
+    ui.open(HOME + "/workflows?query=" + quote('`WorkflowId` STARTS_WITH "bulk-"'), "bulk-2")
+    ui.page.locator("#select-visible-workflows").dispatch_event("click")
+    ui.page.get_by_test_id("bulk-terminate-button").click()
+    ui.confirm()
+    ui.open(HOME + "/batch-operations", "Completed")
+    ui.page.locator(f"table a[href*='{HOME}/batch-operations/']").first.click()
+    ui.sees("2 succeeded")
+
+
+def test_create_edit_pause_and_delete_a_schedule(ui):
+    ui.open(HOME + "/schedules/create", "Workflow Type")
+    for field, text in {"name": "weekly", "type": "Waiting", "workflow-id": "weekly", "task-queue": "orders"}.items():
+        ui.page.get_by_test_id(f"schedule-{field}-input").fill(text)
+    ui.page.get_by_label("Cron expression").first.fill("0 0 1 1 *")
+    with ui.write():
+        ui.page.get_by_test_id("create-schedule-button").click()
+    ui.open(HOME + "/schedules/weekly/edit", "Workflow Type")
+    ui.page.get_by_test_id("schedule-type-input").fill("Greeting")
+    with ui.write():
+        ui.page.get_by_test_id("create-schedule-button").click()
+    ui.open(HOME + "/schedules/weekly", "Greeting")
+    ui.click("Pause")
+    ui.confirm("holidays")
+    ui.sees("Unpause")
+    ui.page.get_by_role("button", name="Schedule Actions").click()
+    ui.page.get_by_test_id("delete-schedule").click()
+    ui.confirm()
+
+
+def test_make_a_version_current(ui):
+    ui.open(HOME + "/workers/deployments/billing", "v2")
+    row = ui.page.get_by_role("row").filter(has_text="v2").first
+    row.get_by_role("button", name="Actions").click()
+    ui.page.get_by_role("menuitem", name="Set Current Version").click()
+    ui.confirm()
+    expect(row).to_contain_text("Current")
+
+
+def test_create_edit_and_delete_a_nexus_endpoint(ui):
+    ui.open("/nexus/create", "Task Queue")
+    ui.page.get_by_test_id("name").fill("payments")
+    ui.page.get_by_test_id("target-namespace").fill(NAMESPACE)
+    ui.page.get_by_role("option", name=NAMESPACE).click()
+    ui.page.get_by_test_id("task-queue").fill("first")
+    with ui.write():
+        ui.page.get_by_test_id("nexus-form-submit-button").click()
+    ui.open("/nexus", "payments")
+    ui.page.get_by_role("link", name="payments").click()
+    ui.page.get_by_text("Edit", exact=True).click()
+    ui.page.get_by_test_id("task-queue").fill("second")
+    with ui.write():
+        ui.page.get_by_test_id("nexus-form-submit-button").click()
+    ui.sees("second")
+    ui.page.get_by_text("Edit", exact=True).click()
+    ui.click("Delete Endpoint")
+    ui.confirm("DELETE payments")

@@ -1,0 +1,281 @@
+"""`bristlecone doctor` on healthy and broken clusters and machines, and the secrets that its bundle must not hold."""
+
+import asyncio
+import base64
+import contextlib
+import json
+import os
+import signal
+import socket
+import struct
+import subprocess
+import tarfile
+import time
+from pathlib import Path
+
+import pytest
+from temporalio.client import Client, TLSConfig
+
+from conftest import NODES, PROGRAM, free_port, start_dev_server
+
+PRELOADS = Path(__file__).parents[2] / "src" / "preload"
+CANARY = "canary"
+DAY = 86_400
+DYNAMIC_CONFIG = f"""
+limit.blobSize.warn: [{{value: 10}}]
+component.nexusoperations.callback.endpoint.template: [{{value: "https://host/{CANARY}?key={CANARY}"}}]
+{CANARY}.unknown: [{{value: {CANARY}}}]
+"""
+ISSUER = f'[[jwt]]\nissuer = "https://127.0.0.1:1/{CANARY}"\naudience = "{CANARY}"\n'
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("TEMPORAL_", "BRISTLECONE_"))}
+ENVIRONMENT |= {"AWS_SECRET_ACCESS_KEY": CANARY, "OTEL_EXPORTER_OTLP_HEADERS": f"authorization={CANARY}"}
+
+
+def run(*arguments, environment=None, open_files=None):
+    command = limited([PROGRAM, *map(str, arguments)], open_files)
+    return subprocess.run(command, env=ENVIRONMENT | (environment or {}), capture_output=True, text=True, timeout=90)
+
+
+def limited(command, open_files):
+    return ["sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh", *command] if open_files else command
+
+
+class Report:
+    """The result of one run of `doctor`."""
+
+    def __init__(self, *arguments, **options):
+        result = run("doctor", "--output=json", *arguments, **options)
+        assert result.stdout, result.stderr
+        self.code, self.checks = result.returncode, json.loads(result.stdout)["checks"]
+
+    def has(self, name, status, text="", node=None):
+        """Returns whether a check has this status, and `text` in its measurement or error."""
+        found = (check for check in self.checks if (check["name"], check["status"], check["node"]) == (name, status, node))
+        return any(text in check["measured"] + check["error"] for check in found)
+
+    def __repr__(self):
+        return f"exit code {self.code}\n" + "\n".join(str(list(check.values())) for check in self.checks)
+
+
+def report_until(condition, *arguments, **options):
+    """Runs `doctor` until its report meets a condition, because a stall can fail any check once."""
+    deadline = time.monotonic() + 90
+    while not condition(report := Report(*arguments, **options)):
+        assert time.monotonic() < deadline, report
+        time.sleep(0.1)
+    return report
+
+
+def files_in(bundle):
+    with tarfile.open(bundle) as archive:
+        return {entry.name.partition("/")[2]: archive.extractfile(entry).read().decode() for entry in archive}
+
+
+def snapshot(directory):
+    paths = [directory, *directory.rglob("*")]
+    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in paths}
+
+
+def preload(name, directory, **variables):
+    """Returns the environment in which a process uses a library of `cluster-tests/src/preload`."""
+    library = directory / f"{name}.so"
+    if not library.exists():
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, PRELOADS / f"{name}.c"], check=True)
+    return {"LD_PRELOAD": str(library)} | {variable: str(value) for variable, value in variables.items()}
+
+
+def skewed(directory, seconds):
+    """Returns the environment of a skewed clock. A later call also moves the clocks of running processes."""
+    path = directory / "skew"
+    path.touch()
+    with path.open("r+b") as file:
+        file.write(struct.pack("q", seconds * 10**9))
+    return preload("skew", directory, SKEW_FILE=path)
+
+
+class Cluster:
+    """Three secured nodes with secrets in their settings. Node 3 has a setting of its own, and few file descriptors."""
+
+    def __init__(self, directory, stack):
+        self.directory, self.certs = directory, directory / "certs"
+        assert run("cert", "init", "--dir", self.certs).returncode == 0
+        assert run("backup", "generate-key", self.certs / "backup-key").returncode == 0
+        (directory / "auth.toml").write_text(ISSUER)
+        (directory / "dynamic.yaml").write_text(DYNAMIC_CONFIG)
+        self.ports = {n: [free_port() for _ in range(3)] for n in (1, 2, 3)}
+        self.address = f"127.0.0.1:{self.ports[1][0]}"
+        self.anonymous = ["--address", self.address, "--tls-ca-path", self.certs / "ca.crt"]
+        self.admin = [*self.anonymous, "--api-key-file", self.certs / "admin-key"]
+        self.nodes = {n: self.start(n, stack) for n in self.ports}
+
+    def flags(self, n):
+        api, internal, metrics = self.ports[n]
+        flags = {
+            "node-name": f"n{n}",
+            "listen": f"127.0.0.1:{api}",
+            "internal-listen": f"127.0.0.1:{internal}",
+            "bootstrap-expect": 3,
+            "join": ",".join(f"127.0.0.1:{ports[1]}" for ports in self.ports.values()),
+            "tls-dir": self.certs,
+            "auth-config": self.directory / "auth.toml",
+            "admin-key-file": self.certs / "admin-key",
+            "join-token-file": self.certs / "join-token",
+            "backup-key-file": self.certs / "backup-key",
+            "dynamic-config": self.directory / "dynamic.yaml",
+            "archival-uri": f"file://{self.directory}/{CANARY}",
+            "otlp-endpoint": f"http://127.0.0.1:1/{CANARY}",
+            "otlp-protocol": "http/protobuf",
+        }
+        flags |= {"set": "limit.maxIDLength=500"} if n == 3 else {"metrics-port": metrics}
+        return [f"--{name}={value}" for name, value in flags.items()]
+
+    def start(self, n, stack):
+        command = [PROGRAM, "start", f"--data-dir={self.directory}/n{n}", *self.flags(n)]
+        environment = ENVIRONMENT | (skewed(self.directory, 0) if n == 3 else {})
+        log = stack.enter_context(open(self.directory / f"n{n}.log", "w"))
+        node = stack.enter_context(subprocess.Popen(limited(command, n == 3 and 1024), env=environment, stderr=log))
+        stack.callback(node.kill)
+        return node
+
+    def kill(self, n):
+        self.nodes[n].kill()
+        self.nodes[n].wait()
+
+    def secrets(self):
+        """Returns the long lines of the files with keys and tokens, and the canary, as text and in base64."""
+        paths = [path for path in self.certs.iterdir() if path.name.endswith(("key", "token"))]
+        lines = [line for path in paths for line in path.read_text().splitlines() if len(line) > 30] + [CANARY]
+        return lines + [base64.b64encode(line.encode()).decode()[:24] for line in lines]
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with contextlib.ExitStack() as stack:
+        cluster = Cluster(tmp_path, stack)
+        report_until(lambda report: report.code == 0, *cluster.admin)
+        yield cluster
+
+
+async def test_a_healthy_cluster_and_a_development_server_have_no_failure():
+    report = report_until(lambda report: report.code == 0, "--address", ",".join(["127.0.0.1:1", *NODES]))
+    assert report.has("versions", "ok") and report.has("settings", "ok") and report.has("backups", "warning"), report
+    assert report.has("security", "warning", "no TLS", node="n2"), report
+    assert all(check["remedy"] for check in report.checks if check["status"] == "warning"), report
+    async with await start_dev_server() as server:
+        address = server.client.service_client.config.target_host
+        report = report_until(lambda report: report.code == 0, "--address", address)
+        assert report.has("fsync", "skipped", node="dev") and report.has("backups", "skipped"), report
+        assert run("doctor", "--address", address).stdout.startswith("STATUS")
+        assert Report("--address", address, "--tls").has("connection", "failed", "does not use TLS")
+
+
+async def test_finds_the_faults_of_a_cluster_and_keeps_its_secrets(cluster, tmp_path):
+    def has_found_node_3(report):
+        differs = report.has("settings", "warning", "limit.maxIDLength differs: default on n1, n2; 500 on n3")
+        return differs and report.has("open-files", "warning", "limit 1024", node="n3")
+
+    report = report_until(has_found_node_3, *cluster.admin)
+    for name in ["security", "api-certificate", "node-certificate", "node-ca"]:
+        assert report.has(name, "ok", node="n3"), report
+    check_access(cluster)
+    await check_bundle(cluster, tmp_path / "bundle.tar.gz")
+    running = Report("--data-dir", tmp_path / "n1", "--", *cluster.flags(1))
+    assert running.has("data-directory", "warning", f"in use by process {cluster.nodes[1].pid}"), running
+
+    skewed(tmp_path, 5)
+    report = report_until(lambda report: report.has("clock", "failed", "ahead of", node="n3"), *cluster.admin)
+    assert report.code in (2, 4) and not report.has("clock", "failed", node="n1"), report
+
+    cluster.kill(2)
+    cluster.kill(3)
+    report = report_until(lambda report: report.code == 4 and report.has("peers", "warning", node="n1"), *cluster.admin)
+    assert report.has("cluster", "failed", "uorum") and report.has("measurements", "failed", node="n2"), report
+    Report(*cluster.admin, "--bundle", tmp_path / "outage.tar.gz")
+    missing = json.loads(files_in(tmp_path / "outage.tar.gz")["manifest.json"])["missing"]
+    assert sum(part["reason"] == "no response" for part in missing) >= 2, missing
+    check_stopped_node(cluster, tmp_path / "n2")
+
+
+def check_access(cluster):
+    def fails(text, *arguments):
+        report_until(lambda report: report.code == 1 and report.has("connection", "failed", text), *arguments)
+
+    fails("refused", "--address", "127.0.0.1:1")
+    fails("requires TLS", "--address", cluster.address)
+    fails("unknown CA", "--address", cluster.address, "--tls")
+    fails("credentials", *cluster.anonymous, "--api-key", "wrong")
+    while (created := run("auth", "key", "create", "reader", "--cluster", "--role=read", *cluster.admin)).returncode:
+        print(created.stderr)
+    reader = [*cluster.anonymous, "--api-key", created.stdout.strip()]
+    report = report_until(lambda report: report.has("measurements", "failed", "permission denied"), *reader)
+    assert report.has("versions", "ok"), report
+
+
+async def check_bundle(cluster, bundle):
+    tls = TLSConfig(server_root_ca_cert=(cluster.certs / "ca.crt").read_bytes())
+    client = await Client.connect(cluster.address, tls=tls, api_key=(cluster.certs / "admin-key").read_text().strip())
+    workflow = await client.start_workflow(CANARY, CANARY * 9, id=CANARY, task_queue=CANARY, memo={CANARY: CANARY})
+    await workflow.signal(CANARY, CANARY * 9)
+
+    def is_complete(files):
+        warnings = [text for name, text in files.items() if name.endswith("warnings.json")]
+        return len(warnings) == 3 and "exceeds a size warning threshold" in "".join(warnings)
+
+    while Report(*cluster.admin, "--bundle", bundle).code == 1 or not is_complete(files := files_in(bundle)):
+        bundle.unlink()
+        await asyncio.sleep(0.1)
+    assert CANARY in (cluster.directory / "n1.log").read_text(), "the log itself has what the bundle leaves out"
+    assert not [(name, secret) for name, text in files.items() for secret in cluster.secrets() if secret in text]
+    assert "tokenKey" not in files["cluster-status.json"]
+    assert sum("limit.blobSize.warn" in text for name, text in files.items() if name.endswith("node.json")) == 3
+    assert sum("service_requests" in text for name, text in files.items() if name.endswith("metrics.txt")) >= 1
+    manifest = json.loads(files.pop("manifest.json"))
+    assert sorted(manifest["files"]) == sorted(files), manifest
+    assert any("--metrics-port" in part["reason"] for part in manifest["missing"]), manifest
+    before = bundle.read_bytes()
+    again = run("doctor", *cluster.admin, "--bundle", bundle)
+    assert (again.returncode, bundle.read_bytes(), bundle.stat().st_mode & 0o777) == (1, before, 0o600), again
+
+
+def check_stopped_node(cluster, data):
+    def check(condition, *flags, **options):
+        report_until(condition, "--data-dir", data, "--", *cluster.flags(2), *flags, **options)
+
+    before = snapshot(data)
+    check(lambda report: report.code == 0 and report.has("data-directory", "ok", "at feature level"))
+    for days, status, text in [(-30, "failed", "not valid until"), (350, "warning", "expires"), (9999, "failed", "expired")]:
+        clock = skewed(cluster.directory, days * DAY)
+        check(lambda report: report.has("api-certificate", status, text), environment=clock)
+    check(lambda report: report.has("data-directory", "failed", "feature level"), "--feature-level-max=0")
+    assert snapshot(data) == before
+    (data / "identity").write_bytes((data / "identity").read_bytes()[:-1])
+    check(lambda report: report.code == 2 and report.has("data-directory", "failed", "corrupt"))
+
+
+async def test_checks_a_machine_before_its_first_start(tmp_path):
+    data = tmp_path / "new" / "data"
+
+    def check(name, status, text="", flags=(), **options):
+        report_until(lambda report: report.has(name, status, text), "--data-dir", data, "--", *flags, **options)
+
+    check("data-directory", "ok", "no node yet")
+    check("open-files", "failed", "limit 200", open_files=200)
+    check("configuration", "failed", "neither a size", environment={"BRISTLECONE_MEMORY_LIMIT": "much"})
+    check("ports", "failed", "not an address of this machine", ["--listen=192.0.2.1:7233", "--insecure"])
+    with socket.create_server(("127.0.0.1", port := free_port())):
+        check("ports", "failed", "is in use", [f"--listen=127.0.0.1:{port}"])
+    for delay, status, text in [(-1, "failed", "Input/output error"), (25, "warning", "median")]:
+        check("fsync", status, text, environment=preload("slow_probe", tmp_path, PROBE_DELAY_MS=delay))
+    report = Report("--data-dir", data, "--bundle", tmp_path / "bundle.tar.gz", "--", f"--set=limit.maxIDLength={CANARY}")
+    assert report.has("configuration", "failed", CANARY) and CANARY not in str(files_in(tmp_path / "bundle.tar.gz"))
+    assert not data.parent.exists()
+    assert Report("--data-dir", "/dev/shm").has("file-system", "warning", "tmpfs")
+
+
+@pytest.mark.skipif(not os.environ.get("BRISTLECONE_FULL"), reason="waits for timeouts, so it runs only with --full")
+async def test_a_node_or_disk_that_hangs_does_not_stop_the_checks(cluster, tmp_path):
+    hanging_disk = preload("slow_probe", tmp_path, PROBE_DELAY_MS=3_600_000)
+    assert Report("--data-dir", tmp_path / "new", environment=hanging_disk).has("fsync", "failed", "not finished")
+    cluster.nodes[2].send_signal(signal.SIGSTOP)
+    report = report_until(lambda report: report.has("peers", "warning", "not n2", node="n3"), *cluster.admin)
+    assert report.has("measurements", "failed", node="n2"), report

@@ -1,0 +1,82 @@
+//! Fetches the status and the measurements of a cluster, and explains a failure to do so.
+
+use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, DiagnoseRequest, DiagnoseResponse};
+use bristlecone_proto::record::Member;
+use bristlecone_proto::record::member::State;
+use tonic::{Code, Status};
+
+use super::report::{self, Check};
+use crate::cli::cluster::client::{self, Admin, REQUEST_TIMEOUT, Target};
+
+const OFFLINE_ADVICE: &str = "If the node does not start, run `bristlecone doctor --data-dir DIR` on its machine.";
+
+/// Everything that the checks of a cluster are based on.
+#[derive(Debug, Clone)]
+pub(super) struct Evidence {
+    pub status: ClusterStatusResponse,
+    /// The measurements, or the check that says why there are none.
+    pub diagnosis: Result<DiagnoseResponse, Box<Check>>,
+}
+
+impl Evidence {
+    /// Queries the first node that accepts a connection.
+    ///
+    /// # Errors
+    /// The failed check, if not even the cluster's status can be read.
+    pub async fn gather(target: &Target) -> Result<(Admin, Self), Box<Check>> {
+        let mut admin = target.connect(REQUEST_TIMEOUT).await.map_err(|error| {
+            let remedy = format!("Check --address and the TLS flags, and that the node is running. {OFFLINE_ADVICE}");
+            failed("connection", "no connection to any node", &remedy).with_error(error)
+        })?;
+        // Measure first. A node that hangs delays that, and the status would be stale by the end.
+        let diagnosis = client::retry(&mut admin, async |admin| admin.diagnose(DiagnoseRequest {}).await).await;
+        let status = async |admin: &mut Admin| admin.cluster_status(ClusterStatusRequest::default()).await;
+        let status = client::retry(&mut admin, status).await.map_err(no_status)?;
+        Ok((admin, Self { status, diagnosis: diagnosis.map_err(|status| Box::new(no_diagnosis(status))) }))
+    }
+
+    /// Returns the members that have not been removed.
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
+        self.status.members.iter().filter(|member| member.state() != State::Removed)
+    }
+
+    /// Returns a member's name.
+    pub fn name_of(&self, node_id: u64) -> String {
+        let member = self.members().find(|member| member.node_id == node_id && !member.name.is_empty());
+        member.map_or_else(|| format!("node {node_id}"), |member| member.name.clone())
+    }
+
+    /// Returns whether the cluster is a development server.
+    pub fn is_development(&self) -> bool {
+        let mut nodes = self.status.nodes.values().flat_map(|reply| &reply.node);
+        self.members().count() == 1 && nodes.any(|node| node.is_development)
+    }
+}
+
+fn no_status(status: Status) -> Check {
+    let check = match status.code() {
+        Code::PermissionDenied | Code::Unauthenticated => failed(
+            "connection",
+            "the credentials are missing, invalid, or lack a cluster role",
+            "Pass --api-key, --api-key-file or --tls-cert-path with the cluster's admin role.",
+        ),
+        Code::Unimplemented => failed("connection", "the server is not a Bristlecone node", "Check --address."),
+        _ => failed("connection", "the node does not serve calls", &format!("Ask another node. {OFFLINE_ADVICE}")),
+    };
+    check.with_error(client::rpc_error(status))
+}
+
+fn no_diagnosis(status: Status) -> Check {
+    let check = match status.code() {
+        Code::Unimplemented => return Check::skipped("measurements", "the queried node is too old; ask a newer one"),
+        Code::PermissionDenied | Code::Unauthenticated => {
+            failed("measurements", "permission denied", "Use credentials with the cluster's admin role.")
+        }
+        _ => failed("measurements", "the request failed", "Try again, or ask another node."),
+    };
+    check.with_error(client::rpc_error(status))
+}
+
+fn failed(name: &'static str, measured: &str, remedy: &str) -> Check {
+    Check::new(name, measured, "").raise(report::Status::Failed, remedy)
+}

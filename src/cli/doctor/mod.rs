@@ -1,0 +1,107 @@
+//! `bristlecone doctor`: checks a cluster, or this machine before a node starts, and writes support bundles.
+//!
+//! # Contract
+//! Gathering and judging are separate. The checks are pure functions of the gathered evidence, so a bundle's report is
+//! made from evidence that has been scrubbed first.
+
+mod bundle;
+mod cluster_checks;
+mod evidence;
+mod network_checks;
+mod node_checks;
+mod offline;
+mod report;
+mod scrub;
+#[cfg(test)]
+mod tests;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use self::bundle::Bundle;
+use self::evidence::Evidence;
+use self::report::{Check, Report};
+use super::cluster::Output;
+use super::cluster::client::Target;
+use super::output::print_line;
+use super::{Outcome, serve};
+use crate::overview::{ClusterView, Criteria};
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// Check this machine for a node with this data directory, instead of a cluster. Changes and locks nothing.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Also write a support bundle, without payloads or secrets, to this new .tar.gz file.
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
+    #[command(flatten)]
+    criteria: Criteria,
+    #[command(flatten)]
+    target: Target,
+    /// With --data-dir: the node's other flags, as given to `bristlecone start`.
+    #[arg(last = true, requires = "data_dir", value_name = "START_FLAGS")]
+    start_flags: Vec<OsString>,
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
+    let bundle = args.bundle.as_deref().map(Bundle::create).transpose()?;
+    serve::block_on(async {
+        match &args.data_dir {
+            Some(dir) => check_machine(offline::examine(dir, &args.start_flags).await?, args, bundle),
+            None => check_cluster(args, bundle).await,
+        }
+    })
+}
+
+fn check_machine(examined: offline::Examined, args: &Args, mut bundle: Option<Bundle>) -> anyhow::Result<Outcome> {
+    let report = Report::new(examined.checks);
+    if let Some(bundle) = &mut bundle {
+        bundle.add_report(&report)?;
+        bundle.add_measurements("local", &examined.measurements)?;
+        bundle.note_missing("cluster status, metrics and warnings", "--data-dir does not contact a running node");
+    }
+    finish(&report, args.target.output, bundle)?;
+    Ok(if report.healthy { Outcome::Done } else { Outcome::Unhealthy })
+}
+
+async fn check_cluster(args: &Args, mut bundle: Option<Bundle>) -> anyhow::Result<Outcome> {
+    let (admin, evidence) = match Evidence::gather(&args.target).await {
+        Ok(gathered) => gathered,
+        Err(failure) => return report_no_connection(*failure, args.target.output, bundle),
+    };
+    if let Some(bundle) = &mut bundle {
+        bundle.add_cluster(&admin, &evidence, args.criteria).await?;
+    }
+    let report = Report::new(cluster_checks::all(&evidence, args.criteria));
+    finish(&report, args.target.output, bundle)?;
+    Ok(match (ClusterView::new(&evidence.status).quorum_lost, report.healthy) {
+        (true, _) => Outcome::QuorumLost,
+        (false, false) => Outcome::Unhealthy,
+        (false, true) => Outcome::Done,
+    })
+}
+
+fn report_no_connection(failure: Check, output: Output, mut bundle: Option<Bundle>) -> anyhow::Result<Outcome> {
+    let error = anyhow::anyhow!("cannot check the cluster: {}", failure.measured);
+    let report = Report::new(vec![failure]);
+    if let Some(bundle) = &mut bundle {
+        bundle.add_report(&report)?;
+        bundle.note_missing("cluster status and nodes", "no node could be queried");
+    }
+    finish(&report, output, bundle)?;
+    Err(error)
+}
+
+/// Completes the bundle before printing, because a closed pipe ends the process.
+fn finish(report: &Report, output: Output, bundle: Option<Bundle>) -> anyhow::Result<()> {
+    let written = bundle.map(Bundle::finish).transpose();
+    match output {
+        Output::Table => {
+            print_line(report);
+            written.iter().flatten().for_each(print_line);
+        }
+        Output::Json => print_line(format_args!("{:#}", serde_json::json!(report))),
+    }
+    written.map(drop)
+}
