@@ -16,10 +16,12 @@
 //! some requests name it only inside a task token.
 
 use std::any::Any;
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -29,13 +31,16 @@ use super::encoded::{self, EncodedResponse};
 use super::freshness::Freshness;
 use super::observe::{Meter, Outcome};
 use super::rates::Quota;
-use super::rpcs::{Action, EncodedHandler, LongPoll, MetadataAccess, Policy, Rpc, RpcRequest, UnhandledRequest};
+use super::rpcs::{
+    Action, EncodedHandler, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, UnhandledRequest,
+};
 use super::traced::CallTrace;
-use super::{Call, CallMetadata, Frontend, Result, errors, hold, version};
+use super::{Call, CallMetadata, Frontend, Result, actions, errors, hold, version};
 use crate::auth::{Caller, Origin, Requirement};
 use crate::memory::{self, CallMemory, Priority};
 use crate::routing;
 use crate::statistics::CallRecord;
+use crate::telemetry;
 
 /// The memory tenant of all anonymous calls of open RPCs. No namespace has this id.
 pub(crate) const GUESTS: &str = "guests";
@@ -78,13 +83,9 @@ pub(crate) struct AdmittedCall {
 }
 
 impl Endpoint {
-    /// Creates the endpoint and registers its metrics. The metrics recorder must already be installed.
+    /// Creates the endpoint of an RPC.
     pub fn new(rpc: &'static Rpc) -> Self {
-        let operation = match rpc.action {
-            Action::Handle(..) => rpc.name,
-            Action::Reject(_) => "Unimplemented",
-        };
-        Self { rpc, meter: Meter::new(operation) }
+        Self { rpc, meter: Meter::new(operation(rpc)) }
     }
 
     /// Starts a call and makes the checks that do not need its request.
@@ -200,6 +201,9 @@ impl AdmittedCall {
             // Boxed, so that it does not enlarge every call while authorization is off.
             Box::pin(authorize(&frontend, caller, request.target(frontend.tokens()))).await?;
         }
+        call.attribution.set(|| labels(&frontend, rpc, &request));
+        let action = call.attribution.is_set().then(|| actions::of(rpc.name, &request)).flatten();
+        let action = action.map(|action_type| (call.attribution.clone(), action_type));
         let name = request.target_namespace();
         if caller.as_deref().is_some_and(Caller::is_guest) {
             // Anonymous callers must not use up the node's rate limit or its memory.
@@ -235,6 +239,9 @@ impl AdmittedCall {
         match outcome {
             Ok(response) => {
                 trace.note_response(&frontend, &response);
+                if let Some((attribution, action_type)) = action.filter(|_| actions::is_confirmed_by(&response)) {
+                    attribution.count_action(action_type);
+                }
                 Ok(response)
             }
             Err(rejection) => Err(adapt(freshness.confirm(&frontend, rejection).await)),
@@ -253,6 +260,33 @@ impl AdmittedCall {
             Action::Handle(..) => errors::unimplemented(rpc.name),
         })
     }
+}
+
+/// Returns an RPC's `operation` label.
+fn operation(rpc: &Rpc) -> Cow<'static, str> {
+    match rpc.action {
+        Action::Handle(..) if rpc.service == OPERATOR_SERVICE => format!("Operator{}", rpc.name).into(),
+        Action::Handle(..) => rpc.name.into(),
+        Action::Reject(_) => "Unimplemented".into(),
+    }
+}
+
+/// Returns the namespace and the operation that a call counts for.
+fn labels<Q: RpcRequest>(
+    frontend: &Frontend,
+    rpc: &Rpc,
+    request: &Q,
+) -> (Arc<telemetry::Namespace>, Cow<'static, str>) {
+    let namespace = match request.target_namespace() {
+        Some("") => request.target(frontend.tokens()).id.map(|id| telemetry::namespace(&id)),
+        Some(name) => frontend.meta().namespace(name).map(|entry| Arc::clone(&entry.metrics)),
+        None => None,
+    };
+    // A long poll has its own name, so that it does not distort the latency of plain reads.
+    let history = (request as &dyn Any).downcast_ref::<GetWorkflowExecutionHistoryRequest>();
+    let waits = history.is_some_and(|history| history.wait_new_event);
+    let operation = if waits { "PollWorkflowExecutionHistory".into() } else { operation(rpc) };
+    (namespace.unwrap_or_else(telemetry::unknown_namespace), operation)
 }
 
 /// Makes the error for a lost quorum non-retryable. The `temporal` CLI retries `UNAVAILABLE` until its deadline, and

@@ -5,6 +5,7 @@ use std::time::Duration;
 use http::HeaderMap;
 use tokio::time::Instant;
 
+use super::observe::Attribution;
 use super::{Result, errors, version};
 
 /// The client name of the web console's calls.
@@ -56,6 +57,8 @@ pub struct Call {
     pub follows_runs: bool,
     /// Whether the caller can run eager activities, which are returned in the response to a completed workflow task.
     pub supports_eager_activities: bool,
+    /// The labels of the call's metrics.
+    pub(crate) attribution: Attribution,
 }
 
 impl Call {
@@ -71,6 +74,7 @@ impl Call {
                 metadata.client_name,
                 metadata.client_version,
             ),
+            attribution: Attribution::of_client(),
         }
     }
 
@@ -89,6 +93,7 @@ impl Call {
             client_name: String::new(),
             follows_runs: true,
             supports_eager_activities: true,
+            attribution: Attribution::default(),
         }
     }
 

@@ -8,6 +8,7 @@
 //! - The frontend keeps no durable state.
 //! - Errors are [`Rejection`]s, which the transport converts to its own status format.
 
+mod actions;
 mod activities;
 pub mod admin_service;
 pub(crate) mod admission;

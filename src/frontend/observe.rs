@@ -1,42 +1,28 @@
 //! Metrics, deadline enforcement and panic recovery for calls.
 //!
 //! # Contract
-//! The metrics use the same names as Temporal's server, so that existing dashboards work: `service_requests`,
-//! `service_latency` (in seconds), `service_pending_requests` and `service_error_with_type`. Their `operation` label is
-//! the name of an RPC, so its cardinality is bounded.
+//! Every call is counted once. Its `namespace` label is `_unknown_` unless the call was authorized and its namespace
+//! exists, so a caller cannot create series by making names up.
 
 use std::any::Any;
+use std::borrow::Cow;
 use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, OnceLock};
 
 use bristlecone_machine::reply::{code, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::runtime::panic_message;
 use futures::FutureExt;
-use metrics::{Counter, Gauge, Histogram};
-use tokio::time::{Instant, timeout_at};
+use metrics::{Gauge, Histogram};
+use prost_types::Any as Detail;
+use tokio::time::timeout_at;
 
 use super::{Call, Result, errors};
+use crate::telemetry::calls::{Service, ServiceSeries, error_type};
+use crate::telemetry::{self, Group, Namespace, Registrar};
 
-/// The `error_type` label for each `google.rpc.Code`, indexed by code.
-const ERROR_TYPES: [&str; 17] = [
-    "none",
-    "serviceerror_Canceled",
-    "serviceerror_Unknown",
-    "serviceerror_InvalidArgument",
-    "serviceerror_DeadlineExceeded",
-    "serviceerror_NotFound",
-    "serviceerror_AlreadyExists",
-    "serviceerror_PermissionDenied",
-    "serviceerror_ResourceExhausted",
-    "serviceerror_FailedPrecondition",
-    "serviceerror_Aborted",
-    "serviceerror_OutOfRange",
-    "serviceerror_Unimplemented",
-    "serviceerror_Internal",
-    "serviceerror_Unavailable",
-    "serviceerror_DataLoss",
-    "serviceerror_Unauthenticated",
-];
+/// The `google.rpc.Code` of a call whose caller went away.
+const CANCELED: i32 = 1;
 
 /// The result of a call, in the form that its transport sends.
 pub(crate) trait Outcome {
@@ -45,6 +31,9 @@ pub(crate) trait Outcome {
 
     /// Returns the `google.rpc.Code` and the message if the call failed.
     fn failure(&self) -> Option<(i32, String)>;
+
+    /// Returns the typed detail of a failure, if it has one.
+    fn detail(&self) -> Option<Detail>;
 }
 
 impl<T> Outcome for Result<T> {
@@ -55,86 +44,155 @@ impl<T> Outcome for Result<T> {
     fn failure(&self) -> Option<(i32, String)> {
         self.as_ref().err().map(|rejection| (rejection.code, rejection.message.clone()))
     }
+
+    fn detail(&self) -> Option<Detail> {
+        self.as_ref().err()?.detail.clone()
+    }
 }
 
-/// The metrics of one RPC.
+/// Observes the calls of one RPC.
 pub(crate) struct Meter {
-    operation: &'static str,
-    requests: Counter,
-    latency: Histogram,
+    /// The `operation` label of calls that are not attributed to another.
+    operation: Cow<'static, str>,
+}
+
+/// The namespace and the operation that a call counts for. They are known only once its request has been read. Clones
+/// share them. The default is for calls that are not counted.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Attribution(Option<Arc<OnceLock<Option<Counted>>>>);
+
+/// A call that has been counted, and is pending.
+#[derive(Debug)]
+struct Counted {
+    namespace: Arc<Namespace>,
+    operation: Cow<'static, str>,
+    series: Arc<FrontendSeries>,
+}
+
+#[derive(Debug)]
+struct FrontendSeries {
+    service: ServiceSeries,
+    latency_without_user: Histogram,
     pending: Gauge,
 }
 
+/// Records the end of a call when it is dropped.
+struct Ending<'a> {
+    meter: &'a Meter,
+    call: &'a Call,
+    failure: Option<Rejection>,
+}
+
 impl Meter {
-    /// Registers the metrics. The metrics recorder must already be installed.
-    pub fn new(operation: &'static str) -> Self {
-        Self {
-            operation,
-            requests: metrics::counter!("service_requests", "service_name" => "frontend", "operation" => operation),
-            latency: metrics::histogram!("service_latency", "service_name" => "frontend", "operation" => operation),
-            pending: metrics::gauge!("service_pending_requests", "service_name" => "frontend", "operation" => operation),
-        }
+    /// Creates the meter of an RPC.
+    pub fn new(operation: impl Into<Cow<'static, str>>) -> Self {
+        Self { operation: operation.into() }
     }
 
     /// Runs `work` until the call's deadline and turns a panic into `INTERNAL`. Records the call even if the caller
     /// disconnects and this future is dropped.
     pub async fn observe<R: Outcome>(&self, call: &Call, work: impl Future<Output = R>) -> R {
-        self.requests.increment(1);
-        let _pending = PendingGuard::new(self);
+        let mut ending = Ending { meter: self, call, failure: Some(plain(CANCELED, "")) };
         let outcome = match AssertUnwindSafe(timeout_at(call.hard_deadline(), work)).catch_unwind().await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => R::rejected(errors::deadline_exceeded()),
             Err(panic) => R::rejected(self.record_panic(&*panic)),
         };
-        match outcome.failure() {
-            Some((code, message)) => self.record_failure(call, code, &message),
-            None => tracing::debug!(operation = self.operation, elapsed = ?call.started.elapsed(), "call"),
-        }
+        ending.end_with(outcome.failure().map(|(code, message)| Rejection { code, message, detail: outcome.detail() }));
         outcome
     }
 
-    fn record_failure(&self, call: &Call, code: i32, message: &str) {
-        let known = usize::try_from(code).ok().and_then(|index| ERROR_TYPES.get(index).copied());
-        let error_type = known.unwrap_or("serviceerror_Unknown");
-        metrics::counter!(
-            "service_error_with_type",
-            "service_name" => "frontend", "operation" => self.operation, "error_type" => error_type
-        )
-        .increment(1);
-        let operation = self.operation;
-        tracing::debug!(operation, elapsed = ?call.started.elapsed(), error_type, message, "call failed");
-    }
-
     fn record_panic(&self, panic: &(dyn Any + Send)) -> Rejection {
-        tracing::error!(operation = self.operation, "a handler panicked: {}", panic_message(panic));
-        metrics::counter!("service_panics", "service_name" => "frontend", "operation" => self.operation).increment(1);
+        let operation = &*self.operation;
+        tracing::error!(operation, "a handler panicked: {}", panic_message(panic));
+        let operation = operation.to_owned();
+        metrics::counter!("service_panics", "service_name" => "frontend", "operation" => operation).increment(1);
         plain(code::INTERNAL, "internal error")
     }
 }
 
-/// Counts a call as pending, and records its latency when dropped.
-struct PendingGuard<'a> {
-    meter: &'a Meter,
-    since: Instant,
-}
+impl Attribution {
+    /// Returns the attribution of a client's call.
+    pub fn of_client() -> Self {
+        Self(telemetry::is_enabled().then(Arc::default))
+    }
 
-impl<'a> PendingGuard<'a> {
-    fn new(meter: &'a Meter) -> Self {
-        meter.pending.increment(1.0);
-        Self { meter, since: Instant::now() }
+    /// Counts the call for the namespace and the operation that `labels` returns, unless it has been counted already.
+    pub fn set(&self, labels: impl FnOnce() -> (Arc<Namespace>, Cow<'static, str>)) {
+        let Some(cell) = &self.0 else { return };
+        cell.get_or_init(|| {
+            let (namespace, operation) = labels();
+            let series = namespace.group::<FrontendSeries>(&Service::Frontend.labels(&operation), &[])?;
+            series.service.requests.increment(1);
+            series.pending.increment(1.0);
+            Some(Counted { namespace, operation, series })
+        });
+    }
+
+    /// Returns whether the call has been counted.
+    pub fn is_set(&self) -> bool {
+        self.counted().is_some()
+    }
+
+    /// Counts the call as an action.
+    pub fn count_action(&self, action_type: &'static str) {
+        if let Some(Counted { namespace, operation, .. }) = self.counted() {
+            let [operation, service] = Service::Frontend.labels(operation);
+            namespace.counter("action", &[operation, service, ("action_type", action_type)], &[]).increment(1);
+        }
+    }
+
+    fn counted(&self) -> Option<&Counted> {
+        self.0.as_ref()?.get()?.as_ref()
     }
 }
 
-impl Drop for PendingGuard<'_> {
+impl Group for FrontendSeries {
+    fn new(registrar: &mut Registrar<'_>) -> Self {
+        Self {
+            service: ServiceSeries::new(registrar),
+            latency_without_user: registrar.histogram("service_latency_nouserlatency", &[]),
+            pending: registrar.gauge("service_pending_requests", &[]),
+        }
+    }
+}
+
+impl Ending<'_> {
+    /// Sets and logs the call's outcome.
+    fn end_with(&mut self, failure: Option<Rejection>) {
+        let (operation, started) = (&*self.meter.operation, self.call.started);
+        match &failure {
+            Some(rejection) => {
+                let (error_type, message) = (error_type(rejection), rejection.message.as_str());
+                let error_type = &*error_type;
+                tracing::debug!(operation, elapsed = ?started.elapsed(), error_type, message, "call failed");
+            }
+            None => tracing::debug!(operation, elapsed = ?started.elapsed(), "call"),
+        }
+        self.failure = failure;
+    }
+}
+
+impl Drop for Ending<'_> {
     fn drop(&mut self) {
-        self.meter.pending.decrement(1.0);
-        self.meter.latency.record(self.since.elapsed().as_secs_f64());
+        let attribution = &self.call.attribution;
+        attribution.set(|| (telemetry::unknown_namespace(), self.meter.operation.clone()));
+        let Some(Counted { namespace, operation, series }) = attribution.counted() else { return };
+        let took = self.call.started.elapsed();
+        series.pending.decrement(1.0);
+        series.service.latency.record(took);
+        series.latency_without_user.record(took);
+        if let Some(rejection) = &self.failure {
+            series.service.record_failure(namespace, &Service::Frontend.labels(operation), rejection);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use tokio::time::Instant;
 
     use super::*;
     use crate::frontend::CallMetadata;

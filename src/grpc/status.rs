@@ -57,6 +57,10 @@ impl Outcome for http::Response<Body> {
         let status = Status::from_header_map(self.headers()).filter(|status| status.code() != Code::Ok)?;
         Some((status.code().into(), status.message().to_owned()))
     }
+
+    fn detail(&self) -> Option<Any> {
+        rpc::Status::decode(Status::from_header_map(self.headers())?.details()).ok()?.details.pop()
+    }
 }
 
 /// Returns an upper bound on the header size: the percent-encoded message, plus the message and detail in base64.

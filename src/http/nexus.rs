@@ -7,6 +7,8 @@
 //! /nexus/callback
 //! ```
 
+use std::sync::Arc;
+
 use bristlecone_proto::temporal::api::nexus::v1::request::Variant;
 use bytes::Bytes;
 use http::Response;
@@ -21,6 +23,7 @@ use crate::frontend::{Call, CallMetadata, Frontend};
 use crate::memory::{self, CallMemory, Priority};
 use crate::nexus::server::{self, bad_request};
 use crate::nexus::{BODY_BYTES_MAX, Completion, ErrorType, HandlerError, Reply, header, link, payload};
+use crate::telemetry::Namespace;
 use crate::trace::{self, Span, attribute, propagation};
 
 /// Allowance for a request's headers and for the task that serves it.
@@ -32,8 +35,10 @@ const FAILURE_BYTES_PER_BYTE: usize = 16;
 struct Exchange<'a> {
     head: &'a Parts,
     transfer: &'a mut Transfer,
-    /// The names of the namespace and the endpoint. Set once they are known to exist, which bounds the metric labels.
-    labels: Option<(String, String)>,
+    call: &'a Call,
+    method: &'static str,
+    /// The namespace's metrics and the endpoint's name. Set once they are known to exist.
+    labels: Option<(Arc<Namespace>, String)>,
 }
 
 /// Serves a request for a Nexus route. Returns `None`, without reading the body, if the path is not one.
@@ -50,7 +55,7 @@ pub(super) async fn handle(frontend: &Frontend, head: &Parts, transfer: &mut Tra
     let timeout = server::request_timeout(&head.headers);
     let metadata = CallMetadata { timeout: timeout.clone().ok().flatten(), ..CallMetadata::default() };
     let call = Call::new(&metadata, tokio::time::Instant::now());
-    let mut exchange = Exchange { head, transfer, labels: None };
+    let mut exchange = Exchange { head, transfer, call: &call, method, labels: None };
     let work = async {
         let route = route.ok_or_else(|| bad_request("invalid URL"))?;
         let origin = Origin::of(&head.headers, &head.extensions);
@@ -104,7 +109,9 @@ impl Exchange<'_> {
 
     async fn admit(&mut self, caller: &NexusCall, route: NexusRoute) -> NexusResult<Admitted> {
         let target = caller.admit(route, &header::text(&self.head.headers, header::CALLBACK_TOKEN)).await?;
-        self.labels = Some((target.namespace.record.name.clone(), target.endpoint.clone()));
+        let namespace = &target.namespace.metrics;
+        self.call.attribution.set(|| (Arc::clone(namespace), self.method.into()));
+        self.labels = Some((Arc::clone(namespace), target.endpoint.clone()));
         trace::with_current(|span| span.set_text(attribute::NAMESPACE, &target.namespace.record.name));
         Ok(target)
     }
@@ -164,7 +171,7 @@ fn record_outcome(span: &Span, result: &NexusResult<Option<Reply>>) {
 /// Records a request under Temporal's metric names.
 fn record_metrics(
     method: &'static str,
-    labels: Option<(String, String)>,
+    labels: Option<(Arc<Namespace>, String)>,
     result: &NexusResult<Option<Reply>>,
     call: &Call,
 ) {
@@ -173,14 +180,14 @@ fn record_metrics(
         return metrics::counter!("nexus_request_preprocess_errors", "method" => method, "outcome" => outcome)
             .increment(1);
     };
-    let mut labels = vec![("namespace", namespace), ("outcome", outcome)];
+    let outcome = ("outcome", outcome.as_str());
     let (requests, latency) = if method == "CompleteNexusOperation" {
-        ("nexus_completion_requests", "nexus_completion_latency")
+        (namespace.counter("nexus_completion_requests", &[outcome], &[]), "nexus_completion_latency")
     } else {
-        labels.extend([("method", method.to_owned()), ("nexus_endpoint", endpoint)]);
-        ("nexus_requests", "nexus_latency")
+        let (fixed, chosen) = ([outcome, ("method", method)], [("nexus_endpoint", endpoint.as_str())]);
+        (namespace.counter("nexus_requests", &fixed, &chosen), "nexus_latency")
     };
-    metrics::counter!(requests, &labels).increment(1);
+    requests.increment(1);
     metrics::histogram!(latency, "method" => method).record(call.started.elapsed().as_secs_f64());
 }
 

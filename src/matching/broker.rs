@@ -35,6 +35,7 @@ use tokio::time::Instant;
 use super::OFFERED_PER_QUEUE_MAX;
 use super::fair::{Next, WEIGHT_MIN};
 use super::ledger::Ledger;
+use super::metrics::{count_unpolled_tasks, is_private};
 use super::scaling::Meter;
 use crate::memory::CacheShare;
 use crate::metadata::QueueConfigs;
@@ -70,6 +71,8 @@ const CLAIMS_MAX: u32 = 8;
 const TIMER_TOLERANCE: Duration = Duration::from_millis(1);
 /// A queue that was polled within this time is likely to be polled again soon.
 const RECENT_POLL_WINDOW: Duration = Duration::from_secs(20);
+/// A queue that has not been polled for this long counts its new tasks in `no_poller_tasks`, as in Temporal.
+const NO_POLLER_TIME: Duration = Duration::from_secs(120);
 
 /// The brokers of all task queues that are assigned to this node.
 #[derive(Debug, Default)]
@@ -138,6 +141,8 @@ struct Queue {
     last_poll: Instant,
     /// Whether any worker has polled the queue since this node began to broker it, even one that is no longer listed.
     polled: bool,
+    /// Whether the queue belongs to a single worker.
+    is_private: bool,
     /// Whether the sticky queue's worker has shut down and stopped polling.
     abandoned: bool,
     /// Whether the worker has announced its shutdown. It may still poll for a while.
@@ -334,7 +339,11 @@ impl Brokers {
             return (Vec::new(), Vec::new());
         };
         queue.used = now;
-        queue.note_backlog(&offer, now);
+        queue.is_private |= offer.tasks.iter().any(|task| task.sticky);
+        let added = queue.note_backlog(&offer, now);
+        if !queue.is_private && (!queue.polled || now.duration_since(queue.last_poll) > NO_POLLER_TIME) {
+            count_unpolled_tasks(&key, added);
+        }
         let is_abandoned = !queue.has_polls()
             && queue.claimed_polls.is_empty()
             && (queue.abandoned || now.duration_since(queue.last_poll) > STICKY_IDLE_TIMEOUT);
@@ -457,6 +466,7 @@ impl Queue {
             used: now,
             last_poll: now,
             polled: false,
+            is_private: false,
             abandoned: false,
             leaving: false,
             lacks_offers: false,
@@ -468,6 +478,7 @@ impl Queue {
         self.clock = (now, wall);
         self.last_poll = now;
         self.polled = true;
+        self.is_private = is_private(poll);
         self.abandoned = false;
         self.pool(pool::of_poll(poll), now).last_poll = Some(now);
         let poller = (poll.identity.clone(), poll.worker_version.clone());
@@ -491,8 +502,8 @@ impl Queue {
         }
     }
 
-    /// Records the backlog that a shard reports with an offer, and counts the added tasks.
-    fn note_backlog(&mut self, offer: &Offer, now: Instant) {
+    /// Records the backlog that a shard reports with an offer, and counts and returns the number of added tasks.
+    fn note_backlog(&mut self, offer: &Offer, now: Instant) -> u64 {
         let unpinned = offer.backlog.iter().map(|(priority, backlog)| ((String::new(), *priority), *backlog));
         let pinned = offer.version_backlogs.iter();
         let pinned = pinned.map(|of| ((of.key_version.clone(), of.priority), of.backlog.unwrap_or_default()));
@@ -500,6 +511,7 @@ impl Queue {
         for (level, backlog) in &levels {
             self.throughput(level.clone(), now).added.add(backlog.added, now);
         }
+        let added = levels.values().map(|backlog| u64::from(backlog.added)).sum();
         let empty = Backlog { levels: BTreeMap::new(), reported_at: now };
         let backlog = self.backlogs.entry(offer.group_id).or_insert(empty);
         backlog.reported_at = now;
@@ -510,6 +522,7 @@ impl Queue {
         } else {
             backlog.levels = levels;
         }
+        added
     }
 
     /// Returns the meters of a level. Queries (priority 0) are counted under the default priority.

@@ -1,7 +1,6 @@
 //! Runs the ledgers of the limited queues that this node brokers: sends their count requests, passes on the shards'
 //! reports, and publishes their metrics. The protocol is described in `ledger.rs`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,25 +13,23 @@ use tokio::time::{Instant, sleep_until};
 use super::broker::Match;
 use super::{LimitedQueue, Queues};
 use crate::metadata::MetaView;
+use crate::telemetry::{Namespace, SampledGauges};
 
 /// How often the gauges are updated while any queue has a limit.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The namespace names and task queue names that have gauges.
-type Published = BTreeSet<(String, String)>;
-
 impl Queues {
     /// Keeps a ledger for each limited queue that this node brokers. Runs until the node stops.
     pub async fn run_limits(self, mut meta: watch::Receiver<Arc<MetaView>>) {
-        let (mut published, mut publish_at) = (Published::new(), Instant::now());
+        let (mut gauges, mut publish_at) = (SampledGauges::default(), Instant::now());
         loop {
             let view = meta.borrow_and_update().clone();
             let request_at = self.maintain_ledgers(&view);
             if publish_at <= Instant::now() {
-                published = self.publish_limits(&view, &published);
+                self.publish_limits(&view, &mut gauges);
                 publish_at = Instant::now() + METRICS_INTERVAL;
             }
-            let is_idle = view.concurrency_limits().is_empty() && published.is_empty();
+            let is_idle = view.concurrency_limits().is_empty() && gauges.is_empty();
             tokio::select! {
                 biased;
                 Ok(()) = meta.changed() => {}
@@ -104,27 +101,20 @@ impl Queues {
         work.request_at
     }
 
-    /// Sets the gauges of this node's ledgers, and zeroes those of `before` that it no longer has.
-    fn publish_limits(&self, view: &MetaView, before: &Published) -> Published {
+    /// Sets the gauges of this node's ledgers.
+    fn publish_limits(&self, view: &MetaView, gauges: &mut SampledGauges) {
         let queues = self.inner.brokers.lock().limited_queues();
         let request = DescribeLimits { queues, ..DescribeLimits::default() };
-        let mut published = Published::new();
         for (queue, status) in request.queues.iter().zip(self.describe_limits(&request).statuses) {
             let Some(namespace) = view.namespace_by_id(&queue.namespace_id) else { continue };
             let max = view.concurrency_limits().of_queue(queue).and_then(|limit| limit.queue_max);
-            let labels = (namespace.record.name.clone(), queue.name.clone());
-            set_gauges(&labels, &status, max.unwrap_or(0));
-            published.insert(labels);
+            add_gauges(gauges, &namespace.metrics, &queue.name, &status, max.unwrap_or(0));
         }
-        for labels in before.difference(&published) {
-            set_gauges(labels, &LimitStatus::default(), 0);
-        }
-        published
+        gauges.publish();
     }
 }
 
-fn set_gauges((namespace, queue): &(String, String), status: &LimitStatus, max: u32) {
-    let labels = [("namespace", namespace.clone()), ("task_queue", queue.clone())];
+fn add_gauges(gauges: &mut SampledGauges, namespace: &Namespace, queue: &str, status: &LimitStatus, max: u32) {
     for (name, value) in [
         ("concurrency_limit_max", max.into()),
         ("concurrency_limit_running", status.running),
@@ -133,6 +123,6 @@ fn set_gauges((namespace, queue): &(String, String), status: &LimitStatus, max: 
         ("concurrency_limit_keys_reached", status.keys_at_limit),
         ("concurrency_limit_uncounted_shards", status.uncounted_shards.len() as u64),
     ] {
-        metrics::gauge!(name, &labels).set(value as f64);
+        gauges.add(namespace, name, [&[], &[("task_queue", queue)]], value as f64);
     }
 }

@@ -16,6 +16,7 @@ mod fair;
 mod ledger;
 mod limits;
 mod local_shards;
+mod metrics;
 mod nexus;
 mod polls;
 mod rendezvous;
@@ -38,6 +39,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
+pub use self::metrics::QueueSeries;
 #[cfg(test)]
 pub(crate) use ledger::Ledger;
 pub use ledger::{LimitedQueue, RUNNING_MAX, rank};
@@ -496,7 +498,7 @@ impl Queues {
             {
                 return permit.send((undelivered, self.inner.undos.begin()));
             }
-            metrics::counter!("task_undos_not_retried").increment(1);
+            ::metrics::counter!("task_undos_not_retried").increment(1);
         }
         self.send_notice(shard_node, notice::Kind::Undelivered(undelivered));
     }
@@ -507,7 +509,7 @@ impl Queues {
             (brokers.take_timers(), brokers.take_recalled())
         };
         for (node, poll_id) in recalled {
-            metrics::counter!("task_queue_polls_recalled").increment(1);
+            ::metrics::counter!("task_queue_polls_recalled").increment(1);
             self.send_notice(node, notice::Kind::Deliver(Box::new(Deliver { poll_id, ..Deliver::default() })));
         }
         for (queue, pause) in timers {
@@ -586,6 +588,7 @@ impl Queues {
         if self.is_losing_quorum(claim.group_id) {
             return Outcome::Retry;
         }
+        let _timed = metrics::ClaimTimer::start(&claim);
         let Some(outcome) = self.inner.shards.submit_claim(claim) else { return Outcome::Retry };
         outcome.await.unwrap_or(Outcome::Retry)
     }

@@ -25,6 +25,7 @@ use prost::Message;
 use super::concurrency::ConcurrencyLimits;
 use super::deployments::{Deployments, QueueRouting, is_in_ramp};
 use super::{DELETED_INFIX, rules};
+use crate::telemetry;
 
 /// A snapshot of the cluster metadata.
 #[derive(Debug, Clone, Default)]
@@ -61,6 +62,8 @@ pub struct NamespaceEntry {
     pub record: record::Namespace,
     /// The settings and compiled rules that the state machine reads.
     pub for_machine: machine::Namespace,
+    /// The namespace's metrics. Its series end with the last entry that holds them, so a deleted namespace has none.
+    pub metrics: Arc<telemetry::Namespace>,
 }
 
 impl MetaView {
@@ -324,7 +327,11 @@ impl NamespaceEntry {
             },
             rules: record.workflow_rules.values().filter_map(rules::read).collect(),
         };
-        Self { record, for_machine }
+        let metrics = match record.deleted {
+            None => telemetry::register_namespace(&record.id, &record.name),
+            Some(_) => telemetry::unknown_namespace(),
+        };
+        Self { record, for_machine, metrics }
     }
 }
 

@@ -16,7 +16,6 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use bristlecone_storage::runtime::Tasks;
 use metrics::gauge;
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 use self::server::Renderer;
 use super::reconciler::ReconcilerContext;
@@ -24,14 +23,16 @@ use crate::auth::Guard;
 use crate::health::Health;
 use crate::listen::FileBudget;
 use crate::memory::Budget;
+use crate::telemetry::{self, Recorder, SampledGauges};
 use crate::tls::Listener;
 
-/// Interval between samples of the polled gauges. Histogram upkeep runs at the same interval.
+/// Interval between samples of the polled gauges. Series that have ended are removed after each.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Only this many namespaces have schedule counters before they use them.
+const ANNOUNCED_NAMESPACES_MAX: usize = 1_000;
 
 /// The process-wide recorder, which all nodes in the process share. `None` if an application installed its own first.
-static RECORDER: LazyLock<Option<PrometheusHandle>> =
-    LazyLock::new(|| PrometheusBuilder::new().install_recorder().ok());
+static RECORDER: LazyLock<Option<Recorder>> = LazyLock::new(Recorder::install);
 
 /// The components whose state is sampled into gauges.
 #[derive(Debug)]
@@ -48,13 +49,14 @@ pub struct Collector {
     /// The address of the metrics port, if there is one.
     pub address: Option<SocketAddr>,
     /// `None` if the recorder is not ours.
-    handle: Option<PrometheusHandle>,
+    recorder: Option<Recorder>,
 }
 
 impl Collector {
     /// Samples `sources` until the node stops.
     pub fn spawn(self, sources: GaugeSources, tasks: &Tasks) {
-        tasks.spawn_service("metrics collector", read_gauges(self.handle, sources, tasks.clone()));
+        telemetry::enable();
+        tasks.spawn_service("metrics collector", read_gauges(self.recorder, sources, tasks.clone()));
     }
 }
 
@@ -63,8 +65,9 @@ impl Collector {
 /// # Errors
 /// The listener's address cannot be read.
 pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: &Tasks) -> anyhow::Result<Collector> {
-    let (address, handle) = (Some(listener.socket.local_addr()?), RECORDER.clone());
-    let metrics = match handle.clone().map(|handle| Renderer::new(handle, tasks.clone())) {
+    let (address, recorder) = (Some(listener.socket.local_addr()?), RECORDER.clone());
+    telemetry::enable();
+    let metrics = match recorder.clone().map(|recorder| Renderer::new(recorder, tasks.clone())) {
         Some(renderer) => get(move || renderer.clone().render()),
         None => get(|| async { (StatusCode::NOT_FOUND, "the application has its own metrics recorder") }),
     };
@@ -74,7 +77,7 @@ pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: 
         .route("/readyz", get(|State(health): State<Arc<Health>>| async move { ready(&health) }))
         .with_state(health);
     tasks.spawn_service("metrics server", server::accept_all(listener, routes, tasks.clone()));
-    Ok(Collector { address, handle })
+    Ok(Collector { address, recorder })
 }
 
 /// Returns the metrics in Prometheus's text format, unless an application has its own recorder. It may block.
@@ -89,17 +92,18 @@ fn ready(health: &Health) -> (StatusCode, String) {
     }
 }
 
-async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, tasks: Tasks) {
+async fn read_gauges(recorder: Option<Recorder>, sources: GaugeSources, tasks: Tasks) {
     let mut every = tokio::time::interval(SAMPLE_INTERVAL);
-    let mut archival = archival::ArchivalGauges::default();
+    let (mut sampler, mut gauges) = (recorder.as_ref().map(Recorder::sampler), SampledGauges::default());
     let mut replication = replication::ReplicationGauges::default();
     metrics::counter!("restarts").increment(1);
     loop {
         every.tick().await;
         let (status, view) = (sources.node.control.local_status(), sources.node.meta.view());
         super::quorum::publish_gauges(&sources.node);
-        // A series outlives its replica, so reset it.
-        for shard in view.shards().filter(|shard| status.groups.iter().all(|group| group.group_id != shard.group_id)) {
+        // In an application's recorder, a series outlives its replica, so reset it.
+        let has_replica = |group_id| status.groups.iter().any(|group| group.group_id == group_id);
+        for shard in view.shards().filter(|shard| recorder.is_none() && !has_replica(shard.group_id)) {
             gauge!("raft_is_leader", "group" => shard.group_id.to_string()).set(0.0);
         }
         for group in &status.groups {
@@ -123,20 +127,29 @@ async fn read_gauges(handle: Option<PrometheusHandle>, sources: GaugeSources, ta
             gauge!("memory_resident_bytes").set(node.memory_bytes as f64);
             gauge!("parked_polls").set(node.polls as f64);
         }
-        for namespace in view.namespaces().filter(|namespace| namespace.record.deleted.is_none()) {
-            crate::shard::announce_counters(&namespace.record.name);
-        }
         gauge!("outbound_circuits_open").set(sources.node.shard_context.open_circuits.count() as f64);
-        archival.publish(&sources.node.shards, &view);
         sources.memory.publish();
-        let (handle, node) = (handle.clone(), Arc::clone(&sources.node));
+        let node = Arc::clone(&sources.node);
         let upkeep = move || {
             FileBudget::current().publish();
             resources::publish_process();
             resources::publish_storage(node.groups.log(), &*node.shard_context.store);
-            // This call blocks while a scrape is being rendered.
-            handle.iter().for_each(PrometheusHandle::run_upkeep);
+            sample_namespaces(&mut gauges, &node);
+            if let Some(sampler) = &mut sampler {
+                sampler.end_round(tokio::time::Instant::now());
+            }
+            (sampler, gauges)
         };
-        tasks.blocking(upkeep).await;
+        (sampler, gauges) = tasks.blocking(upkeep).await;
     }
+}
+
+fn sample_namespaces(gauges: &mut SampledGauges, node: &ReconcilerContext) {
+    let view = node.meta.view();
+    for namespace in view.namespaces().filter(|entry| !entry.is_deleted()).take(ANNOUNCED_NAMESPACES_MAX) {
+        crate::shard::announce_counters(&namespace.metrics);
+    }
+    archival::sample(gauges, &node.shards, &view);
+    node.queues.sample_backlogs(gauges);
+    gauges.publish();
 }

@@ -36,9 +36,10 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::errors::{corrupt_history, overloaded, peer_failure, unavailable};
+use super::metrics::Request;
 use super::{HistoryClient, Result, Router, new_id};
 use crate::config::DynamicConfig;
-use crate::matching::{Delivered, Queues};
+use crate::matching::{Delivered, QueueSeries, Queues};
 use crate::memory;
 use crate::token::Tokens;
 use crate::trace::{self, attribute};
@@ -196,8 +197,18 @@ impl TaskDispatcher {
             span.as_parent().to_message()
         });
         let queue = QueueKey { namespace_id: namespace.id.clone(), name, kind: kind.into() };
+        let request = Request::poll(&namespace.id, kind);
+        let series = request.as_ref().and_then(|request| QueueSeries::of_poll(&request.namespace, kind, &poll));
         let delivered = self.queues.park(queue, poll, deadline).wait().await;
-        let Some(delivered) = delivered.map_err(|error| overloaded(&error.to_string()))? else { return Ok(None) };
+        let delivered = delivered.map_err(|error| overloaded(&error.to_string()));
+        if let Some((request, series)) = request.zip(series) {
+            request.served(delivered.as_ref().err());
+            request.returned(delivered.as_ref().err());
+            if let Ok(delivered) = &delivered {
+                series.record_poll(delivered.as_ref().map(|delivered| &delivered.task), request.began.elapsed());
+            }
+        }
+        let Some(delivered) = delivered? else { return Ok(None) };
         // Charge the memory now, while the task can still be returned to its queue.
         if let Err(exhausted) = memory::hold(delivered.task.encoded_len() + RESPONSE_EXTRA_BYTES) {
             self.queues.decline(delivered);

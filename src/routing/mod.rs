@@ -28,6 +28,7 @@ mod diagnosis;
 mod dispatcher;
 mod errors;
 mod history;
+mod metrics;
 mod namespace_data;
 mod nexus;
 mod peer_service;

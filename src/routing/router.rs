@@ -19,9 +19,9 @@ use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::keys::slot_of;
 use tokio::time::{Instant, timeout_at};
 
-use super::Result;
 use super::errors::{deadline_exceeded, overloaded, peer_failure, shard_failure, unavailable};
 use super::requests::{EntityRequest, typed_reply};
+use super::{Result, metrics};
 use crate::metadata::{Meta, MetaView};
 use crate::shard::{CallError, Shard, Shards};
 use crate::trace::{self, Span, attribute};
@@ -254,7 +254,16 @@ impl Router {
     ///
     /// # Errors
     /// Fails only if the entity did not reply. A rejection by the entity is returned as a reply.
-    pub(super) async fn ask(&self, entity: &EntityId, mut ask: Ask, deadline: Instant) -> Result<Reply> {
+    pub(super) async fn ask(&self, entity: &EntityId, ask: Ask, deadline: Instant) -> Result<Reply> {
+        let request = metrics::Request::to_entity(&entity.namespace_id, &ask);
+        let outcome = self.ask_with_retries(entity, ask, deadline).await;
+        if let Some(request) = request {
+            request.returned(outcome.as_ref().map_or_else(Some, metrics::rejection_in));
+        }
+        outcome
+    }
+
+    async fn ask_with_retries(&self, entity: &EntityId, mut ask: Ask, deadline: Instant) -> Result<Reply> {
         trace::with_current(|span| ask.describe(entity, span));
         let leaderless_timeout = ask.leaderless_timeout();
         let mut give_up = None;
@@ -515,6 +524,7 @@ async fn ask_shard(
     ask: Ask,
     deadline: Instant,
 ) -> Option<std::result::Result<Reply, CallError>> {
+    let request = metrics::Request::to_entity(&entity.namespace_id, &ask);
     let call = async {
         match ask {
             Ask::Input(input) => match *input {
@@ -526,10 +536,17 @@ async fn ask_shard(
             Ask::AwaitHistory(head) => shard.await_history(head, deadline).await,
         }
     };
-    let outcome = timeout_at(deadline, call).await.ok()?;
+    let outcome = timeout_at(deadline, call).await.ok();
     // The actor also returns `Busy` when it drops a message whose deadline has passed.
-    let has_expired = matches!(outcome, Err(CallError::Busy)) && deadline <= Instant::now();
-    (!has_expired).then_some(outcome)
+    let outcome = outcome.filter(|outcome| !matches!(outcome, Err(CallError::Busy)) || Instant::now() < deadline);
+    match (&request, &outcome) {
+        // A redirect is not counted, because the leader counts the request.
+        (None, _) | (_, Some(Err(CallError::NotLeader { .. } | CallError::WrongShard))) => {}
+        (Some(request), Some(Ok(reply))) => request.served(metrics::rejection_in(reply)),
+        (Some(request), Some(Err(error))) => request.served(Some(&shard_failure(error))),
+        (Some(request), None) => request.served(Some(&deadline_exceeded())),
+    }
+    outcome
 }
 
 fn local_outcome(outcome: std::result::Result<Reply, CallError>) -> Attempt {

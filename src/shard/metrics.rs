@@ -1,115 +1,198 @@
-//! Counts closed runs, time skips and missed schedule actions for `/metrics`.
+//! Derives the metrics of workflows, activities and schedules from what each step produced.
 //!
 //! # Contract
-//! Only the leader counts, after the batch is applied, so the sum over all nodes has no duplicates. A batch that was in
-//! flight when its leader crashed is not counted.
+//! Only the leader counts, after the batch is applied, so the sum over all nodes has no duplicates. A retried request
+//! changes nothing, and so counts nothing. A batch that was in flight when its leader crashed is not counted.
 
-use std::collections::BTreeSet;
+mod activities;
+mod runs;
+mod schedules;
+mod workflow_tasks;
 
-use bristlecone_machine::schedule::Missed;
-use bristlecone_machine::{Row, Step};
-use bristlecone_proto::temporal::api::enums::v1::EventType;
-use metrics::Counter;
-use parking_lot::RwLock;
+use std::sync::Arc;
 
-/// Maximum number of distinct namespace labels. The recorder never drops a series, and clients can create and delete
-/// any number of namespaces.
-const LABELS_MAX: usize = 1_000;
-const OTHER: &str = "__other__";
+use bristlecone_machine::entity::row::TaskKind;
+use bristlecone_machine::time::{RealTime, UnixNanos};
+use bristlecone_machine::{Entity, Input, Row, Run, Step};
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use metrics::{Counter, Histogram};
 
-/// The namespace names that are in use as labels. This set is global to the process, because the metrics recorder is.
-static LABELS: RwLock<BTreeSet<String>> = RwLock::new(BTreeSet::new());
+pub use self::schedules::announce_counters;
+use crate::telemetry::calls::Service;
+use crate::telemetry::{self, Group, Namespace, Registrar};
 
-/// The counter increments of one batch: counter name, namespace and amount.
+const ACTIVITY_TIMEOUT: &str = "TimerActiveTaskActivityTimeout";
+const WORKFLOW_TASK_TIMEOUT: &str = "TimerActiveTaskWorkflowTaskTimeout";
+
+/// The values that the steps of one batch have produced.
 #[derive(Debug, Default)]
-pub struct BatchMetrics(Vec<(&'static str, String, u64)>);
+pub struct BatchMetrics {
+    increments: Vec<(Counter, u64)>,
+    samples: Vec<(Histogram, f64)>,
+}
+
+/// A step, with what it started from.
+pub struct Transition<'a> {
+    /// The metrics of the entity's namespace.
+    pub namespace: &'a Namespace,
+    /// The entity before the step.
+    pub before: &'a Entity,
+    /// The step's input.
+    pub input: &'a Input,
+    /// The step's result.
+    pub step: &'a Step,
+    /// The step's time.
+    pub now: RealTime,
+}
+
+/// The series of a namespace that most steps use, or that alerts need from the start.
+struct StepSeries {
+    transitions: Histogram,
+    workflow_tasks_added: Counter,
+    activity_tasks_added: Counter,
+    workflow_tasks: workflow_tasks::Series,
+    activity_timeouts: [Counter; 4],
+}
 
 impl BatchMetrics {
-    /// Adds the runs that a step closes, its time skips, and the schedule actions that it misses.
-    pub fn record(&mut self, namespace: &str, step: &Step) {
-        let ends = step.rows.iter().filter_map(|row| match row {
-            Row::History { events, .. } => close_counter(events.last()?.event_type()),
-            _ => None,
-        });
-        let skips = step.rows.iter().flat_map(|row| match row {
-            Row::History { events, .. } => events.as_slice(),
-            _ => &[],
-        });
-        let skips = skips.filter(|event| event.event_type() == EventType::WorkflowExecutionTimeSkippingTransitioned);
-        for name in ends
-            .chain(skips.map(|_| "execution_time_skipping_transitioned_count"))
-            .chain(step.missed.iter().copied().map(missed_counter))
-        {
-            match self.0.last_mut() {
-                Some((last, of, count)) if *last == name && of == namespace => *count += 1,
-                _ => self.0.push((name, namespace.to_owned(), 1)),
+    /// Adds the values of a step.
+    pub fn record(&mut self, transition: &Transition<'_>) {
+        let Transition { namespace, before, step, .. } = transition;
+        if !telemetry::is_enabled() {
+            return;
+        }
+        schedules::record(self, transition);
+        if step.next.is_none() && step.rows.is_empty() {
+            return;
+        }
+        let Some(series) = namespace.group::<StepSeries>(&[], &[]) else { return };
+        for row in &step.rows {
+            match row {
+                Row::Head { run_id, head: Some(head) }
+                    if before.runs.get(run_id).is_none_or(|run| run.head.transitions < head.transitions) =>
+                {
+                    self.sample(&series.transitions, head.transitions as f64);
+                }
+                Row::Task { key, task: Some(_) } => self.count(series.tasks_added(key.kind), 1),
+                Row::History { run_id, first_event_id, events } => {
+                    runs::record(self, transition, run_id, *first_event_id, events);
+                }
+                _ => {}
             }
         }
+        for (key, _) in step.offers.iter().filter(|(_, task)| task.is_some()) {
+            self.count(series.tasks_added(key.kind), 1);
+        }
+        workflow_tasks::record(self, transition, &series.workflow_tasks);
+        activities::record(self, transition, &series);
     }
 
-    /// Increments the counters. Call this after the batch is applied.
+    /// Records the values. Call this after the batch is applied.
     pub fn publish(self) {
-        for (name, namespace, count) in self.0 {
-            counter(name, namespace).increment(count);
+        for (counter, amount) in self.increments {
+            counter.increment(amount);
+        }
+        for (histogram, value) in self.samples {
+            histogram.record(value);
+        }
+    }
+
+    fn count(&mut self, counter: &Counter, amount: u64) {
+        self.increments.push((counter.clone(), amount));
+    }
+
+    fn sample(&mut self, histogram: &Histogram, value: f64) {
+        self.samples.push((histogram.clone(), value));
+    }
+
+    /// Adds the seconds between two times, which count as equal if they are out of order.
+    fn duration(&mut self, histogram: &Histogram, from: UnixNanos, to: UnixNanos) {
+        self.sample(histogram, to.saturating_sub(from).max(0) as f64 / 1e9);
+    }
+
+    /// Adds the time for which a task waited on `queue` until this step started it.
+    fn task_started(&mut self, namespace: &Namespace, kind: TaskKind, queue: &str, waited: [UnixNanos; 2]) {
+        let (operation, task_type) = match kind {
+            TaskKind::Workflow => ("RecordWorkflowTaskStarted", "Workflow"),
+            TaskKind::Activity => ("RecordActivityTaskStarted", "Activity"),
+        };
+        let [operation, service] = history(operation);
+        let fixed = [operation, service, ("task_type", task_type)];
+        let latency = namespace.histogram("task_schedule_to_start_latency", &fixed, &[("taskqueue", queue)]);
+        self.duration(&latency, waited[0], waited[1]);
+    }
+}
+
+impl Transition<'_> {
+    fn input(&self) -> Option<&Kind> {
+        self.input.kind.as_ref()
+    }
+
+    /// Returns a run as the step left it, or as it was if the step removed it.
+    fn run(&self, run_id: &str) -> Option<&Run> {
+        let after = self.step.next.as_ref().and_then(|next| next.runs.get(run_id));
+        after.or_else(|| self.before.runs.get(run_id)).map(Arc::as_ref)
+    }
+
+    /// Returns the events that the step wrote or buffered. For a reset, whose events are mostly copies, returns none.
+    fn events(&self) -> impl Iterator<Item = &HistoryEvent> {
+        let rows = if matches!(self.input(), Some(Kind::Reset(_))) { &[] } else { self.step.rows.as_slice() };
+        rows.iter().flat_map(|row| match row {
+            Row::History { events, .. } => events.as_slice(),
+            Row::Buffered { event: Some(event), .. } => std::slice::from_ref(&**event),
+            _ => &[],
+        })
+    }
+}
+
+impl StepSeries {
+    fn tasks_added(&self, kind: TaskKind) -> &Counter {
+        match kind {
+            TaskKind::Workflow => &self.workflow_tasks_added,
+            TaskKind::Activity => &self.activity_tasks_added,
+        }
+    }
+
+    /// Returns the counter of an activity timeout, and its `timeout_type` label.
+    fn activity_timeout(&self, timeout: TimeoutType) -> Option<(&Counter, &'static str)> {
+        let [schedule_to_start, start_to_close, schedule_to_close, heartbeat] = &self.activity_timeouts;
+        Some(match timeout {
+            TimeoutType::ScheduleToStart => (schedule_to_start, "ScheduleToStart"),
+            TimeoutType::StartToClose => (start_to_close, "StartToClose"),
+            TimeoutType::ScheduleToClose => (schedule_to_close, "ScheduleToClose"),
+            TimeoutType::Heartbeat => (heartbeat, "Heartbeat"),
+            TimeoutType::Unspecified => return None,
+        })
+    }
+}
+
+impl Group for StepSeries {
+    fn new(registrar: &mut Registrar<'_>) -> Self {
+        let timeouts =
+            ["schedule_to_start_timeout", "start_to_close_timeout", "schedule_to_close_timeout", "heartbeat_timeout"];
+        Self {
+            transitions: registrar.histogram("state_transition_count", &history("WorkflowContext")),
+            workflow_tasks_added: registrar.counter("service_requests", &Service::Matching.labels("AddWorkflowTask")),
+            activity_tasks_added: registrar.counter("service_requests", &Service::Matching.labels("AddActivityTask")),
+            workflow_tasks: workflow_tasks::Series::new(registrar),
+            activity_timeouts: timeouts.map(|name| registrar.counter(name, &history(ACTIVITY_TIMEOUT))),
         }
     }
 }
 
-/// Registers a namespace's missed-action counters at zero. A series that first appears at 1 shows no increase, so it
-/// would not trigger an alert.
-pub fn announce_counters(namespace: &str) {
-    for reason in [Missed::Late, Missed::Overlap, Missed::BufferFull, Missed::Rejected] {
-        counter(missed_counter(reason), namespace.to_owned()).increment(0);
-    }
+/// Returns the labels of an operation of Temporal's history service.
+fn history(operation: &'static str) -> [(&'static str, &'static str); 2] {
+    Service::History.labels(operation)
 }
 
-fn counter(name: &'static str, namespace: String) -> Counter {
-    metrics::counter!(name, "namespace" => label(&LABELS, namespace))
+/// Returns the name of the task queue that a run was started on.
+fn task_queue(run: &Run) -> &str {
+    run.started.task_queue.as_ref().map_or("", |queue| &queue.name)
 }
 
-/// Returns the `namespace` label: the name itself for the first [`LABELS_MAX`] names, and [`OTHER`] for the rest.
-fn label(labels: &RwLock<BTreeSet<String>>, namespace: String) -> String {
-    if labels.read().contains(&namespace) {
-        return namespace;
-    }
-    let mut labels = labels.write();
-    if labels.len() >= LABELS_MAX {
-        return OTHER.to_owned();
-    }
-    labels.insert(namespace.clone());
-    namespace
-}
-
-fn missed_counter(reason: Missed) -> &'static str {
-    match reason {
-        Missed::Late => "schedule_missed_catchup_window",
-        Missed::Overlap => "schedule_overlap_skipped",
-        Missed::BufferFull => "schedule_buffer_overruns",
-        Missed::Rejected => "schedule_action_errors",
-    }
-}
-
-fn close_counter(last: EventType) -> Option<&'static str> {
-    Some(match last {
-        EventType::WorkflowExecutionCompleted => "workflow_success",
-        EventType::WorkflowExecutionFailed => "workflow_failed",
-        EventType::WorkflowExecutionCanceled => "workflow_cancel",
-        EventType::WorkflowExecutionTimedOut => "workflow_timeout",
-        EventType::WorkflowExecutionTerminated => "workflow_terminate",
-        EventType::WorkflowExecutionContinuedAsNew => "workflow_continued_as_new",
-        _ => return None,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn namespace_labels_are_limited() {
-        let labels = RwLock::default();
-        let used: BTreeSet<String> = (0..3 * LABELS_MAX).map(|number| label(&labels, number.to_string())).collect();
-        assert_eq!(used.len(), LABELS_MAX + 1);
-        assert_eq!([label(&labels, "7".into()), label(&labels, "new".into())], ["7", OTHER]);
-    }
+/// Returns a run's workflow type.
+fn workflow_type(run: &Run) -> &str {
+    run.started.workflow_type.as_ref().map_or("", |workflow_type| &workflow_type.name)
 }

@@ -1,7 +1,6 @@
 //! The batch that is being built, and everything that must wait until it commits.
 
 use bristlecone_machine::Entity;
-use bristlecone_machine::Step;
 use bristlecone_machine::activity::commands;
 use bristlecone_proto::entity::{ActivityTaskToken, EntityId, Reply};
 use bristlecone_proto::node::claim_result::Outcome;
@@ -11,7 +10,7 @@ use super::delivery::Delivery;
 use super::due_calls::NewCall;
 use super::due_runs::DueChange;
 use super::mailbox::{Claim, Responder, ShardMessage, reject};
-use super::metrics::BatchMetrics;
+use super::metrics::{BatchMetrics, Transition};
 use super::traced::RequestTrace;
 use super::{CallError, EntityKey};
 use crate::statistics::RunCounts;
@@ -40,7 +39,7 @@ pub struct Effects {
     pub due_changes: Vec<DueChange>,
     /// Call rows that the batch writes.
     pub calls: Vec<NewCall>,
-    /// Counter increments to publish.
+    /// The metrics to publish.
     pub metrics: BatchMetrics,
     /// The runs that the batch starts and closes.
     pub runs: RunCounts,
@@ -129,10 +128,10 @@ impl PendingBatch {
         self.effects.calls.push(call);
     }
 
-    /// Adds a step's counter increments.
-    pub fn record_metrics(&mut self, namespace: &str, step: &Step) {
-        self.effects.metrics.record(namespace, step);
-        self.effects.runs.add(step);
+    /// Adds a step's metrics.
+    pub fn record_metrics(&mut self, transition: &Transition<'_>) {
+        self.effects.metrics.record(transition);
+        self.effects.runs.add(transition.step);
     }
 
     /// Takes the writes, the fence's meta index and the effects, and leaves an empty batch.

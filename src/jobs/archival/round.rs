@@ -14,7 +14,6 @@ use bristlecone_proto::entity::{Archived, EntityId, Input, input};
 use bristlecone_proto::record::{Namespace, Visibility};
 use bristlecone_storage::planted::{self, Bug};
 use futures::{StreamExt, stream};
-use metrics::counter;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -24,6 +23,7 @@ use crate::archive::{self, Archive, HistoryLocation, Record};
 use crate::blob::{self, BlobUri, OBJECT_BYTES_MAX};
 use crate::metadata::NamespaceEntry;
 use crate::shard::{CallError, Floors, Shard};
+use crate::telemetry;
 
 /// Concurrent history uploads. With 50 ms for each, one shard archives up to 640 runs of a namespace per second.
 const UPLOADS_MAX: usize = 32;
@@ -95,7 +95,9 @@ impl<'a> Round<'a> {
         }
         let outcome = self.outcome.into_inner();
         if self.wanted.any() {
-            counter!("archival_runs", "namespace" => self.namespace.name.clone()).increment(outcome.finished as u64);
+            telemetry::namespace(&self.namespace.id)
+                .counter("archival_runs", &[], &[])
+                .increment(outcome.finished as u64);
         }
         outcome
     }
@@ -235,7 +237,7 @@ impl<'a> Round<'a> {
     }
 
     fn count_bytes(&self, bytes: u64) {
-        counter!("archival_bytes", "namespace" => self.namespace.name.clone()).increment(bytes);
+        telemetry::namespace(&self.namespace.id).counter("archival_bytes", &[], &[]).increment(bytes);
     }
 }
 

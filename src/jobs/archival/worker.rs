@@ -8,12 +8,12 @@
 use std::time::Duration;
 
 use bristlecone_storage::runtime::UnixNanos;
-use metrics::counter;
 use tokio::time::{Instant, sleep};
 
 use super::round::{Outcome, Round, Unfinished};
 use super::{Archiver, read};
 use crate::shard::{DueRuns, Floors, Shard};
+use crate::telemetry;
 
 /// Maximum runs in one round.
 const RUNS_MAX: usize = 512;
@@ -132,7 +132,7 @@ impl<'a> Worker<'a> {
         let namespace = view.namespace_by_id(&self.namespace_id).map_or(&self.namespace_id, |entry| &entry.record.name);
         let group = self.due_runs.group_id;
         if !delayed.is_empty() || !blocked.is_empty() {
-            counter!("archival_failures", "namespace" => namespace.clone()).increment(1);
+            telemetry::namespace(&self.namespace_id).counter("archival_failures", &[], &[]).increment(1);
         }
         if !blocked.is_empty() {
             tracing::warn!(namespace, group, error = blocked, "failed to archive a run; will retry");

@@ -68,8 +68,6 @@ impl Session<'_> {
     }
 
     pub(super) async fn publish_status(&self) {
-        // An alert on the counter's increase misses the first gap unless the series exists before it.
-        metrics::counter!("backup_gaps").increment(0);
         loop {
             let (now, current_as_of) = (self.now(), self.read(Ledger::current_as_of));
             let age_nanos = current_as_of.map_or(0, |time| now.saturating_sub(time).max(0));

@@ -1,11 +1,11 @@
 //! Makes one attempt of a call of any kind, and records its outcome.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::entity::calls::CallKind;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, input};
-use metrics::{counter, histogram};
 use tokio::time::{Instant, sleep};
 
 use super::breaker::Change;
@@ -15,6 +15,7 @@ use super::read::DueCall;
 use super::scheduler::Epoch;
 use super::{callback, nexus};
 use crate::shard::{CallError, Destination};
+use crate::telemetry;
 
 /// How long an outcome is offered to an overloaded shard, before the attempt is given up and made again later.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +51,7 @@ pub(super) async fn make(
     if let Err(reason) = &reported {
         let EntityId { namespace, encoded_id: workflow, .. } = &call.entity;
         tracing::warn!(namespace, workflow, destination = &*destination.name, reason, "outbound call postponed");
-        counter!("outbound_calls_postponed", "namespace" => namespace.clone()).increment(1);
+        metrics_of(&call).counter("outbound_calls_postponed", &[], &[]).increment(1);
     }
     reported.is_ok()
 }
@@ -62,7 +63,7 @@ fn record(call: &Call<'_>, destination: &Destination, permit: &mut Permit, is_de
         Some(Change::Opened { until }) => {
             ctx.open_circuits.open(destination, until);
             tracing::warn!(namespace, destination = name, "circuit breaker opened; outbound calls are blocked");
-            counter!("outbound_circuits_opened", "namespace" => namespace.clone()).increment(1);
+            metrics_of(call).counter("outbound_circuits_opened", &[], &[]).increment(1);
         }
         Some(Change::Closed) => tracing::info!(namespace, destination = name, "circuit breaker closed"),
         None => {}
@@ -87,13 +88,17 @@ async fn report(epoch: &Epoch, call: &Call<'_>, outcome: input::Kind) -> Result<
 }
 
 fn publish(call: &Call<'_>, outcome: &'static str, waited: Duration, took: Duration) {
-    let namespace = || call.entity.namespace.clone();
-    histogram!("outbound_schedule_latency", "namespace" => namespace()).record(waited);
+    let (namespace, outcome) = (metrics_of(call), [("outcome", outcome)]);
+    namespace.histogram("outbound_schedule_latency", &[], &[]).record(waited);
     if call.key.kind == CallKind::Callback {
-        counter!("callback_outbound_requests", "namespace" => namespace(), "outcome" => outcome).increment(1);
-        histogram!("callback_outbound_latency", "namespace" => namespace()).record(took);
+        namespace.counter("callback_outbound_requests", &outcome, &[]).increment(1);
+        namespace.histogram("callback_outbound_latency", &[], &[]).record(took);
     } else {
-        counter!("nexus_outbound_requests", "namespace" => namespace(), "outcome" => outcome).increment(1);
-        histogram!("nexus_outbound_latency", "namespace" => namespace()).record(took);
+        namespace.counter("nexus_outbound_requests", &outcome, &[]).increment(1);
+        namespace.histogram("nexus_outbound_latency", &[], &[]).record(took);
     }
+}
+
+fn metrics_of(call: &Call<'_>) -> Arc<telemetry::Namespace> {
+    telemetry::namespace(&call.entity.namespace_id)
 }

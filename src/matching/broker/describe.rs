@@ -5,6 +5,7 @@
 //! Temporal, a version's share of the backlog is rounded up, so that a version with any work never appears idle.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_machine::versioning::RAMPING_KEY;
@@ -21,6 +22,8 @@ use crate::matching::scaling::Meter;
 pub const LEVEL_DEFAULT: u32 = 3;
 /// The rate, in tasks per second, that is reported when there is no limit.
 const RATE_MAX: f64 = 100_000.0;
+/// A node with more queues than this reports the backlogs only of those that have tasks.
+const IDLE_LISTED_MAX: usize = 5_000;
 
 impl Brokers {
     #[cfg(test)]
@@ -43,6 +46,20 @@ impl Brokers {
         let mut queue = Queue::new(now);
         queue.configure(config_of(&self.configs, key), now);
         queue.describe(filter, now, wall)
+    }
+
+    /// Returns the number of waiting tasks and the age of the oldest, for each queue that workers share.
+    pub fn backlogs(&self, wall: UnixNanos) -> Vec<(QueueKey, u64, Duration)> {
+        let lists_idle = self.queues.len() <= IDLE_LISTED_MAX;
+        let listed = self.queues.iter().filter(|(_, queue)| !queue.is_private && (lists_idle || queue.has_tasks()));
+        let backlog = |(key, queue): (&QueueKey, &Queue)| {
+            // As in `waiting`, the reports are out of date if the broker holds no tasks.
+            let levels = || queue.reported().map(|(_, level)| level).filter(|_| queue.has_tasks());
+            let oldest = levels().map(|level| level.oldest).filter(|oldest| *oldest != 0).min().unwrap_or(wall);
+            let age = Duration::from_nanos(u64::try_from(wall.saturating_sub(oldest)).unwrap_or(0));
+            (key.clone(), levels().map(|level| level.count).sum::<u64>(), age)
+        };
+        listed.map(backlog).collect()
     }
 }
 

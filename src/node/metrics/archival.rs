@@ -1,38 +1,22 @@
 //! The gauges of the archival backlog in the shards that this node leads.
 
-use std::collections::BTreeMap;
-
-use bristlecone_proto::node::ArchiveBacklog;
-use metrics::{counter, gauge};
-
 use crate::metadata::MetaView;
 use crate::shard::Shards;
+use crate::telemetry::SampledGauges;
 
-/// Publishes the backlog of every namespace that archives.
-#[derive(Debug, Default)]
-pub(super) struct ArchivalGauges {
-    /// The backlog that was last published, by namespace name.
-    published: BTreeMap<String, ArchiveBacklog>,
-}
-
-impl ArchivalGauges {
-    pub(super) fn publish(&mut self, shards: &Shards, view: &MetaView) {
-        // A series outlives its namespace's name, so reset those that had a backlog.
-        let had_backlog = std::mem::take(&mut self.published).into_iter().filter(|(_, backlog)| backlog.runs > 0);
-        let archiving = view.namespaces().filter(|entry| entry.for_machine.archives.any());
-        let names = had_backlog.map(|(name, _)| name).chain(archiving.map(|entry| entry.record.name.clone()));
-        self.published = names.map(|name| (name, ArchiveBacklog::default())).collect();
-        for backlog in shards.all().iter().flat_map(|shard| shard.archive_backlogs(view).0) {
-            let total = self.published.entry(backlog.namespace).or_default();
-            total.runs += backlog.runs.max(1);
-            total.oldest_age_ms = total.oldest_age_ms.max(backlog.oldest_age_ms);
-        }
-        for (name, total) in &self.published {
-            gauge!("archival_backlog_runs", "namespace" => name.clone()).set(total.runs as f64);
-            gauge!("archival_oldest_age_seconds", "namespace" => name.clone()).set(total.oldest_age_ms as f64 / 1e3);
-            for metric in ["archival_runs", "archival_bytes", "archival_failures"] {
-                counter!(metric, "namespace" => name.clone()).increment(0);
-            }
+/// Adds the backlog of every namespace that archives to the current round, and keeps its counters.
+pub(super) fn sample(gauges: &mut SampledGauges, shards: &Shards, view: &MetaView) {
+    let archiving = view.namespaces().filter(|entry| entry.for_machine.archives.any() && !entry.is_deleted());
+    let idle = archiving.map(|entry| (entry, 0, 0));
+    let backlogs: Vec<_> = shards.all().iter().flat_map(|shard| shard.archive_backlogs(view).0).collect();
+    let busy = backlogs
+        .iter()
+        .filter_map(|backlog| Some((view.namespace(&backlog.namespace)?, backlog.runs.max(1), backlog.oldest_age_ms)));
+    for (entry, runs, oldest_age_ms) in idle.chain(busy) {
+        gauges.add(&entry.metrics, "archival_backlog_runs", [&[], &[]], runs as f64);
+        gauges.max(&entry.metrics, "archival_oldest_age_seconds", [&[], &[]], oldest_age_ms as f64 / 1e3);
+        for name in ["archival_runs", "archival_bytes", "archival_failures"] {
+            entry.metrics.counter(name, &[], &[]).increment(0);
         }
     }
 }

@@ -11,7 +11,6 @@ use axum::Router;
 use bristlecone_storage::runtime::Tasks;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -19,6 +18,7 @@ use tower::ServiceExt;
 
 use crate::auth::RemoteAddress;
 use crate::listen::{FileBudget, Pool, Slot, State};
+use crate::telemetry::Recorder;
 use crate::tls::{self, Accepted, Listener, Port, ServerTls};
 
 /// Timeout for receiving the request line and headers.
@@ -75,7 +75,7 @@ async fn serve_connection(stream: TcpStream, tls: Option<&ServerTls>, routes: Ro
 /// Renders the metrics, serializing concurrent scrapes.
 #[derive(Clone)]
 pub(super) struct Renderer {
-    handle: PrometheusHandle,
+    recorder: Recorder,
     tasks: Tasks,
     /// Earliest start of the next render. The lock is held while rendering.
     next_render: Arc<Mutex<Instant>>,
@@ -83,13 +83,13 @@ pub(super) struct Renderer {
 
 impl Renderer {
     /// Creates a renderer that runs on the blocking threads of `tasks`.
-    pub fn new(handle: PrometheusHandle, tasks: Tasks) -> Self {
-        Self { handle, tasks, next_render: Arc::new(Mutex::new(Instant::now())) }
+    pub fn new(recorder: Recorder, tasks: Tasks) -> Self {
+        Self { recorder, tasks, next_render: Arc::new(Mutex::new(Instant::now())) }
     }
 
     /// Returns the metrics in Prometheus's text format.
     pub async fn render(self) -> String {
-        let Self { handle, tasks, next_render } = self;
+        let Self { recorder, tasks, next_render } = self;
         let mut next_render = next_render.lock_owned().await;
         sleep_until(*next_render).await;
         // The closure owns the lock because it keeps running if the scraper disconnects.
@@ -97,7 +97,7 @@ impl Renderer {
             let started = Instant::now();
             crate::stdio::publish_metrics();
             super::resources::publish_process();
-            let text = handle.render();
+            let text = recorder.render();
             *next_render = Instant::now() + (started.elapsed() * PAUSE_FACTOR).min(Duration::from_secs(1));
             text
         };

@@ -25,6 +25,7 @@ use crate::shard::due_runs::DueChange;
 use crate::shard::erase::Target;
 use crate::shard::freshness::Lookup;
 use crate::shard::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage, is_wake, reject};
+use crate::shard::metrics::Transition;
 use crate::shard::queries::{HistoryWaiter, WaitingQuery};
 use crate::shard::traced::RequestTrace;
 use crate::shard::{CallError, EntityKey, memory, updates};
@@ -281,7 +282,14 @@ impl Actor {
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
         self.size_warnings.check(&cached.entity, &step, &settings.warn);
-        self.pending.record_metrics(&namespace.record.name, &step);
+        let (metrics, now) = (&*namespace.metrics, context.now);
+        self.pending.record_metrics(&Transition {
+            namespace: metrics,
+            before: &cached.entity,
+            input,
+            step: &step,
+            now,
+        });
         if let Some(next) = step.next.as_ref().filter(|_| settings.protocol.cancel_commands && !self.is_held) {
             self.pending.cancel_activities(&cached.entity, next);
         }

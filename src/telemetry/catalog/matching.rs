@@ -13,9 +13,8 @@ pub(super) const METRICS: &[Metric] = &[
     counter("poll_success", "Polls that received a task.").by(QUEUE),
     counter("poll_success_sync", "Polls that were already waiting when their task arrived.").by(QUEUE),
     counter("poll_timeouts", "Polls that ended without a task.").by(QUEUE),
-    histogram("syncmatch_latency", Seconds, "Seconds from a task's creation to its match with a waiting poll.")
-        .by(QUEUE),
-    histogram("asyncmatch_latency", Seconds, "Seconds that a task spent in the backlog before its match.").by(QUEUE),
+    histogram("syncmatch_latency", Seconds, "Seconds from a task's creation to its start by a waiting poll.").by(QUEUE),
+    histogram("asyncmatch_latency", Seconds, "Seconds that a task spent in the backlog before its start.").by(QUEUE),
     counter("no_poller_tasks", "Tasks that arrived on a queue that no worker has polled for two minutes.").by(QUEUE),
     gauge("parked_polls", "Polls of workers that are waiting on this node."),
     gauge("task_queues", "Task queues whose broker is on this node."),

@@ -113,6 +113,31 @@ impl Metric {
     pub const fn transient(self) -> Self {
         Self { is_transient: true, ..self }
     }
+
+    /// Returns the labels of each series that exists from the start.
+    pub(super) fn initial_series(&self) -> Vec<Vec<(&'static str, &'static str)>> {
+        let mut all: Vec<Vec<(&str, &str)>> = vec![Vec::new()];
+        for (index, label) in self.labels.iter().enumerate() {
+            let values = self.zeroed.get(index).copied().unwrap_or_default();
+            let mut longer = Vec::new();
+            for start in &all {
+                longer.extend(values.iter().map(|value| [start.as_slice(), &[(*label, *value)]].concat()));
+            }
+            all = longer;
+        }
+        all
+    }
+}
+
+impl Kind {
+    /// Returns Prometheus's name of the type.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Counter => "counter",
+            Self::Gauge => "gauge",
+            Self::Histogram(_) => "histogram",
+        }
+    }
 }
 
 impl Buckets {

@@ -7,11 +7,12 @@ use super::Buckets::Seconds;
 use super::{Metric, counter, gauge, histogram};
 
 const CALL: &[&str] = &["namespace", "operation", "service_name"];
-const CLIENT: &[&str] = &["operation", "service_name", "service_role"];
+const CLIENT: &[&str] = &["namespace", "operation", "service_name", "service_role"];
 
 pub(super) const METRICS: &[Metric] =
     &[
-        counter("service_requests", "Requests that have ended, whatever their outcome.").by(CALL),
+        counter("service_requests", "Requests, whatever their outcome. One call can count for several services.")
+            .by(CALL),
         histogram("service_latency", Seconds, "Seconds per request, including the wait of a long poll.").by(CALL),
         histogram(
             "service_latency_nouserlatency",
@@ -20,7 +21,7 @@ pub(super) const METRICS: &[Metric] =
          does not exist here.",
         )
         .by(CALL),
-        gauge("service_pending_requests", "Calls in progress, including long polls.").by(CALL),
+        gauge("service_pending_requests", "Calls whose handler is running, including long polls.").by(CALL),
         counter("service_errors", "Requests that failed through no fault of the caller. Use it for availability.")
             .by(CALL),
         counter("service_error_with_type", "Requests that failed for any reason, such as `serviceerror_NotFound`.")
@@ -43,6 +44,7 @@ pub(super) const METRICS: &[Metric] =
             .by(CLIENT),
         counter("client_errors", "Those of `client_requests` that failed or were rejected.").by(&[
             "error_type",
+            "namespace",
             "operation",
             "service_name",
             "service_role",

@@ -47,5 +47,6 @@ pub(super) const METRICS: &[Metric] = &[
         .zeroed(&[&["age", "idle", "shutdown"]]),
     counter("listener_accept_errors", "Failed accepts, mostly for lack of file descriptors.").by(&["port"]),
     counter("service_connections_refused", "Connections that were refused for lack of memory."),
+    counter("metric_label_overflows", "Times that a label became `__other__` because its series did not fit."),
     counter("log_lines_dropped", "Log lines that were not written.").by(&["reason"]),
 ];

@@ -33,7 +33,8 @@ pub(super) const METRICS: &[Metric] = &[
     histogram("workflow_task_attempt", Count, "The attempt number of each workflow task that starts.").by(OPERATION),
     counter("complete_workflow_task_sticky_enabled_count", "Completed workflow tasks that asked for a sticky queue.")
         .by(OPERATION),
-    counter("complete_workflow_task_sticky_disabled_count", "Completed workflow tasks that did not.").by(OPERATION),
+    counter("complete_workflow_task_sticky_disabled_count", "Completed workflow tasks without a sticky queue.")
+        .by(OPERATION),
     counter("empty_completion_commands", "Completed workflow tasks without commands.").by(OPERATION),
     counter("command", "Commands of completed workflow tasks.").by(&[
         "commandType",
@@ -54,7 +55,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("activity_success", "Activities that completed.").by(ACTIVITY),
     counter("activity_fail", "Activities that failed and are not retried.").by(ACTIVITY),
     counter("activity_task_fail", "Activity attempts that failed, whether or not they are retried.").by(ACTIVITY),
-    counter("activity_cancel", "Activities whose worker confirmed their cancellation.").by(ACTIVITY),
+    counter("activity_cancel", "Activities that were canceled.").by(ACTIVITY),
     counter("activity_timeout", "Activities that timed out and are not retried.").by(ACTIVITY_TIMEOUT),
     counter("activity_task_timeout", "Activity attempts that timed out, whether or not they are retried.")
         .by(ACTIVITY_TIMEOUT),
@@ -65,8 +66,12 @@ pub(super) const METRICS: &[Metric] = &[
         .by(ACTIVITY),
     counter("execution_time_skipping_transitioned_count", "Time skips and completed fast-forwards.").by(NAMESPACE),
     counter("schedule_action_success", "Workflows that schedules started.").by(NAMESPACE),
-    histogram("schedule_action_delay", Seconds, "Seconds from when a scheduled run was due until it started.")
-        .by(NAMESPACE),
+    histogram(
+        "schedule_action_delay",
+        Seconds,
+        "Seconds from when a run was due, even in a backfill, until its start.",
+    )
+    .by(NAMESPACE),
     counter("schedule_action_errors", "Scheduled runs that failed to start.").by(NAMESPACE),
     counter("schedule_missed_catchup_window", "Scheduled runs that were skipped for being too late.").by(NAMESPACE),
     counter("schedule_overlap_skipped", "Scheduled runs that were skipped for overlapping another.").by(NAMESPACE),
