@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::time::nanos;
+use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::{Claim, QueueKey, TaskKind, deliver};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
@@ -119,9 +120,9 @@ impl Queues {
     }
 }
 
-/// Counts tasks that were added to a queue without workers.
+/// Counts tasks that were added to a queue without workers. The server's own workers start only once they have a task.
 pub(super) fn count_unpolled_tasks(queue: &QueueKey, tasks: u64) {
-    if tasks == 0 || !telemetry::is_enabled() {
+    if tasks == 0 || !telemetry::is_enabled() || queue.name == INTERNAL_TASK_QUEUE {
         return;
     }
     if let Some(series) = QueueSeries::of(&telemetry::namespace(&queue.namespace_id), queue.kind(), &queue.name) {

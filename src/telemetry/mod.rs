@@ -20,7 +20,7 @@ mod tests;
 use std::sync::Arc;
 
 pub use gauges::SampledGauges;
-pub use namespace::{Namespace, OTHER};
+pub use namespace::Namespace;
 pub use operation::Operation;
 pub use recorder::{Recorder, Sampler};
 pub use registrar::{Group, Labels, Registrar};

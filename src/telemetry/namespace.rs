@@ -8,7 +8,7 @@
 //! fraction of the budget that is still free, so the more one takes, the less it gets, and room remains for the others.
 //! Chosen labels get a smaller fraction, and can never take the last quarter of the budget.
 //!
-//! No event is lost. If a new series does not fit, its chosen labels become [`OTHER`]. If that does not fit either, so
+//! No event is lost. If a new series does not fit, its chosen labels become `__other__`. If that does not fit either, so
 //! does its namespace.
 
 use std::any::{Any, TypeId};
@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::registrar::{Group, IDLE_DEFAULT, Labels, Registrar};
 
 /// The value of a label whose real value did not fit.
-pub const OTHER: &str = "__other__";
+const OTHER: &str = "__other__";
 const UNKNOWN: &str = "_unknown_";
 
 /// A namespace may hold the free budget divided by this.

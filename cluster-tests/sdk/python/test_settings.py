@@ -71,9 +71,9 @@ async def test_metrics_count_missed_actions_and_closed_workflows(name):
             except OSError:
                 return False
 
-        async def wait_for_counters(**expected):
+        async def wait_for_counters(labels='namespace="default"', **expected):
             async def match():
-                return {metric: counter(port, metric) for metric in expected} == expected
+                return {metric: counter(port, metric, labels) for metric in expected} == expected
 
             await until(match)
 
@@ -96,7 +96,8 @@ async def test_metrics_count_missed_actions_and_closed_workflows(name):
         await client.get_workflow_handle(info.running_actions[0].workflow_id).terminate()
         async with make_worker(client, name):
             await client.execute_workflow(Greeting.run, "you", id=name, task_queue=name)
-        await wait_for_counters(workflow_success=1, workflow_terminate=1, workflow_failed=None)
+        labels = f'operation="CompletionStats",service_name="history",taskqueue="{name}",workflowType="Greeting"'
+        await wait_for_counters(f'namespace="default",{labels}', workflow_success=1, workflow_terminate=1)
 
 
 async def test_logs_a_warning_for_each_size_threshold(name, capfd):

@@ -25,7 +25,8 @@ pub(super) const METRICS: &[Metric] = &[
     counter("archive_reads", "Calls that read an archive.")
         .by(&["operation", "result"])
         .zeroed(&[&["history", "list"], &["ok", "not_found", "unavailable", "corrupt", "rejected"]]),
-    counter("object_store_requests", "Calls to object stores, each counted once however often it was tried.").by(&[
+    counter("object_store_requests", "Calls to object stores, each counted once however often it was tried. The result is `ok`, `not_found`, \
+         `unavailable`, `denied` or `invalid`.").by(&[
         "operation",
         "result",
         "scheme",

@@ -7,7 +7,7 @@ const NAMESPACE: &[&str] = &["namespace"];
 const OUTCOME: &[&str] = &["namespace", "outcome"];
 
 pub(super) const METRICS: &[Metric] = &[
-    counter("nexus_requests", "HTTP requests to start or cancel an operation.").by(&[
+    counter("nexus_requests", "HTTP requests to start or cancel. `handler_timeout`: no worker responded in time.").by(&[
         "method",
         "namespace",
         "nexus_endpoint",
