@@ -1,5 +1,6 @@
 // Combines and completes queries in the filter language (docs/search.md). Only the server decides what is valid.
 
+import { serverNow } from './api.js';
 import { quote } from './format.js';
 
 // Comments, quoted text (possibly unterminated), words, operators, and any other character.
@@ -52,7 +53,7 @@ export function completions(text, attributes) {
 
 /** Returns the time `hours` ago as a literal. */
 export function hoursAgo(hours) {
-  return quote(new Date(Date.now() - hours * 3_600_000).toISOString().replace(/\.\d+/, ''));
+  return quote(new Date(serverNow() - hours * 3_600_000).toISOString().replace(/\.\d+/, ''));
 }
 
 function tokenize(text) {

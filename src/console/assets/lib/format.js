@@ -1,5 +1,6 @@
 // Turns API values into text. Functions return `NONE` for a missing value.
 
+import { serverNow } from './api.js';
 import { preference } from './preferences.js';
 
 /** Shown in place of a missing value. */
@@ -33,7 +34,7 @@ export function formatTime(time, { millis = false, zone = false, date = true } =
 }
 
 /** Returns `5m 3s ago` or `in 2h 5m`. */
-export function formatRelative(time, now = Date.now()) {
+export function formatRelative(time, now = serverNow()) {
   const ms = timeMs(time);
   if (ms === null) return NONE;
   const distance = Math.round(Math.abs(ms - now) / 1000) * 1000;

@@ -1,6 +1,6 @@
 // Loads and sums up the state of a task queue, which the API describes one task type at a time.
 
-import { rpc } from '../lib/api.js';
+import { rpc, serverNow } from '../lib/api.js';
 import { durationMs, timeMs } from '../lib/format.js';
 
 // A poll lasts up to a minute. The server remembers a poller for several minutes after it has gone.
@@ -34,5 +34,5 @@ export function summarize(parts) {
 
 /** Returns whether a `PollerInfo` has polled recently enough to be considered present. */
 export function isRecent(poller) {
-  return Date.now() - timeMs(poller.lastAccessTime) < POLL_GAP_MS_MAX;
+  return serverNow() - timeMs(poller.lastAccessTime) < POLL_GAP_MS_MAX;
 }

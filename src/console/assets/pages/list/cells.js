@@ -1,5 +1,6 @@
 // Links and table columns that several pages share.
 
+import { serverNow } from '../../lib/api.js';
 import { h } from '../../lib/dom.js';
 import { formatDuration, quote, timeMs } from '../../lib/format.js';
 import { href } from '../../lib/router.js';
@@ -25,7 +26,7 @@ export function workflowsHref(namespace, attribute, value, parameters = {}) {
 /** Returns the time between two timestamps, or since the first if the second is missing. */
 export function elapsed(start, end) {
   if (!start) return null;
-  return formatDuration(end ? timeMs(end) - timeMs(start) : Math.round((Date.now() - timeMs(start)) / 1000) * 1000);
+  return formatDuration(end ? timeMs(end) - timeMs(start) : Math.round((serverNow() - timeMs(start)) / 1000) * 1000);
 }
 
 /** Returns the `columns` and `key` of a table of `WorkflowExecutionInfo` messages, with links into `section`. */
