@@ -122,12 +122,13 @@ fn setting_row(arg: &Arg) -> String {
 }
 
 fn metric_row(metric: &Metric) -> String {
-    let kind = match metric.kind {
+    let kind = match metric.exported_kind() {
         Kind::Histogram(buckets) => format!("histogram ({})", unit_name(buckets)),
         kind => kind.name().to_owned(),
     };
     let labels: Vec<String> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-    format!("| `{}` | {kind} | {} | {} |\n", metric.name, labels.join(", "), metric.help)
+    let note = if metric.is_on_first_use { " *Appears on first use.*" } else { "" };
+    format!("| `{}` | {kind} | {} | {}{note} |\n", metric.name, labels.join(", "), metric.help)
 }
 
 fn unit_name(buckets: Buckets) -> &'static str {

@@ -68,7 +68,14 @@ pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: 
     let (address, recorder) = (Some(listener.socket.local_addr()?), RECORDER.clone());
     telemetry::enable();
     let metrics = match recorder.clone().map(|recorder| Renderer::new(recorder, tasks.clone())) {
-        Some(renderer) => get(move || renderer.clone().render()),
+        Some(renderer) => {
+            let health = Arc::clone(&health);
+            get(move || {
+                // Gauges are not sampled while a node waits for its cluster or repairs its store.
+                gauge!("node_ready").set(u8::from(health.unready_reason().is_none()));
+                renderer.clone().render()
+            })
+        }
         None => get(|| async { (StatusCode::NOT_FOUND, "the application has its own metrics recorder") }),
     };
     let routes = Router::new()

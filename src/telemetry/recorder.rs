@@ -104,15 +104,19 @@ impl Recorder {
         for family in all.chunk_by(|a, b| a.name == b.name) {
             let Some(first) = family.first() else { continue };
             let help = descriptions.remove(&first.name).map(|(_, help)| help);
-            write_header(&mut text, &first.name, first.kind, help.as_deref());
+            write_header(&mut text, &first.name, self.exported_kind(&first.name, first.kind), help.as_deref());
             for series in family.iter().filter(|series| series.kind == first.kind) {
                 series.write(&mut text);
             }
         }
         for (name, (kind, help)) in &descriptions {
-            write_header(&mut text, name, *kind, Some(help));
+            write_header(&mut text, name, self.exported_kind(name, *kind), Some(help));
         }
         text
+    }
+
+    fn exported_kind(&self, name: &str, recorded: Kind) -> Kind {
+        self.0.catalog.get(name).filter(|metric| metric.is_total).map_or(recorded, |metric| metric.exported_kind())
     }
 
     fn describe(&self, name: &KeyName, kind: Kind, help: &str) {

@@ -86,7 +86,11 @@ fn every_metric_is_described_once_and_counters_start_at_zero() {
         let page = fixture.recorder.render();
         for metric in catalog::all() {
             assert_eq!(page.matches(&format!("# HELP {} ", metric.name)).count(), 1, "{}", metric.name);
-            assert!(page.contains(&format!("# TYPE {} {}\n", metric.name, metric.kind.name())), "{}", metric.name);
+            assert!(
+                page.contains(&format!("# TYPE {} {}\n", metric.name, metric.exported_kind().name())),
+                "{}",
+                metric.name
+            );
         }
         assert_eq!(fixture.series("backup_gaps"), [("backup_gaps".to_owned(), 0.0)].into());
         assert_eq!(fixture.series("audit_records_dropped{").len(), 8);

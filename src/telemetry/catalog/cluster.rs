@@ -10,7 +10,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("bristlecone_node_info", "Always 1. It maps a node's id, as in the label `peer`, to its scrape target.")
         .by(&["cluster_id", "node_id", "node_name"])
         .transient(),
-    gauge("node_ready", "1 while `/readyz` succeeds. Absent until the node has opened its storage and joined."),
+    gauge("node_ready", "1 while `/readyz` succeeds."),
     gauge("node_stalled", "1 while this node declines leadership because it was starved of CPU or disk time."),
     gauge("node_scheduling_delay_seconds", "Median delay of this node's timers and log syncs in the last 5 seconds."),
     gauge("clock_offset_seconds", "How far this node's clock is ahead of the median clock. 0 if it hears no peer."),

@@ -65,6 +65,10 @@ pub struct Metric {
     pub zeroed: &'static [&'static [&'static str]],
     /// Whether unused series are removed. See [`Self::transient`].
     pub is_transient: bool,
+    /// Whether a gauge holds a total, and is exported as a counter. The `metrics` crate's counters have no fractions.
+    pub is_total: bool,
+    /// Whether a healthy cluster may have no series of it. See [`Self::on_first_use`].
+    pub is_on_first_use: bool,
 }
 
 /// The type of a metric.
@@ -114,6 +118,17 @@ impl Metric {
         Self { is_transient: true, ..self }
     }
 
+    /// Marks a metric whose series appear only with a rare event or an optional feature, and cannot be listed in
+    /// advance. `cluster-tests/monitoring` expects a series of every other metric.
+    pub const fn on_first_use(self) -> Self {
+        Self { is_on_first_use: true, ..self }
+    }
+
+    /// Returns the type that Prometheus sees.
+    pub const fn exported_kind(&self) -> Kind {
+        if self.is_total { Kind::Counter } else { self.kind }
+    }
+
     /// Returns the labels of each series that exists from the start.
     pub(super) fn initial_series(&self) -> Vec<Vec<(&'static str, &'static str)>> {
         let mut all: Vec<Vec<(&str, &str)>> = vec![Vec::new()];
@@ -161,11 +176,25 @@ impl Buckets {
 }
 
 const fn counter(name: &'static str, help: &'static str) -> Metric {
-    Metric { name, kind: Kind::Counter, labels: &[], help, zeroed: &[], is_transient: false }
+    Metric {
+        name,
+        kind: Kind::Counter,
+        labels: &[],
+        help,
+        zeroed: &[],
+        is_transient: false,
+        is_total: false,
+        is_on_first_use: false,
+    }
 }
 
 const fn gauge(name: &'static str, help: &'static str) -> Metric {
     Metric { kind: Kind::Gauge, ..counter(name, help) }
+}
+
+/// A total that the source sets with `gauge!`.
+const fn fractional_counter(name: &'static str, help: &'static str) -> Metric {
+    Metric { is_total: true, ..gauge(name, help) }
 }
 
 const fn histogram(name: &'static str, buckets: Buckets, help: &'static str) -> Metric {

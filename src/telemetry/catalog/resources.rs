@@ -1,7 +1,7 @@
 //! Metrics of a node's memory, disk, files, connections and log.
 
 use super::Buckets::{FineSeconds, Seconds};
-use super::{Metric, counter, gauge, histogram};
+use super::{Metric, counter, fractional_counter, gauge, histogram};
 
 const ACCOUNT: &[&str] = &["account"];
 
@@ -24,7 +24,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("storage_compaction_pending_bytes", "Estimated bytes that compactions still have to rewrite."),
     gauge("storage_level0_files", "Files in level 0. Under load, up to 32 are normal. Writes are slowed at 64."),
     gauge("storage_write_stalled", "1 while RocksDB slows or stops writes, until flushes and compactions catch up."),
-    counter("storage_write_stall_seconds_total", "Time for which writes were delayed for that reason."),
+    fractional_counter("storage_write_stall_seconds_total", "Time for which writes were delayed for that reason."),
     gauge("storage_block_cache_bytes", "Size of RocksDB's block cache."),
     counter("storage_block_cache_hits", "Lookups that found their block in that cache."),
     counter("storage_block_cache_misses", "Lookups that did not."),
@@ -32,7 +32,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("wal_written_bytes", "Bytes that were written to the Raft log."),
     gauge("wal_queued_bytes", "Bytes that wait to be written to the Raft log."),
     gauge("wal_disk_bytes", "Size of the Raft log's files, including spare segments."),
-    counter("process_cpu_seconds_total", "User and system CPU time."),
+    fractional_counter("process_cpu_seconds_total", "User and system CPU time."),
     gauge("process_resident_memory_bytes", "The standard name of `memory_resident_bytes`."),
     gauge("process_virtual_memory_bytes", "Size of the process's address space."),
     gauge("process_threads", "Threads of the process."),
