@@ -89,7 +89,7 @@ pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: 
 
 /// Returns the metrics in Prometheus's text format, unless an application has its own recorder. It may block.
 pub fn render() -> Option<String> {
-    RECORDER.as_ref().map(PrometheusHandle::render)
+    RECORDER.as_ref().map(Recorder::render)
 }
 
 fn ready(health: &Health) -> (StatusCode, String) {
