@@ -55,7 +55,7 @@ pub(crate) struct Rpc {
 }
 
 impl Rpc {
-    /// Returns whether a call may wait for a task, an event or a worker, so that its latency says nothing of the server.
+    /// Returns whether a call may wait for a task, an event or a worker, which makes its latency meaningless.
     pub(super) fn may_wait(&self) -> bool {
         matches!(&self.action, Action::Handle(policy, _) if policy.long_poll != LongPoll::Never)
     }

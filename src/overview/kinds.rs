@@ -128,7 +128,7 @@ impl Finding {
     }
 }
 
-/// Sorts the findings by severity, and combines those that several groups share, because one dead node affects them all.
+/// Sorts the findings by severity, and combines those that several groups share, because a dead node affects many.
 pub(super) fn combine(findings: Vec<Finding>) -> Vec<Problem> {
     let mut combined: Vec<(Finding, usize)> = Vec::new();
     for finding in findings {

@@ -174,7 +174,7 @@ pub struct GroupView {
     pub last_index: u64,
     /// The lag in entries of each responding voter that is too far behind to take part in commits soon, by node id.
     pub far_behind: BTreeMap<u64, u64>,
-    /// The number of the leader's entries that each replica lacks, by node id. A replica has no entry if that is unknown.
+    /// The number of the leader's entries that each replica lacks, by node id, where that is known.
     pub lag: BTreeMap<u64, u64>,
     /// The applied index and state hash of each responding replica, by node id.
     pub replicas: BTreeMap<u64, ReplicaView>,

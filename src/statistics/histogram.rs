@@ -1,8 +1,8 @@
 //! Latency histograms with fixed buckets, which can be added up across nodes and intervals.
 //!
 //! # Contract
-//! The first bucket ends at 64 µs. Above it, each doubling has four buckets of equal width, so a percentile is off by at
-//! most a quarter. The last bucket ends at 268 s, and also counts anything longer. Nodes exchange the counts by
+//! The first bucket ends at 64 µs. Above it, each doubling has four buckets of equal width, so a percentile is off by
+//! at most a quarter. The last bucket ends at 268 s, and also counts anything longer. Nodes exchange the counts by
 //! position, so the bounds must never change.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};

@@ -89,7 +89,7 @@ impl History {
     pub fn points(&self, asked: Instant, wall: UnixNanos, since: UnixNanos) -> Vec<StatisticsPoint> {
         let wall_ms = wall / NANOS_PER_MS;
         let to_wall = wall_ms - self.millis_at(asked);
-        // Point `n` covers the time from `n * POINT_MS`. A later point would lack the nodes whose sample is not due yet.
+        // Point `n` covers the time from `n * POINT_MS`. A later point would lack nodes whose sample is not due yet.
         let last = wall_ms.div_euclid(POINT_MS) - 2;
         let first = (since / NANOS_PER_MS).max(wall_ms - WINDOW_MS).div_euclid(POINT_MS);
         let mut points: BTreeMap<i64, PointSums> = BTreeMap::new();

@@ -1,9 +1,9 @@
 //! `ClusterStatus` returns this node's view of the cluster and the status of each member that responds.
 //!
 //! # Contract
-//! It needs no quorum, and waits at most a second for the members. Concurrent calls share their requests to the members,
-//! so a call takes at most two such rounds. An ordinary call gets reports that were requested after it arrived. Periodic
-//! calls, which ask for statistics or an overview, cause at most one round per second, however many there are.
+//! It needs no quorum, and waits at most a second for the members. Concurrent calls share a round of requests, so a
+//! call takes at most two rounds. An ordinary call gets reports that were requested after it arrived. Periodic calls,
+//! which ask for statistics or an overview, cause at most one round per second, however many there are.
 
 use std::sync::Arc;
 use std::time::Duration;
