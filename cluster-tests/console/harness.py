@@ -75,6 +75,7 @@ class Cluster:
             "admin-key-file": self.certs / "admin-key",
             "join-token-file": self.certs / "join-token",
             "archival-uri": f"file://{self.directory}/archive",
+            "set": "history.archivalProcessorArchiveDelay=100ms",
         }
 
     def start(self, n):

@@ -59,8 +59,13 @@ def submit(page, name):
     raise AssertionError(dialog.inner_text())
 
 
+def refresh(page):
+    """Makes the page refresh now instead of in a few seconds, as it does when its tab is shown again."""
+    page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+
+
 def assert_fits(page):
     """Checks that neither the page nor one of its tables scrolls sideways."""
     overflowing = """[document.documentElement, ...document.querySelectorAll('.table-scroll')]
-        .filter((element) => element.scrollWidth > element.clientWidth + 1).map((element) => element.innerText)"""
-    assert page.evaluate(overflowing) == []
+        .some((element) => element.scrollWidth > element.clientWidth + 1)"""
+    assert not page.evaluate(overflowing), "the content is too wide"

@@ -129,6 +129,7 @@ def test_failover_lost_quorum_and_recovery(page, cluster, screenshot):
             expect(headline(page)).to_contain_text("Quorum lost")
             expect(node_row(page, 2)).to_contain_text("Unreachable")
             expect(page.get_by_text("Start the missing nodes")).to_be_visible()
+            expect(page.get_by_role("status", name="Node health")).to_contain_text("is not ready")
             screenshot("cluster-no-quorum")
         finally:
             cluster.kill(2)

@@ -1,12 +1,14 @@
 """The frame around the pages: signing in, roles, navigation, the keyboard, themes, and the health banner."""
 
 import re
+from base64 import b64encode
 
 import pytest
 from playwright.sync_api import expect
 
 from harness import unique
-from pages import button, go_to, heading, link, rows, start_workflow
+from pages import button, go_to, heading, link, payload, refresh, rows, start_workflow, submit
+from visitor import DevServer
 
 
 def sign_in(page, credential):
@@ -55,6 +57,7 @@ def test_signing_in_leads_to_the_requested_page_and_a_revoked_key_leads_back(clu
     page.goto(deep_link)
     expect(heading(page)).to_have_text("Workflows")
     cluster.rpc("RevokeApiKey", id=key.split("_")[1])
+    refresh(page)
     expect(page.get_by_role("alert")).to_contain_text("Your session has ended")
     sign_in(page, cluster.admin_key)
     expect(page.get_by_role("combobox", name="Filter")).to_have_value('WorkflowId = "a"')
@@ -90,8 +93,19 @@ def test_the_keyboard_reaches_everything_and_settings_are_remembered(cluster, op
     expect(link(page, "only")).to_be_focused()
     # A refresh adds a row, and leaves the focus where it is.
     start_workflow(cluster, namespace, "newer")
+    refresh(page)
     expect(rows(page)).to_have_count(2)
     expect(link(page, "only")).to_be_focused()
+
+    # Without a connection, the rows stay and the page says how old they are.
+    page.context.set_offline(True)
+    refresh(page)
+    expect(banner(page)).to_contain_text("is not responding")
+    expect(page.get_by_text("Showing data from")).to_be_visible()
+    expect(link(page, "only")).to_be_focused()
+    page.context.set_offline(False)
+    refresh(page)
+    expect(page.get_by_text("is not responding")).to_have_count(0)
 
     started = rows(page).first.locator("time")
     expect(started).to_have_attribute("title", re.compile(r"GMT\+5:30$"))
@@ -143,6 +157,41 @@ def test_the_switcher_searches_thousands_of_namespaces(page):
     expect(heading(page)).to_have_text("Namespaces")
 
 
+def test_works_below_a_public_path_without_a_sign_in_and_with_a_codec_server(open_page, tmp_path):
+    def codec(route):
+        """Wraps payloads in an encoding that the console cannot read, or unwraps them."""
+        payloads = route.request.post_data_json["payloads"]
+        if route.request.url.endswith("/encode"):
+            payloads = [each | {"metadata": {"encoding": b64encode(b"binary/secret").decode()}} for each in payloads]
+        else:
+            payloads = [each | {"metadata": payload(None)["metadata"]} for each in payloads]
+        route.fulfill(json={"payloads": payloads}, headers={"Access-Control-Allow-Origin": "*"})
+
+    server = DevServer(tmp_path, "--ui-public-path=/tools/ui", "--ui-codec-endpoint=http://127.0.0.1:18999/codec")
+    try:
+        server.wait()
+        page = open_page(url=server.url)
+        page.route("**/codec/*", codec)
+        page.goto(server.url)
+        expect(page).to_have_url("/tools/ui/namespaces/default/workflows")
+        expect(button(page, "Sign out")).to_have_count(0)
+        button(page, "Start workflow").click()
+        for label, value in {"Workflow type": "A", "Task queue": "q", "Workflow ID": "..", "Input": '"hush"'}.items():
+            page.get_by_role("dialog").get_by_label(label).fill(value)
+        submit(page, "Start")
+        expect(heading(page)).to_have_text("..")
+        page.reload()
+        expect(page.get_by_text('"hush"').first).to_be_visible()
+        page.route("**/codec/*", lambda route: route.abort())
+        page.reload()
+        expect(page.get_by_text("The codec server could not decode").first).to_be_visible()
+        expect(page.get_by_text("binary/secret").first).to_be_visible()
+    finally:
+        server.process.kill()
+        server.process.wait()
+
+
+@pytest.mark.full
 @pytest.mark.kills_nodes
 def test_the_banner_reports_a_dead_node_and_a_lost_quorum(cluster, open_page, screenshot):
     name = unique("outage")
@@ -159,7 +208,7 @@ def test_the_banner_reports_a_dead_node_and_a_lost_quorum(cluster, open_page, sc
     screenshot("unreachable", other)
 
     page.reload()
-    expect(banner(page)).to_contain_text("quorum")
+    expect(banner(page)).to_contain_text("is not ready")
     expect(link(banner(page), "See the cluster")).to_have_attribute("href", "/cluster")
     screenshot("no-quorum", page)
     cluster.start_all()

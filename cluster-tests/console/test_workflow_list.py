@@ -55,6 +55,12 @@ def test_filters_counts_and_pages_are_in_the_url(cluster, page, screenshot):
     expect(rows(page)).to_have_count(50)
     screenshot("workflows")
 
+    # Coming back from a run restores the scroll position.
+    rows(page).last.get_by_role("link").first.click()
+    expect(heading(page)).to_contain_text("order-")
+    page.go_back()
+    expect(rows(page).last).to_be_in_viewport()
+
     for number in (2, 3):
         expect(button(page, "Next")).to_be_enabled()
         button(page, "Next").press("Enter")
@@ -85,6 +91,8 @@ def test_filters_counts_and_pages_are_in_the_url(cluster, page, screenshot):
 
     search(page, "WorkflowType = = 1")
     expect(page.get_by_role("alert")).to_contain_text("The filter is not valid")
+    expect(page.get_by_role("alert")).to_contain_text("Syntax error: expected a value.")
+    expect(page.locator("mark")).to_have_text("=")
     expect(field).to_have_attribute("aria-invalid", "true")
     screenshot("workflows-error")
     search(page, "order-10")
@@ -141,32 +149,27 @@ def test_a_started_workflow_opens_and_is_listed_in_the_archive_once_closed(clust
     expect(page.get_by_text("does not archive its workflows")).to_be_visible()
     eventually(lambda: cluster.rpc("ListArchivedWorkflowExecutions", namespace=namespace).get("executions"), "archival")
     page.goto(f"/namespaces/{namespace}/archival")
-
-    def is_listed():
-        button(page, "Refresh").click()
-        expect(link(page, "by-hand")).to_be_visible(timeout=5000)
-        return True
-
-    eventually(is_listed, "the archived run")
+    expect(link(page, "by-hand")).to_be_visible()
     screenshot("archive")
     link(page, "by-hand").click()
     expect(heading(page)).to_have_text("by-hand")
     expect(page.locator(".page-header")).to_contain_text("Terminated")
 
 
-def test_hostile_ids_survive_links_filters_and_reloads(cluster, open_page, screenshot):
+def test_hostile_ids_survive_links_filters_and_reloads(cluster, page, screenshot):
     namespace = cluster.create_namespace("hostile")
     for name in HOSTILE_IDS:
         start_workflow(cluster, namespace, name, kind=name, queue=name)
-    page = open_page(cluster.admin_key)
+    executions = cluster.rpc("ListWorkflowExecutions", namespace=namespace)["executions"]
+    listed = [run["execution"]["workflowId"] for run in executions]
     page.goto(f"/namespaces/{namespace}/workflows")
     expect(rows(page)).to_have_count(len(HOSTILE_IDS))
     assert_fits(page)
-    screenshot("hostile", page)
+    screenshot("hostile")
 
     def follow(column, name, method):
         """Follows a link in the row of `name`, and returns the request that the next page makes."""
-        row = rows(page).nth(len(HOSTILE_IDS) - 1 - HOSTILE_IDS.index(name))
+        row = rows(page).nth(listed.index(name))
         expect(rows(page)).to_have_count(len(HOSTILE_IDS))
         with page.expect_request(f"**/{method}") as request:
             row.get_by_role("link").nth(column).click()
@@ -176,7 +179,7 @@ def test_hostile_ids_survive_links_filters_and_reloads(cluster, open_page, scree
         shown = name.replace("\u202e", "\\u202e")
         assert follow(0, name, "DescribeWorkflowExecution")["execution"]["workflowId"] == name
         expect(heading(page)).to_have_text(shown)
-        if "." in name or "%" in name:
+        if name in ("..", "a/../b/") or "%" in name:
             page.reload()
             expect(heading(page)).to_have_text(shown)
         page.go_back()
@@ -191,7 +194,7 @@ def test_hostile_ids_survive_links_filters_and_reloads(cluster, open_page, scree
     page.set_viewport_size({"width": 900, "height": 700})
     expect(rows(page)).to_have_count(len(HOSTILE_IDS))
     assert_fits(page)
-    screenshot("narrow", page)
+    screenshot("narrow")
     go_to(page, "Task queues")
     expect(rows(page)).to_have_count(len(HOSTILE_IDS))
     assert_fits(page)

@@ -59,7 +59,9 @@ function navigation({ section: current, namespace }) {
 }
 
 function topBar(place) {
-  const { signedIn, subject, permissions } = session();
+  const { signedIn, subject, method, permissions } = session();
+  // The subject of an admin key is its line in the key file, and that of an API key ends with the key's id.
+  const name = { 'admin-key': 'Admin key', 'api-key': subject?.replace(/\/\w+$/, '') }[method] ?? subject;
   return [
     h('button', { class: 'button switcher', 'aria-haspopup': 'dialog', onclick: () => showSwitcher(place) },
       h('span', { class: 'muted' }, 'Namespace'), ' ', h('span', { class: 'truncate' }, place.namespace), icon('down')),
@@ -72,8 +74,8 @@ function topBar(place) {
     }),
     signedIn && [
       h('span', { class: 'user', title: `${subject}\nRoles: ${permissions.join(', ') || 'none'}` },
-        icon('user'), h('span', { class: 'truncate' }, subject)),
-      button('Sign out', { kind: 'quiet', icon: 'signOut', onclick: leave }),
+        icon('user'), h('span', { class: 'truncate' }, name)),
+      method !== 'certificate' && button('Sign out', { kind: 'quiet', icon: 'signOut', onclick: leave }),
     ],
   ];
 }

@@ -81,18 +81,26 @@ function loadStyle(name) {
 // Content arrives after the navigation. Once it has, this returns the focus to the control with the same `data-focus`
 // as the one that was used, and scrolls to where the user was before they left.
 function restoreView(root, focusName, signal) {
-  let top = history.state?.scrollY;
+  const top = history.state?.scrollY;
   scrollTo(0, 0);
-  const observer = new MutationObserver(() => {
-    if (focusName && document.activeElement === root.parentElement) {
-      root.querySelector(`[data-focus="${CSS.escape(focusName)}"]`)?.focus({ preventScroll: true });
-    }
-    if (top && document.documentElement.scrollHeight >= top + innerHeight) {
+  const whenReady = (restore) => {
+    const observer = new MutationObserver(() => restore() && observer.disconnect());
+    observer.observe(root, { childList: true, subtree: true });
+    signal.addEventListener('abort', () => observer.disconnect());
+  };
+  if (focusName) {
+    whenReady(() => {
+      const control = root.querySelector(`[data-focus="${CSS.escape(focusName)}"]`);
+      if (document.activeElement === root.parentElement) control?.focus({ preventScroll: true });
+      return control;
+    });
+  }
+  if (top) {
+    const deadline = performance.now() + RESTORE_MS;
+    whenReady(() => {
+      if (performance.now() > deadline) return true;
       scrollTo(0, top);
-      top = null;
-    }
-  });
-  observer.observe(root, { childList: true, subtree: true });
-  signal.addEventListener('abort', () => observer.disconnect());
-  if (!focusName) setTimeout(() => observer.disconnect(), RESTORE_MS);
+      return scrollY >= top - 1;
+    });
+  }
 }

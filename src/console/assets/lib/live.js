@@ -1,6 +1,6 @@
 // Keeps content up to date. Import it from ui.js.
 
-import { isAbort } from './api.js';
+import { Code, isAbort } from './api.js';
 import { h, patch } from './dom.js';
 import { formatTime } from './format.js';
 import { errorState, errorText, loadingState } from './states.js';
@@ -8,7 +8,9 @@ import { notice } from './widgets.js';
 
 // After a slow call, wait this many times its duration, so that an open tab cannot keep a node busy.
 const SLOW_CALL_FACTOR = 4;
-const SLOW_CALL_PAUSE_MS_MAX = 120_000;
+const PAUSE_MS_MAX = 30_000;
+// Repeating these calls soon would not help, and every denial goes to the audit log.
+const LASTING_FAILURES = [Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT];
 
 /**
  * Calls `fn` now, and again `ms` after each call ends, until `signal` aborts or `fn` returns `false`. Calls never
@@ -53,12 +55,13 @@ export function poll(fn, ms, signal) {
  * @param {Element} target
  * @param {{load: () => Promise<*>, view: (data, refresh: () => void) => Child, signal: AbortSignal, ms?: number,
  *   paused?: () => boolean, failed?: (error, refresh: () => void) => Child}} options while `paused` returns true, data
- *   is refreshed only on request. `failed` may return a view to replace the usual error state
+ *   is refreshed only on request, or after a transient failure. `failed` may return a view to replace the error state
  * @returns {() => void} a function that refreshes now
  */
 export function live(target, { load, view, signal, ms = 5000, paused, failed }) {
   let last = null;
   let delay = ms;
+  let mustRetry = false;
   const showError = (error) => {
     if (last && error.transient) return patch(target, staleNotice(error, last.time), view(last.data, refresh));
     last = null;
@@ -67,16 +70,18 @@ export function live(target, { load, view, signal, ms = 5000, paused, failed }) 
   patch(target, loadingState());
   const refresh = poll(async () => {
     const start = performance.now();
+    mustRetry = false;
     try {
       last = { data: await load(), time: Date.now() };
-      delay = Math.max(ms, Math.min((performance.now() - start) * SLOW_CALL_FACTOR, SLOW_CALL_PAUSE_MS_MAX));
+      delay = Math.max(ms, Math.min((performance.now() - start) * SLOW_CALL_FACTOR, PAUSE_MS_MAX));
     } catch (error) {
-      delay = ms;
+      delay = LASTING_FAILURES.includes(error.code) ? PAUSE_MS_MAX : ms;
+      mustRetry = error.transient;
       if (!signal.aborted) showError(error);
       return;
     }
     if (!signal.aborted) patch(target, view(last.data, refresh));
-  }, () => (paused?.() ? null : delay), signal);
+  }, () => (paused?.() && !mustRetry ? null : delay), signal);
   return refresh;
 }
 

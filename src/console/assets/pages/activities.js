@@ -29,7 +29,7 @@ export function render(root, context) {
     examples: [['One type', 'ActivityType = "SendEmail"'], ['Ids with a prefix', 'ActivityId STARTS_WITH "email-"']],
     columns: [
       { title: 'Status', cell: (row) => statusBadge(row.status) },
-      { title: 'Activity ID', cell: link },
+      { title: 'Activity ID', class: 'main', cell: link },
       { title: 'Type', class: 'secondary', cell: (row) => idText(row.activityType?.name) },
       { title: 'Task queue', class: 'secondary optional', cell: (row) => taskQueueLink(namespace, row.taskQueue) },
       { title: 'Scheduled', cell: (row) => time(row.scheduleTime) },

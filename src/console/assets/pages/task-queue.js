@@ -2,7 +2,7 @@
 
 import { rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
-import { enumName, formatCount, formatDuration, formatNumber, plural } from '../lib/format.js';
+import { enumName, formatCount, formatDuration, formatNumber } from '../lib/format.js';
 import { href } from '../lib/router.js';
 import {
   badge, card, errorText, idText, keyValues, live, notice, pageHeader, stats, table, time,
@@ -149,7 +149,8 @@ function limitsCard({ queue, error }) {
       ['Each fairness key', limit.keyDefaultMax ?? 'No limit'],
       ['Running', status ? formatCount(status.running) : 'Unknown: the queue’s broker did not respond'],
       status && ['Waiting', formatCount(status.waiting)],
-      status && ['Held by', hold(status) ?? (status.keysAtLimit && plural(status.keysAtLimit, 'key limit'))],
+      status && ['Held by', hold(status)],
+      status && ['Keys at their limit', formatCount(status.keysAtLimit)],
       ['Reason', limit.reason],
       ['Set by', limit.updatedBy],
     ])),

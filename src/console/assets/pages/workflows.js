@@ -45,8 +45,7 @@ function examples() {
 
 function firstRun() {
   return emptyState('No workflows yet',
-    'Connect a worker from any Temporal SDK to this namespace. Then select Start workflow, or start one from your '
-      + 'code or with the Temporal CLI. It appears here at once.',
+    'Run a worker with any Temporal SDK. Then start a workflow from this page, from your code, or with the CLI:',
     h('pre', { class: 'command' }, 'temporal workflow start --type MyWorkflow --task-queue my-queue'),
     h('p', { class: 'hint' }, 'Closed workflows leave this list when the namespace’s retention ends.'));
 }

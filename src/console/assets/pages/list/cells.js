@@ -39,7 +39,7 @@ export function workflowTable(namespace, section) {
     key: (run) => `${run.execution.runId} ${section === 'archival' ? run.closeTime : ''}`,
     columns: [
       { title: 'Status', cell: (run) => statusBadge(run.status) },
-      { title: 'Workflow ID', cell: (run) => runLink(run.execution) },
+      { title: 'Workflow ID', class: 'main', cell: (run) => runLink(run.execution) },
       { title: 'Run ID', class: 'optional', cell: (run) => shortRunId(run.execution) },
       { title: 'Type', class: 'secondary', cell: (run) => typeLink(run.type?.name) },
       { title: 'Task queue', class: 'secondary optional', cell: (run) => taskQueueLink(namespace, run.taskQueue) },

@@ -20,7 +20,7 @@ const EARLIER_PAGES_MAX = 200;
  */
 export function pagedTable({ label, columns, key, empty, load, failed, isCostly = false, signal }) {
   const token = new URLSearchParams(location.search).get('page') ?? undefined;
-  const body = h('div');
+  const body = h('div', { class: 'list-body' });
   const pager = h('nav', { class: 'row push', 'aria-label': 'Pages' }, pageButtons(token));
   const view = ({ rows = [], nextPageToken }) => {
     patch(pager, pageButtons(token, nextPageToken));

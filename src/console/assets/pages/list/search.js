@@ -7,8 +7,12 @@ import { STATUSES, completions, narrow, splitQuery } from '../../lib/filter.js';
 import { enumName, formatCount, quote, truncate } from '../../lib/format.js';
 import { payloadValue } from '../../lib/payloads.js';
 import { href, navigate } from '../../lib/router.js';
-import { button, dialog, emptyState, errorState, errorText, icon, live, statusBadge } from '../../lib/ui.js';
+import { button, dialog, emptyState, errorState, icon, live, statusBadge } from '../../lib/ui.js';
 import { isRefreshPaused, pagedTable } from './paged.js';
+
+// The end of the server's message. Its start is Temporal's, with a position in an SQL statement that users never see.
+const SYNTAX_ERROR = /\((\d+) characters into the query(: expected .*)?\)$/;
+const EXCERPT_CHARS = 60;
 
 /**
  * Returns the parts of a list page below its header. The URL holds the `query`, the `status` and the `page`.
@@ -95,13 +99,25 @@ function showExamples(examples, link) {
 }
 
 function filterError(error, query, { idAttribute }, link) {
-  const state = errorState({ message: errorText(error) }, { title: 'The filter is not valid' });
+  const [, offset, expected] = SYNTAX_ERROR.exec(error.message) ?? [];
+  const message = offset ? `Syntax error${expected ?? ''}.` : error.message;
+  const state = errorState({ message }, { title: 'The filter is not valid' });
+  if (offset) state.append(excerpt([...query], Number(offset)));
   // A pasted id is the most common mistake.
   if (query && !/[=<>]|\s(in|is|between|starts_with|by)\s/i.test(query)) {
     state.append(h('a', { href: link({ query: `${idAttribute} STARTS_WITH ${quote(query)}` }) },
       `Search for ids that start with ${truncate(query, 60)}`));
   }
   return state;
+}
+
+// Shows the text around an error, and marks the word that ends at `offset`.
+function excerpt(characters, offset) {
+  const before = characters.slice(Math.max(offset - EXCERPT_CHARS, 0), offset).join('');
+  const start = before.search(/\S*\s*$/);
+  const after = characters.slice(offset, offset + EXCERPT_CHARS).join('');
+  return h('pre', { class: 'command' },
+    before.slice(0, start), h('mark', { class: 'syntax-error' }, before.slice(start)), after);
 }
 
 // Counting can take much longer than listing one page, so it has its own call and never delays the table.

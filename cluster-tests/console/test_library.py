@@ -1,0 +1,36 @@
+"""The console's pure JavaScript functions, called in the browser."""
+
+# For each module, pairs of an expression and its value. `m` is the module.
+CASES = {
+    "lib/format.js": [
+        ("[0, 0.42, 999.6, 59_960, 3_599_600, '90061s'].map(m.formatDuration)", "0s 0.42ms 1s 1m 1h 1d 1h"),
+        ("['0', 1023, '1572864'].map(m.formatBytes)", "0 B 1023 B 1.5 MiB"),
+        ("[m.formatTime('2026-01-02T00:04:05.678901234Z', {millis: true})]", "2026-01-02 00:04:05.678"),
+    ],
+    "lib/payloads.js": [
+        ("m.prettyJson('[9223372036854775807,1.0,1e400]').split(/\\s+/)", "[ 9223372036854775807, 1.0, 1e400 ]"),
+        ("[m.prettyJson('['.repeat(1e5) + ']'.repeat(1e5)).length]", "200000"),
+        ("[m.decodePayload({metadata: {encoding: btoa('json/plain')}, data: '/w=='}).kind]", "binary"),
+    ],
+    "lib/filter.js": [
+        ("""[m.narrow("A = 'order by' # x\\nOR B = 1;", 'C')]""", "(A = 'order by'  \nOR B = 1) AND C"),
+        ("[m.narrow('order by A', 'C')]", "C order by A"),
+        ("""m.completions('A = "ord', new Map([['A', 'Keyword']]))""", ""),
+        ("m.completions('(my', new Map([['my-key', 'Int']])).map((option) => option.label)", "`my-key`"),
+    ],
+    "pages/schedule-spec.js": [
+        ("m.describeSpec({interval: [{interval: '90061s', phase: '30s'}]})", "Every 1d 1h 1m 1s, offset by 30s"),
+        (
+            "m.describeSpec({structuredCalendar: [{second: [{}], minute: [{end: 59, step: 15}], hour: [{end: 23}],"
+            " dayOfWeek: [{end: 6}], dayOfMonth: [{start: 1}], month: [{start: 1, end: 3}]}]})",
+            "At minute 0–59 in steps of 15 of every hour on day 1 in Jan–Mar (UTC)",
+        ),
+    ],
+}
+
+
+def test_functions_return_the_expected_text(page):
+    page.goto("/no-page")
+    for module, cases in CASES.items():
+        for expression, expected in cases:
+            assert page.evaluate(f"import('/assets/{module}').then((m) => {expression}.join(' '))") == expected
