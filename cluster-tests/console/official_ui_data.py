@@ -5,6 +5,7 @@ workers until it is killed.
 """
 
 import asyncio
+import contextlib
 import json
 import sys
 from datetime import timedelta
@@ -153,8 +154,8 @@ def workers(client):
         return worker(DEPLOYMENT, workflows=[Invoice], deployment_config=config)
 
     handlers = [WarehouseHandler()]
-    plain = worker(QUEUE, workflows=[Greeting, Waiting, Order], activities=[greet, charge], nexus_service_handlers=handlers)
-    return [plain, versioned("v1"), versioned("v2")]
+    plain = {"workflows": [Greeting, Waiting, Order], "activities": [greet, charge], "nexus_service_handlers": handlers}
+    return [worker(QUEUE, **plain), versioned("v1"), versioned("v2")]
 
 
 async def start_workflows(client):
@@ -170,7 +171,7 @@ async def start_workflows(client):
     greeting = await client.start_workflow(Greeting.run, "Bob", id="greeting", task_queue=QUEUE)
     idle = [
         await client.start_workflow(Waiting.run, id=id, task_queue=QUEUE)
-        for id in ["to-cancel", "to-terminate", "to-reset", "bulk-1", "bulk-2"]
+        for id in ["to-cancel", "to-terminate", "to-reset", "bulk-1", "bulk-2", "odd a/b:c@d'e|f&g é"]
     ]
     invoice = await client.start_workflow(Invoice.run, id="invoice", task_queue=DEPLOYMENT)
     await greeting.result()
@@ -183,9 +184,29 @@ async def start_workflows(client):
     return runs | {id: (await client.get_workflow_handle(id).describe()).run_id for id in ["packing", "ship-1"]}
 
 
+async def archive_a_workflow(client):
+    """Leaves a run that exists only in the archive."""
+    service, namespace = client.workflow_service, client.namespace
+    await client.execute_workflow(Greeting.run, "Dan", id="purged", task_queue=QUEUE)
+
+    async def is_archived():
+        request = api.ListArchivedWorkflowExecutionsRequest(namespace=namespace, query="WorkflowId = 'purged'")
+        return (await service.list_archived_workflow_executions(request)).executions
+
+    async def is_purged():
+        request = api.DeleteWorkflowExecutionRequest(namespace=namespace, workflow_execution={"workflow_id": "purged"})
+        with contextlib.suppress(RPCError):
+            await service.delete_workflow_execution(request)
+        return (await client.count_workflows("WorkflowId = 'purged'")).count == 0
+
+    await until(is_archived)
+    await until(is_purged)
+
+
 async def populate(client):
     service, namespace = client.workflow_service, client.namespace
-    current = api.SetWorkerDeploymentCurrentVersionRequest(namespace=namespace, deployment_name=DEPLOYMENT, build_id="v1")
+    version = {"deployment_name": DEPLOYMENT, "build_id": "v1"}
+    current = api.SetWorkerDeploymentCurrentVersionRequest(namespace=namespace, **version)
     await until(lambda: service.set_worker_deployment_current_version(current))
     runs = await start_workflows(client)
     action = ScheduleActionStartWorkflow(Greeting.run, "Eve", id="report", task_queue=QUEUE)
@@ -205,14 +226,10 @@ async def populate(client):
     )
     operation = await service.start_nexus_operation_execution(operation, retry=True)
 
-    async def archived():
-        request = api.ListArchivedWorkflowExecutionsRequest(namespace=namespace, query="WorkflowId = 'greeting'")
-        return (await service.list_archived_workflow_executions(request)).executions
-
     async def heartbeats():
         return (await service.list_workers(api.ListWorkersRequest(namespace=namespace))).workers_info
 
-    await until(archived)
+    await archive_a_workflow(client)
     worker = (await until(heartbeats))[0].worker_heartbeat.worker_instance_key
     return {"runs": runs, "activity": standalone.run_id, "operation": operation.run_id, "worker": worker}
 

@@ -34,7 +34,7 @@ PAGES = {
     "namespace": (HOME, "Customer"),
     "workflows": (HOME + "/workflows", "order/1"),
     "workflows-filtered": (HOME + "/workflows?query=" + quote('`Customer`="ada"'), "1 Workflow"),
-    "workflows-failing": (HOME + "/workflows?query=" + quote('`TemporalReportedProblems` IN ("a")'), "No Workflows Found"),
+    "workflows-failing": (HOME + "/workflows?query=" + quote('TemporalReportedProblems="a"'), "No Workflows Found"),
     "workflow-latest-run": (HOME + "/workflows/greeting", "Hello, Bob"),
     "timeline": ("{order/1}/timeline", "greets the customer"),
     "history": ("{order/1}/history", "Nexus Operation Started"),
@@ -72,8 +72,6 @@ PAGES = {
     "version-create": (HOME + "/workers/deployments/billing/versions/create", "Build ID"),
     "version-edit": (HOME + "/workers/deployments/billing/versions/v1/edit", "Save"),
     "endpoints": ("/nexus", "warehouse"),
-    "archive": (HOME + "/archival", "greeting"),
-    "archived-history": ("{archived}", "Workflow Execution Completed"),
     "import": ("/import/events", "Import"),
 }
 
@@ -120,7 +118,7 @@ class Visitor:
 
     def write(self):
         """Returns a context that waits for the response to a change."""
-        return self.page.expect_response(lambda response: response.request.method != "GET" and "/query/" not in response.url)
+        return self.page.expect_response(lambda reply: reply.request.method != "GET" and "/query/" not in reply.url)
 
     def check(self):
         """Waits for the calls in flight, and fails if the UI has met an error."""
@@ -167,7 +165,8 @@ def ui_url(cluster, tmp_path_factory):
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    with running([source / "server", "--root", root, "--env", "docker", "start"], environment, stdout=subprocess.DEVNULL):
+    command = [source / "server", "--root", root, "--env", "docker", "start"]
+    with running(command, environment, stdout=subprocess.DEVNULL):
         eventually(is_listening, "the UI's server")
         yield f"http://127.0.0.1:{port}"
 
@@ -187,7 +186,6 @@ def places(cluster):
             "activity": f"{HOME}/activities/hello/{ids['activity']}",
             "operation": f"{HOME}/nexus-operations/shipment/{ids['operation']}",
             "worker": f"{HOME}/workers/{ids['worker']}",
-            "archived": f"{HOME}/archival/greeting/{ids['runs']['greeting']}/history",
         }
 
 
@@ -195,7 +193,8 @@ def places(cluster):
 def context(browser, cluster, ui_url, places):
     """A browser profile whose requests carry a credential, as they do after a sign-in."""
     headers = {"Authorization": f"Bearer {cluster.admin_key}"}
-    with browser.new_context(base_url=ui_url, extra_http_headers=headers, viewport={"width": 1400, "height": 900}) as context:
+    viewport = {"width": 1400, "height": 900}
+    with browser.new_context(base_url=ui_url, extra_http_headers=headers, viewport=viewport) as context:
         context.set_default_timeout(TIMEOUT * 1000)
         yield context
 
@@ -215,6 +214,15 @@ def ui(context, request):
 def test_page(ui, places, name):
     path, text = PAGES[name]
     ui.open(path.format_map(places), text)
+
+
+@pytest.mark.parametrize(
+    ("page", "link", "text"), [("archival", "purged", "Hello, Dan"), ("workflows", "odd a", "Timeline")]
+)
+def test_a_list_links_to_a_purged_run_or_an_odd_id(ui, page, link, text):
+    ui.open(f"{HOME}/{page}", link)
+    ui.page.get_by_role("link", name=link).first.click()
+    ui.sees(text)
 
 
 def test_the_ui_has_no_access_of_its_own(browser, ui_url):

@@ -46,6 +46,7 @@ async fn rolling_upgrade_behind_haproxy() {
             // Node 2 runs the new version in both cases. In the second, node 1 has reported that version before.
             if binary == &new && number == 2 {
                 wait_finalize(&deployment.cluster, "(n3) supports only feature level").await;
+                wait_output(&deployment.cluster, "doctor", &[], "the node's version has no diagnostics").await;
             } else if binary == &old && number == 1 {
                 wait_finalize(&deployment.cluster, "(n1) supports only feature level").await;
             }
@@ -173,8 +174,13 @@ fn tool(variable: &str) -> OsString {
 
 /// Repeats `cluster upgrade finalize` on node 2 until it prints `expected`.
 async fn wait_finalize(cluster: &Cluster, expected: &str) {
+    wait_output(cluster, "cluster", &["upgrade", "finalize"], expected).await;
+}
+
+/// Repeats a command on node 2 until it prints `expected`.
+async fn wait_output(cluster: &Cluster, command: &str, arguments: &[&str], expected: &str) {
     until(expected, TIMEOUT, || async {
-        let output = cluster.cli(2, &["upgrade", "finalize"]);
+        let output = cluster.command(2, command, arguments);
         let text = String::from_utf8([output.stdout, output.stderr].concat())?;
         ensure!(text.contains(expected), "{text}");
         Ok(())

@@ -1,7 +1,7 @@
 //! Measures the file system of the Raft log: its type, its space, and the time that a synced write takes.
 //!
 //! # Contract
-//! The probe overwrites one block of a file that has no name, so it leaves nothing behind even if the process is killed.
+//! The probe overwrites one block of a file that has no name, so even a killed process leaves nothing behind.
 //! At most one probe runs at a time, and at most one starts in five seconds. Other callers share its result.
 
 use std::fs::{File, OpenOptions};

@@ -86,7 +86,7 @@ impl TraceFlags {
         let options = self.resolve(variables, &mut warnings)?;
         options.as_ref().map(TraceOptions::check_files).transpose().context("invalid tracing settings")?;
         for warning in warnings {
-            tracing::warn!("{warning}");
+            tracing::warn!("tracing: {warning}");
         }
         Ok(options)
     }

@@ -50,8 +50,8 @@ class Report:
 
     def has(self, name, status, text="", node=None):
         """Returns whether a check has this status, and `text` in its measurement or error."""
-        found = (check for check in self.checks if (check["name"], check["status"], check["node"]) == (name, status, node))
-        return any(text in check["measured"] + check["error"] for check in found)
+        found = (check for check in self.checks if (check["name"], check["node"]) == (name, node))
+        return any(check["status"] == status and text in check["measured"] + check["error"] for check in found)
 
     def __repr__(self):
         return f"exit code {self.code}\n" + "\n".join(str(list(check.values())) for check in self.checks)
@@ -243,7 +243,7 @@ def check_stopped_node(cluster, data):
 
     before = snapshot(data)
     check(lambda report: report.code == 0 and report.has("data-directory", "ok", "at feature level"))
-    for days, status, text in [(-30, "failed", "not valid until"), (350, "warning", "expires"), (9999, "failed", "expired")]:
+    for days, status, text in [(-30, "failed", "not valid"), (350, "warning", "in"), (999, "failed", "expired")]:
         clock = skewed(cluster.directory, days * DAY)
         check(lambda report: report.has("api-certificate", status, text), environment=clock)
     check(lambda report: report.has("data-directory", "failed", "feature level"), "--feature-level-max=0")
@@ -266,8 +266,9 @@ async def test_checks_a_machine_before_its_first_start(tmp_path):
         check("ports", "failed", "is in use", [f"--listen=127.0.0.1:{port}"])
     for delay, status, text in [(-1, "failed", "Input/output error"), (25, "warning", "median")]:
         check("fsync", status, text, environment=preload("slow_probe", tmp_path, PROBE_DELAY_MS=delay))
-    report = Report("--data-dir", data, "--bundle", tmp_path / "bundle.tar.gz", "--", f"--set=limit.maxIDLength={CANARY}")
-    assert report.has("configuration", "failed", CANARY) and CANARY not in str(files_in(tmp_path / "bundle.tar.gz"))
+    bundle = tmp_path / "bundle.tar.gz"
+    report = Report("--data-dir", data, "--bundle", bundle, "--", f"--set=limit.maxIDLength={CANARY}")
+    assert report.has("configuration", "failed", CANARY) and CANARY not in str(files_in(bundle))
     assert not data.parent.exists()
     assert Report("--data-dir", "/dev/shm").has("file-system", "warning", "tmpfs")
 

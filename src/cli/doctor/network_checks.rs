@@ -36,8 +36,8 @@ pub(super) fn clock(diagnosis: &DiagnoseResponse, node_id: u64) -> Check {
         .fail_if(offset > OFFSET_FAILURE_US, &format!("A node with this offset does not lead. {REMEDY}"))
 }
 
-/// Returns how far the node's clock is ahead of the peer's, in microseconds. Network delay makes each side see the other
-/// as behind, so it cancels out if both sides have a reading.
+/// Returns how far the node's clock is ahead of the peer's, in microseconds. Network delay makes each side see the
+/// other as behind, so it cancels out if both sides have a reading.
 fn lead_over(diagnosis: &DiagnoseResponse, node_id: u64, peer: &Peer) -> Option<i64> {
     let own_view = peer.clock_ahead_us?.saturating_neg();
     let mut peers_of_peer = diagnosis.nodes.get(&peer.node_id).into_iter().flat_map(|measured| &measured.peers);
