@@ -6,6 +6,8 @@ import re
 from datetime import timedelta
 
 from temporalio import activity, workflow
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.workflowservice.v1 import PollWorkflowTaskQueueRequest
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError
 
@@ -102,8 +104,6 @@ def cause_events(cluster, namespace):
     start(cluster, namespace, "terminated", "Idle", "idle")
     attempt(cluster, "TerminateWorkflowExecution", namespace=namespace, workflowExecution={"workflowId": "terminated"})
     start(cluster, namespace, "abandoned", "Idle", "abandoned", workflowTaskTimeout="1s")
-    poll = {"namespace": namespace, "taskQueue": {"name": "abandoned"}}
-    eventually(lambda: cluster.rpc("PollWorkflowTaskQueue", **poll).get("taskToken"), "a task")
     standalone = {"activityId": "late", "activityType": {"name": "Late"}, "taskQueue": {"name": "idle"}}
     timeouts = {"scheduleToStartTimeout": "1s", "startToCloseTimeout": "60s"}
     cluster.create("StartActivityExecution", namespace=namespace, requestId="late", **standalone, **timeouts)
@@ -112,6 +112,13 @@ def cause_events(cluster, namespace):
     cluster.create("CreateSchedule", namespace=namespace, scheduleId="once", requestId="once", **schedule)
     for name in (namespace, "made-up"):
         attempt(cluster, "DescribeWorkflowExecution", namespace=name, execution={"workflowId": "missing"})
+
+
+def abandon_a_task(client, namespace):
+    """Takes a workflow task, and never responds to it."""
+    request = PollWorkflowTaskQueueRequest(namespace=namespace, task_queue=TaskQueue(name="abandoned"))
+    poll = client.sdk.workflow_service.poll_workflow_task_queue
+    eventually(lambda: client.run(poll(request, retry=True, timeout=timedelta(seconds=30))).task_token, "a task")
 
 
 def check_counts(scrape, namespace):
@@ -182,6 +189,7 @@ def test_events_count_once_with_bounded_labels_until_their_namespace_is_deleted(
     client = BlockingClient(cluster)
     try:
         client.start_worker(QUEUE, namespace, workflows=[Order, Broken], activities=[charge, refuse])
+        abandon_a_task(client, namespace)
 
         def is_counted():
             scrape = Scrape(cluster)
@@ -190,10 +198,9 @@ def test_events_count_once_with_bounded_labels_until_their_namespace_is_deleted(
             return True
 
         eventually(is_counted, "the expected metrics")
+        attempt(cluster, "DeleteNamespace", namespace=namespace)
     finally:
         client.close()
-
-    attempt(cluster, "DeleteNamespace", namespace=namespace)
 
     def is_forgotten():
         remaining = [sample for sample in Scrape(cluster).samples if namespace in sample[1].get("namespace", "")]

@@ -8,8 +8,8 @@
 //! fraction of the budget that is still free, so the more one takes, the less it gets, and room remains for the others.
 //! Chosen labels get a smaller fraction, and can never take the last quarter of the budget.
 //!
-//! No event is lost. If a new series does not fit, its chosen labels become `__other__`. If that does not fit either, so
-//! does its namespace.
+//! No event is lost. If a new series does not fit, its chosen labels become `__other__`. If that does not fit either,
+//! so does its namespace.
 
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;

@@ -25,12 +25,12 @@ pub(super) const METRICS: &[Metric] = &[
     counter("archive_reads", "Calls that read an archive.")
         .by(&["operation", "result"])
         .zeroed(&[&["history", "list"], &["ok", "not_found", "unavailable", "corrupt", "rejected"]]),
-    counter("object_store_requests", "Calls to object stores, each counted once however often it was tried. The result is `ok`, `not_found`, \
-         `unavailable`, `denied` or `invalid`.").by(&[
-        "operation",
-        "result",
-        "scheme",
-    ]),
+    counter(
+        "object_store_requests",
+        "Calls to object stores, each counted once however often it was tried. The result is `ok`, `not_found`, \
+         `unavailable`, `denied` or `invalid`.",
+    )
+    .by(&["operation", "result", "scheme"]),
     histogram("object_store_latency", Seconds, "Seconds per call to an object store, including retries.").by(STORE),
     counter("object_store_bytes", "Bytes that were written to and read from object stores.").by(STORE),
     gauge("repair_in_progress", "1 while this node is rebuilding its store."),
