@@ -58,7 +58,7 @@ impl TokenBucket {
     }
 
     /// Takes a token even if none is available yet, and returns the time until it may be used.
-    pub fn reserve(&self, now: u64, rate: Rate) -> Duration {
+    fn reserve(&self, now: u64, rate: Rate) -> Duration {
         let full_at = self.update(|full_at| Self::after_take(full_at, now, rate));
         Duration::from_nanos(Self::delay_nanos(full_at, now, rate))
     }

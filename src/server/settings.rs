@@ -159,7 +159,7 @@ pub(crate) struct Settings {
     #[arg(long, env = "BRISTLECONE_OTLP_CERT", value_name = "FILE")]
     pub(super) otlp_cert: Option<PathBuf>,
     /// PEM file with the private key of --otlp-cert.
-    #[arg(long, env = "BRISTLECONE_OTLP_KEY", value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_OTLP_KEY", hide_env_values = true, value_name = "FILE")]
     pub(super) otlp_key: Option<PathBuf>,
     /// The fallback for the `otlp` settings. Only the CLI fills it in.
     #[arg(skip)]

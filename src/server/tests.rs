@@ -23,6 +23,7 @@ use crate::in_flight::wait_until;
 use crate::node::{self, NodeConfig, PeerTlsOptions, Resources};
 use crate::tls::client::{ApiKey, ClientTls, Connector, Trust};
 use crate::tls::{ClientAuth, TlsOptions, TlsVersion};
+use crate::trace::Protocol;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -47,6 +48,20 @@ async fn restarts_on_the_same_ports_and_directory() {
     assert_eq!(within(again.ready()).await.as_ref(), Ok(&info));
     assert_eq!(start_workflow(&info, &Connector::default(), 1).await, Ok(run), "the same request finds the same run");
     assert_eq!(again.stop().await, Ok(()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exports_traces_to_its_own_collector() {
+    let collector = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", collector.local_addr().unwrap());
+    let builder = Server::builder().in_memory().listen("127.0.0.1:0").namespace("shop");
+    let server = builder.otlp_endpoint(endpoint).otlp_protocol(Protocol::HttpProtobuf).start().unwrap();
+    start_workflow(&within(server.ready()).await.unwrap(), &Connector::default(), 1).await.unwrap();
+    let (mut export, _) = within(collector.accept()).await.unwrap();
+    let mut request_line = [0; 16];
+    within(export.read_exact(&mut request_line)).await.unwrap();
+    assert_eq!(&request_line, b"POST /v1/traces ");
+    within(server.stop()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

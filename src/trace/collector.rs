@@ -6,6 +6,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use bytes::Bytes;
@@ -20,6 +21,7 @@ use opentelemetry_sdk::trace::{SpanData, SpanExporter};
 use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
@@ -33,6 +35,8 @@ use crate::tls::{ALPN_HTTP2, Purpose, Stream, unix_now};
 
 /// The response to an HTTP export is read up to this size, only so that its connection can be used again.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// A channel connects in a task of its own, which would outlive an export that times out and keep its socket open.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The headers and TLS settings for a collector, with the current contents of their files.
 pub(super) struct Credentials {
@@ -159,7 +163,10 @@ async fn connect(host: String, port: u16, tls: Option<TlsConnector>) -> anyhow::
     let tcp = connect_tcp(&host, port).await.map_err(anyhow::Error::msg)?;
     tcp.set_nodelay(true)?;
     let stream: Stream = match tls {
-        Some(tls) => Box::new(tls.connect(ServerName::try_from(host)?, tcp).await?),
+        Some(tls) => {
+            let handshake = timeout(HANDSHAKE_TIMEOUT, tls.connect(ServerName::try_from(host)?, tcp));
+            Box::new(handshake.await.context("the TLS handshake timed out")??)
+        }
         None => Box::new(tcp),
     };
     Ok(TokioIo::new(stream))

@@ -108,6 +108,19 @@ async fn the_limit_skips_whole_requests_and_prefers_the_traces_of_callers() {
     assert_eq!(flood(None), roots);
 }
 
+#[tokio::test(start_paused = true)]
+async fn other_nodes_are_limited_too_and_a_burst_is_forgotten() {
+    let (tracer, _spans) = tracer(&TraceOptions { spans_per_second: 100, ..options() });
+    let request = start(&tracer, None).expect("sampled");
+    let message = request.as_parent().to_message();
+    assert!((1..=200).contains(&(0..1_000).filter_map(|_| tracer.follow(Some(&message))).count()));
+    for _ in 0..QUEUE_MAX {
+        drop(request.as_parent().child("child", SpanKind::Internal, Instant::now()));
+    }
+    tokio::time::advance(Duration::from_secs(10)).await;
+    assert!(start(&tracer, None).is_some());
+}
+
 #[tokio::test]
 async fn the_queue_and_its_spans_are_bounded() {
     let (tracer, mut spans) = tracer(&options());

@@ -1,8 +1,8 @@
 //! A node's tracer: decides which requests are traced, and queues their spans for export.
 //!
 //! # Contract
-//! The limit on spans per second admits or skips whole requests, so that it leaves no gaps in a trace. A request needs
-//! a free token, and each of its spans then takes one, even if that puts the bucket in debt.
+//! The limit on spans per second admits or skips all spans that a request has on this node. A request needs a free
+//! token, and each of its spans then takes one, even if that puts the bucket in debt.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -25,11 +25,14 @@ use crate::rate_limit::{Rate, TokenBucket};
 pub(super) const QUEUE_MAX: usize = 4_096;
 /// How long a stopping node waits for its last spans to be exported.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
-/// The capacity of the bucket, in seconds of the rate.
-const BURST_SECONDS: f64 = 1.0;
-/// The part of that capacity which traces that start here may use. The rest is reserved for the traces of callers,
-/// which would otherwise be crowded out by the calls of workers.
-const ROOT_BURST_SECONDS: f64 = 0.5;
+// A request is admitted while the bucket lacks less than this many seconds' worth of tokens.
+/// Traces that start here are skipped first, so that the calls of workers do not crowd out the traces of applications.
+const ROOT_SECONDS: f64 = 0.5;
+const CALLER_SECONDS: f64 = 1.0;
+/// Requests from other nodes are skipped last, because that leaves a gap in a trace.
+const PEER_SECONDS: f64 = 2.0;
+/// Spans take no tokens beyond this, so that tracing resumes soon after any burst.
+const DEBT_SECONDS_MAX: f64 = 10.0;
 
 /// A handle to a node's tracer. Cheap to clone. The default is off, and samples nothing.
 #[derive(Debug, Clone, Default)]
@@ -83,7 +86,7 @@ impl Tracer {
     /// Decides whether to trace a request, given the context that its caller sent.
     pub fn sample(&self, caller: Option<SpanContext>) -> Option<Parent> {
         let shared = self.0.as_ref()?;
-        let burst_seconds = if caller.is_some() { BURST_SECONDS } else { ROOT_BURST_SECONDS };
+        let burst_seconds = if caller.is_some() { CALLER_SECONDS } else { ROOT_SECONDS };
         let context = caller.unwrap_or_else(|| {
             let trace_id = RandomIdGenerator::default().new_trace_id();
             SpanContext::new(trace_id, SpanId::INVALID, TraceFlags::NOT_SAMPLED, false, TraceState::NONE)
@@ -91,9 +94,10 @@ impl Tracer {
         (is_sampled(shared.sampling, &context) && shared.admit(burst_seconds)).then(|| Parent::new(shared, context))
     }
 
-    /// Continues a trace that another node has sampled and admitted.
+    /// Continues a trace that another node has sampled.
     pub fn follow(&self, message: Option<&TraceContext>) -> Option<Parent> {
-        Some(Parent::new(self.0.as_ref()?, propagation::from_message(message?)?))
+        let (shared, context) = (self.0.as_ref()?, propagation::from_message(message?)?);
+        shared.admit(PEER_SECONDS).then(|| Parent::new(shared, context))
     }
 
     /// Exports the queued spans and ends the exporter. Gives up after a second.
@@ -130,7 +134,7 @@ impl Tracer {
 impl Shared {
     /// Queues an ended span, or drops it if the queue is full.
     pub(super) fn submit(&self, span: SpanData) {
-        self.bucket.reserve(self.now(), Rate::new(self.spans_per_second, BURST_SECONDS));
+        self.take_token(DEBT_SECONDS_MAX);
         if self.queue.try_send(span).is_err() {
             self.dropped.increment(1);
         }
@@ -146,15 +150,16 @@ impl Shared {
 
     /// Takes a token for a request. That limits a burst of requests whose spans have not ended yet.
     fn admit(&self, burst_seconds: f64) -> bool {
-        let is_admitted = self.bucket.try_take(self.now(), Rate::new(self.spans_per_second, burst_seconds));
+        let is_admitted = self.take_token(burst_seconds);
         if !is_admitted {
             self.throttled.increment(1);
         }
         is_admitted
     }
 
-    fn now(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    fn take_token(&self, burst_seconds: f64) -> bool {
+        let now = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        self.bucket.try_take(now, Rate::new(self.spans_per_second, burst_seconds))
     }
 }
 

@@ -137,3 +137,14 @@ fn the_shutdown_delay_needs_a_unit() {
     assert_eq!(shutdown_delay("0").ok(), Some(Duration::ZERO));
     assert!(["5", "-1s", "soon", ""].iter().all(|text| shutdown_delay(text).is_err()));
 }
+
+#[test]
+fn tracing_settings_come_from_flags_and_the_file() {
+    let file = "otlp-endpoint = 'http://file:4318'\notlp-protocol = 'http/protobuf'\notlp-sample-ratio = 1";
+    let line = Line::parse_from(["start", "--data-dir", "/d", "--otlp-endpoint", "http://flag:4318"]);
+    let merged = line.settings.or(toml::from_str(file).expect("toml")).into_config().expect("valid settings");
+    assert_eq!(merged.tracing.expect("on").endpoint.as_str(), "http://flag:4318/v1/traces");
+    assert!(config("--data-dir /d").expect("valid flags").tracing.is_none());
+    let error = config("--data-dir /d --otlp-endpoint https://a --otlp-ca /d/missing.crt").expect_err("no such file");
+    assert!(error.contains("cannot read /d/missing.crt"), "{error}");
+}
