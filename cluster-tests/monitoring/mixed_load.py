@@ -3,12 +3,13 @@
 import asyncio
 import contextlib
 import itertools
+import socket
 from datetime import timedelta
 
 import nexusrpc.handler
 from temporalio import activity, workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ActivityError, ApplicationError
+from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError
 
 from harness import BlockingClient, RpcError, eventually
@@ -62,7 +63,7 @@ class Everything:
 
         wait = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
         canceled = start("heartbeat", heartbeat_timeout=LATE, cancellation_type=wait)
-        activities = [
+        activities = asyncio.gather(
             canceled,
             start("complete"),
             start("fail"),
@@ -70,13 +71,12 @@ class Everything:
             start("hang", heartbeat_timeout=SOON),
             start("complete", task_queue="unpolled", schedule_to_start_timeout=SOON),
             start("hang", schedule_to_close_timeout=SOON, start_to_close_timeout=None, retry_policy=None),
-        ]
+            return_exceptions=True,
+        )
         await workflow.execute_child_workflow(Ending.run, "complete")
         canceled.cancel()
         await workflow.create_nexus_client(service=Echo, endpoint="echo").execute_operation(Echo.echo, "hello")
-        for each in activities:
-            with contextlib.suppress(ActivityError):
-                await each
+        await activities
 
 
 class MixedLoad:
@@ -142,6 +142,12 @@ class MixedLoad:
         cluster.rpc("CountWorkflowExecutions", **default)
         cluster.get(2, "http", "/api/v1/namespaces/default/workflows/missing")
         cluster.get(2, "http", "/api/v1/namespaces", key="wrong")
+        for namespace in ("default", "missing"):
+            path = f"/namespaces/{namespace}/task-queues/{QUEUE}/nexus-services/Echo/echo"
+            cluster.get(2, "http", path, body=b'"hello"')
+        for port in ("api", "internal"):
+            with socket.create_connection(("127.0.0.1", cluster.ports[2][port])) as plaintext:
+                plaintext.sendall(b"GET / HTTP/1.1\r\nHost: not-tls\r\n\r\n")
         duplicate = {"workflowId": "duplicate", "workflowType": {"name": "Ending"}, "taskQueue": {"name": "unpolled"}}
         for method, request in [
             ("StartWorkflowExecution", duplicate),

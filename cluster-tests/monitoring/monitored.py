@@ -51,10 +51,10 @@ class MonitoredCluster(Cluster):
         ports = {"http-port": self.ports[n]["http"], "metrics-port": self.ports[n]["metrics"]}
         return super().flags(n) | ports | {"dynamic-config": self.dynamic_config}
 
-    def get(self, n, port, path, key=None):
-        """Returns the status and the body of a response. The default key is the admin's."""
-        headers = {"Authorization": f"Bearer {key or self.admin_key}"}
-        request = urllib.request.Request(f"https://{self.address(n, port)}{path}", headers=headers)
+    def get(self, n, port, path, key=None, body=None):
+        """Returns the status and the body of a response. The default key is the admin's. A JSON `body` is posted."""
+        headers = {"Authorization": f"Bearer {key or self.admin_key}", "Content-Type": "application/json"}
+        request = urllib.request.Request(f"https://{self.address(n, port)}{path}", body, headers)
         try:
             with self.http.open(request, timeout=TIMEOUT) as response:
                 return response.status, response.read().decode()

@@ -1,7 +1,10 @@
-"""A real Prometheus scrapes a loaded cluster. The tests share it, and the last one kills a node."""
+"""A real Prometheus scrapes a loaded cluster. The tests share it, and the last ones kill a node."""
 
+import contextlib
 import json
 import re
+
+import pytest
 
 from harness import NODES, eventually
 from monitored import DASHBOARD, JOB, alert_names, dashboard_queries, documented_metrics, promtool
@@ -31,17 +34,14 @@ def test_every_query_of_the_dashboard_returns_data(prometheus, load):
 
 def test_every_documented_metric_exists_with_help(prometheus, load):
     documented = documented_metrics()
-    expected = {name for name, row in documented.items() if "first use" not in row}
-    seen = {}
-
-    def check():
-        seen.update(prometheus.get("metadata"))
-        assert not expected - seen.keys(), sorted(expected - seen.keys())
-        return True
-
-    eventually(check, "all metrics")
-    assert not seen.keys() - documented.keys()
-    assert not [name for name, variants in seen.items() if not all(each["help"] for each in variants)]
+    suffixes = {name: "_count" if "| histogram" in row else "" for name, row in documented.items()}
+    prometheus.wait_for(*(name + suffixes[name] for name, row in documented.items() if "on first use" not in row))
+    # Even a metric without series has its type and help text.
+    described = prometheus.get("metadata")
+    assert described.keys() == documented.keys()
+    for name, [metadata] in described.items():
+        assert metadata["help"] and metadata["help"] in documented[name], name
+        assert f"| {metadata['type']}" in documented[name], name
 
 
 def test_promtool_objects_only_to_temporals_naming(cluster, load):
@@ -88,3 +88,22 @@ def test_rules_load_and_notice_a_killed_node(cluster, prometheus, load):
     eventually(evaluated, "the rules to be evaluated")
     summaries = [alert["annotations"]["summary"] for alert in prometheus.get("alerts")["alerts"]]
     assert any(re.fullmatch(r"Node \d+ \(n3\) is down\.", summary) for summary in summaries), summaries
+
+
+@pytest.mark.full
+def test_removing_a_dead_node_ends_its_series_and_its_alert(cluster, prometheus, load):
+    cluster.kill(3)
+    prometheus.wait_for('ALERTS{alertname="BristleconeNodeDown", peer_name="n3"}')
+
+    def removed():
+        # A retry fails if the first attempt took effect, so judge by the result.
+        with contextlib.suppress(AssertionError):
+            cluster.cli("cluster", "remove", "n3")
+        return not prometheus.query('peer_reachable{peer_name="n3"}')
+
+    eventually(removed, "the node to be removed")
+    prometheus.wait_for(
+        'absent(ALERTS{alertname="BristleconeNodeDown"})',
+        'count(count by (peer) ({__name__=~"peer_received_bytes|raft_replica_lag_entries"})) == 2',
+        'ALERTS{alertname="BristleconeUnderReplicated"}',
+    )

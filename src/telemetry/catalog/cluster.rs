@@ -65,7 +65,9 @@ pub(super) const METRICS: &[Metric] = &[
     counter("peer_messages_shed", "Messages that were not sent to another node because too many were waiting.")
         .by(&["kind"])
         .zeroed(&[&["long_poll", "task_queue_notice"]]),
-    counter("peer_handshakes_refused", "Handshakes of other nodes that this node refused.").by(&["reason"]),
+    counter("peer_handshakes_refused", "Handshakes of other nodes that this node refused.")
+        .by(&["reason"])
+        .on_first_use(),
     counter("peer_name_lookups", "Lookups of other nodes' names. A slow one took more than a second.")
         .by(&["outcome"])
         .zeroed(&[&["ok", "slow", "failed"]]),

@@ -12,7 +12,8 @@
 //! 4. If an alert uses a counter that has labels, list their values with [`Metric::zeroed`].
 //! 5. If a gauge describes something that can go away, such as a replica, mark it [`Metric::transient`] and set it in
 //!    every round of `node::metrics`.
-//! 6. Regenerate the reference with `BRISTLECONE_REWRITE=1 scripts/test unit`.
+//! 6. Have `cluster-tests/monitoring/mixed_load.py` cause a series, or mark the metric [`Metric::on_first_use`].
+//! 7. Regenerate the reference with `BRISTLECONE_REWRITE=1 scripts/test unit`.
 
 mod cluster;
 mod data_protection;
@@ -67,7 +68,7 @@ pub struct Metric {
     pub is_transient: bool,
     /// Whether a gauge holds a total, and is exported as a counter. The `metrics` crate's counters have no fractions.
     pub is_total: bool,
-    /// Whether a healthy cluster may have no series of it. See [`Self::on_first_use`].
+    /// Whether it has series only after a rare event. See [`Self::on_first_use`].
     pub is_on_first_use: bool,
 }
 

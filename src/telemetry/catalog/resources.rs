@@ -13,7 +13,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("memory_budget_used_bytes", "Memory that is charged to the account.").by(ACCOUNT),
     gauge("memory_budget_peak_bytes", "The most that has been charged to the account.").by(ACCOUNT),
     counter("memory_budget_rejections", "Charges that did not fit.").by(ACCOUNT),
-    counter("memory_budget_evictions", "Items that were dropped to make room.").by(ACCOUNT),
+    counter("memory_budget_evictions", "Items that were dropped to make room.").by(ACCOUNT).on_first_use(),
     gauge("storage_disk_bytes", "Size of the state store's files. `wal_disk_bytes` has that of the log."),
     gauge("storage_free_bytes", "Free space on the data directory's disk."),
     gauge("storage_capacity_bytes", "Size of that disk. 0 for an in-memory server."),
@@ -41,11 +41,15 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("process_max_fds", "The limit on file descriptors."),
     gauge("file_budget", "File descriptors that are set aside for each use.").by(&["share"]),
     gauge("listener_connections", "Open connections.").by(&["port"]),
-    counter("listener_connections_closed", "Connections that the server closed or refused.").by(&["port", "reason"]),
+    counter("listener_connections_closed", "Connections that the server closed or refused.")
+        .by(&["port", "reason"])
+        .on_first_use(),
     counter("listener_goaways", "Connections whose client was asked to reconnect.")
         .by(&["reason"])
         .zeroed(&[&["age", "idle", "shutdown"]]),
-    counter("listener_accept_errors", "Failed accepts, mostly for lack of file descriptors.").by(&["port"]),
+    counter("listener_accept_errors", "Failed accepts, mostly for lack of file descriptors.")
+        .by(&["port"])
+        .on_first_use(),
     counter("service_connections_refused", "Connections that were refused for lack of memory."),
     counter("metric_label_overflows", "Times that a label became `__other__` because its series did not fit."),
     counter("log_lines_dropped", "Log lines that were not written.").by(&["reason"]),

@@ -13,12 +13,18 @@ pub(super) const METRICS: &[Metric] = &[
     counter("peer_tls_handshake_failures", "Failed handshakes with other nodes, in both directions.").by(&["reason"]),
     gauge("file_reload_failing", "1 while the files on disk are invalid, and the last good ones are in use.")
         .by(&["files"]),
-    counter("file_reloads", "Changes of watched files that were `applied` or `rejected`.").by(&["files", "outcome"]),
-    counter("auth_jwks_fetches", "Fetches of a configured issuer's signing keys.").by(&["issuer", "result"]),
+    counter("file_reloads", "Changes of watched files that were `applied` or `rejected`.")
+        .by(&["files", "outcome"])
+        .on_first_use(),
+    counter("auth_jwks_fetches", "Fetches of a configured issuer's signing keys.")
+        .by(&["issuer", "result"])
+        .on_first_use(),
     counter("auth_jwt_signature_checks", "Tokens that were not in the cache and needed a signature check."),
     counter("auth_jwt_checks_shed", "Calls that were rejected because too many tokens were waiting for a check."),
     counter("service_errors_unauthorized", "Calls that were denied.").by(&["cause", "operation"]),
-    counter("service_errors_authorize_failed", "Calls whose credentials could not be checked.").by(&["operation"]),
+    counter("service_errors_authorize_failed", "Calls whose credentials could not be checked.")
+        .by(&["operation"])
+        .on_first_use(),
     counter("console_sign_ins", "Attempts to sign in to the web console.")
         .by(&["method", "outcome"])
         .zeroed(&[&["credential", "sso"], &["ok", "denied", "rate_limited", "unavailable"]]),

@@ -4,7 +4,9 @@ use super::{Metric, counter, gauge};
 
 pub(super) const METRICS: &[Metric] = &[
     gauge("shards_unable_to_commit", "Shards that this node leads and whose commits keep failing."),
-    counter("shard_epochs_failed", "Failed commits after which a shard reloaded its state.").by(&["group"]),
+    counter("shard_epochs_failed", "Failed commits after which a shard reloaded its state.")
+        .by(&["group"])
+        .on_first_use(),
     counter("shard_mailbox_rejections", "Requests that were rejected because too many were waiting.")
         .by(&["limit"])
         .zeroed(&[&["entity", "lane"]]),
@@ -13,5 +15,5 @@ pub(super) const METRICS: &[Metric] = &[
     counter("shard_steps_failed", "State transitions that panicked or broke an invariant."),
     gauge("quarantined_workflows", "Quarantined workflows in the shards that this node leads."),
     counter("workflow_quarantines", "Workflows that were put into quarantine."),
-    counter("storage_undecodable_rows", "Reads of rows that cannot be decoded.").by(&["table"]),
+    counter("storage_undecodable_rows", "Reads of rows that cannot be decoded.").by(&["table"]).on_first_use(),
 ];

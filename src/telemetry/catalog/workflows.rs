@@ -64,7 +64,9 @@ pub(super) const METRICS: &[Metric] = &[
         .by(ACTIVITY),
     histogram("activity_schedule_to_close_latency", Seconds, "Seconds per activity, including all its attempts.")
         .by(ACTIVITY),
-    counter("execution_time_skipping_transitioned_count", "Time skips and completed fast-forwards.").by(NAMESPACE),
+    counter("execution_time_skipping_transitioned_count", "Time skips and completed fast-forwards.")
+        .by(NAMESPACE)
+        .on_first_use(),
     counter("schedule_action_success", "Workflows that schedules started.").by(NAMESPACE),
     histogram(
         "schedule_action_delay",
