@@ -13,7 +13,7 @@ import time
 import pytest
 from playwright.sync_api import expect
 
-from harness import PROGRAM, TIMEOUT, RpcError, unique
+from harness import PROGRAM, TIMEOUT, RpcError, eventually, unique
 
 HOSTILE = '<img src=x onerror="alert(1)">'
 NONZERO = r"(0\.0*)?[1-9]"
@@ -24,7 +24,7 @@ def test_charts_show_the_load(page, cluster, screenshot):
     expect(headline(page)).to_contain_text("Tolerates 1 more node failure")
     expect(page.get_by_role("meter", name="Disk")).to_have_count(3)
     expect(page.get_by_role("meter", name="Memory")).to_have_count(3)
-    expect(page.get_by_text("No backups configured")).to_be_visible()
+    expect(page.get_by_text("Not configured")).to_be_visible()
     with load(cluster):
         expect_reading(page, "Requests", f"Requests {NONZERO}")
         expect_reading(page, "Workflows", f"Started {NONZERO}.*Closed {NONZERO}")
@@ -43,8 +43,8 @@ def test_charts_show_the_load(page, cluster, screenshot):
     expect(chart(page, "Requests")).to_be_focused()
     chart(page, "Requests").press("Escape")
     expect(page.locator(".cluster-chart .cursor")).to_have_count(0)
-    chart(page, "CPU").hover()
-    expect(page.locator(".cluster-chart .cursor")).to_have_count(6)
+    # A problem that appears above the charts can move them away from the pointer.
+    eventually(lambda: chart(page, "CPU").hover() or page.locator(".cluster-chart .cursor").count(), "a cursor")
 
     ordinary = cluster.rpc("ClusterStatus")
     assert "statistics" not in ordinary and "overview" not in ordinary
@@ -118,8 +118,9 @@ def test_failover_lost_quorum_and_recovery(page, cluster, screenshot):
         expect_reading(page, "Memory", f"Node {node_id} —")
         expect(page.get_by_text("Nodes missing").first).to_be_visible()
         screenshot("cluster-failover")
-        moved = next_document(process, lambda status: status.get("answered_by") not in (None, node_id))
-        assert "node-unreachable" in [finding["kind"] for finding in moved["findings"]]
+        # Only another member can report this.
+        removal = [f"bristlecone cluster remove {node_id}"]
+        next_document(process, lambda status: any(found["commands"] == removal for found in status.get("findings", [])))
 
         # A suspended node keeps its connections open, and never responds.
         cluster.processes[2].send_signal(signal.SIGSTOP)

@@ -41,7 +41,7 @@ const CLUSTER_CHARTS = [
 ];
 const NODE_CHARTS = [
   { title: 'CPU', unit: '100% is one core', field: 'cpuCores', format: formatCpu, least: 0.1 },
-  { title: 'Memory', unit: 'resident', field: 'memoryBytes', format: formatBytes, binary: true },
+  { title: 'Memory', unit: 'resident', field: 'memoryBytes', format: formatBytes, least: 2 ** 20, binary: true },
 ];
 
 /**

@@ -84,7 +84,7 @@ function has(cluster, kind) {
 }
 
 function backup({ backup: state, time }) {
-  if (!state) return { value: NONE, hint: 'No backups configured' };
+  if (!state) return { value: NONE, hint: 'Not configured' };
   const hint = state.isScheduled ? 'Scheduled' : 'No schedule';
   if (!state.currentAsOf) return { value: 'None yet', hint };
   return { value: formatDuration(Math.round((time - timeMs(state.currentAsOf)) / 1000) * 1000), hint };

@@ -24,14 +24,14 @@ export function nodes(cluster, point) {
   const reported = (cell) => (node) => (node.report ? cell(node.report) : null);
   const columns = [
     { title: 'Node', cell: identity },
-    { title: 'State', cell: state, class: 'nowrap' },
+    { title: 'State', cell: state },
     { title: 'Version', cell: (node) => node.report?.version || node.member.version, class: 'nowrap' },
     { title: 'Uptime', cell: reported(uptime), class: 'numeric' },
     { title: 'Leads', cell: (node) => `${node.leads ?? 0} of ${node.replicas ?? 0}`, class: 'numeric' },
     { title: 'CPU', cell: (node) => node.report && cpu(point?.nodes[node.nodeId]), class: 'numeric' },
     { title: 'Memory', cell: reported(memory) },
     { title: 'Disk', cell: reported(disk) },
-    { title: 'Clock offset', cell: reported(clockOffset), class: 'numeric' },
+    { title: 'Clock', cell: reported(clockOffset), class: 'numeric' },
   ];
   return card({ title: 'Nodes', flush: true },
     table({ label: 'Nodes', columns, rows: cluster.nodes, key: (node) => node.nodeId }));
@@ -44,7 +44,7 @@ export function formatCpu(cores) {
 
 function identity({ nodeId, member }) {
   return [
-    h('div', { class: 'nowrap' }, h('strong', null, `Node ${nodeId}`), ' ', member.name && idText(member.name)),
+    h('div', { class: 'nowrap' }, `Node ${nodeId}`, member.name && [' (', idText(member.name), ')']),
     h('div', { class: 'hint' }, idText(member.apiAddress)),
   ];
 }
@@ -70,27 +70,28 @@ function cpu(load) {
 function memory({ memoryBytes, memoryLimitBytes }) {
   if (!memoryBytes) return null;
   if (!memoryLimitBytes) return formatBytes(memoryBytes);
-  const text = `${formatBytes(memoryBytes)} of ${formatBytes(memoryLimitBytes)}`;
-  return bar('Memory', memoryBytes / memoryLimitBytes, text);
+  const parts = [formatBytes(memoryBytes), `of ${formatBytes(memoryLimitBytes)}`];
+  return bar('Memory', memoryBytes / memoryLimitBytes, parts);
 }
 
 // The bar shows the whole file system, because other files can fill it too.
 function disk({ diskBytes, freeBytes = 0, dataBytes = 0 }) {
   if (!diskBytes) return null;
-  return bar('Disk', 1 - freeBytes / diskBytes, `${formatBytes(dataBytes)} data, ${formatBytes(freeBytes)} free`);
+  return bar('Disk', 1 - freeBytes / diskBytes, [`${formatBytes(dataBytes)} data,`, `${formatBytes(freeBytes)} free`]);
 }
 
-function bar(label, share, text) {
+function bar(label, share, parts) {
   const percent = Math.round(Math.min(share, 1) * 100);
   const meter = { role: 'meter', 'aria-label': label, 'aria-valuenow': percent, title: `${percent}% used` };
   return h('div', { class: ['cluster-bar', share > BAR_WARNING_SHARE ? 'tone-warning' : 'tone-info'] },
     h('div', meter, h('span', { style: { width: `${percent}%` } })),
-    h('span', { class: 'hint' }, text));
+    parts.map((part) => [h('span', { class: 'hint nowrap' }, part), ' ']));
 }
 
 function clockOffset({ clockOffsetUs }) {
   if (clockOffsetUs == null) return null;
   const ms = Math.abs(clockOffsetUs / 1000);
   const text = ms < 1 ? '<1ms' : `${clockOffsetUs < 0 ? '−' : '+'}${formatDuration(ms)}`;
-  return ms > CLOCK_OFFSET_MS_MAX ? badge(text, 'danger') : text;
+  const title = 'Offset from the median clock of the nodes';
+  return h('span', { title }, ms > CLOCK_OFFSET_MS_MAX ? badge(text, 'danger') : text);
 }

@@ -66,12 +66,14 @@ function grid(groups, nodeIds) {
 }
 
 function band(groups, nodeIds) {
+  // Pad a short band, so that its columns line up with those of the others.
+  const columns = Array.from({ length: GRID_COLUMNS + 1 }, (_, index) => groups[index]);
   const heading = (group) => h('th', { scope: 'col', class: !group.leader && 'leaderless', title: groupName(group) },
     group.isMeta ? 'M' : group.groupId);
   const row = (id) => h('tr', { key: id }, h('th', { scope: 'row' }, `Node ${id}`),
-    groups.map((group) => h('td', null, group && gridCell(group, id))));
+    columns.map((group) => h('td', null, group && gridCell(group, id))));
   return h('table', { 'aria-label': `Replicas of shards ${groups[1].groupId} to ${groups.at(-1).groupId}` },
-    h('thead', null, h('tr', null, h('td'), groups.map((group) => (group ? heading(group) : h('td'))))),
+    h('thead', null, h('tr', null, h('td'), columns.map((group) => (group ? heading(group) : h('td'))))),
     h('tbody', null, nodeIds.map(row)));
 }
 
