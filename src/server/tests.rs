@@ -148,8 +148,9 @@ async fn shares_the_process_with_the_applications_metrics_and_memory() {
     let ballast = std::hint::black_box(vec![1u8; 256 << 20]);
     let dir = tempfile::tempdir().unwrap();
     let builder = Server::builder().data_dir(dir.path()).bootstrap().shards(1).namespace("shop");
-    let server = builder.listen("127.0.0.1:0").metrics_port(0).memory_limit(256 << 20).start().unwrap();
+    let server = builder.listen("127.0.0.1:0").metrics_port(0).ui_port(0).memory_limit(256 << 20).start().unwrap();
     let info = within(server.ready()).await.unwrap();
+    assert!(info.console_address.is_some_and(|address| address.port() != 0));
     within(wait_until(|| recorder.render().contains("cluster_failures_tolerated"))).await;
     assert!(get(&info, "/readyz").await.contains("200 OK"));
     assert!(get(&info, "/metrics").await.contains("its own metrics recorder"));
