@@ -3,14 +3,15 @@
 import asyncio
 import contextlib
 import itertools
+import logging
 import socket
 from datetime import timedelta
+from http.client import HTTPException
 
 import nexusrpc.handler
 from temporalio import activity, workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ApplicationError
-from temporalio.service import RPCError
+from temporalio.exceptions import ApplicationError, TemporalError
 
 from harness import BlockingClient, RpcError, eventually
 
@@ -18,6 +19,9 @@ QUEUE = "load"
 SOON = timedelta(milliseconds=500)
 LATE = timedelta(seconds=30)
 ONCE = RetryPolicy(maximum_attempts=1)
+
+# At exit, asyncio would print a traceback for each failed activity of the workflows that are still running.
+logging.getLogger("asyncio").setLevel(logging.CRITICAL)
 
 
 @activity.defn
@@ -118,9 +122,10 @@ class MixedLoad:
 
     async def _run(self):
         for number in itertools.count():
-            for step in (self._end_runs(number), asyncio.to_thread(self._make_other_calls)):
-                with contextlib.suppress(RPCError, RpcError, OSError):
-                    await step
+            with contextlib.suppress(TemporalError):
+                await self._end_runs(number)
+            with contextlib.suppress(RpcError, HTTPException, OSError):
+                await asyncio.to_thread(self._make_other_calls)
             await asyncio.sleep(1)
 
     async def _end_runs(self, number):
