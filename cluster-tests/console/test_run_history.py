@@ -1,13 +1,16 @@
 """Long histories and large payloads on the page of a run. Direct calls write the events faster than an SDK."""
 
 import base64
+import contextlib
 import json
+import subprocess
 import time
 
 import pytest
+from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import expect
 
-from harness import eventually, unique
+from harness import PROGRAM, eventually, free_ports, unique
 from run_workflows import rows
 
 # Scrolls through the list for 200 frames, and returns the milliseconds that each took, sorted.
@@ -71,6 +74,29 @@ def test_renders_only_the_rows_in_view(page, cluster):
     page.get_by_label("Search events").fill("")
     expect(rows(page, "Events").first).to_contain_text("Workflow task scheduled")
     assert rows(page, "Events").count() < 100
+
+
+def test_reads_events_when_the_server_sends_raw_histories(open_page):
+    ports = free_ports()
+    api, ui = next(ports), next(ports)
+    raw = "--dynamic-config-value=frontend.sendRawWorkflowHistory=true"
+    server = subprocess.Popen([PROGRAM, "start-dev", f"--port={api}", f"--ui-port={ui}", raw], stdin=subprocess.DEVNULL)
+    try:
+        page = open_page(url=f"http://127.0.0.1:{ui}")
+        start = {"workflowId": "raw", "workflowType": {"name": "Raw"}, "taskQueue": {"name": "q"}, "requestId": "r"}
+        request = {"data": {"namespace": "default", **start}, "headers": {"X-Bristlecone-Console": "1"}}
+
+        def is_started():
+            with contextlib.suppress(PlaywrightError):
+                return page.request.post("/console/rpc/StartWorkflowExecution", **request).ok
+
+        eventually(is_started, "the server to start a workflow")
+        page.goto("/namespaces/default/workflows/raw")
+        # This needs every event from the forward read, which is the one that the setting changes.
+        expect(page.get_by_text("The run has no activities")).to_be_visible()
+    finally:
+        server.kill()
+        server.wait()
 
 
 @pytest.mark.full

@@ -74,7 +74,7 @@ function missingWorker(task, queue, now) {
     kind: 'no-worker',
     text: say`${task.subject} cannot start, because no worker is polling ${where}${since}.`,
     remedy: `Start a worker that runs ${task.type === 'activity' ? 'activities' : 'workflows'} on this task queue. ` +
-      'If one is running, check its namespace and queue name, and whether all its slots are busy.',
+      'If one is running, check its namespace and that it has free slots.',
   };
 }
 

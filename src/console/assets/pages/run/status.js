@@ -31,7 +31,7 @@ export function statusBanner(run) {
     patch(mark, icon(ICONS[tone]));
     patch(lead, h('p', { class: 'run-sentence' }, sentence(run, first.text)), advice(run, first));
     patchIfChanged(failure, first.failure ?? null, () => first.failure && h('details', { open: !run.isOpen },
-      h('summary', null, run.isOpen ? 'Last failure' : 'Failure'), failureView(run, first.failure)));
+      h('summary', null, 'Failure details'), failureView(run, first.failure)));
     patch(others, rest.length > 0 && otherReasons(run, rest));
   };
   const element = h('div', { class: 'stack' }, notices, banner);
