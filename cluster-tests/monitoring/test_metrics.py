@@ -159,6 +159,7 @@ def check_counts(scrape, namespace):
         "service_pending_requests": {"operation": "PollActivityTaskQueue"},
         "service_error_with_type": {"service_name": "frontend", "error_type": "serviceerror_NotFound"},
         "client_requests": {"operation": "HistoryClientStartWorkflowExecution", "service_role": "history"},
+        "client_latency_count": {"operation": "HistoryClientRecordActivityTaskStarted", "service_name": "matching"},
         "action": {"action_type": "activity_retry"},
     }
     assert not [name for name, labels in happened.items() if count(name, **labels) <= 0]

@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use super::OFFERED_PER_QUEUE_MAX;
 use super::fair::{Next, WEIGHT_MIN};
 use super::ledger::Ledger;
-use super::metrics::{count_unpolled_tasks, is_private};
+use super::metrics::{count_throttled, count_unpolled_tasks, is_private};
 use super::scaling::Meter;
 use crate::memory::CacheShare;
 use crate::metadata::QueueConfigs;
@@ -611,6 +611,7 @@ impl Queue {
             };
             if let Next::Throttled(pause) = &next {
                 self.limited = Some(now);
+                count_throttled(key);
                 pauses.push(*pause);
             }
             let Next::Task(order, offered) = next else {

@@ -8,9 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_machine::reply::{code, plain};
 use bristlecone_machine::time::nanos;
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::entity::Poll;
+use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{Claim, QueueKey, TaskKind, deliver};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use metrics::{Counter, Histogram};
@@ -30,14 +32,16 @@ pub struct QueueSeries {
     matched_at_once: Counter,
     timed_out: Counter,
     unpolled_tasks: Counter,
+    throttled: Counter,
     sync_latency: Histogram,
     async_latency: Histogram,
 }
 
-/// Records a claim as a request to its shard, when it is dropped.
+/// A claim in progress, which corresponds to a request from Temporal's matching service to its history service.
 pub(super) struct ClaimTimer {
     namespace: Arc<Namespace>,
-    operation: &'static str,
+    /// Its `operation` label where it is served, and where it is sent.
+    operation: (&'static str, &'static str),
     began: Instant,
 }
 
@@ -67,6 +71,11 @@ impl QueueSeries {
         }
     }
 
+    fn of_queue(queue: &QueueKey) -> Option<Arc<Self>> {
+        let namespace = telemetry::is_enabled().then(|| telemetry::namespace(&queue.namespace_id))?;
+        Self::of(&namespace, queue.kind(), &queue.name)
+    }
+
     fn of(namespace: &Namespace, kind: TaskKind, name: &str) -> Option<Arc<Self>> {
         namespace.group(&[task_type(kind), ("service_name", "matching")], &[("taskqueue", name)])
     }
@@ -82,6 +91,7 @@ impl Group for QueueSeries {
             matched_at_once: registrar.counter("poll_success_sync", &own),
             timed_out: registrar.counter("poll_timeouts", &own),
             unpolled_tasks: registrar.counter("no_poller_tasks", &own),
+            throttled: registrar.counter("sync_throttle_count", &own),
             sync_latency: registrar.histogram("syncmatch_latency", &own),
             async_latency: registrar.histogram("asyncmatch_latency", &own),
         }
@@ -93,15 +103,28 @@ impl ClaimTimer {
     pub fn start(claim: &Claim) -> Option<Self> {
         let is_task = claim.task.as_ref().is_some_and(|task| task.query_id == 0);
         let queue = claim.queue.as_ref().filter(|_| is_task && telemetry::is_enabled())?;
-        let is_activity = queue.kind() == TaskKind::Activity;
-        let operation = if is_activity { "RecordActivityTaskStarted" } else { "RecordWorkflowTaskStarted" };
+        let operation = match queue.kind() {
+            TaskKind::Activity => ("RecordActivityTaskStarted", "HistoryClientRecordActivityTaskStarted"),
+            _ => ("RecordWorkflowTaskStarted", "HistoryClientRecordWorkflowTaskStarted"),
+        };
         Some(Self { namespace: telemetry::namespace(&queue.namespace_id), operation, began: Instant::now() })
     }
-}
 
-impl Drop for ClaimTimer {
-    fn drop(&mut self) {
-        Service::History.record(&self.namespace, self.operation, self.began.elapsed(), None);
+    /// Records that a shard on this node has decided the claim.
+    pub fn served(self) {
+        Service::History.record(&self.namespace, self.operation.0, self.began.elapsed(), None);
+    }
+
+    /// Records the outcome of a claim that this node's broker made.
+    pub fn returned(self, outcome: Outcome) {
+        let code = match outcome {
+            Outcome::Started => None,
+            Outcome::Stale => Some(code::NOT_FOUND),
+            Outcome::Misrouted | Outcome::NoPlace | Outcome::NoPollers => Some(code::FAILED_PRECONDITION),
+            Outcome::Retry | Outcome::Unspecified => Some(code::UNAVAILABLE),
+        };
+        let (took, failure) = (self.began.elapsed(), code.map(|code| plain(code, "")));
+        Service::Matching.record_sent(Service::History, &self.namespace, self.operation.1, took, failure.as_ref());
     }
 }
 
@@ -122,11 +145,18 @@ impl Queues {
 
 /// Counts tasks that were added to a queue without workers. The server's own workers start only once they have a task.
 pub(super) fn count_unpolled_tasks(queue: &QueueKey, tasks: u64) {
-    if tasks == 0 || !telemetry::is_enabled() || queue.name == INTERNAL_TASK_QUEUE {
-        return;
-    }
-    if let Some(series) = QueueSeries::of(&telemetry::namespace(&queue.namespace_id), queue.kind(), &queue.name) {
+    if tasks > 0
+        && queue.name != INTERNAL_TASK_QUEUE
+        && let Some(series) = QueueSeries::of_queue(queue)
+    {
         series.unpolled_tasks.increment(tasks);
+    }
+}
+
+/// Counts that a rate limit kept a waiting poll from its task.
+pub(super) fn count_throttled(queue: &QueueKey) {
+    if let Some(series) = QueueSeries::of_queue(queue) {
+        series.throttled.increment(1);
     }
 }
 

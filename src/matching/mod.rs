@@ -547,6 +547,7 @@ impl Queues {
             poller_delta: matched.poller_delta,
             ticket: None,
         };
+        let timer = metrics::ClaimTimer::start(&claim);
         // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
         let mut outcome = self.ask(matched.node, Claim { ticket: matched.ticket, ..claim.clone() }).await;
         self.settle_ticket(&matched, outcome);
@@ -563,6 +564,9 @@ impl Queues {
             if outcome == Outcome::Unspecified {
                 outcome = Outcome::Retry;
             }
+        }
+        if let Some(timer) = timer {
+            timer.returned(outcome);
         }
         if outcome == Outcome::NoPlace {
             outcome = Outcome::Retry;
@@ -588,9 +592,13 @@ impl Queues {
         if self.is_losing_quorum(claim.group_id) {
             return Outcome::Retry;
         }
-        let _timed = metrics::ClaimTimer::start(&claim);
+        let timer = metrics::ClaimTimer::start(&claim);
         let Some(outcome) = self.inner.shards.submit_claim(claim) else { return Outcome::Retry };
-        outcome.await.unwrap_or(Outcome::Retry)
+        let outcome = outcome.await.unwrap_or(Outcome::Retry);
+        if let Some(timer) = timer {
+            timer.served();
+        }
+        outcome
     }
 
     /// Marks a task as being started or prepared for delivery. A stopping node waits until the result is dropped.

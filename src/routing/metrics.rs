@@ -56,7 +56,7 @@ impl Request {
 
     /// Records that the request, which this node sent, has ended.
     pub fn returned(&self, failure: Option<&Rejection>) {
-        self.service.record_sent(&self.namespace, self.operation.1, self.began.elapsed(), failure);
+        Service::Frontend.record_sent(self.service, &self.namespace, self.operation.1, self.began.elapsed(), failure);
     }
 
     fn begin(id: &str, service: Service, operation: impl FnOnce() -> (&'static str, &'static str)) -> Option<Self> {

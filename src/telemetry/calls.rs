@@ -92,10 +92,17 @@ impl Service {
         }
     }
 
-    /// Records a request that this node has sent to the service, with all its retries. As in Temporal, `operation`
+    /// Records a request that this service has sent to another, with all its retries. As in Temporal, `operation`
     /// starts with `HistoryClient` or `MatchingClient`.
-    pub fn record_sent(self, namespace: &Namespace, operation: &str, took: Duration, failure: Option<&Rejection>) {
-        let labels = [("operation", operation), ("service_name", Self::Frontend.name()), ("service_role", self.name())];
+    pub fn record_sent(
+        self,
+        to: Self,
+        namespace: &Namespace,
+        operation: &str,
+        took: Duration,
+        failure: Option<&Rejection>,
+    ) {
+        let labels = [("operation", operation), ("service_name", self.name()), ("service_role", to.name())];
         let Some(series) = namespace.group::<ClientSeries>(&labels, &[]) else { return };
         series.requests.increment(1);
         series.latency.record(took);
