@@ -12,14 +12,9 @@ HOSTILE_IDS = [
     ".",
     "..",
     "$..",
-    "a/../b/",
-    "%2F %2e%2e 100% +",
-    "?a=b&c#d",
-    "it's \"quoted\" \\ `x` ORDER BY -- y",
-    "<img src=x onerror=alert(1)>",
     "__proto__",
-    "invoice\u202egpj.exe",
-    "two\nlines",
+    "a/../b %2F %2e%2e 100% + ?c=d&e#f (g:1)/",
+    "<img src=x onerror=alert(1)> it's \"quoted\" \\ `x` ORDER BY -- y\ninvoice\u202egpj.exe",
     "w" * 1000,
 ]
 
@@ -121,7 +116,9 @@ def test_every_example_is_a_valid_filter(cluster, page):
     for section, method in (("Workflows", "Workflow"), ("Activities", "Activity"), ("Schedules", None)):
         go_to(page, section)
         button(page, "Examples").click()
-        for query in page.get_by_role("dialog").get_by_role("link").all_inner_texts():
+        examples = page.get_by_role("dialog").get_by_role("link")
+        expect(examples.first).to_be_visible()
+        for query in examples.all_inner_texts():
             cluster.rpc(f"List{method}Executions" if method else "ListSchedules", namespace="default", query=query)
         page.keyboard.press("Escape")
 
@@ -179,7 +176,7 @@ def test_hostile_ids_survive_links_filters_and_reloads(cluster, page, screenshot
         shown = name.replace("\u202e", "\\u202e")
         assert follow(0, name, "DescribeWorkflowExecution")["execution"]["workflowId"] == name
         expect(heading(page)).to_have_text(shown)
-        if name in ("..", "a/../b/") or "%" in name:
+        if name == ".." or "%" in name:
             page.reload()
             expect(heading(page)).to_have_text(shown)
         page.go_back()
@@ -188,7 +185,7 @@ def test_hostile_ids_survive_links_filters_and_reloads(cluster, page, screenshot
         page.go_back()
         follow(1, name, "ListWorkflowExecutions")
         expect(rows(page)).to_have_count(1)
-        expect(rows(page)).to_contain_text(shown)
+        expect(rows(page)).to_contain_text(shown.replace("\n", "\\n"))
         page.go_back()
 
     page.set_viewport_size({"width": 900, "height": 700})

@@ -5,8 +5,8 @@ import { h, replace } from '../lib/dom.js';
 import { currentSegments, href, match, reload } from '../lib/router.js';
 import { emptyState, errorState, pageHeader, setTitle } from '../lib/ui.js';
 
-// How long after a navigation the arrival of content may still scroll the page.
-const RESTORE_MS = 3000;
+// After one of these, the arrival of content no longer scrolls the page.
+const INPUT_EVENTS = ['wheel', 'keydown', 'pointerdown'];
 const styles = new Map();
 
 /** Returns `{render, leave}`, which show the current URL's page in `layout.main` and stop it. */
@@ -96,9 +96,10 @@ function restoreView(root, focusName, signal) {
     });
   }
   if (top) {
-    const deadline = performance.now() + RESTORE_MS;
+    let hasUserActed = false;
+    for (const type of INPUT_EVENTS) addEventListener(type, () => (hasUserActed = true), { once: true, signal });
     whenReady(() => {
-      if (performance.now() > deadline) return true;
+      if (hasUserActed) return true;
       scrollTo(0, top);
       return scrollY >= top - 1;
     });

@@ -129,7 +129,7 @@ export function tabs({ label, current, items, onselect }) {
 /** Returns a user-chosen id on one line, cut to fit, as a link if `href` is given. The tooltip has all of it. */
 export function idText(text, href) {
   if (!text) return none();
-  return h(href ? 'a' : 'span', { class: 'id', href, title: visible(text) }, text);
+  return h(href ? 'a' : 'span', { class: 'id', href, title: visible(text) }, text.replaceAll('\n', '\\n'));
 }
 
 /** Returns a time in the chosen zone, or with `relative` its distance from now. Takes the options of `formatTime`. */

@@ -33,7 +33,7 @@ export function elapsed(start, end) {
 export function workflowTable(namespace, section) {
   const page = (...rest) => href('namespaces', namespace, section, ...rest);
   const typeLink = (name = '') => idText(name, page({ query: `WorkflowType = ${quote(name)}` }));
-  const runLink = ({ workflowId, runId }) => h('strong', null, idText(workflowId, page(workflowId, runId)));
+  const runLink = ({ workflowId, runId }) => idText(workflowId, page(workflowId, runId));
   const shortRunId = ({ runId }) => h('span', { class: 'mono muted nowrap', title: runId }, runId.slice(-8));
   return {
     key: (run) => `${run.execution.runId} ${section === 'archival' ? run.closeTime : ''}`,
