@@ -227,7 +227,7 @@ def test_a_list_links_to_a_purged_run_or_an_odd_id(ui, page, link, text):
 
 def test_the_ui_has_no_access_of_its_own(browser, ui_url):
     with browser.new_context(base_url=ui_url) as anonymous:
-        assert anonymous.request.get("/api/v1/namespaces").status == 401
+        assert anonymous.request.get("/api/v1/namespaces").status == 403
 
 
 def test_signal_update_and_query(ui, places):
