@@ -62,7 +62,7 @@ def test_serves_only_its_own_files_with_security_headers(dev_server):
     assert script.headers["Cache-Control"] == page.headers["Cache-Control"] == "no-cache"
     for tag, status in [(script.headers["ETag"], 304), (f"W/{script.headers['ETag']}", 304), ('"old"', 200)]:
         assert visitor.get("/a/ui/assets/app.js", {"If-None-Match": tag}).status == status
-    for path in ("../mod.rs", "%2e%2e/mod.rs", "..%2f..%2f..%2fCargo.toml", "/etc/passwd", "lib", "app.js%00", "new.js"):
+    for path in ("../mod.rs", "%2e%2e/mod.rs", "..%2f..%2f..%2fCargo.toml", "/etc/passwd", "lib", "app.js%00", "a.js"):
         assert visitor.get(f"/a/ui/assets/{path}").status == 404, path
 
     data = [visitor.get(f"/a/ui/{path}") for path in ("console/session", "api/v1/namespaces/default", "console/x")]

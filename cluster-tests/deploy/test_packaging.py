@@ -9,8 +9,9 @@ import ssl
 import pytest
 
 from containers import Container
+from control_plane import http_client
 from load import Load
-from support import CommandFailed, http_client, run, until
+from support import CommandFailed, run, until
 
 
 @pytest.fixture
