@@ -62,13 +62,14 @@ def test_many_shards_and_hostile_names(page, cluster, screenshot):
     status["overview"]["groups"][70]["replicas"][1]["role"] = "learner"
     page.route("**/ClusterStatus", lambda route: route.fulfill(json=status))
     page.goto("/cluster")
-    expect(page.get_by_role("img", name="Follower, lag 4,900")).to_be_visible()
-    expect(page.get_by_role("img", name="Learner")).to_have_count(1)
-    expect(page.get_by_role("heading", name=HOSTILE)).to_be_visible()
+    # Queries by role are slow on a page with this many elements.
+    expect(page.get_by_title(f"Shard 41 on node {ids[1]}: Follower, lag 4,900")).to_have_text("!")
+    expect(page.get_by_title(f"Shard 71 on node {ids[1]}: Learner")).to_have_text("+")
+    expect(page.locator(".cluster-problems h3")).to_have_text(HOSTILE)
     expect(page.locator(".cluster img")).to_have_count(0)
     screenshot("cluster-many-shards")
-    page.get_by_role("button", name="Table").click()
-    expect(page.get_by_role("row", name="Shard 41 ")).to_contain_text("lag 4,900")
+    page.locator("button", has_text="Table").click()
+    expect(page.locator("tr", has_text="Shard 41 ")).to_contain_text("lag 4,900")
     expect(page).to_have_url(re.compile("shards=table"))
 
 
