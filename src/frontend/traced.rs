@@ -50,7 +50,7 @@ struct Task<'a> {
     attempt: i32,
     /// The context of the span that caused the task.
     cause: Option<SpanContext>,
-    /// From when the task was scheduled until it was started. `None` for a query.
+    /// The time since the task was scheduled. `None` for a query.
     waited: Option<Duration>,
 }
 
@@ -129,7 +129,7 @@ impl<'a> Task<'a> {
                 execution: task.workflow_execution.as_ref(),
                 attempt: task.attempt,
                 cause: start_header(task).and_then(propagation::from_temporal_header),
-                waited: between(task.scheduled_time.as_ref(), task.started_time.as_ref().map(nanos)),
+                waited: waited(task.scheduled_time, task.started_time, frontend),
                 ..Self::default()
             });
         }
@@ -139,14 +139,14 @@ impl<'a> Task<'a> {
                 activity_id: &task.activity_id,
                 attempt: task.attempt,
                 cause: task.header.as_ref().and_then(propagation::from_temporal_header),
-                waited: between(task.current_attempt_scheduled_time.as_ref(), task.started_time.as_ref().map(nanos)),
+                waited: waited(task.current_attempt_scheduled_time, task.started_time, frontend),
             });
         }
         let request = response.downcast_ref::<PollNexusTaskQueueResponse>()?.request.as_ref()?;
         let header = |name: &str| request.header.get(name).map_or("", String::as_str);
         Some(Self {
             cause: propagation::parse(header(TRACEPARENT), header(TRACESTATE)),
-            waited: between(request.scheduled_time.as_ref(), Some(frontend.wall())),
+            waited: waited(request.scheduled_time, None, frontend),
             ..Self::default()
         })
     }
@@ -236,6 +236,8 @@ fn start_header(task: &PollWorkflowTaskQueueResponse) -> Option<&Header> {
     }
 }
 
-fn between(from: Option<&Timestamp>, until_nanos: Option<i64>) -> Option<Duration> {
-    Some(Duration::from_nanos(u64::try_from(until_nanos?.saturating_sub(nanos(from?))).unwrap_or(0)))
+/// Returns the time since a task was scheduled. Its shard's time may be ahead of this node's, as with time skipping.
+fn waited(scheduled: Option<Timestamp>, started: Option<Timestamp>, frontend: &Frontend) -> Option<Duration> {
+    let now = frontend.wall().max(started.as_ref().map_or(0, nanos));
+    Some(Duration::from_nanos(u64::try_from(now.saturating_sub(nanos(&scheduled?))).unwrap_or(0)))
 }
