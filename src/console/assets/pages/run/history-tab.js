@@ -52,7 +52,7 @@ export function historyTab(run, query) {
   };
   const actions = [
     h('input', {
-      type: 'search', name: 'search', value: choice.search, placeholder: 'Name, type or event ID', oninput,
+      type: 'search', name: 'search', value: choice.search, placeholder: 'Name, type or ID', oninput,
       'aria-label': 'Search events',
     }),
     select({ name: 'type', value: choice.type, 'aria-label': 'Event type', oninput }, FILTERS),
