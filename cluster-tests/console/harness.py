@@ -180,6 +180,9 @@ class BlockingClient:
 
     def start_worker(self, task_queue, namespace="default", **options):
         """Runs a worker until the session ends. `options` are those of `Worker`, such as `workflows`."""
+        if "deployment_config" not in options:
+            # By default, the SDK hashes all loaded modules for this, which is slow.
+            options.setdefault("build_id", "test")
 
         async def start():
             sdk = Client(**{**self.sdk.config(), "namespace": namespace})
