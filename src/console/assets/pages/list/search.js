@@ -137,8 +137,9 @@ function statusCounts({ namespace, method, query, status, link, signal }) {
     chips(formatCount(count), new Map(groups.map((group) => [payloadValue(group.groupValues?.[0]), group.count])));
   const failed = (error) =>
     [chips(null, new Map()), error.transient && h('span', { class: 'hint' }, 'Counts are not available.')];
-  // Old counts next to a current list would mislead, so a failure replaces them.
-  const load = () => rpc(method, request, { signal }).then(view, failed);
-  live(target, { load, view: (content) => content, paused: isRefreshPaused, signal });
+  // Old counts next to a current list would mislead, so even a transient failure replaces them.
+  const load = () => rpc(method, request, { signal })
+    .then(view, (error) => (error.transient ? failed(error) : Promise.reject(error)));
+  live(target, { load, view: (content) => content, failed, paused: isRefreshPaused, signal });
   return patch(target, chips(null, new Map()));
 }
