@@ -114,7 +114,7 @@ def test_explains_what_the_server_reports(page, cluster, client, queue, screensh
     start_worker(client, limited)
     start_worker(client, slow)
     retrying = start(client, queue, ["decline", "insufficient funds", 5])
-    failing = start(client, queue, ["bug"])
+    failing = start(client, queue, ["bug"], task_timeout=HOUR / 120)
     expected = [
         (start(client, queue, ["echo", 1, limited], priority=Priority(fairness_key="acme")), "limit of key acme"),
         (start(client, queue, ["echo", 1, slow]), f"held by the rate limit of task queue {slow}"),
@@ -182,6 +182,7 @@ def test_follows_relatives_and_shows_failures(page, client, queue, screenshot):
 def test_acts_once_and_only_on_the_run_shown(page, client, queue, screenshot):
     handle = start(client, queue, ["wait"], ["sleep", 3600])
     banner = open_run(page, handle)
+    expect(banner).to_contain_text("waiting for a signal")
 
     def lose_response(route):
         route.fetch()
@@ -263,7 +264,7 @@ def test_missing_unavailable_and_quarantined_runs(page, client, queue):
 
     error = {"code": 14, "message": "shard 3 has no leader"}
     page.route("**/DescribeWorkflowExecution", lambda route: route.fulfill(status=503, json=error))
-    # A browser whose clock is ahead must not take live workers for lost ones.
+    # By the browser's clock the start delay is over, so the page must use the node's.
     page.clock.set_system_time(time.time() + 7200)
     banner = open_run(page, start(client, queue, start_delay=HOUR))
     expect(page.get_by_role("heading", name="Temporarily unavailable")).to_be_visible()

@@ -5,14 +5,17 @@ import contextlib
 import json
 import subprocess
 import time
+from datetime import timedelta
 
 import pytest
 from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import expect
+from temporalio.api.workflowservice.v1 import PollWorkflowTaskQueueRequest
 
 from harness import PROGRAM, eventually, free_ports, unique
 from run_workflows import rows
 
+POLL_TIMEOUT = timedelta(seconds=40)
 # Scrolls through the list for 200 frames, and returns the milliseconds that each took, sorted.
 SCROLL = """async () => {
     const list = [...document.querySelectorAll('.vlist')].find((candidate) => candidate.offsetHeight);
@@ -45,7 +48,7 @@ def timer(name):
     ]
 
 
-def record(cluster, batches, input=None):
+def record(cluster, client, batches, input=None):
     """Starts a workflow, completes a workflow task with each batch of commands, and returns the path of its page."""
     name = unique("long")
     common = {"namespace": "default", "taskQueue": {"name": name}}
@@ -53,7 +56,9 @@ def record(cluster, batches, input=None):
     run_id = cluster.rpc("StartWorkflowExecution", **common, **start, workflowTaskTimeout="30s")["runId"]
 
     def complete(commands):
-        token = cluster.rpc("PollWorkflowTaskQueue", **common).get("taskToken")
+        poll = PollWorkflowTaskQueueRequest(namespace="default", task_queue={"name": name})
+        task = client.run(client.sdk.workflow_service.poll_workflow_task_queue(poll, retry=True, timeout=POLL_TIMEOUT))
+        token = base64.b64encode(task.task_token).decode()
         request = {"taskToken": token, "commands": commands, "forceCreateNewWorkflowTask": True}
         cluster.rpc("RespondWorkflowTaskCompleted", namespace="default", **request)
         return True
@@ -63,9 +68,9 @@ def record(cluster, batches, input=None):
     return f"/namespaces/default/workflows/{name}/{run_id}"
 
 
-def test_renders_only_the_rows_in_view(page, cluster):
+def test_renders_only_the_rows_in_view(page, cluster, client):
     batches = [[marker(f"m{batch}-{n}", f"value {batch}-{n}") for n in range(300)] for batch in range(3)]
-    page.goto(record(cluster, batches) + "/history?event=400")
+    page.goto(record(cluster, client, batches) + "/history?event=400")
     expanded = page.locator(".run-event")
     expect(expanded).to_contain_text('"value 1-')
     expect(expanded).to_be_in_viewport()
@@ -100,11 +105,11 @@ def test_reads_events_when_the_server_sends_raw_histories(open_page):
 
 
 @pytest.mark.full
-def test_50_000_events_and_large_payloads(page, cluster):
+def test_50_000_events_and_large_payloads(page, cluster, client):
     """Prints the measurements; run it with `-s`. The large markers push the first events out of the page's cache."""
     small = [[c for n in range(330) for c in [*timer(f"{batch}-{n}"), marker("step", n)]] for batch in range(51)]
     large = [[marker("large", "x" * 1_900_000)] for _ in range(10)]
-    path = record(cluster, small[:25] + large + small[25:], input=["y" * 1_900_000])
+    path = record(cluster, client, small[:25] + large + small[25:], input=["y" * 1_900_000])
     for suffix, name in (("", "Timeline"), ("/history", "Events")):
         begin = time.monotonic()
         page.goto(path + suffix)

@@ -4,11 +4,12 @@ import { Code, isAbort } from '../../lib/api.js';
 import { h, replace } from '../../lib/dom.js';
 import { truncate } from '../../lib/format.js';
 import { applyCodec, codeBlock, encodeInput, payloadValue } from '../../lib/payloads.js';
-import { button, card, emptyState, errorText, field, loadingState, notice, time } from '../../lib/ui.js';
+import { button, card, emptyState, errorText, field, loadingState, notice, poll, time } from '../../lib/ui.js';
 import { payloads } from './values.js';
 
 const STACK_TRACE = '__stack_trace';
 const METADATA = '__temporal_workflow_metadata';
+const METADATA_RETRY_MS = 10_000;
 const HANDLERS_MAX = 200;
 const INPUT_HELP = 'JSON. For several arguments, put each on its own line.';
 
@@ -17,10 +18,16 @@ export const INPUT_FIELD = { name: 'input', label: 'Input', type: 'textarea', he
 
 /**
  * Asks a worker about the workflow. Everything is empty if no worker responds, or its SDK is too old.
- * @returns {Promise<{signals: string[], queries: string[], details: string}>}
+ * @returns {Promise<{signals: string[], queries: string[], details: string, mayRetry: boolean}>}
  */
 export async function loadMetadata(run) {
-  const metadata = await runQuery(run, METADATA).then((result) => valueOf(run, result)).catch(() => undefined);
+  let metadata;
+  let mayRetry = false;
+  try {
+    metadata = await valueOf(run, await runQuery(run, METADATA));
+  } catch (error) {
+    mayRetry = Boolean(error.transient);
+  }
   const names = (definitions) => (Array.isArray(definitions) ? definitions : [])
     .map((definition) => definition?.name)
     .filter((name) => typeof name === 'string' && name !== '' && !name.startsWith('__'))
@@ -30,6 +37,7 @@ export async function loadMetadata(run) {
     signals: names(definition?.signalDefinitions),
     queries: names(definition?.queryDefinitions),
     details: typeof details === 'string' ? details : '',
+    mayRetry,
   };
 }
 
@@ -60,11 +68,13 @@ export function queryTab(run, query) {
     form.elements.type.value = name;
     form.requestSubmit();
   };
-  loadMetadata(run).then((metadata) => {
+  poll(async () => {
+    const metadata = await loadMetadata(run);
     replace(handlers, metadata.queries.map((name) =>
       button(truncate(name, 40), { small: true, icon: 'play', onclick: () => choose(name) })));
     replace(details, metadata.details && card({ title: 'Current details' }, codeBlock(metadata.details)));
-  });
+    return metadata.mayRetry;
+  }, METADATA_RETRY_MS, run.signal);
   if (query.has('stack')) ask(STACK_TRACE);
   const columns = h('div', { class: 'run-query' }, card({ title: 'Query' }, form), card({ title: 'Response' }, result));
   return { element: h('div', { class: 'stack' }, columns, details) };
