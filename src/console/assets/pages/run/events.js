@@ -75,7 +75,8 @@ export function causesOf(failure) {
 /** Returns the first message of a failure's chain that is not the wrapper of an activity, child or operation. */
 export function failureText(failure) {
   const chain = causesOf(failure);
-  const isWrapper = (link) =>
+  // The server wraps a failure that it has shortened.
+  const isWrapper = (link) => link.serverFailureInfo ||
     link.activityFailureInfo || link.childWorkflowExecutionFailureInfo || link.nexusOperationExecutionFailureInfo;
   const link = chain.find((candidate) => !isWrapper(candidate)) ?? chain.at(-1);
   const { message } = attributesOfFailure(link);

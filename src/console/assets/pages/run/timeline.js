@@ -39,6 +39,7 @@ export function timeline(run) {
     beforePaint: (ids) => {
       scale = scaleOf(run, zoom.checked ? ids.map(rowOf) : []);
       patch(axis, scale.ticks.map((tick) => h('span', { style: { left: scale.percent(tick.time) } }, tick.label)));
+      return zoom.checked;
     },
     paint: (id, row) => {
       patch(row, cells(rowOf(id), scale));

@@ -29,14 +29,15 @@ export class VirtualList {
    * @param {string} options.label The list's accessible name.
    * @param {(key: number, row: HTMLElement) => void} options.paint Fills or updates a row. Called at every update.
    * @param {(key: number) => Node} options.details Creates the content of an expanded row.
-   * @param {(keys: number[]) => void} [options.beforePaint] Gets the keys of the rows in view.
+   * @param {(keys: number[]) => boolean} [options.beforePaint] Gets the keys of the rows in view, and returns whether
+   *   scrolling changes how the existing rows look.
    * @param {AbortSignal} options.signal Ends the list's use.
    */
   constructor(options) {
     this.#options = options;
     this.#content = h('div', { class: 'vlist-content', role: 'list', 'aria-label': options.label });
     this.element = h('div', { class: 'vlist' }, this.#content);
-    this.element.addEventListener('scroll', () => this.#render(), { passive: true });
+    this.element.addEventListener('scroll', () => this.#render({ isScroll: true }), { passive: true });
     this.element.addEventListener('keydown', (event) => this.#moveFocus(event));
     this.#resizes.observe(this.element);
     options.signal.addEventListener('abort', () => this.#resizes.disconnect());
@@ -86,10 +87,10 @@ export class VirtualList {
     return Math.floor(rest / ROW_HEIGHT);
   }
 
-  #render() {
+  #render({ isScroll = false } = {}) {
     const { scrollTop, clientHeight } = this.element;
     const [first, last] = [this.#indexAt(scrollTop), this.#indexAt(scrollTop + clientHeight)];
-    this.#options.beforePaint?.(this.#keys.slice(first, last + 1));
+    const isStale = this.#options.beforePaint?.(this.#keys.slice(first, last + 1)) || !isScroll;
     const from = Math.max(0, first - OVERSCAN);
     const wanted = this.#keys.slice(from, last + 1 + OVERSCAN);
     for (const [key, row] of this.#rows) {
@@ -98,9 +99,11 @@ export class VirtualList {
     // Elements stay in the order of their rows, which is the order for the Tab key and for screen readers.
     let next = this.#content.firstChild;
     wanted.forEach((key, position) => {
+      const isNew = !this.#rows.has(key);
       const { item, button } = this.#rows.get(key) ?? this.#create(key);
       if (item === next) next = next.nextSibling;
       else this.#content.insertBefore(item, next);
+      if (!isNew && !isStale) return;
       item.style.top = `${this.#offsetOf(from + position)}px`;
       item.ariaPosInSet = from + position + 1;
       item.ariaSetSize = this.#keys.length;
