@@ -308,9 +308,11 @@ def test_create_save_pause_and_delete_a_schedule(ui):
     ui.page.get_by_label("Cron expression").first.fill("0 0 1 1 *")
     with ui.write():
         ui.page.get_by_test_id("create-schedule-button").click()
+    expect(ui.page).not_to_have_url(re.compile("/(create|edit)$"))
     ui.open(HOME + "/schedules/weekly/edit", "Workflow Type")
     with ui.write():
         ui.page.get_by_test_id("create-schedule-button").click()
+    expect(ui.page).not_to_have_url(re.compile("/(create|edit)$"))
     ui.open(HOME + "/schedules/weekly", "Waiting")
     ui.click("Pause")
     ui.confirm("holidays")
@@ -345,5 +347,5 @@ def test_create_edit_and_delete_a_nexus_endpoint(ui):
         ui.page.get_by_test_id("nexus-form-submit-button").click()
     ui.sees("second")
     ui.page.locator("a[href$='/edit']:visible").click()
-    ui.click("Delete Endpoint")
+    ui.click("Delete")
     ui.confirm("DELETE payments")
