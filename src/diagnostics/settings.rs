@@ -78,7 +78,7 @@ mod tests {
         let text = r#"
 limit.maxIDLength: [{value: 300}]
 frontend.enableSchedules: [{value: false, constraints: {namespace: shop}}]
-matching.longPollExpirationInterval: [{value: 1500ms, constraints: {taskQueueName: q, taskType: Activity}}]
+matching.longPollExpirationInterval: [{value: 1500ms, constraints: {namespace: a, taskQueueName: q, taskType: Activity}}]
 component.callbacks.request.timeout: [{value: 3s, constraints: {destination: "https://u:canary@host/canary?canary"}}]
 component.nexusoperations.callback.endpoint.template: [{value: "https://host/canary?key=canary"}]
 frontend.httpAllowedHosts: [{value: [canary]}]
@@ -93,7 +93,7 @@ frontend.httpAllowedHosts: [{value: [canary]}]
             "frontend.enableSchedules{namespace=shop} false",
             "frontend.httpAllowedHosts <omitted>",
             "limit.maxIDLength 300",
-            "matching.longPollExpirationInterval{taskQueueName=q,taskType=Activity} 1500ms",
+            "matching.longPollExpirationInterval{namespace=a,taskQueueName=q,taskType=Activity} 1500ms",
         ];
         assert_eq!(lines, expected);
         assert!(settings.iter().all(|setting| setting.digest.is_empty() == (setting.value != OMITTED)));
