@@ -273,7 +273,7 @@ async def test_checks_a_machine_before_its_first_start(tmp_path):
     assert Report("--data-dir", "/dev/shm").has("file-system", "warning", "tmpfs")
 
 
-@pytest.mark.skipif(not os.environ.get("BRISTLECONE_FULL"), reason="waits for timeouts, so it runs only with --full")
+@pytest.mark.full
 async def test_a_node_or_disk_that_hangs_does_not_stop_the_checks(cluster, tmp_path):
     hanging_disk = preload("slow_probe", tmp_path, PROBE_DELAY_MS=3_600_000)
     assert Report("--data-dir", tmp_path / "new", environment=hanging_disk).has("fsync", "failed", "not finished")
