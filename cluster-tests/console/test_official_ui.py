@@ -129,6 +129,11 @@ class Visitor:
         with self.write():
             dialog.get_by_test_id("confirm-modal-button").click()
 
+    def submit(self, button):
+        """Submits a form, and waits for the redirect that would otherwise interrupt the next step."""
+        self.page.get_by_test_id(button).click()
+        expect(self.page).not_to_have_url(re.compile("/(create|edit)$"))
+
     def write(self):
         """Returns a context that waits for the response to a change."""
         return self.page.expect_response(lambda reply: reply.request.method != "GET" and "/query/" not in reply.url)
@@ -306,13 +311,9 @@ def test_create_save_pause_and_delete_a_schedule(ui):
     for field, text in {"name": "weekly", "type": "Waiting", "workflow-id": "weekly", "task-queue": "orders"}.items():
         ui.page.get_by_test_id(f"schedule-{field}-input").fill(text)
     ui.page.get_by_label("Cron expression").first.fill("0 0 1 1 *")
-    with ui.write():
-        ui.page.get_by_test_id("create-schedule-button").click()
-    expect(ui.page).not_to_have_url(re.compile("/(create|edit)$"))
+    ui.submit("create-schedule-button")
     ui.open(HOME + "/schedules/weekly/edit", "Workflow Type")
-    with ui.write():
-        ui.page.get_by_test_id("create-schedule-button").click()
-    expect(ui.page).not_to_have_url(re.compile("/(create|edit)$"))
+    ui.submit("create-schedule-button")
     ui.open(HOME + "/schedules/weekly", "Waiting")
     ui.click("Pause")
     ui.confirm("holidays")
@@ -337,14 +338,12 @@ def test_create_edit_and_delete_a_nexus_endpoint(ui):
     ui.page.get_by_test_id("target-namespace").fill(NAMESPACE)
     ui.page.get_by_role("option", name=NAMESPACE).click()
     ui.page.get_by_test_id("task-queue").fill("first")
-    with ui.write():
-        ui.page.get_by_test_id("nexus-form-submit-button").click()
+    ui.submit("nexus-form-submit-button")
     ui.open("/nexus", "payments")
     ui.page.get_by_role("link", name="payments").click()
     ui.page.locator("a[href$='/edit']:visible").click()
     ui.page.get_by_test_id("task-queue").fill("second")
-    with ui.write():
-        ui.page.get_by_test_id("nexus-form-submit-button").click()
+    ui.submit("nexus-form-submit-button")
     ui.sees("second")
     ui.page.locator("a[href$='/edit']:visible").click()
     ui.click("Delete")
