@@ -347,4 +347,4 @@ def test_create_edit_and_delete_a_nexus_endpoint(ui):
     ui.sees("second")
     ui.page.locator("a[href$='/edit']:visible").click()
     ui.click("Delete")
-    ui.confirm("DELETE payments")
+    ui.confirm("payments")
