@@ -161,13 +161,15 @@ def test_works_below_a_public_path_without_a_sign_in_and_with_a_codec_server(ope
     def codec(route):
         """Wraps payloads in an encoding that the console cannot read, or unwraps them."""
         payloads = route.request.post_data_json["payloads"]
+        calls.add((route.request.url, route.request.headers["x-namespace"], route.request.headers.get("authorization")))
         if route.request.url.endswith("/encode"):
             payloads = [each | {"metadata": {"encoding": b64encode(b"binary/secret").decode()}} for each in payloads]
         else:
             payloads = [each | {"metadata": payload(None)["metadata"]} for each in payloads]
         route.fulfill(json={"payloads": payloads}, headers={"Access-Control-Allow-Origin": "*"})
 
-    server = DevServer(tmp_path, "--ui-public-path=/tools/ui", "--ui-codec-endpoint=http://127.0.0.1:18999/codec")
+    calls, endpoint = set(), "http://127.0.0.1:18999/{namespace}/codec"
+    server = DevServer(tmp_path, "--ui-public-path=/tools/ui", f"--ui-codec-endpoint={endpoint}")
     try:
         server.wait()
         page = open_page(url=server.url)
@@ -182,6 +184,8 @@ def test_works_below_a_public_path_without_a_sign_in_and_with_a_codec_server(ope
         expect(heading(page)).to_have_text("..")
         page.reload()
         expect(page.get_by_text('"hush"').first).to_be_visible()
+        base = endpoint.format(namespace="default")
+        assert calls == {(f"{base}/{direction}", "default", None) for direction in ("encode", "decode")}
         page.route("**/codec/*", lambda route: route.abort())
         page.reload()
         expect(page.get_by_text("The codec server could not decode").first).to_be_visible()

@@ -188,8 +188,12 @@ def test_acts_once_and_only_on_the_run_shown(page, client, queue, screenshot):
         route.fetch()
         route.abort()
 
-    page.route("**/SignalWorkflowExecution", lose_response, times=1)
+    page.route("**/SignalWorkflowExecution", lose_response, times=2)
     action(page, "Signal").click()
+    # A corrected signal is a new one, and must not be taken for a repetition of this one.
+    page.get_by_label("Signal name").fill("mistyped")
+    page.get_by_role("button", name="Send signal").click()
+    expect(page.get_by_role("dialog")).to_contain_text("cannot be reached")
     page.get_by_label("Signal name").fill("approve")
     page.get_by_role("dialog").get_by_label("Input").fill(f'{{"amount": {BIG_NUMBER}}}')
     submit(page, "Send signal")

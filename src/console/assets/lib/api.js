@@ -111,6 +111,20 @@ export function uuid() {
   return 'xxxxxxxx-xxxx-4xxx-8xxx-xxxxxxxxxxxx'.replace(/x/g, digit);
 }
 
+/**
+ * Returns a function that maps a form's values to a request id. The same values get the same id, so submitting them
+ * again after a lost response does not act twice. Other values get another, or the server would ignore them.
+ * @returns {(values: Object) => string}
+ */
+export function requestIds() {
+  const ids = new Map();
+  return (values) => {
+    const key = JSON.stringify(values);
+    if (!ids.has(key)) ids.set(key, uuid());
+    return ids.get(key);
+  };
+}
+
 /** Returns the node's time in Unix milliseconds, to within a few seconds, even if the browser's clock is wrong. */
 export function serverNow() {
   return Date.now() + clockOffsetMs;

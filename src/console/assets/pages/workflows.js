@@ -1,6 +1,6 @@
 // The workflows of a namespace, and the form that starts one.
 
-import { denied, identity, rpc, uuid } from '../lib/api.js';
+import { denied, identity, requestIds, rpc, uuid } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
 import { hoursAgo } from '../lib/filter.js';
 import { encodeInput } from '../lib/payloads.js';
@@ -52,13 +52,11 @@ function firstRun() {
 
 async function startWorkflow({ params: { namespace }, signal }, shown) {
   const distinct = (value) => [...new Set(shown.map(value).filter(Boolean))].sort();
-  // Submitting the same values again, after a lost response, must not start a second run.
-  let attempt = {};
+  const requestId = requestIds();
   const submit = async (values) => {
-    if (attempt.values !== JSON.stringify(values)) attempt = { values: JSON.stringify(values), requestId: uuid() };
     const { runId } = await rpc('StartWorkflowExecution', {
       namespace, workflowId: values.id, workflowType: { name: values.type }, taskQueue: { name: values.queue },
-      input: await encodeInput(values.input, { namespace }), identity: identity(), requestId: attempt.requestId,
+      input: await encodeInput(values.input, { namespace }), identity: identity(), requestId: requestId(values),
     });
     return runHref(namespace, values.id, runId);
   };

@@ -1,7 +1,7 @@
-// The actions on a run. Each names the run by its id, so it never reaches a later run of the same workflow, and has one
-// request id per dialog, so submitting again after a timeout cannot apply it twice.
+// The actions on a run. Each names the run by its id, so it never reaches a later run of the same workflow, and keeps
+// its request id, so submitting it again after a timeout cannot apply it twice.
 
-import { denied, identity, isAbort, uuid } from '../../lib/api.js';
+import { denied, identity, isAbort, requestIds, uuid } from '../../lib/api.js';
 import { h, replace } from '../../lib/dom.js';
 import { enumName, formatTime, truncate } from '../../lib/format.js';
 import { encodeInput } from '../../lib/payloads.js';
@@ -60,15 +60,17 @@ async function act(run, method, { explanation, request, done, ...options }) {
 }
 
 function signal(run) {
-  const requestId = uuid();
-  const names = h('datalist', { id: `signals-${requestId}` });
+  const requestId = requestIds();
+  const names = h('datalist', { id: `signals-${uuid()}` });
   loadMetadata(run).then(({ signals }) => replace(names, signals.map((value) => h('option', { value }))));
   return act(run, 'SignalWorkflowExecution', {
     title: 'Send a signal',
     explanation: ['The signal is recorded in the history, and cannot be taken back.', names],
     fields: [{ name: 'signalName', label: 'Signal name', required: true, list: names.id }, INPUT_FIELD],
     submitLabel: 'Send signal',
-    request: async ({ signalName, input }) => ({ requestId, signalName, input: await encodeInput(input, run) }),
+    request: async ({ signalName, input }) => ({
+      requestId: requestId({ signalName, input }), signalName, input: await encodeInput(input, run),
+    }),
     done: 'Signal sent',
   });
 }
@@ -99,7 +101,7 @@ function terminate(run) {
 }
 
 async function reset(run, eventId = run.history.lastTaskId) {
-  const requestId = uuid();
+  const requestId = requestIds();
   const response = await act(run, 'ResetWorkflowExecution', {
     title: 'Reset this run?',
     explanation: 'A new run repeats the chosen workflow task and everything after it, including activities. ' +
@@ -112,9 +114,10 @@ async function reset(run, eventId = run.history.lastTaskId) {
     ],
     submitLabel: 'Reset',
     danger: true,
-    request: (values) => ({
-      requestId,
-      reason: values.reason,
+    // Rewording the reason must not reset the run again.
+    request: ({ reason, ...values }) => ({
+      requestId: requestId(values),
+      reason,
       workflowTaskFinishEventId: values.point,
       resetReapplyExcludeTypes: Object.keys(REAPPLIED).filter((name) => !values[name])
         .map((name) => `RESET_REAPPLY_EXCLUDE_TYPE_${name}`),
