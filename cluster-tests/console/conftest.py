@@ -12,9 +12,11 @@ from pathlib import Path
 from urllib.parse import urlparse
 
 import pytest
+from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import expect, sync_playwright
 
-from harness import NODES, ROOT, TIMEOUT, BlockingClient, Cluster
+from harness import NODES, ROOT, TIMEOUT, BlockingClient, Cluster, eventually
+from visitor import DevServer
 
 ASSETS = ROOT / "src" / "console" / "assets"
 # Chromium logs every failed request as an error, but pages expect and handle those.
@@ -57,6 +59,29 @@ def client(cluster):
     client.close()
 
 
+@pytest.fixture
+def processes():
+    """A list of processes that are killed after the test."""
+    started = []
+    yield started
+    for process in started:
+        process.kill()
+        process.wait()
+
+
+@pytest.fixture
+def dev_server(tmp_path, processes):
+    """`dev_server(*flags, certs=None)` starts a `visitor.DevServer`, and waits until it serves."""
+
+    def start(*flags, **options):
+        server = DevServer(tmp_path, *flags, **options)
+        processes.append(server.process)
+        server.wait()
+        return server
+
+    return start
+
+
 @pytest.fixture(scope="session")
 def browser():
     program = shutil.which("chromium") or shutil.which("chromium-browser")
@@ -69,7 +94,7 @@ def browser():
 
 
 @pytest.fixture
-def open_page(browser, cluster):
+def open_page(browser, request):
     """`open_page(credential=None, url=None, **context_options)` returns a page in a new browser profile.
 
     Paths in `goto` are relative to `url`, which defaults to node 1. An uncaught exception, a logged error or a
@@ -82,7 +107,7 @@ def open_page(browser, cluster):
             errors.append(message.text)
 
     def open_page(credential=None, url=None, **options):
-        url = url or cluster.url()
+        url = url or request.getfixturevalue("cluster").url()
         defaults = {"viewport": {"width": 1360, "height": 860}, "locale": "en-US", "timezone_id": "UTC"}
         context = browser.new_context(base_url=url, ignore_https_errors=True, **defaults | options)
         contexts.append(context)
@@ -92,9 +117,7 @@ def open_page(browser, cluster):
         if os.environ.get("BRISTLECONE_CONSOLE_ASSETS"):
             context.route("**/assets/**", serve_from_working_tree)
         if credential:
-            headers = {"X-Bristlecone-Console": "1", "Origin": url}
-            response = context.request.post("/console/session", data={"credential": credential}, headers=headers)
-            assert response.ok, response.text()
+            eventually(lambda: sign_in(context, url, credential), "a session")
         return context.new_page()
 
     yield open_page
@@ -133,6 +156,17 @@ def screenshot(request):
                 page.screenshot(path=Path(directory) / f"{name}{suffix}.png", full_page=True, animations="disabled")
 
     return screenshot
+
+
+def sign_in(context, url, credential):
+    """Fails an assertion unless the node accepts the credential. One that has just restarted may not do so yet."""
+    headers = {"X-Bristlecone-Console": "1", "Origin": url}
+    try:
+        response = context.request.post("/console/session", data={"credential": credential}, headers=headers)
+    except PlaywrightError as error:
+        raise AssertionError(error.message) from None
+    assert response.ok, response.text()
+    return True
 
 
 def serve_from_working_tree(route):

@@ -1,6 +1,7 @@
 """A secured three-node cluster, and a blocking client for it. The fixtures in conftest.py provide both."""
 
 import asyncio
+import http.client
 import json
 import os
 import socket
@@ -13,7 +14,7 @@ import urllib.request
 import uuid
 from pathlib import Path
 
-from temporalio.client import Client, TLSConfig
+from temporalio.client import Client, RetryConfig, TLSConfig
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -26,6 +27,8 @@ TIMEOUT = 90
 PORTS = range(18_000, 19_000)
 # UNAVAILABLE, DEADLINE_EXCEEDED and RESOURCE_EXHAUSTED.
 TRANSIENT_CODES = (14, 4, 8)
+# For a `Worker` or a `Replayer`. Outside debug mode, the SDK takes a stall of 2 s for a deadlock, and fails the task.
+WORKFLOW_OPTIONS = {"workflow_runner": UnsandboxedWorkflowRunner(), "debug_mode": True}
 
 
 class RpcError(Exception):
@@ -78,13 +81,18 @@ class Cluster:
             "set": "history.archivalProcessorArchiveDelay=100ms",
         }
 
+    def environment(self, n):
+        """Returns the environment variables of a node."""
+        return dict(os.environ)
+
     def start(self, n):
         """Starts a node unless it is running, and does not wait for it."""
         if n in self.processes:
             return
         command = [PROGRAM, "start", *(f"--{name}={value}" for name, value in self.flags(n).items())]
         with open(self.directory / f"n{n}.log", "ab") as log:
-            self.processes[n] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            self.processes[n] = subprocess.Popen(command, env=self.environment(n), **streams)
 
     def kill(self, n):
         """Sends SIGKILL to a node, and waits for it to exit."""
@@ -157,7 +165,7 @@ class Cluster:
         except urllib.error.HTTPError as error:
             status = json.load(error)
             raise RpcError(status.get("code"), status.get("message")) from None
-        except OSError as error:
+        except (OSError, http.client.HTTPException) as error:
             raise RpcError(14, error) from None
 
 
@@ -172,7 +180,9 @@ class BlockingClient:
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
         self.workers = []
         tls = TLSConfig(server_root_ca_cert=(cluster.certs / "ca.crt").read_bytes())
-        self.sdk = self.run(Client.connect(cluster.address(), tls=tls, api_key=cluster.admin_key))
+        # By default, the SDK gives up after 10 s, which a stall and the election after it can exceed.
+        retries = RetryConfig(max_interval_millis=1000, max_elapsed_time_millis=TIMEOUT * 1000, max_retries=TIMEOUT)
+        self.sdk = self.run(Client.connect(cluster.address(), tls=tls, api_key=cluster.admin_key, retry_config=retries))
 
     def run(self, coroutine):
         """Waits for a coroutine, and returns its result."""
@@ -186,7 +196,7 @@ class BlockingClient:
 
         async def start():
             sdk = Client(**{**self.sdk.config(), "namespace": namespace})
-            worker = Worker(sdk, task_queue=task_queue, workflow_runner=UnsandboxedWorkflowRunner(), **options)
+            worker = Worker(sdk, task_queue=task_queue, **WORKFLOW_OPTIONS, **options)
             self.workers.append((worker, asyncio.create_task(worker.run())))
 
         self.run(start())
@@ -196,7 +206,9 @@ class BlockingClient:
             stopping = [asyncio.create_task(worker.shutdown()) for worker, _ in self.workers]
             if stopping:
                 # A worker cannot finish its shutdown if a failed test has left the cluster without a quorum.
-                await asyncio.wait(stopping, timeout=10)
+                await asyncio.wait(stopping, timeout=TIMEOUT / 2)
+            # A thread that is still making calls would delay the exit once the cluster is gone.
+            await self.loop.shutdown_default_executor()
 
         self.run(stop())
 

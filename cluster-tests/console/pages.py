@@ -1,10 +1,12 @@
-"""Locators and helpers that the tests of the frame and of the namespace pages share."""
+"""Locators and helpers that the browser tests share."""
 
 import base64
 import json
 import uuid
 
 from playwright.sync_api import expect
+
+from harness import eventually
 
 
 def start_workflow(cluster, namespace, workflow_id, kind="Order", queue="orders", **request):
@@ -51,12 +53,14 @@ def submit(page, name):
     """Submits the open dialog, again if the cluster was briefly unavailable."""
     dialog = page.get_by_role("dialog")
     expect(dialog).to_be_visible()
-    for _ in range(5):
+
+    def is_accepted():
         button(dialog, name).click()
         expect(page.locator("dialog [aria-busy]")).to_have_count(0)
-        if not dialog.is_visible():
-            return
-    raise AssertionError(dialog.inner_text())
+        assert not dialog.is_visible(), dialog.inner_text()
+        return True
+
+    eventually(is_accepted, "the dialog to close")
 
 
 def refresh(page):

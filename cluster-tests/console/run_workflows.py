@@ -1,12 +1,11 @@
 """Workflows for the tests of a run's page, and helpers that start and open them."""
 
 import asyncio
-import contextlib
 from datetime import timedelta
 from urllib.parse import quote
 
-from playwright.sync_api import TimeoutError as PlaywrightTimeout
 from temporalio import activity, workflow
+from temporalio.api.enums.v1 import EventType
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ApplicationError
 
@@ -21,11 +20,11 @@ async def echo(value):
 
 
 @activity.defn
-async def decline(message: str):
+async def decline(message: str, is_final: bool):
     try:
         raise ConnectionError("the gateway is down")
     except ConnectionError as error:
-        raise ApplicationError(message, type="CardDeclined") from error
+        raise ApplicationError(message, type="CardDeclined", non_retryable=is_final) from error
 
 
 @workflow.defn
@@ -58,8 +57,11 @@ class Steps:
         return await workflow.execute_local_activity(echo, value, start_to_close_timeout=HOUR)
 
     async def step_decline(self, message, attempts):
-        policy = RetryPolicy(initial_interval=HOUR, maximum_interval=HOUR, maximum_attempts=attempts)
-        await workflow.execute_activity(decline, message, start_to_close_timeout=HOUR / 360, retry_policy=policy)
+        # A single attempt would time out if its poll response were lost, so the error itself ends the retries.
+        is_final = attempts == 1
+        hourly = RetryPolicy(initial_interval=HOUR, maximum_interval=HOUR, maximum_attempts=attempts)
+        options = {"start_to_close_timeout": HOUR / 360, "retry_policy": None if is_final else hourly}
+        await workflow.execute_activity(decline, args=[message, is_final], **options)
 
     async def step_wait(self):
         await workflow.wait_condition(lambda: self.messages)
@@ -88,6 +90,28 @@ def start(client, queue, *steps, id=None, **options):
     return client.run(client.sdk.start_workflow(Steps.run, list(steps), **options))
 
 
+def start_failing(client, queue):
+    """Starts a run whose first workflow task fails. If that task is lost, the history has only its timeout."""
+
+    def attempt():
+        handle = start(client, queue, ["bug"], task_timeout=HOUR / 120)
+        eventually(lambda: len(event_types(client, handle.id)) > 3, "the task to end")
+        return EventType.EVENT_TYPE_WORKFLOW_TASK_FAILED in event_types(client, handle.id) and handle
+
+    return eventually(attempt, "a failed workflow task")
+
+
+def wait_for_tasks(client, workflow_id, count):
+    """Waits until the latest run has completed this many workflow tasks."""
+    completed = EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED
+    eventually(lambda: event_types(client, workflow_id).count(completed) >= count, f"the tasks of {workflow_id}")
+
+
+def event_types(client, workflow_id):
+    history = client.run(client.sdk.get_workflow_handle(workflow_id).fetch_history())
+    return [event.event_type for event in history.events]
+
+
 def open_run(page, handle, suffix="", namespace="default"):
     """Opens the first run of a handle, and returns the locator of its banner."""
     page.goto(f"/namespaces/{namespace}/workflows/{quote(handle.id, safe='')}/{handle.result_run_id}{suffix}")
@@ -97,17 +121,3 @@ def open_run(page, handle, suffix="", namespace="default"):
 def rows(page, name):
     """Returns the locator of the rows of the list "Timeline" or "Events"."""
     return page.get_by_role("list", name=name, exact=True).locator(".vlist-row")
-
-
-def submit(page, label):
-    """Submits the open dialog until it closes, as a user would after a transient error."""
-    dialog = page.get_by_role("dialog")
-    button = dialog.get_by_role("button", name=label, exact=True)
-
-    def closed():
-        with contextlib.suppress(PlaywrightTimeout):
-            button.click(timeout=2000)
-            dialog.wait_for(state="hidden", timeout=2000)
-        return dialog.count() == 0
-
-    eventually(closed, "the dialog to close")

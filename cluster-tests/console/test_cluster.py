@@ -53,7 +53,11 @@ def test_charts_show_the_load(page, cluster, screenshot):
 
 
 def test_many_shards_and_hostile_names(page, cluster, screenshot):
-    status = cluster.rpc("ClusterStatus", overview=True)
+    def healthy_status():
+        status = cluster.rpc("ClusterStatus", overview=True)
+        return status["overview"].get("healthy") and status
+
+    status = eventually(healthy_status, "a healthy cluster")
     ids = [node["nodeId"] for node in status["overview"]["nodes"]]
     status["members"][0]["name"] = HOSTILE
     status["problems"] = [{"severity": "SEVERITY_ERROR", "summary": HOSTILE, "remedy": HOSTILE, "commands": [HOSTILE]}]

@@ -6,9 +6,8 @@ from base64 import b64encode
 import pytest
 from playwright.sync_api import expect
 
-from harness import unique
+from harness import eventually, unique
 from pages import button, go_to, heading, link, payload, refresh, rows, start_workflow, submit
-from visitor import DevServer
 
 
 def sign_in(page, credential):
@@ -62,6 +61,7 @@ def test_signing_in_leads_to_the_requested_page_and_a_revoked_key_leads_back(clu
     sign_in(page, cluster.admin_key)
     expect(page.get_by_role("combobox", name="Filter")).to_have_value('WorkflowId = "a"')
     button(page, "Sign out").click()
+    expect(page).to_have_url("/")
     expect(heading(page)).to_have_text("Sign in to Bristlecone")
 
     page.route("**/console/session", lambda route: route.fulfill(json={"authRequired": True, "sso": True}))
@@ -153,11 +153,16 @@ def test_the_switcher_searches_thousands_of_namespaces(page):
     expect(page).to_have_url("/namespaces/tenant-4321/workflows")
     # That namespace does not exist, so the root does not lead back to it.
     expect(page.get_by_role("alert")).to_contain_text("Not found")
-    link(page, "Bristlecone").click()
-    expect(heading(page)).to_have_text("Namespaces")
+
+    def leads_to_the_list():
+        """The root does lead back if the node is slow to say that the namespace is missing."""
+        link(page, "Bristlecone").click()
+        return heading(page).inner_text() == "Namespaces"
+
+    eventually(leads_to_the_list, "the list of namespaces")
 
 
-def test_works_below_a_public_path_without_a_sign_in_and_with_a_codec_server(open_page, tmp_path):
+def test_works_below_a_public_path_without_a_sign_in_and_with_a_codec_server(open_page, dev_server):
     def codec(route):
         """Wraps payloads in an encoding that the console cannot read, or unwraps them."""
         payloads = route.request.post_data_json["payloads"]
@@ -169,30 +174,25 @@ def test_works_below_a_public_path_without_a_sign_in_and_with_a_codec_server(ope
         route.fulfill(json={"payloads": payloads}, headers={"Access-Control-Allow-Origin": "*"})
 
     calls, endpoint = set(), "http://127.0.0.1:18999/{namespace}/codec"
-    server = DevServer(tmp_path, "--ui-public-path=/tools/ui", f"--ui-codec-endpoint={endpoint}")
-    try:
-        server.wait()
-        page = open_page(url=server.url)
-        page.route("**/codec/*", codec)
-        page.goto(server.url)
-        expect(page).to_have_url("/tools/ui/namespaces/default/workflows")
-        expect(button(page, "Sign out")).to_have_count(0)
-        button(page, "Start workflow").click()
-        for label, value in {"Workflow type": "A", "Task queue": "q", "Workflow ID": "..", "Input": '"hush"'}.items():
-            page.get_by_role("dialog").get_by_label(label).fill(value)
-        submit(page, "Start")
-        expect(heading(page)).to_have_text("..")
-        page.reload()
-        expect(page.get_by_text('"hush"').first).to_be_visible()
-        base = endpoint.format(namespace="default")
-        assert calls == {(f"{base}/{direction}", "default", None) for direction in ("encode", "decode")}
-        page.route("**/codec/*", lambda route: route.abort())
-        page.reload()
-        expect(page.get_by_text("The codec server could not decode").first).to_be_visible()
-        expect(page.get_by_text("binary/secret").first).to_be_visible()
-    finally:
-        server.process.kill()
-        server.process.wait()
+    server = dev_server("--ui-public-path=/tools/ui", f"--ui-codec-endpoint={endpoint}")
+    page = open_page(url=server.url)
+    page.route("**/codec/*", codec)
+    page.goto(server.url)
+    expect(page).to_have_url("/tools/ui/namespaces/default/workflows")
+    expect(button(page, "Sign out")).to_have_count(0)
+    button(page, "Start workflow").click()
+    for label, value in {"Workflow type": "A", "Task queue": "q", "Workflow ID": "..", "Input": '"hush"'}.items():
+        page.get_by_role("dialog").get_by_label(label).fill(value)
+    submit(page, "Start")
+    expect(heading(page)).to_have_text("..")
+    page.reload()
+    expect(page.get_by_text('"hush"').first).to_be_visible()
+    base = endpoint.format(namespace="default")
+    assert calls == {(f"{base}/{direction}", "default", None) for direction in ("encode", "decode")}
+    page.route("**/codec/*", lambda route: route.abort())
+    page.reload()
+    expect(page.get_by_text("The codec server could not decode").first).to_be_visible()
+    expect(page.get_by_text("binary/secret").first).to_be_visible()
 
 
 @pytest.mark.full

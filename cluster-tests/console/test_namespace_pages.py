@@ -10,7 +10,7 @@ from temporalio.common import VersioningBehavior, WorkerDeploymentVersion
 from temporalio.worker import WorkerDeploymentConfig
 
 from harness import eventually, unique
-from pages import assert_fits, button, go_to, heading, link, payload, region, rows, start_workflow, submit
+from pages import assert_fits, button, go_to, heading, link, payload, refresh, region, rows, start_workflow, submit
 
 
 @activity.defn
@@ -65,8 +65,9 @@ def test_a_schedule_is_changed_only_with_the_role_and_after_a_confirmation(clust
         expect(rows(region(each, "Upcoming runs")).first).to_be_visible()
     for action in ("Pause", "Trigger", "Delete"):
         expect(button(reader_page, action)).to_be_disabled()
-    button(reader_page, "Delete").press("Enter")
-    expect(reader_page.get_by_text("Needs the write role in namespace default")).to_be_visible()
+    # The message disappears after a few seconds.
+    reason = reader_page.get_by_text("Needs the write role in namespace default")
+    eventually(lambda: button(reader_page, "Delete").press("Enter") or reason.count(), "the reason")
     expect(reader_page.get_by_role("dialog")).to_have_count(0)
 
     button(page, "Trigger").click()
@@ -90,6 +91,7 @@ def test_a_schedule_is_changed_only_with_the_role_and_after_a_confirmation(clust
     button(page, "Delete").click()
     submit(page, "Delete")
     expect(heading(page)).to_have_text("Schedules")
+    refresh(reader_page)
     expect(reader_page.get_by_role("alert")).to_contain_text("Not found")
 
 

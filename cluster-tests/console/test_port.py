@@ -11,7 +11,7 @@ from urllib.parse import parse_qs, quote, urlencode, urljoin, urlsplit
 import pytest
 
 from harness import NODES, PROGRAM, ROOT, TARGET, eventually, free_ports, unique
-from visitor import SCRIPT_HEADERS, DevServer, Visitor, settled
+from visitor import SCRIPT_HEADERS, Visitor, settled
 
 # Where `npm install` has run for cluster-tests/sdk/oidc.
 OIDC_DIR = Path(os.environ.get("BRISTLECONE_OIDC_DIR", TARGET / "tools" / "oidc"))
@@ -27,30 +27,9 @@ def certs(tmp_path_factory):
     return directory
 
 
-@pytest.fixture
-def processes():
-    """A list of processes that are killed after the test."""
-    started = []
-    yield started
-    for process in started:
-        process.kill()
-        process.wait()
-
-
-@pytest.fixture
-def dev_server(tmp_path, processes):
-    def start(*flags, **options):
-        server = DevServer(tmp_path, *flags, **options)
-        processes.append(server.process)
-        server.wait()
-        return server
-
-    return start
-
-
 def test_serves_only_its_own_files_with_security_headers(dev_server):
     server = dev_server("--ui-public-path=/a/ui/", "--ui-codec-endpoint=https://codec.test:8/x", "--ui-asset-path=x")
-    assert "ignoring --ui-asset-path" in server.output()
+    eventually(lambda: "ignoring --ui-asset-path" in server.output(), "the warning")
     visitor = Visitor(server.url.removesuffix("/a/ui"))
     for path in ("/", "/a/ui"):
         assert visitor.get(path).headers["Location"] == "/a/ui/"
@@ -65,7 +44,8 @@ def test_serves_only_its_own_files_with_security_headers(dev_server):
     for path in ("../mod.rs", "%2e%2e/mod.rs", "..%2f..%2f..%2fCargo.toml", "/etc/passwd", "lib", "app.js%00", "a.js"):
         assert visitor.get(f"/a/ui/assets/{path}").status == 404, path
 
-    data = [visitor.get(f"/a/ui/{path}") for path in ("console/session", "api/v1/namespaces/default", "console/x")]
+    paths = ("console/session", "api/v1/namespaces/default", "console/x")
+    data = [settled(lambda: visitor.get(f"/a/ui/{path}")) for path in paths]
     data.append(visitor.get("/assets/app.js"))
     assert [reply.status for reply in data] == [200, 200, 404, 404]
     assert {reply.headers["Cache-Control"] for reply in data} == {"no-store"}
@@ -137,7 +117,7 @@ def test_a_session_hides_its_credential_and_cannot_be_forged_or_outlast_its_life
     assert server.admin_key not in header
     assert visitor.session({"Authorization": "Basic cHJveHk="})["permissions"] == ["temporal-system:admin"]
     assert not visitor.session({"Authorization": "Bearer wrong"})["signedIn"]
-    assert visitor.get("/api/v1/namespaces").status == 200
+    assert settled(lambda: visitor.get("/api/v1/namespaces")).status == 200
 
     [(name, value)] = visitor.cookies.items()
     changed = value[:30] + ("A" if value[30] != "A" else "B") + value[31:]

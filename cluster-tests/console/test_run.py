@@ -9,10 +9,11 @@ import pytest
 from playwright.sync_api import expect
 from temporalio.client import Client, WorkflowHistory
 from temporalio.common import Priority
-from temporalio.worker import Replayer, UnsandboxedWorkflowRunner
+from temporalio.worker import Replayer
 
-from harness import RpcError, eventually, unique
-from run_workflows import HOUR, Steps, open_run, rows, start, start_worker, submit
+from harness import WORKFLOW_OPTIONS, RpcError, eventually, unique
+from pages import region, submit
+from run_workflows import HOUR, Steps, open_run, rows, start, start_failing, start_worker, wait_for_tasks
 
 HOSTILE = '<img src=x onerror="window.pwned=1">/../%2F?a#b\'"'
 BIG_NUMBER = 2**63 - 1
@@ -46,10 +47,6 @@ def tab(page, name):
 
 def status(page):
     return page.locator(".page-name .badge").first
-
-
-def region(page, name):
-    return page.get_by_role("region", name=name, exact=True)
 
 
 def ask(page, button, expected):
@@ -102,7 +99,7 @@ def test_finds_a_stuck_workflow_and_frees_it(page, client, screenshot):
         action(page, "Download").click()
     history = WorkflowHistory.from_json(handle.id, download.value.path().read_text())
     assert list(history.events) == list(client.run(handle.fetch_history()).events)
-    client.run(Replayer(workflows=[Steps], workflow_runner=UnsandboxedWorkflowRunner()).replay_workflow(history))
+    client.run(Replayer(workflows=[Steps], **WORKFLOW_OPTIONS).replay_workflow(history))
 
 
 def test_explains_what_the_server_reports(page, cluster, client, queue, screenshot):
@@ -114,7 +111,7 @@ def test_explains_what_the_server_reports(page, cluster, client, queue, screensh
     start_worker(client, limited)
     start_worker(client, slow)
     retrying = start(client, queue, ["decline", "insufficient funds", 5])
-    failing = start(client, queue, ["bug"], task_timeout=HOUR / 120)
+    failing = start_failing(client, queue)
     expected = [
         (start(client, queue, ["echo", 1, limited], priority=Priority(fairness_key="acme")), "limit of key acme"),
         (start(client, queue, ["echo", 1, slow]), f"held by the rate limit of task queue {slow}"),
@@ -147,6 +144,9 @@ def test_explains_what_the_server_reports(page, cluster, client, queue, screensh
 
 def test_follows_relatives_and_shows_failures(page, client, queue, screenshot):
     handle = start(client, queue, ["continue", ["child", ["wait"], ["decline", "insufficient funds", 1]]])
+    # While a workflow task is pending, the banner's link can change between finding it and clicking it.
+    wait_for_tasks(client, handle.id, 2)
+    wait_for_tasks(client, f"{handle.id}-child", 1)
     banner = open_run(page, handle)
     banner.get_by_role("link", name="View the next run").click()
     expect(page.get_by_label("Summary")).to_contain_text(f"Previous run{handle.result_run_id}")

@@ -1,18 +1,15 @@
 """Long histories and large payloads on the page of a run. Direct calls write the events faster than an SDK."""
 
 import base64
-import contextlib
-import json
-import subprocess
 import time
 from datetime import timedelta
 
 import pytest
-from playwright.sync_api import Error as PlaywrightError
 from playwright.sync_api import expect
 from temporalio.api.workflowservice.v1 import PollWorkflowTaskQueueRequest
 
-from harness import PROGRAM, eventually, free_ports, unique
+from harness import eventually, unique
+from pages import payload
 from run_workflows import rows
 
 POLL_TIMEOUT = timedelta(seconds=40)
@@ -31,8 +28,7 @@ SCROLL = """async () => {
 
 
 def payloads(value):
-    encode = lambda text: base64.b64encode(text.encode()).decode()
-    return {"payloads": [{"metadata": {"encoding": encode("json/plain")}, "data": encode(json.dumps(value))}]}
+    return {"payloads": [payload(value)]}
 
 
 def marker(name, value):
@@ -81,27 +77,14 @@ def test_renders_only_the_rows_in_view(page, cluster, client):
     assert rows(page, "Events").count() < 100
 
 
-def test_reads_events_when_the_server_sends_raw_histories(open_page):
-    ports = free_ports()
-    api, ui = next(ports), next(ports)
-    raw = "--dynamic-config-value=frontend.sendRawWorkflowHistory=true"
-    server = subprocess.Popen([PROGRAM, "start-dev", f"--port={api}", f"--ui-port={ui}", raw], stdin=subprocess.DEVNULL)
-    try:
-        page = open_page(url=f"http://127.0.0.1:{ui}")
-        start = {"workflowId": "raw", "workflowType": {"name": "Raw"}, "taskQueue": {"name": "q"}, "requestId": "r"}
-        request = {"data": {"namespace": "default", **start}, "headers": {"X-Bristlecone-Console": "1"}}
-
-        def is_started():
-            with contextlib.suppress(PlaywrightError):
-                return page.request.post("/console/rpc/StartWorkflowExecution", **request).ok
-
-        eventually(is_started, "the server to start a workflow")
-        page.goto("/namespaces/default/workflows/raw")
-        # This needs every event from the forward read, which is the one that the setting changes.
-        expect(page.get_by_text("The run has no activities")).to_be_visible()
-    finally:
-        server.kill()
-        server.wait()
+def test_reads_events_when_the_server_sends_raw_histories(open_page, dev_server):
+    server = dev_server("--dynamic-config-value=frontend.sendRawWorkflowHistory=true")
+    start = {"workflowId": "raw", "workflowType": {"name": "Raw"}, "taskQueue": {"name": "q"}, "requestId": "r"}
+    assert server.visitor().rpc("StartWorkflowExecution", namespace="default", **start).status == 200
+    page = open_page(url=server.url)
+    page.goto("/namespaces/default/workflows/raw")
+    # This needs every event from the forward read, which is the one that the setting changes.
+    expect(page.get_by_text("The run has no activities")).to_be_visible()
 
 
 @pytest.mark.full

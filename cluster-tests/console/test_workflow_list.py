@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from playwright.sync_api import expect
 
 from harness import RpcError, eventually
-from pages import assert_fits, button, go_to, heading, link, payload, rows, search, start_workflow, submit
+from pages import assert_fits, button, go_to, heading, link, payload, region, rows, search, start_workflow, submit
 
 HOSTILE_IDS = [
     ".",
@@ -181,6 +181,7 @@ def test_hostile_ids_survive_links_filters_and_reloads(cluster, page, screenshot
             expect(heading(page)).to_have_text(shown)
         page.go_back()
         assert follow(2, name, "DescribeTaskQueue")["taskQueue"]["name"] == name
+        expect(region(page, "Tasks by type")).to_be_visible()
         assert_fits(page)
         page.go_back()
         follow(1, name, "ListWorkflowExecutions")

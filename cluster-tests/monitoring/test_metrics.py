@@ -5,6 +5,7 @@ import contextlib
 import re
 from datetime import timedelta
 
+import pytest
 from temporalio import activity, workflow
 from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice.v1 import PollWorkflowTaskQueueRequest
@@ -100,7 +101,9 @@ def cause_events(cluster, namespace):
     # The second start is a retry, which must not count again.
     for number in [*range(ORDERS)] * 2:
         start(cluster, namespace, f"order-{number}", "Order", QUEUE)
-    start(cluster, namespace, "broken", "Broken", QUEUE)
+    # A worker reports only the first failure of a task, and a failover may keep that from being counted.
+    for number in range(ORDERS):
+        start(cluster, namespace, f"broken-{number}", "Broken", QUEUE)
     start(cluster, namespace, "terminated", "Idle", "idle")
     attempt(cluster, "TerminateWorkflowExecution", namespace=namespace, workflowExecution={"workflowId": "terminated"})
     start(cluster, namespace, "abandoned", "Idle", "abandoned", workflowTaskTimeout="1s")
@@ -184,9 +187,14 @@ def check_labels(scrape, namespace):
         assert all(len(value.encode()) < 140 for value in labels.values()), (name, labels)
 
 
-def test_events_count_once_with_bounded_labels_until_their_namespace_is_deleted(cluster):
-    namespace = cluster.create_namespace("my-shop")
-    cause_events(cluster, namespace)
+@pytest.fixture(scope="module")
+def namespace(cluster):
+    name = cluster.create_namespace("my-shop")
+    cause_events(cluster, name)
+    return name
+
+
+def test_events_count_once_with_bounded_labels(cluster, namespace):
     client = BlockingClient(cluster)
     try:
         client.start_worker(QUEUE, namespace, workflows=[Order, Broken], activities=[charge, refuse])
@@ -199,9 +207,15 @@ def test_events_count_once_with_bounded_labels_until_their_namespace_is_deleted(
             return True
 
         eventually(is_counted, "the expected metrics")
-        attempt(cluster, "DeleteNamespace", namespace=namespace)
     finally:
         client.close()
+
+
+@pytest.mark.full
+def test_the_series_of_a_deleted_namespace_end(cluster, namespace):
+    """This takes three rounds of sampling."""
+    assert Scrape(cluster).find(namespace=namespace)
+    attempt(cluster, "DeleteNamespace", namespace=namespace)
 
     def is_forgotten():
         remaining = [sample for sample in Scrape(cluster).samples if namespace in sample[1].get("namespace", "")]

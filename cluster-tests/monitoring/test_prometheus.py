@@ -86,8 +86,14 @@ def test_rules_load_and_notice_a_killed_node(cluster, prometheus, load):
         'max(raft_replica_lag_entries and on (peer) peer_reachable{peer_name="n3"}) > 0',
     )
     eventually(evaluated, "the rules to be evaluated")
-    summaries = [alert["annotations"]["summary"] for alert in prometheus.get("alerts")["alerts"]]
-    assert any(re.fullmatch(r"Node \d+ \(n3\) is down\.", summary) for summary in summaries), summaries
+
+    def names_the_node():
+        """A round of scrapes that time out ends the alert for a moment."""
+        summaries = [alert["annotations"]["summary"] for alert in prometheus.get("alerts")["alerts"]]
+        assert any(re.fullmatch(r"Node \d+ \(n3\) is down\.", summary) for summary in summaries), summaries
+        return True
+
+    eventually(names_the_node, "the alert's summary")
 
 
 @pytest.mark.full

@@ -2,14 +2,12 @@
 
 import base64
 import json
-import os
 import re
 import tempfile
 import urllib.error
 import urllib.request
 from datetime import timedelta
 from pathlib import Path
-from unittest import mock
 
 import grpc
 import pytest
@@ -62,7 +60,7 @@ class TracedCluster(MonitoredCluster):
             "otlp-key": self.identity[1],
         }
 
-    def start(self, n):
+    def environment(self, n):
         # With this timeout, a stalled test machine loses no spans, and a node that waits for an export never stops.
         variables = {"OTEL_EXPORTER_OTLP_TIMEOUT": "600000"}
         if n == 3:
@@ -76,8 +74,7 @@ class TracedCluster(MonitoredCluster):
                 "OTEL_SERVICE_NAME": "workflows",
                 "OTEL_RESOURCE_ATTRIBUTES": "deployment.environment.name=test",
             }
-        with mock.patch.dict(os.environ, variables):
-            super().start(n)
+        return super().environment(n) | variables
 
     def call(self, n, method, headers, timeout=TIMEOUT, **fields):
         """Makes a gRPC call in the default namespace, and returns its status code. Raises `RpcError` if transient."""
@@ -323,7 +320,8 @@ def test_a_poll_that_gets_a_task_shows_its_start_and_its_wait(cluster):
         cluster.call(1, "StartWorkflowExecution", {}, task_queue={"name": queue}, **run)
         cluster.call(2, "PollWorkflowTaskQueue", headers, timeout=15, task_queue={"name": queue})
 
-    poll, *_ = cluster.traced(start_and_poll, "/PollWorkflowTaskQueue", "shard", "step")
+    # Node 2 may lead no shard for a while after a stall, and then forwards every start of a task.
+    poll, *_ = cluster.traced(start_and_poll, "/PollWorkflowTaskQueue", ..., "shard", "step")
     assert poll.attributes["temporalTaskQueue"] == queue
     cluster.traced(start_and_poll, "/PollWorkflowTaskQueue", "task dispatch")
 
@@ -344,7 +342,7 @@ def test_idle_anonymous_and_unsampled_calls_leave_no_spans(cluster):
     for n in (1, 3):
         cluster.await_export(n)
     # A poll that an overloaded node rejects is exported.
-    assert not [span for span in cluster.receiver.trace(idle.trace_id) if span.attributes["rpc.grpc.status_code"] == 0]
+    assert 0 not in [span.attributes.get("rpc.grpc.status_code") for span in cluster.receiver.trace(idle.trace_id)]
     assert not [span for caller in (anonymous, health, unsampled) for span in cluster.receiver.trace(caller.trace_id)]
     assert not cluster.receiver.of_workflow(workflow_id)
 

@@ -1,6 +1,5 @@
 """`bristlecone doctor` on healthy and broken clusters and machines, and the secrets that its bundle must not hold."""
 
-import asyncio
 import base64
 import contextlib
 import json
@@ -64,6 +63,27 @@ def report_until(condition, *arguments, **options):
         assert time.monotonic() < deadline, report
         time.sleep(0.1)
     return report
+
+
+def fails_to_connect(text, *arguments):
+    report_until(lambda report: report.code == 1 and report.has("connection", "failed", text), *arguments)
+
+
+def bundle_until(condition, bundle, *arguments):
+    """Writes a bundle until its files meet a condition, because a stall can leave out any part. Returns the files."""
+
+    def is_complete(report):
+        if report.code != 1 and condition(files_in(bundle)):
+            return True
+        bundle.unlink()
+        return False
+
+    report_until(is_complete, *arguments, "--bundle", bundle)
+    return files_in(bundle)
+
+
+def missing_parts(files, reason):
+    return [part for part in json.loads(files["manifest.json"])["missing"] if reason in part["reason"]]
 
 
 def files_in(bundle):
@@ -166,7 +186,7 @@ async def test_a_healthy_cluster_and_a_development_server_have_no_failure():
         report = report_until(lambda report: report.code == 0, "--address", address)
         assert report.has("fsync", "skipped", node="dev") and report.has("backups", "skipped"), report
         assert run("doctor", "--address", address).stdout.startswith("STATUS")
-        assert Report("--address", address, "--tls").has("connection", "failed", "does not use TLS")
+        fails_to_connect("does not use TLS", "--address", address, "--tls")
 
 
 async def test_finds_the_faults_of_a_cluster_and_keeps_its_secrets(cluster, tmp_path):
@@ -182,28 +202,26 @@ async def test_finds_the_faults_of_a_cluster_and_keeps_its_secrets(cluster, tmp_
     running = Report("--data-dir", tmp_path / "n1", "--", *cluster.flags(1))
     assert running.has("data-directory", "warning", f"in use by process {cluster.nodes[1].pid}"), running
 
+    def blames_only_node_3(report):
+        return report.has("clock", "failed", "ahead of", node="n3") and not report.has("clock", "failed", node="n1")
+
     skewed(tmp_path, 5)
-    report = report_until(lambda report: report.has("clock", "failed", "ahead of", node="n3"), *cluster.admin)
-    assert report.code in (2, 4) and not report.has("clock", "failed", node="n1"), report
+    assert report_until(blames_only_node_3, *cluster.admin).code in (2, 4)
 
     cluster.kill(2)
     cluster.kill(3)
     report = report_until(lambda report: report.code == 4 and report.has("peers", "warning", node="n1"), *cluster.admin)
     assert report.has("cluster", "failed", "uorum") and report.has("measurements", "failed", node="n2"), report
-    Report(*cluster.admin, "--bundle", tmp_path / "outage.tar.gz")
-    missing = json.loads(files_in(tmp_path / "outage.tar.gz")["manifest.json"])["missing"]
-    assert sum(part["reason"] == "no response" for part in missing) >= 2, missing
+    outage = tmp_path / "outage.tar.gz"
+    bundle_until(lambda files: len(missing_parts(files, "no response")) >= 2, outage, *cluster.admin)
     check_stopped_node(cluster, tmp_path / "n2")
 
 
 def check_access(cluster):
-    def fails(text, *arguments):
-        report_until(lambda report: report.code == 1 and report.has("connection", "failed", text), *arguments)
-
-    fails("refused", "--address", "127.0.0.1:1")
-    fails("requires TLS", "--address", cluster.address)
-    fails("unknown CA", "--address", cluster.address, "--tls")
-    fails("credentials", *cluster.anonymous, "--api-key", "wrong")
+    fails_to_connect("refused", "--address", "127.0.0.1:1")
+    fails_to_connect("requires TLS", "--address", cluster.address)
+    fails_to_connect("unknown CA", "--address", cluster.address, "--tls")
+    fails_to_connect("credentials", *cluster.anonymous, "--api-key", "wrong")
     while (created := run("auth", "key", "create", "reader", "--cluster", "--role=read", *cluster.admin)).returncode:
         print(created.stderr)
     reader = [*cluster.anonymous, "--api-key", created.stdout.strip()]
@@ -219,19 +237,17 @@ async def check_bundle(cluster, bundle):
 
     def is_complete(files):
         warnings = [text for name, text in files.items() if name.endswith("warnings.json")]
-        return len(warnings) == 3 and "exceeds a size warning threshold" in "".join(warnings)
+        metrics = [text for name, text in files.items() if name.endswith("metrics.txt")]
+        has_warning = len(warnings) == 3 and "exceeds a size warning threshold" in "".join(warnings)
+        return has_warning and "service_requests" in "".join(metrics) and missing_parts(files, "--metrics-port")
 
-    while Report(*cluster.admin, "--bundle", bundle).code == 1 or not is_complete(files := files_in(bundle)):
-        bundle.unlink()
-        await asyncio.sleep(0.1)
+    files = bundle_until(is_complete, bundle, *cluster.admin)
     assert CANARY in (cluster.directory / "n1.log").read_text(), "the log itself has what the bundle leaves out"
     assert not [(name, secret) for name, text in files.items() for secret in cluster.secrets() if secret in text]
     assert "tokenKey" not in files["cluster-status.json"]
     assert sum("limit.blobSize.warn" in text for name, text in files.items() if name.endswith("node.json")) == 3
-    assert sum("service_requests" in text for name, text in files.items() if name.endswith("metrics.txt")) >= 1
     manifest = json.loads(files.pop("manifest.json"))
     assert sorted(manifest["files"]) == sorted(files), manifest
-    assert any("--metrics-port" in part["reason"] for part in manifest["missing"]), manifest
     before = bundle.read_bytes()
     again = run("doctor", *cluster.admin, "--bundle", bundle)
     assert (again.returncode, bundle.read_bytes(), bundle.stat().st_mode & 0o777) == (1, before, 0o600), again
@@ -270,7 +286,7 @@ async def test_checks_a_machine_before_its_first_start(tmp_path):
     report = Report("--data-dir", data, "--bundle", bundle, "--", f"--set=limit.maxIDLength={CANARY}")
     assert report.has("configuration", "failed", CANARY) and CANARY not in str(files_in(bundle))
     assert not data.parent.exists()
-    assert Report("--data-dir", "/dev/shm").has("file-system", "warning", "tmpfs")
+    report_until(lambda report: report.has("file-system", "warning", "tmpfs"), "--data-dir", "/dev/shm")
 
 
 @pytest.mark.full

@@ -36,6 +36,8 @@ async def server(*settings, flags=()):
     command = [
         PROGRAM,
         "start-dev",
+        # The console's default port, 1000 above the API's, may be one that another part's cluster is about to use.
+        "--headless",
         f"--port={port}",
         *flags,
         *(f"--dynamic-config-value={value}" for value in settings),
