@@ -19,6 +19,8 @@ from harness import NODES, ROOT, TIMEOUT, BlockingClient, Cluster, eventually
 from visitor import DevServer
 
 ASSETS = ROOT / "src" / "console" / "assets"
+# In order of preference. The headless shell needs less than half the CPU time of the whole browser.
+BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser")
 # Chromium logs every failed request as an error, but pages expect and handle those.
 EXPECTED_LOG = "Failed to load resource"
 
@@ -84,7 +86,7 @@ def dev_server(tmp_path, processes):
 
 @pytest.fixture(scope="session")
 def browser():
-    program = shutil.which("chromium") or shutil.which("chromium-browser")
+    program = next(filter(None, map(shutil.which, BROWSERS)), None)
     assert program, "chromium is not installed"
     with sync_playwright() as playwright:
         # Unlike a context's `ignore_https_errors`, the flag lets the browser cache the assets.
