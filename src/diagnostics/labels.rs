@@ -11,9 +11,11 @@ const METRICS_BYTES_MAX: usize = 4 << 20;
 /// The labels whose values are names of namespaces or nodes, numbers, or words from our own source code.
 const SHOWN: &[&str] = &[
     "account",
+    "action_type",
     "cache_type",
     "cause",
     "certificate",
+    "commandType",
     "command_type",
     "commit",
     "error_type",
@@ -43,6 +45,7 @@ const SHOWN: &[&str] = &[
     "step",
     "table",
     "task_type",
+    "timeout_type",
     "version",
     "visibility_type",
 ];

@@ -66,6 +66,8 @@ impl Collector {
 /// The listener's address cannot be read.
 pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: &Tasks) -> anyhow::Result<Collector> {
     let (address, recorder) = (Some(listener.socket.local_addr()?), RECORDER.clone());
+    // A node that restarts within its process samples nothing until its repair is done. Its last values would mislead.
+    recorder.iter().for_each(Recorder::remove_unused);
     telemetry::enable();
     let metrics = match recorder.clone().map(|recorder| Renderer::new(recorder, tasks.clone())) {
         Some(renderer) => {

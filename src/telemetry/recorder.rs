@@ -115,6 +115,21 @@ impl Recorder {
         text
     }
 
+    /// Removes the transient series that have no handle, and that no sampler needs.
+    pub fn remove_unused(&self) {
+        let oldest_needed = {
+            let mut samplers = self.0.samplers.lock();
+            samplers.retain(|sampler| sampler.strong_count() > 0);
+            samplers.iter().filter_map(Weak::upgrade).map(|round| round.load(Relaxed)).min().unwrap_or(u64::MAX)
+        };
+        for table in &self.0.tables {
+            // The write lock keeps new handles from being created, so the reference count is reliable.
+            table.write().retain(|_, series| {
+                !series.is_transient || Arc::strong_count(series) > 1 || series.used.load(Relaxed) >= oldest_needed
+            });
+        }
+    }
+
     fn exported_kind(&self, name: &str, recorded: Kind) -> Kind {
         self.0.catalog.get(name).filter(|metric| metric.is_total).map_or(recorded, |metric| metric.exported_kind())
     }
@@ -135,20 +150,6 @@ impl Recorder {
             series.used.store(self.0.round.load(Relaxed), Relaxed);
         }
         (series.kind.name() == kind.name()).then_some(series)
-    }
-
-    fn remove_unused(&self) {
-        let oldest_needed = {
-            let mut samplers = self.0.samplers.lock();
-            samplers.retain(|sampler| sampler.strong_count() > 0);
-            samplers.iter().filter_map(Weak::upgrade).map(|round| round.load(Relaxed)).min().unwrap_or(0)
-        };
-        for table in &self.0.tables {
-            // The write lock keeps new handles from being created, so the reference count is reliable.
-            table.write().retain(|_, series| {
-                !series.is_transient || Arc::strong_count(series) > 1 || series.used.load(Relaxed) >= oldest_needed
-            });
-        }
     }
 }
 

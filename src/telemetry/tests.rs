@@ -138,6 +138,18 @@ fn a_transient_series_ends_when_no_sampler_sets_it_and_no_handle_is_held() {
 }
 
 #[test]
+fn a_stopped_node_leaves_no_sampled_gauges_behind() {
+    let recorder = Recorder::default();
+    let sampler = recorder.sampler();
+    metrics::with_local_recorder(&recorder, || gauge!("shards_unable_to_commit").set(1.0));
+    recorder.remove_unused();
+    assert!(recorder.render().contains("shards_unable_to_commit 1"));
+    drop(sampler);
+    recorder.remove_unused();
+    assert_eq!(recorder.render(), "");
+}
+
+#[test]
 fn made_up_names_overflow_without_losing_events_or_crowding_out_others() {
     Fixture::run(|fixture| {
         let attackers: Vec<_> = (0..50).map(|number| fixture.namespace(&format!("attacker-{number}"))).collect();

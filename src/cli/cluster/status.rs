@@ -23,7 +23,7 @@ pub(in crate::cli) struct Args {
     /// Refresh the status until interrupted, and add throughput and latency. If the node fails, ask another member.
     #[arg(long)]
     watch: bool,
-    /// Time between refreshes, such as 5s. A node collects new reports at most once a second.
+    /// Time between refreshes, such as 5s. A node collects new reports about once a second.
     #[arg(long, requires = "watch", default_value = "1s", value_parser = parse_interval, value_name = "DURATION")]
     interval: Duration,
 }

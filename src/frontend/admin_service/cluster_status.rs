@@ -3,7 +3,7 @@
 //! # Contract
 //! It needs no quorum, and waits at most a second for the members. Concurrent calls share a round of requests, so a
 //! call takes at most two rounds. An ordinary call gets reports that were requested after it arrived. Periodic calls,
-//! which ask for statistics or an overview, cause at most one round per second, however many there are.
+//! which ask for statistics or an overview, cause about one round per second, however many there are.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +28,9 @@ use crate::overview::{self, ClusterView};
 use crate::routing::current_as_of;
 use crate::statistics::History;
 
-/// How long a round serves periodic calls.
-const PERIODIC_AGE_MAX: Duration = Duration::from_secs(1);
+/// How long a round serves periodic calls. With a whole second, a viewer that asks every second would get each result
+/// twice.
+const PERIODIC_AGE_MAX: Duration = Duration::from_millis(900);
 
 /// The state that the calls of `ClusterStatus` share.
 #[derive(Debug, Default)]

@@ -11,14 +11,17 @@ pub(super) const METRICS: &[Metric] = &[
         .by(&["cluster_id", "node_id", "node_name"])
         .transient(),
     gauge("node_ready", "1 while `/readyz` succeeds."),
-    gauge("node_stalled", "1 while this node declines leadership because it was starved of CPU or disk time."),
-    gauge("node_scheduling_delay_seconds", "Median delay of this node's timers and log syncs in the last 5 seconds."),
-    gauge("clock_offset_seconds", "How far this node's clock is ahead of the median clock. 0 if it hears no peer."),
-    gauge("cluster_quorum_lost", "1 if any group has lost its quorum, as this node sees it."),
-    gauge("cluster_failures_tolerated", "How many more nodes may fail before a group loses its quorum."),
-    gauge("cluster_under_replicated_groups", "Groups with fewer live voters than the replication factor."),
-    gauge("cluster_unreachable_nodes", "Members that have been silent for two seconds."),
-    gauge("cluster_held", "1 while a restored cluster waits for `cluster resume`."),
+    gauge("node_stalled", "1 while this node declines leadership because it was starved of CPU or disk time.")
+        .transient(),
+    gauge("node_scheduling_delay_seconds", "Median delay of this node's timers and log syncs in the last 5 seconds.")
+        .transient(),
+    gauge("clock_offset_seconds", "How far this node's clock is ahead of the median clock. 0 if it hears no peer.")
+        .transient(),
+    gauge("cluster_quorum_lost", "1 if any group has lost its quorum, as this node sees it.").transient(),
+    gauge("cluster_failures_tolerated", "How many more nodes may fail before a group loses its quorum.").transient(),
+    gauge("cluster_under_replicated_groups", "Groups with fewer live voters than the replication factor.").transient(),
+    gauge("cluster_unreachable_nodes", "Members that have been silent for two seconds.").transient(),
+    gauge("cluster_held", "1 while a restored cluster waits for `cluster resume`.").transient(),
     gauge("cluster_feature_level", "The cluster's feature level, as this node knows it."),
     gauge("node_feature_level_min", "The lowest feature level that this node supports."),
     gauge("node_feature_level_max", "The highest feature level that this node supports."),

@@ -17,7 +17,7 @@ pub(super) const METRICS: &[Metric] = &[
     histogram("asyncmatch_latency", Seconds, "Seconds that a task spent in the backlog before its start.").by(QUEUE),
     counter("no_poller_tasks", "Tasks that arrived on a queue that no worker has polled for two minutes.").by(QUEUE),
     counter("sync_throttle_count", "Times that a rate limit kept a waiting poll from its task.").by(QUEUE),
-    gauge("parked_polls", "Polls of workers that are waiting on this node."),
+    gauge("parked_polls", "Polls of workers that are waiting on this node.").transient(),
     gauge("task_queues", "Task queues whose broker is on this node."),
     counter("task_queue_offers_not_held", "Tasks that a broker could not hold, because the node was at a limit."),
     counter("task_queue_evictions", "Idle task queues that were unloaded to make room."),

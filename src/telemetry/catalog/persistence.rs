@@ -50,7 +50,7 @@ pub(super) const METRICS: &[Metric] = &[
         .by(OPERATION),
     counter("cache_requests", "Lookups in the entity cache: one for each request that reaches a shard.").by(CACHE),
     counter("cache_miss", "Lookups after which the entity was read from the store.").by(CACHE),
-    gauge("numshards_gauge", "Shards that this node leads.").by(SERVICE),
+    gauge("numshards_gauge", "Shards that this node leads.").by(SERVICE).transient(),
     counter("sharditem_created_count", "Epochs that began: this node started to serve a shard.")
         .by(SERVICE)
         .zeroed(&[HISTORY]),

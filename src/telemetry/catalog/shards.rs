@@ -3,7 +3,7 @@
 use super::{Metric, counter, gauge};
 
 pub(super) const METRICS: &[Metric] = &[
-    gauge("shards_unable_to_commit", "Shards that this node leads and whose commits keep failing."),
+    gauge("shards_unable_to_commit", "Shards that this node leads and whose commits keep failing.").transient(),
     counter("shard_epochs_failed", "Failed commits after which a shard reloaded its state.")
         .by(&["group"])
         .on_first_use(),
@@ -13,7 +13,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("shard_namespace_deferrals", "Times that a namespace filled a batch and had to wait for the others."),
     counter("shard_steps_over_limit", "State transitions that exceeded a storage limit."),
     counter("shard_steps_failed", "State transitions that panicked or broke an invariant."),
-    gauge("quarantined_workflows", "Quarantined workflows in the shards that this node leads."),
+    gauge("quarantined_workflows", "Quarantined workflows in the shards that this node leads.").transient(),
     counter("workflow_quarantines", "Workflows that were put into quarantine."),
     counter("storage_undecodable_rows", "Reads of rows that cannot be decoded.").by(&["table"]).on_first_use(),
 ];
