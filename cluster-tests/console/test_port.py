@@ -112,6 +112,7 @@ def test_a_session_hides_its_credential_and_cannot_be_forged_or_outlast_its_life
     server = dev_server(certs=certs)
     visitor = server.visitor()
     assert visitor.rpc("ClusterStatus").status == visitor.get("/api/v1/namespaces").status == 401
+    assert visitor.session({"Authorization": "Basic cHJveHk="})["reason"] == ""
     header = visitor.sign_in(f" Bearer {server.admin_key}\n").headers["Set-Cookie"]
     assert {"HttpOnly", "Secure", "SameSite=Strict", "Max-Age=43200"} <= set(header.split("; "))
     assert server.admin_key not in header
@@ -146,13 +147,16 @@ def test_failed_sign_ins_are_limited_and_audited(dev_server, certs):
     server = dev_server(certs=certs)
     user, attacker = server.visitor(), server.visitor()
     user.sign_in(server.admin_key)
+    assert not attacker.session({"Authorization": "Bearer guessed-secret"})["signedIn"]
+    eventually(lambda: re.search('outcome="denied".*method="SignIn"', server.output()), "the record of the token")
     for credential in ("", "a\r\nb: c", "x" * 17_000, "guessed-secret"):
         assert attacker.post("/console/session", {"credential": credential}).status == 401
     assert attacker.post("/console/session", ["guessed-secret", 1]).status == 400
     eventually(lambda: attacker.post("/console/session", {"credential": "guessed-secret"}).status == 429, "the limit")
     assert not attacker.cookies
     assert user.rpc("DrainNode", nodeId="99").status == 404
-    for outcome, method in [("ok", "SignIn"), ("denied", "SignIn"), ("failed", "DrainNode")]:
+    eventually(lambda: re.search('outcome="denied".*the credential is empty', server.output()), "the audit record")
+    for outcome, method in [("ok", "SignIn"), ("failed", "DrainNode")]:
         eventually(lambda: re.search(f'outcome="{outcome}".*method="{method}"', server.output()), "the audit record")
     assert "guessed-secret" not in server.output() and server.admin_key not in server.output()
 
@@ -241,7 +245,8 @@ def test_single_sign_on_with_a_real_provider(dev_server, certs, tmp_path, proces
     first_tab = authorize(visitor, "many", "/ui/cluster?a=b")
     second_tab = authorize(visitor, "alice", "/\\evil.example")
     # Another browser cannot finish the attempt, so an attacker cannot sign a victim in to the attacker's account.
-    assert server.visitor().get(first_tab).status == 401
+    # Such requests are not failed sign-ins either, or any site could lock its visitors out.
+    assert {server.visitor().get(first_tab).status for _ in range(12)} == {401}
     reply = visitor.get(first_tab)
     assert reply.headers["Location"] == "/ui/cluster?a=b", reply.text
     assert all(len(header) < 4096 for header in reply.headers.get_all("Set-Cookie"))

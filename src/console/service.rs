@@ -29,7 +29,7 @@ use crate::tls::{Listener, Port};
 
 /// A page of another origin can send this header only with the server's consent, which the console never gives.
 const CONSOLE_HEADER: &str = "x-bristlecone-console";
-/// The RPCs that accept an API key which a node without a quorum cannot confirm. They return no workflow data.
+/// The RPCs that accept an API key which a node without a quorum cannot confirm. They only read the cluster's status.
 const STATUS_RPCS: [&str; 1] = ["ClusterStatus"];
 /// Maximum concurrent requests per HTTP/2 connection, which all tabs of a browser share.
 const STREAMS_MAX: u32 = 256;
@@ -128,7 +128,6 @@ impl Console {
 
     /// Serves a path below `/console/`.
     async fn endpoint(&self, path: &str, head: &mut Parts, transfer: &mut Transfer) -> Result<Response> {
-        self.sessions.attach(head);
         if let Some(name) = path.strip_prefix("rpc/") {
             return self.rpc(name, head, transfer).await;
         }
@@ -148,6 +147,7 @@ impl Console {
         if head.method != Method::POST {
             return Ok(method_not_allowed("POST"));
         }
+        self.sessions.attach(head);
         if STATUS_RPCS.contains(&name) {
             head.extensions.insert(StaleKeyAllowed);
         }

@@ -65,8 +65,7 @@ impl Sessions {
     /// Gives a request its session's credential as an `Authorization` header, unless it has a bearer token of its own.
     /// Any other header is replaced, because it is meant for a proxy in front of the console.
     pub fn attach(&self, head: &mut Parts) {
-        let own = head.headers.get(AUTHORIZATION).and_then(|header| header.to_str().ok());
-        if own.is_some_and(|header| without_scheme(header).is_some()) {
+        if has_bearer_token(head) {
             return;
         }
         let credential = self.cookies(head, false).get("", unix_now(), self.lifetime());
@@ -82,11 +81,21 @@ impl Sessions {
     }
 
     /// Serves `GET`. It succeeds even without a session, so that the script can offer to sign in.
-    pub async fn describe(&self, head: &Parts) -> Response {
-        match self.identify(head).await {
-            Ok(claims) => self.description(claims.as_deref(), ""),
-            Err(error) => self.description(None, &error.to_string()),
+    pub async fn describe(&self, head: &mut Parts) -> Response {
+        let has_own_token = has_bearer_token(head);
+        self.attach(head);
+        let error = match self.identify(head).await {
+            Ok(claims) => return self.description(claims.as_deref(), ""),
+            Err(error) => error,
+        };
+        // Otherwise keys could be tried here without leaving a record. A session's credential is not a guess.
+        if has_own_token && let AuthError::Invalid(reason) = &error {
+            self.frontend.guard().reject(SIGN_IN, status_origin(head).remote, reason);
         }
+        // A header that is meant for a proxy must not make the script report that a session has ended.
+        let is_for_proxy = head.headers.contains_key(AUTHORIZATION) && !has_bearer_token(head);
+        let reason = if is_for_proxy { String::new() } else { error.to_string() };
+        self.description(None, &reason)
     }
 
     /// Serves `POST`.
@@ -218,6 +227,10 @@ impl Sessions {
 fn status_origin(head: &Parts) -> Origin<'_> {
     let origin = Origin::of(&head.headers, &head.extensions);
     Origin { credentials: Credentials { allows_stale_key: true, ..origin.credentials }, ..origin }
+}
+
+fn has_bearer_token(head: &Parts) -> bool {
+    head.headers.get(AUTHORIZATION).and_then(|header| without_scheme(header.to_str().ok()?)).is_some()
 }
 
 /// Returns the token of a header with the bearer scheme.

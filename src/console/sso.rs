@@ -19,7 +19,7 @@ use url::Url;
 
 use super::Response;
 use super::cookies::Jar;
-use super::session::Sessions;
+use super::session::{Sessions, UNAUTHENTICATED};
 use super::site::{Site, Target, redirect};
 use crate::auth::{AuthError, SsoClient};
 use crate::frontend::Result;
@@ -77,9 +77,17 @@ impl Sso {
         let cookies = self.jar.open(&head.headers, client.is_redirect_secure());
         let name = format!("-{}", parameter(head, "state").unwrap_or_default());
         let attempt = cookies.get(&name, unix_now(), ATTEMPT_TIME_MAX);
-        let (verifier, page) = attempt.as_deref().and_then(|attempt| attempt.split_once(' ')).unzip();
+        // This comes first, so that another site can neither put its own text on the error page, nor use up the limit
+        // on failed sign-ins through its visitors' browsers.
+        let Some((verifier, page)) = attempt.as_deref().and_then(|attempt| attempt.split_once(' ')) else {
+            let message = format!(
+                "this sign-in has expired, is already finished, or was not started in this browser at {}; start again",
+                client.console_origin()
+            );
+            return Err(plain(UNAUTHENTICATED, message));
+        };
         let verified = sessions.verify(head, "sso", redeem(&client, head, verifier)).await?;
-        let mut response = redirect(page.unwrap_or(self.site.options.base()));
+        let mut response = redirect(page);
         cookies.remove(&name, response.headers_mut());
         sessions.begin(head, &verified, client.is_redirect_secure(), &mut response);
         Ok(response)
@@ -95,15 +103,8 @@ fn client(sessions: &Sessions) -> Result<Arc<SsoClient>> {
     sessions.settings().sso.ok_or_else(|| plain(code::NOT_FOUND, missing))
 }
 
-/// Exchanges the code in the provider's redirect for a token. `verifier` is `None` if the attempt is unknown.
-async fn redeem(client: &SsoClient, head: &Parts, verifier: Option<&str>) -> std::result::Result<String, AuthError> {
-    // This comes first, so that a link cannot put its own text on the error page.
-    let Some(verifier) = verifier else {
-        return Err(AuthError::Invalid(format!(
-            "this sign-in has expired, is already finished, or was not started in this browser at {}; start again",
-            client.console_origin()
-        )));
-    };
+/// Exchanges the code in the provider's redirect for a token.
+async fn redeem(client: &SsoClient, head: &Parts, verifier: &str) -> std::result::Result<String, AuthError> {
     let Some(code) = parameter(head, "code") else {
         let reason: Vec<_> = ["error", "error_description"].iter().filter_map(|name| parameter(head, name)).collect();
         return Err(AuthError::Invalid(format!("the identity provider denied the sign-in: {}", reason.join(": "))));
