@@ -114,7 +114,12 @@ def event_types(client, workflow_id):
 
 def open_run(page, handle, suffix="", namespace="default"):
     """Opens the first run of a handle, and returns the locator of its banner."""
-    page.goto(f"/namespaces/{namespace}/workflows/{quote(handle.id, safe='')}/{handle.result_run_id}{suffix}")
+    path = f"/namespaces/{namespace}/workflows/{quote(handle.id, safe='')}/{handle.result_run_id}{suffix}"
+    if page.url == "about:blank":
+        page.goto(path)
+    else:
+        # This is what a link does, and it is much faster than loading the console again.
+        page.evaluate("path => import('/assets/lib/router.js').then((router) => router.navigate(path))", path)
     return page.get_by_role("region", name="Status")
 
 

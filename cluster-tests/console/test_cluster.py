@@ -52,6 +52,7 @@ def test_charts_show_the_load(page, cluster, screenshot):
     assert "statistics" not in cluster.rpc("ClusterStatus", statisticsSince="9999-01-01T00:00:00Z")
 
 
+@pytest.mark.full
 def test_many_shards_and_hostile_names(page, cluster, screenshot):
     def healthy_status():
         status = cluster.rpc("ClusterStatus", overview=True)

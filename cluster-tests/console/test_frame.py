@@ -135,6 +135,7 @@ def test_the_keyboard_reaches_everything_and_settings_are_remembered(cluster, op
     assert page.url.endswith("/schedules")
 
 
+@pytest.mark.full
 def test_the_switcher_searches_thousands_of_namespaces(page):
     def list_namespaces(route):
         start = int(route.request.post_data_json.get("nextPageToken", 0))

@@ -190,6 +190,7 @@ def test_roles_and_revocation_apply_on_every_node(cluster):
         assert "was revoked" in visitor.session()["reason"]
 
 
+@pytest.mark.full
 @pytest.mark.kills_nodes
 def test_without_a_quorum_an_api_key_reads_only_the_cluster_status(cluster):
     key = cluster.create_key("on-call", "read")

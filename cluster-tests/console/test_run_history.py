@@ -77,6 +77,7 @@ def test_renders_only_the_rows_in_view(page, cluster, client):
     assert rows(page, "Events").count() < 100
 
 
+@pytest.mark.full
 def test_reads_events_when_the_server_sends_raw_histories(open_page, dev_server):
     server = dev_server("--dynamic-config-value=frontend.sendRawWorkflowHistory=true")
     start = {"workflowId": "raw", "workflowType": {"name": "Raw"}, "taskQueue": {"name": "q"}, "requestId": "r"}
