@@ -1,5 +1,6 @@
 """The frame around the pages: signing in, roles, navigation, the keyboard, themes, and the health banner."""
 
+import json
 import re
 from base64 import b64encode
 
@@ -188,6 +189,18 @@ def test_works_below_a_public_path_without_a_sign_in_and_with_a_codec_server(ope
     expect(heading(page)).to_have_text("..")
     page.reload()
     expect(page.get_by_text('"hush"').first).to_be_visible()
+    # Failures and summaries are decoded before they are put into words. Other payloads wait until they are shown.
+    plain = payload("text")
+    secret = plain | {"metadata": {"encoding": b64encode(b"binary/secret").decode()}}
+
+    def event(label):
+        return {"failure": {"cause": {"encodedAttributes": label}}, "userMetadata": {"summary": label}, "input": secret}
+
+    decode = """async (json) => {
+        const { decodeLabels } = await import('/tools/ui/assets/lib/payloads.js');
+        return decodeLabels(JSON.parse(json), { namespace: 'default' });
+    }"""
+    eventually(lambda: page.evaluate(decode, json.dumps([event(secret)])) == [event(plain)], "decoded labels")
     base = endpoint.format(namespace="default")
     assert calls == {(f"{base}/{direction}", "default", None) for direction in ("encode", "decode")}
     page.route("**/codec/*", lambda route: route.abort())

@@ -50,8 +50,8 @@ def poller(seconds=-1, build=None):
     return {"lastAccessTime": at(seconds), "deploymentOptions": options}
 
 
-def timer(name, seconds):
-    return {"entry": {"name": name, "type": "TIMER_STARTED"}, "due": (NOW + seconds) * 1000}
+def timer(name, seconds, **entry):
+    return {"entry": {"name": name, "type": "TIMER_STARTED"} | entry, "due": (NOW + seconds) * 1000}
 
 
 def nexus(state, **fields):
@@ -136,6 +136,7 @@ CASES = {
     "activity paused": (queued({}, state="PAUSED", pauseInfo={"rule": {"ruleId": "r"}}), "paused by the rule [r]."),
     "activity canceling": (queued({}, state="CANCEL_REQUESTED"), "was asked to cancel"),
     "timers, soonest first": (run(facts={"open": [timer("b", 9), timer("a", 3)]}), "[a], which fires at @3", "[b]"),
+    "timer with a summary": (run(facts={"open": [timer("1", 3, hasSummary=True, note="trial")]}), "timer [trial]"),
     "child before timer": (
         run(facts={"open": [timer("t", 1)]}, pendingChildren=[{"workflowId": "c", "runId": "r"}]),
         "child: The workflow is waiting for child workflow [c] to finish.",

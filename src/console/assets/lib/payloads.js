@@ -9,9 +9,14 @@ import { formatBytes, truncate } from './format.js';
 import { button, copyButton, none, notice } from './widgets.js';
 
 const CODEC_TIMEOUT_MS = 10_000;
+// A page waits for its labels, so a codec server that hangs gets little time, and is then left alone for a while.
+const LABELS_TIMEOUT_MS = 3000;
+const LABELS_PAUSE_MS = 15_000;
 // Longer text is shown on request, and is not indented.
 const SHOWN_CHARS_MAX = 20_000;
 const INDENTED_CHARS_MAX = 500_000;
+
+let labelsPausedUntil = 0;
 
 /**
  * Decodes a payload without the codec server. Never throws. The `text` of binary data is its base64.
@@ -82,6 +87,23 @@ export async function applyCodec(direction, payloads, { namespace, signal } = {}
   }
 }
 
+/**
+ * Decodes, in place, the payloads of a response that are shown as words: encoded failures and summaries. If the codec
+ * server fails they stay encoded, and `payloadsView` reports the error. Returns the response.
+ */
+export async function decodeLabels(response, { namespace, signal }) {
+  if (!session().codecEndpoint || performance.now() < labelsPausedUntil) return response;
+  const labels = labelsOf(response);
+  try {
+    const decoded = await applyCodec('decode', labels, { namespace, signal: AbortSignal.timeout(LABELS_TIMEOUT_MS) });
+    decoded.forEach(({ metadata, data }, index) => Object.assign(labels[index], { metadata, data }));
+  } catch {
+    labelsPausedUntil = performance.now() + LABELS_PAUSE_MS;
+  }
+  signal?.throwIfAborted();
+  return response;
+}
+
 /** Returns a `json/plain` payload with exactly this text. Throws an `Error` if the text is not JSON. */
 export function jsonPayload(text) {
   try {
@@ -135,6 +157,12 @@ async function decodeInto(view, payloads, options) {
   } catch (error) {
     view.prepend(notice('warning', error.message));
   }
+}
+
+function labelsOf(message) {
+  if (!(message instanceof Object)) return [];
+  const own = [message.encodedAttributes, message.userMetadata?.summary].filter((payload) => payload?.data);
+  return [...own, ...Object.values(message).flatMap(labelsOf)];
 }
 
 function payloadBlock(payload) {

@@ -3,10 +3,11 @@
 import { rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
 import { enumName } from '../lib/format.js';
-import { codeBlock, payloadsView } from '../lib/payloads.js';
+import { codeBlock, decodeLabels, payloadsView } from '../lib/payloads.js';
 import { href } from '../lib/router.js';
 import { card, idText, keyValues, live, pageHeader, statusBadge, time } from '../lib/ui.js';
 import { elapsed, taskQueueLink } from './list/cells.js';
+import { attributesOfFailure, causesOf } from './run/events.js';
 
 /** Renders the page. */
 export function render(root, { params: { namespace, activityId, runId }, signal }) {
@@ -15,7 +16,7 @@ export function render(root, { params: { namespace, activityId, runId }, signal 
   const request = { namespace, activityId, runId, includeInput: true, includeOutcome: true, includeLastFailure: true };
   replace(root, pageHeader({ title: activityId, crumbs }), body);
   live(body, {
-    load: () => rpc('DescribeActivityExecution', request, { signal }),
+    load: async () => decodeLabels(await rpc('DescribeActivityExecution', request, { signal }), { namespace, signal }),
     view: (activity) => view(activity, { namespace, signal }),
     signal,
   });
@@ -36,13 +37,17 @@ function view({ runId, info, input, outcome }, options) {
       info.nextAttemptScheduleTime && ['Next attempt', time(info.nextAttemptScheduleTime)],
       ['Last worker', info.lastWorkerIdentity],
     ])),
-    failure && card({ title: outcome ? 'Failure' : 'Last failure' }, codeBlock(failureText(failure))),
+    failure && card({ title: outcome ? 'Failure' : 'Last failure' }, codeBlock(chainText(failure))),
     h('div', { class: 'columns' },
       card({ title: 'Input' }, payloadsView(input, options)),
       card({ title: 'Result' }, payloadsView(outcome?.result, options))),
   ];
 }
 
-function failureText({ message, stackTrace, cause }) {
-  return [message, stackTrace, cause && `Caused by: ${failureText(cause)}`].filter(Boolean).join('\n');
+function chainText(failure) {
+  return causesOf(failure).map((link) => {
+    const { message, stackTrace } = attributesOfFailure(link);
+    const title = [link.applicationFailureInfo?.type, message].filter(Boolean).join(': ');
+    return [title, stackTrace].filter(Boolean).join('\n');
+  }).join('\nCaused by: ');
 }

@@ -19,6 +19,8 @@ const SOURCES = [
   ['running workflows', queuesOfWorkflows], ['workers', queuesOfWorkers], ['deployments', queuesOfDeployments],
   ['limits', queuesWithLimits],
 ];
+/** A queue whose oldest task has waited this long is not healthy, even if it has workers. */
+const BEHIND_MS = 60_000;
 
 /** Renders the page. */
 export function render(root, { params: { namespace }, signal }) {
@@ -79,8 +81,9 @@ function view(namespace, { queues, failed }) {
   ];
 }
 
-function stateBadge({ unserved, workers }) {
+function stateBadge({ unserved, workers, ageMs }) {
   if (unserved.length > 0) return badge('No worker', 'danger');
+  if (ageMs >= BEHIND_MS) return badge('Behind', 'warning');
   return workers > 0 ? badge('Polled', 'success') : badge('Idle');
 }
 

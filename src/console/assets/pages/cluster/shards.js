@@ -107,5 +107,6 @@ function groupState(group) {
 }
 
 function lagText({ role: name, lag }) {
-  return name === 'leader' || lag == null ? '' : `lag ${formatCount(lag)}`;
+  // A replica that is down has no lag while its group is idle, and "lag 0" would suggest that it keeps up.
+  return name === 'leader' || lag == null || (name === 'down' && Number(lag) === 0) ? '' : `lag ${formatCount(lag)}`;
 }

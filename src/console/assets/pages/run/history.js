@@ -5,6 +5,7 @@
 // An event that has left the cache is read again with its page's token.
 
 import { Code, isAbort, rpc } from '../../lib/api.js';
+import { decodeLabels } from '../../lib/payloads.js';
 import { poll } from '../../lib/ui.js';
 import { CLOSING, attributesOf, summarize } from './events.js';
 import { Spans } from './spans.js';
@@ -80,14 +81,14 @@ export class History {
   async event(id) {
     if (this.#cache.has(id)) return this.#cache.get(id).event;
     const page = this.#pages.findLast(({ firstId }) => firstId <= id);
-    const response = id > this.loaded ? await this.#tail() : await this.#page(page.token, { waitNewEvent: true });
+    const response = id > this.loaded ? await this.#tail() : await this.#shownPage(page.token);
     const event = eventsOf(response).find(({ eventId }) => Number(eventId) === id);
     if (!event) throw new Error('The event has not been read yet. Try again when the history has loaded.');
     this.#remember(event);
     return event;
   }
 
-  /** Reads the history anew, and yields the events of each page. Throws an `ApiError`. */
+  /** Reads the history anew, and yields the events of each page, exactly as stored. Throws an `ApiError`. */
   async *pages() {
     let token;
     do {
@@ -138,7 +139,7 @@ export class History {
     const onChange = () => document.hidden && hidden.abort();
     document.addEventListener('visibilitychange', onChange);
     try {
-      return await this.#page(this.#token, { waitNewEvent: true }, AbortSignal.any([this.#signal, hidden.signal]));
+      return await this.#shownPage(this.#token, AbortSignal.any([this.#signal, hidden.signal]));
     } finally {
       document.removeEventListener('visibilitychange', onChange);
     }
@@ -149,8 +150,16 @@ export class History {
     return rpc('GetWorkflowExecutionHistory', request, { signal, timeoutMs: PAGE_TIMEOUT_MS });
   }
 
-  #tail() {
-    return rpc('GetWorkflowExecutionHistoryReverse', this.#request, { signal: this.#signal });
+  async #shownPage(token, signal) {
+    return this.#decode(await this.#page(token, { waitNewEvent: true }, signal));
+  }
+
+  async #tail() {
+    return this.#decode(await rpc('GetWorkflowExecutionHistoryReverse', this.#request, { signal: this.#signal }));
+  }
+
+  #decode(response) {
+    return decodeLabels(response, { namespace: this.#request.namespace, signal: this.#signal });
   }
 
   #finishRead() {

@@ -4,6 +4,7 @@
 
 import { Code, isAbort, loadSession, rpc, serverNow, session } from '../../lib/api.js';
 import { timeMs } from '../../lib/format.js';
+import { decodeLabels } from '../../lib/payloads.js';
 import { poll } from '../../lib/ui.js';
 import { queueKey } from './dispatch.js';
 import { CLOSING, attributesOf } from './events.js';
@@ -117,7 +118,8 @@ export class Run {
   /** Returns whether to describe the run again. */
   async #describe() {
     try {
-      this.#accept(await this.call('DescribeWorkflowExecution', { execution: this.execution }));
+      const description = await this.call('DescribeWorkflowExecution', { execution: this.execution });
+      this.#accept(await decodeLabels(description, this));
     } catch (error) {
       if (isAbort(error)) return false;
       this.isGone = error.code === Code.NOT_FOUND;

@@ -1,6 +1,6 @@
 // Says what a run is waiting for. Pure: it sees only the server's responses and the time.
 
-import { enumName, timeMs } from '../../lib/format.js';
+import { durationMs, enumName, formatDuration, timeMs } from '../../lib/format.js';
 import { explainDispatch } from './dispatch.js';
 import { failureText } from './events.js';
 import { at, name, say } from './phrase.js';
@@ -143,6 +143,7 @@ const MESSAGE = {
   text: say`The workflow is waiting for a signal or an update; nothing else is pending.`,
   link: { stack: true },
 };
+const NEXUS_REMEDY = "Check the endpoint's handler. After a timeout, check that a worker polls its task queue.";
 const UNKNOWN = { kind: 'unknown', text: say`The workflow is waiting for a timer, a signal or an update.` };
 
 function startDelay({ description, start, now, skipped = 0 }) {
@@ -214,8 +215,16 @@ function pendingActivity(activity, facts) {
   const heartbeat = timeMs(activity.lastHeartbeatTime);
   const worker = activity.lastWorkerIdentity ? say` on worker ${name(activity.lastWorkerIdentity)}` : '';
   const sign = heartbeat > started ? say`; its last heartbeat was at ${at(heartbeat)}` : say` since ${at(started)}`;
-  if (attempt === 1) return { kind: 'running', text: say`${subject} is running${worker}${sign}.` };
-  return { kind: 'retry', failure, text: say`${subject} is running ${which}${worker}${after(failure)}.` };
+  const remedy = lostWorkerNote(activity.activityOptions);
+  if (attempt === 1) return { kind: 'running', remedy, text: say`${subject} is running${worker}${sign}.` };
+  return { kind: 'retry', failure, remedy, text: say`${subject} is running ${which}${worker}${after(failure)}.` };
+}
+
+/** An activity whose worker has crashed still counts as running, and only a timeout ends it. */
+function lostWorkerNote({ heartbeatTimeout, startToCloseTimeout } = {}) {
+  const [kind, timeout] = [['heartbeat', heartbeatTimeout], ['start-to-close', startToCloseTimeout]]
+    .find(([, value]) => durationMs(value) > 0) ?? [];
+  return kind && `If the worker has stopped, the attempt fails at its ${kind} timeout of ${formatDuration(timeout)}.`;
 }
 
 function child(pending) {
@@ -227,8 +236,11 @@ function child(pending) {
 function nexusOperation(pending) {
   const operation = name(`${pending.service}/${pending.operation}`);
   const subject = say`Nexus operation ${operation} on endpoint ${name(pending.endpoint)}`;
-  if (!pending.state.endsWith('_STARTED')) return outboundCall('nexus', subject, pending);
-  return { kind: 'nexus', text: say`${subject} has started, and its handler has not completed it yet.` };
+  if (pending.state.endsWith('_STARTED')) {
+    return { kind: 'nexus', text: say`${subject} has started, and its handler has not completed it yet.` };
+  }
+  const reason = outboundCall('nexus', subject, pending);
+  return reason.failure ? { ...reason, remedy: NEXUS_REMEDY } : reason;
 }
 
 function callback(pending) {
@@ -245,7 +257,8 @@ function outboundCall(kind, subject, { lastAttemptFailure: failure, nextAttemptS
 }
 
 function timer({ entry, due }) {
-  const text = say`The workflow is waiting for timer ${name(entry.name)}, which fires at ${at(due)}.`;
+  const label = entry.hasSummary ? entry.note : entry.name;
+  const text = say`The workflow is waiting for timer ${name(label)}, which fires at ${at(due)}.`;
   return { kind: 'timer', text };
 }
 
