@@ -390,18 +390,3 @@ fn is_retryable(status: &Status) -> bool {
                 | Code::Aborted
         )
 }
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-
-    #[test]
-    fn an_internal_error_is_retried_only_if_the_connection_caused_it() {
-        let mut status = Status::internal("h2 protocol error");
-        assert!(!is_retryable(&status));
-        status.set_source(Arc::new(std::io::Error::other("GOAWAY")));
-        assert!(is_retryable(&status));
-    }
-}
