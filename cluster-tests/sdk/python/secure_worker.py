@@ -5,6 +5,7 @@ The SDK runs one workflow on it, and the `temporal` CLI, which reads the same va
 
 import asyncio
 import json
+import os
 import uuid
 from datetime import timedelta
 
@@ -43,8 +44,10 @@ async def main() -> None:
         from_sdk = await client.execute_workflow(Greeting.run, "Python", id=queue, task_queue=queue)
         greetings = [from_sdk, await execute_with_cli(queue)]
     assert greetings == ["Hello, Python!", "Hello, CLI!"], greetings
-    print(*greetings, sep="\n")
+    print(*greetings, sep="\n", flush=True)
 
 
 if __name__ == "__main__":
     asyncio.run(asyncio.wait_for(main(), 90))
+    # Skip finalization: it aborts the process if one of the SDK's native threads is still inside a callback.
+    os._exit(0)
