@@ -185,7 +185,7 @@ impl HistorySource for History {
             next_event_id: self.next_event_id,
             last_batch_id: self.last_batch_id,
             running: false,
-            virtual_events: Vec::new(),
+            ..HistoryEnd::default()
         })
     }
 

@@ -81,6 +81,12 @@ pub enum Bug {
     PurgeAboveFlushed,
     /// A workflow task's started event is regenerated when the task completes.
     StartedRewritten,
+    /// A workflow task is delivered at once although its run has events that are not committed yet.
+    SoftStartUnapplied,
+    /// A leader delivers workflow tasks at once, however long ago a quorum last confirmed it.
+    SoftStartWithoutLease,
+    /// A history long poll gets a run's result before the batch that closes the run is committed.
+    ResultBeforeCommit,
     /// A failed sync is treated as successful.
     SyncErrorIgnored,
     /// A request with an unknown outcome is retried as a new request.
@@ -166,6 +172,9 @@ impl Bug {
         Self::CallbackTimeoutIgnored,
         Self::PurgeAboveFlushed,
         Self::StartedRewritten,
+        Self::SoftStartUnapplied,
+        Self::SoftStartWithoutLease,
+        Self::ResultBeforeCommit,
         Self::SyncErrorIgnored,
         Self::RetriedAsNew,
         Self::HoleApplied,

@@ -43,6 +43,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         // The state store loses rows that the log can no longer restore.
         Bug::PurgeAboveFlushed => &["B-1", "B-2", "node: the log"],
         Bug::StartedRewritten => &["B-2", "replay"],
+        Bug::SoftStartUnapplied | Bug::SoftStartWithoutLease | Bug::ResultBeforeCommit => &["B-26"],
         // A node that lacks committed entries is elected leader.
         Bug::LostTailAccepted => &["B-1", "B-2", "B-4", "B-5", "replay"],
         Bug::PollsNotWithdrawn => &["B-12"],

@@ -49,6 +49,7 @@ impl Model {
             last_batch_id: last.first().copied().unwrap_or(1),
             running: !state.closed,
             virtual_events,
+            ..HistoryEnd::default()
         }
     }
 }
