@@ -65,6 +65,8 @@ pub enum Bug {
     DoubleCompletion,
     /// Snapshots omit the second half of their slots.
     SnapshotCutShort,
+    /// Each file of a snapshot is exported from the current rows, instead of those at the snapshot's log index.
+    SnapshotViewReopened,
     /// Shards follow wall clock jumps immediately.
     WallClock,
     /// A run that skips time advances the clock of its whole shard.
@@ -164,6 +166,7 @@ impl Bug {
         Self::DeadlinesForgotten,
         Self::DoubleCompletion,
         Self::SnapshotCutShort,
+        Self::SnapshotViewReopened,
         Self::WallClock,
         Self::SkipMovesShardTime,
         Self::LostMemoryApplied,

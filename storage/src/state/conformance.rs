@@ -12,6 +12,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
+use super::SnapshotPart;
 use super::{Batch, BatchBuilder, Direction, Error, KeyRange, Limit, Read, SnapshotFile, StateStore, keys, state_hash};
 
 /// A store under test, with hooks for injecting faults.
@@ -46,6 +47,7 @@ pub(super) fn run(make: &dyn Fn() -> Box<dyn Subject>, cases: u32) {
         persisted_returns_flushed_rows,
         snapshot_replaces_its_whole_span,
         spans_partition_the_ranges,
+        parts_of_a_snapshot_are_from_one_moment,
         ingest_persists_itself_and_earlier_writes,
         rejects_corrupt_snapshots,
         rejects_invalid_calls,
@@ -384,6 +386,26 @@ fn spans_partition_the_ranges(subject: &mut dyn Subject) {
     write(store, &[("l", "stray"), ("lz", "stray"), ("m", "not in it"), ("o", "stray")]);
     store.ingest(&files, &Batch::default()).expect("a snapshot without rows can be ingested");
     assert_eq!(rows_in(store, &range("l", "z")), map(&[("m", "not in it")]));
+}
+
+fn parts_of_a_snapshot_are_from_one_moment(subject: &mut dyn Subject) {
+    let Some(directory) = subject.scratch() else { return };
+    let store = subject.store();
+    write(store, &[("b", "1"), ("b1", "1"), ("b2", "1")]);
+    let (view, before) = (store.view(), all_rows(store));
+    let (mut rest, mut files) = (range("b", "c"), Vec::new());
+    while !rest.is_empty() {
+        let part = SnapshotPart { directory: &directory, number: files.len(), bytes: 0 };
+        let (file, next) = view.export_part(&rest, part).expect("the export succeeds");
+        files.push(file);
+        rest = next;
+        write(store, &[("b0", "2"), ("b1", "2"), ("b3", "2")]);
+        store.write(&[batch(|batch| batch.delete(b"b2"))]).expect("the write succeeds");
+        store.flush().expect("the flush succeeds");
+    }
+    assert_eq!(files.len(), 3);
+    store.ingest(&files, &Batch::default()).expect("the ingest succeeds");
+    assert_eq!(all_rows(store), before);
 }
 
 fn ingest_persists_itself_and_earlier_writes(subject: &mut dyn Subject) {

@@ -30,5 +30,5 @@ pub use model::{ModelOptions, ModelStore};
 pub use range::KeyRange;
 pub use rocks::{RocksOptions, RocksStore, is_store_file};
 pub use store::{
-    Activity, Cursor, Direction, Limit, Page, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor,
+    Activity, Cursor, Direction, Limit, Page, Probe, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
 };

@@ -19,7 +19,9 @@ use super::batch::{Batch, BatchBuilder, Op};
 use super::error::{Error, Result};
 use super::range::KeyRange;
 use super::snapshot::{self, Sink, corrupt_file};
-use super::store::{Cursor, Direction, Limit, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
+use super::store::{
+    Cursor, Direction, Limit, Probe, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
+};
 use crate::planted::{self, Bug};
 use crate::vfs::{Open, Vfs};
 
@@ -411,19 +413,12 @@ impl Cursor for ModelCursor<'_> {
 }
 
 impl View for ModelView<'_> {
-    fn export(&self, ranges: &[KeyRange], directory: &Path) -> Result<Vec<SnapshotFile>> {
+    fn export_part(&self, range: &KeyRange, part: SnapshotPart<'_>) -> Result<(SnapshotFile, KeyRange)> {
         self.store.state.read().check_running()?;
         self.store.state.read().check_space()?;
-        self.store.files.create_dir_all(directory).map_err(|error| Error::Io(error.to_string()))?;
-        let mut sink = ModelSink {
-            files: &*self.store.files,
-            directory,
-            target: self.store.options.snapshot_file_bytes,
-            written: 0,
-            rows: BatchBuilder::new(),
-        };
-        let scan = |range: &KeyRange, visit: &mut Visitor<'_>| self.scan(range, Direction::Forward, visit);
-        snapshot::export(&scan, ranges, &mut sink)
+        self.store.files.create_dir_all(part.directory).map_err(|error| Error::Io(error.to_string()))?;
+        let sink = ModelSink { files: &*self.store.files, part, rows: BatchBuilder::new() };
+        snapshot::export_part(self, range, part.bytes.min(self.store.options.snapshot_file_bytes), sink)
     }
 }
 
@@ -441,15 +436,13 @@ fn puts_only(file: &Batch) -> Result<Batch> {
 /// Writes each snapshot file as a batch: a range deletion of the file's span, followed by its rows.
 struct ModelSink<'s> {
     files: &'s dyn Vfs,
-    directory: &'s Path,
-    target: u64,
-    written: usize,
+    part: SnapshotPart<'s>,
     rows: BatchBuilder,
 }
 
 impl Sink for ModelSink<'_> {
-    fn is_full(&self) -> bool {
-        self.rows.bytes_len() as u64 >= self.target
+    fn bytes(&self) -> u64 {
+        self.rows.bytes_len() as u64
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
@@ -457,15 +450,14 @@ impl Sink for ModelSink<'_> {
         Ok(())
     }
 
-    fn end(&mut self, span: &KeyRange) -> Result<SnapshotFile> {
-        let rows = std::mem::take(&mut self.rows).finish().map_err(|error| Error::Invalid(error.to_string()))?;
+    fn end(self, span: &KeyRange) -> Result<SnapshotFile> {
+        let rows = self.rows.finish().map_err(|error| Error::Invalid(error.to_string()))?;
         let mut file = BatchBuilder::new();
         file.delete_range(span);
         file.append(&rows);
         let file = file.finish().map_err(|error| Error::Invalid(error.to_string()))?;
-        let path = self.directory.join(format!("{:06}.rows", self.written));
-        self.written += 1;
-        write_file(self.files, self.directory, &path, file.bytes())
+        let path = self.part.directory.join(format!("{:06}.rows", self.part.number));
+        write_file(self.files, self.part.directory, &path, file.bytes())
             .map_err(|error| Error::Io(format!("{}: {error}", path.display())))?;
         Ok(SnapshotFile { path, bytes: file.bytes().len() as u64, crc: crc32c::crc32c(file.bytes()) })
     }

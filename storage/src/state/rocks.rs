@@ -41,7 +41,9 @@ use super::error::{Error, Result};
 use super::keys;
 use super::range::KeyRange;
 use super::snapshot;
-use super::store::{Activity, Cursor, Direction, Probe, Read, SnapshotFile, StateStore, Usage, View, Visitor};
+use super::store::{
+    Activity, Cursor, Direction, Probe, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
+};
 use crate::vfs::{RealVfs, Vfs};
 use integrity::ManifestMark;
 use sst::SstSink;
@@ -428,13 +430,11 @@ impl StateStore for RocksStore {
         };
         // Files that compaction replaces during the scan must stay readable. Keeping them for a scan of a large store
         // could fill the disk, so scan in parts and allow deletions between parts.
-        let parts = u16::try_from(self.usage()?.disk / VERIFY_PART_BYTES).unwrap_or(PARTS_MAX).min(PARTS_MAX);
-        let slots = keys::SLOTS.div_ceil(parts + 1);
-        let all = KeyRange::all();
-        let mut start = all.start;
-        for slot in (slots..keys::SLOTS).step_by(slots.into()).map(Some).chain([None]).take_while(|_| is_wanted()) {
-            let end = slot.map_or_else(|| all.end.clone(), |slot| keys::slot_range(slot, keys::SLOTS).start);
-            let part = KeyRange::new(std::mem::replace(&mut start, end.clone()), end);
+        let mut parts = verify_parts(self.usage()?.disk);
+        // Vary the first part, so that a node that restarts before each scrub ends still covers all of them in time.
+        let first = usize::try_from(self.db.latest_sequence_number()).unwrap_or(0) % parts.len();
+        parts.rotate_left(first);
+        for part in parts.into_iter().take_while(|_| is_wanted()) {
             self.db.disable_file_deletions().map_err(|error| self.write_failed(error))?;
             let verified = verify_files(directory, &part, is_wanted);
             self.db.enable_file_deletions().map_err(|error| self.write_failed(error))?;
@@ -519,14 +519,13 @@ impl Read for RocksView<'_> {
 }
 
 impl View for RocksView<'_> {
-    fn export(&self, ranges: &[KeyRange], directory: &Path) -> Result<Vec<SnapshotFile>> {
+    fn export_part(&self, range: &KeyRange, part: SnapshotPart<'_>) -> Result<(SnapshotFile, KeyRange)> {
         self.store.check_running()?;
         if self.store.directory.is_none() {
             return Err(Error::Unsupported("snapshots of an in-memory store"));
         }
-        std::fs::create_dir_all(directory).map_err(|error| io_error(directory, &error))?;
-        let scan = |range: &KeyRange, visit: &mut Visitor<'_>| self.scan_uncached(range, visit);
-        snapshot::export(&scan, ranges, &mut SstSink::new(self.store, directory))
+        let bytes = part.bytes.min(self.store.options.snapshot_file_bytes);
+        snapshot::export_part(self, range, bytes, SstSink::create(self.store, part)?)
     }
 }
 
@@ -545,12 +544,20 @@ const ACCESS_ERRORS: [&str; 5] = [
     "Too many open files",
 ];
 
-/// Target size of each part of a verification, unless that would need more than `PARTS_MAX` parts.
-const VERIFY_PART_BYTES: u64 = 4 << 30;
-const PARTS_MAX: u16 = 255;
+/// Target size of each part of a verification. A part has at least one slot.
+const VERIFY_PART_BYTES: u64 = 64 << 20;
 /// Maximum number of additional open files during a verification. This is RocksDB's minimum, which is enough because
 /// each file is read only once.
 const VERIFY_OPEN_FILES: i32 = 20;
+
+/// Divides all keys of a store of `bytes` into at least one range.
+fn verify_parts(bytes: u64) -> Vec<KeyRange> {
+    let count = u16::try_from(bytes / VERIFY_PART_BYTES + 1).unwrap_or(keys::SLOTS);
+    let slots = keys::SLOTS.div_ceil(count);
+    let KeyRange { mut start, end } = KeyRange::all();
+    let ends = (slots..keys::SLOTS).step_by(slots.into()).map(|slot| keys::slot_range(slot, keys::SLOTS).start);
+    ends.chain([end]).map(|end| KeyRange::new(std::mem::replace(&mut start, end.clone()), end)).collect()
+}
 
 /// Reads the rows in `part` through a separate read-only instance, bypassing all caches of the open store.
 fn verify_files(

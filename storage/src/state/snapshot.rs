@@ -1,62 +1,68 @@
 //! Splits rows into snapshot files, independently of the file format.
 
 use std::ops::ControlFlow;
+use std::path::Path;
 
 use bytes::Bytes;
 
 use super::batch::{Batch, Op};
 use super::error::{Error, Result};
 use super::range::KeyRange;
-use super::store::{SnapshotFile, Visitor};
+use super::store::{SnapshotFile, SnapshotPart, View};
 
 /// Default target size of a snapshot file. Ingesting a snapshot blocks all writes on the node while each file is linked
 /// and synced, so a few large files are better than many small ones.
 pub const FILE_BYTES: u64 = 256 << 20;
 
-/// Writes a sequence of snapshot files in one format.
+/// Writes one snapshot file in one format.
 pub(super) trait Sink {
-    /// Returns whether the current file has reached its target size.
-    fn is_full(&self) -> bool;
+    /// Returns the size of the file so far.
+    fn bytes(&self) -> u64;
 
-    /// Adds a row to the current file. Keys must be in ascending order.
+    /// Adds a row. Keys must be in ascending order.
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()>;
 
-    /// Finishes the current file. Ingesting it replaces all of `span`, which must contain every key that was added.
-    fn end(&mut self, span: &KeyRange) -> Result<SnapshotFile>;
+    /// Finishes the file. Ingesting it replaces all of `span`, which must contain every key that was added.
+    fn end(self, span: &KeyRange) -> Result<SnapshotFile>;
 }
 
-/// Writes the rows in `ranges` to `sink`, reading them in order with `scan`. The files' spans partition each range, and
-/// no file covers more than one range.
-pub(super) fn export(
-    scan: &dyn Fn(&KeyRange, &mut Visitor<'_>) -> Result<()>,
-    ranges: &[KeyRange],
-    sink: &mut dyn Sink,
-) -> Result<Vec<SnapshotFile>> {
+/// Writes all rows in `ranges` to files. The files' spans partition each range, and no file covers more than one range.
+pub(super) fn export(view: &(impl View + ?Sized), ranges: &[KeyRange], directory: &Path) -> Result<Vec<SnapshotFile>> {
     check_ranges(ranges)?;
     let mut files = Vec::new();
     for range in ranges {
-        let mut start = range.start.clone();
-        let mut failed = Ok(());
-        scan(range, &mut |key, value| {
-            let put = if sink.is_full() {
-                let next = Bytes::copy_from_slice(key);
-                let span = KeyRange::new(std::mem::replace(&mut start, next.clone()), next);
-                sink.end(&span).map(|file| files.push(file)).and_then(|()| sink.put(key, value))
-            } else {
-                sink.put(key, value)
-            };
-            match put {
-                Ok(()) => ControlFlow::Continue(()),
-                Err(error) => {
-                    failed = Err(error);
-                    ControlFlow::Break(())
-                }
-            }
-        })?;
-        failed?;
-        files.push(sink.end(&KeyRange::new(start, range.end.clone()))?);
+        let mut rest = range.clone();
+        while !rest.is_empty() {
+            let (file, next) =
+                view.export_part(&rest, SnapshotPart { directory, number: files.len(), bytes: u64::MAX })?;
+            files.push(file);
+            rest = next;
+        }
     }
     Ok(files)
+}
+
+/// Writes the first rows in `range` to `sink` until it has `bytes`, and returns the file and the rest of the range.
+pub(super) fn export_part(
+    view: &dyn View,
+    range: &KeyRange,
+    bytes: u64,
+    mut sink: impl Sink,
+) -> Result<(SnapshotFile, KeyRange)> {
+    check_ranges(std::slice::from_ref(range))?;
+    let (mut end, mut written) = (range.end.clone(), Ok(()));
+    view.scan_uncached(range, &mut |key, value| {
+        // A span is never empty, so every file makes progress.
+        if sink.bytes() >= bytes && range.start != key {
+            end = Bytes::copy_from_slice(key);
+            return ControlFlow::Break(());
+        }
+        written = sink.put(key, value);
+        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    written?;
+    let file = sink.end(&KeyRange::new(range.start.clone(), end.clone()))?;
+    Ok((file, KeyRange::new(end, range.end.clone())))
 }
 
 /// Validates the extra batch of an ingest and returns its rows sorted by key.

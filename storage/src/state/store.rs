@@ -123,7 +123,8 @@ pub struct Page {
     pub more: bool,
 }
 
-/// A point-in-time view of the rows. It pins old row versions, so hold it for no more than a few seconds.
+/// A point-in-time view of the rows. It pins the row versions that it sees, which compactions then cannot drop. Except
+/// to send a snapshot, hold it for no more than a few seconds.
 pub trait View: Read {
     /// Writes the rows in `ranges` as snapshot files into `directory`, creating it if needed.
     ///
@@ -135,7 +136,27 @@ pub trait View: Read {
     /// - [`Io`](super::Error::Io), [`Full`](super::Error::Full): a file could not be written. This does not poison the
     ///   store, but partial files may remain.
     /// - Any error of [`Read::scan`].
-    fn export(&self, ranges: &[KeyRange], directory: &Path) -> Result<Vec<SnapshotFile>>;
+    fn export(&self, ranges: &[KeyRange], directory: &Path) -> Result<Vec<SnapshotFile>> {
+        super::snapshot::export(self, ranges, directory)
+    }
+
+    /// Writes the first rows in `range` as one snapshot file. Returns it with the part of `range` that its span does
+    /// not cover, which is empty after the last file.
+    ///
+    /// # Errors
+    /// As for [`View::export`].
+    fn export_part(&self, range: &KeyRange, part: SnapshotPart<'_>) -> Result<(SnapshotFile, KeyRange)>;
+}
+
+/// The location and size of the file that [`View::export_part`] writes.
+#[derive(Debug, Clone, Copy)]
+pub struct SnapshotPart<'p> {
+    /// The directory of the snapshot. It is created if needed.
+    pub directory: &'p Path,
+    /// The position of the file in its snapshot, from 0. It determines the file's name.
+    pub number: usize,
+    /// The file ends with the row that reaches this size, or the store's own limit on snapshot files if that is lower.
+    pub bytes: u64,
 }
 
 /// One file of a snapshot.
@@ -221,6 +242,7 @@ pub trait StateStore: Read + Sync + 'static {
     fn verify(&self) -> Result<()>;
 
     /// Like [`StateStore::verify`], but may succeed early once `is_wanted` returns `false`. A scrub can take hours.
+    /// `is_wanted` is called at least for every row that is read from disk, and may block to slow the scrub down.
     ///
     /// # Errors
     /// As for [`StateStore::verify`].

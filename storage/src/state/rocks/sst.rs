@@ -11,48 +11,35 @@ use crate::state::batch::{Batch, Op};
 use crate::state::error::{Error, Result};
 use crate::state::range::KeyRange;
 use crate::state::snapshot::{Sink, corrupt_file};
-use crate::state::store::SnapshotFile;
+use crate::state::store::{SnapshotFile, SnapshotPart};
 
 pub(super) struct SstSink<'s> {
-    store: &'s RocksStore,
-    directory: &'s Path,
-    written: usize,
-    open: Option<(PathBuf, SstFileWriter<'s>)>,
+    path: PathBuf,
+    file: SstFileWriter<'s>,
 }
 
 impl<'s> SstSink<'s> {
-    pub(super) fn new(store: &'s RocksStore, directory: &'s Path) -> Self {
-        Self { store, directory, written: 0, open: None }
-    }
-
-    fn file(&mut self) -> Result<&mut (PathBuf, SstFileWriter<'s>)> {
-        let open = match self.open.take() {
-            Some(open) => open,
-            None => {
-                let path = self.directory.join(format!("{:06}.sst", self.written));
-                self.written += 1;
-                let file = SstFileWriter::create(&self.store.sst);
-                file.open(&path).map_err(classify)?;
-                (path, file)
-            }
-        };
-        Ok(self.open.insert(open))
+    pub(super) fn create(store: &'s RocksStore, part: SnapshotPart<'_>) -> Result<Self> {
+        std::fs::create_dir_all(part.directory).map_err(|error| io_error(part.directory, &error))?;
+        let path = part.directory.join(format!("{:06}.sst", part.number));
+        let file = SstFileWriter::create(&store.sst);
+        file.open(&path).map_err(classify)?;
+        Ok(Self { path, file })
     }
 }
 
 /// A failure to write a snapshot file does not poison the store.
 impl Sink for SstSink<'_> {
-    fn is_full(&self) -> bool {
-        self.open.as_ref().is_some_and(|(_, file)| file.file_size() >= self.store.options.snapshot_file_bytes)
+    fn bytes(&self) -> u64 {
+        self.file.file_size()
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        self.file()?.1.put(key, value).map_err(classify)
+        self.file.put(key, value).map_err(classify)
     }
 
-    fn end(&mut self, span: &KeyRange) -> Result<SnapshotFile> {
-        self.file()?;
-        let (path, mut file) = self.open.take().expect("`file` has just opened it");
+    fn end(self, span: &KeyRange) -> Result<SnapshotFile> {
+        let Self { path, mut file } = self;
         file.delete_range(&span.start, &span.end).map_err(classify)?;
         file.finish().map_err(classify)?;
         let (bytes, crc) = checksum(&path).map_err(|error| io_error(&path, &error))?;
