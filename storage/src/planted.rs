@@ -75,6 +75,12 @@ pub enum Bug {
     LostMemoryApplied,
     /// A new leader does not load undelivered outbox messages.
     OutboxForgotten,
+    /// A new leader sends an entity's new messages although it has not read the older ones yet.
+    UnreadMessageOvertaken,
+    /// A new leader reads the first rows of each long queue, and never returns for the others.
+    BacklogTailForgotten,
+    /// A retention sweep that finds a namespace in a slot does not look for further ones.
+    SweepSkipsNamespaces,
     /// A new leader does not look for the outbound calls of earlier epochs.
     CallsForgotten,
     /// A callback request that timed out is recorded as delivered.
@@ -171,6 +177,9 @@ impl Bug {
         Self::SkipMovesShardTime,
         Self::LostMemoryApplied,
         Self::OutboxForgotten,
+        Self::UnreadMessageOvertaken,
+        Self::BacklogTailForgotten,
+        Self::SweepSkipsNamespaces,
         Self::CallsForgotten,
         Self::CallbackTimeoutIgnored,
         Self::PurgeAboveFlushed,
