@@ -184,7 +184,7 @@ async fn start(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<Stri
         workflow_id: plan.workflow_id(number),
         workflow_type: Some(WorkflowType { name: "bench".into() }),
         task_queue: Some(plan.task_queue()),
-        input: Some(plan.payload.clone()),
+        input: Some(plan.payload(plan.workflow_id(number))),
         identity: IDENTITY.into(),
         // A fixed request id makes retries idempotent.
         request_id: format!("{}-start", plan.workflow_id(number)),
@@ -204,7 +204,7 @@ async fn signal(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()>
         namespace: client.namespace(),
         workflow_execution: Some(WorkflowExecution { workflow_id, run_id: String::new() }),
         signal_name: "bench".into(),
-        input: Some(plan.payload.clone()),
+        input: Some(plan.payload(format!("{}-signal-{number}", plan.run))),
         identity: IDENTITY.into(),
         request_id: format!("{}-signal-{number}", plan.run),
         ..SignalWorkflowExecutionRequest::default()
@@ -219,13 +219,15 @@ async fn signal(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()>
 
 async fn update(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()> {
     let workflow_id = plan.workflow_id(plan.receiver(number));
+    let update_id = format!("{}-update-{number}", plan.run);
+    let input = plan.payload(&update_id);
     let request = UpdateWorkflowExecutionRequest {
         namespace: client.namespace(),
         workflow_execution: Some(WorkflowExecution { workflow_id, run_id: String::new() }),
         wait_policy: Some(WaitPolicy { lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into() }),
         request: Some(update::Request {
-            meta: Some(Meta { update_id: format!("{}-update-{number}", plan.run), identity: IDENTITY.into() }),
-            input: Some(update::Input { name: "bench".into(), args: Some(plan.payload.clone()), header: None }),
+            meta: Some(Meta { update_id, identity: IDENTITY.into() }),
+            input: Some(update::Input { name: "bench".into(), args: Some(input.clone()), header: None }),
             ..update::Request::default()
         }),
         ..UpdateWorkflowExecutionRequest::default()
@@ -242,7 +244,7 @@ async fn update(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()>
         }
     };
     match outcome.value {
-        Some(update::outcome::Value::Success(result)) if result == plan.payload => Ok(()),
+        Some(update::outcome::Value::Success(result)) if result == input => Ok(()),
         other => Err(anyhow!("update {number}: unexpected result: {other:?}")),
     }
 }
@@ -321,7 +323,8 @@ async fn outcome(client: &Client, plan: &Plan, ledger: &Ledger, number: u64) -> 
     };
     match history.events.last().and_then(|event| event.attributes.as_ref()) {
         Some(Attributes::WorkflowExecutionCompletedEventAttributes(completed)) if closes => {
-            anyhow::ensure!(completed.result.as_ref() == Some(&plan.payload), "unexpected result");
+            let expected = plan.result(&plan.workflow_id(number));
+            anyhow::ensure!(completed.result.as_ref() == Some(&expected), "unexpected result");
             Ok(())
         }
         Some(_) if !closes && !history.events.is_empty() => Ok(()),

@@ -18,6 +18,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as 
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bytes::Bytes;
 use clap::ValueEnum;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::Config;
 
@@ -128,7 +129,7 @@ pub struct Plan {
     /// A random prefix that makes this run's ids unique.
     pub run: String,
     pub queue: String,
-    pub payload: Payloads,
+    payload_bytes: usize,
     count: u64,
     timer: Duration,
     eager: bool,
@@ -165,14 +166,11 @@ impl Plan {
     pub fn new(config: &Config) -> Self {
         let run = uuid::Builder::from_random_bytes(rand::random()).into_uuid().simple().to_string();
         let run = run.get(..8).unwrap_or(&run).to_string();
-        let data: Vec<u8> = std::iter::repeat_n(b'x', config.payload.saturating_sub(2)).collect();
-        let data = Bytes::from([b"\"".as_slice(), &data, b"\""].concat());
-        let metadata = [("encoding".to_string(), Bytes::from_static(b"json/plain"))].into();
         Self {
             scenario: config.scenario,
             queue: format!("bench-{run}"),
             run,
-            payload: Payloads { payloads: vec![Payload { metadata, data, ..Payload::default() }] },
+            payload_bytes: config.payload,
             count: config.count,
             timer: config.timer,
             eager: config.eager,
@@ -180,6 +178,21 @@ impl Plan {
             first_due: seconds_now() + config.lead.as_secs().max(1),
             within: config.within.as_secs().max(1),
         }
+    }
+
+    /// Returns pseudorandom bytes that depend only on `name`. Each use needs its own name: storage would compress a
+    /// repeated payload, and the sizes that a run reports would be too low.
+    pub fn payload(&self, name: impl AsRef<[u8]>) -> Payloads {
+        let seed = xxh3_64(name.as_ref());
+        let words = (0..u64::MAX).map(|index| xxh3_64_with_seed(&index.to_le_bytes(), seed));
+        let data: Bytes = words.flat_map(u64::to_le_bytes).take(self.payload_bytes).collect();
+        let metadata = [("encoding".to_string(), Bytes::from_static(b"binary/plain"))].into();
+        Payloads { payloads: vec![Payload { metadata, data, ..Payload::default() }] }
+    }
+
+    /// Returns the result with which a workflow completes.
+    pub fn result(&self, workflow_id: &str) -> Payloads {
+        self.payload(format!("{workflow_id}-result"))
     }
 
     /// Returns the number of top-level workflows.
@@ -264,11 +277,11 @@ impl Plan {
 
     /// Decides a workflow's next commands. A child workflow completes immediately.
     pub fn decide(&self, workflow_id: &str, progress: &Progress) -> Decision {
-        let Some(number) = self.number(workflow_id) else { return self.complete() };
+        let Some(number) = self.number(workflow_id) else { return self.complete(workflow_id) };
         match self.scenario {
-            Scenario::Activity => self.activities(1, 1, progress),
-            Scenario::Activities => self.activities(SEQUENCE, 1, progress),
-            Scenario::FanOut => self.activities(FAN_OUT, FAN_OUT, progress),
+            Scenario::Activity => self.activities(workflow_id, 1, 1, progress),
+            Scenario::Activities => self.activities(workflow_id, SEQUENCE, 1, progress),
+            Scenario::FanOut => self.activities(workflow_id, FAN_OUT, FAN_OUT, progress),
             Scenario::Timer if progress.timers == 0 => {
                 Decision { commands: self.first(progress, timer(self.timer)), ..Decision::default() }
             }
@@ -279,7 +292,7 @@ impl Plan {
                 Decision { commands: self.first(progress, self.child(workflow_id)), ..Decision::default() }
             }
             Scenario::Nexus if progress.operations == 0 => {
-                Decision { commands: self.first(progress, self.operation()), ..Decision::default() }
+                Decision { commands: self.first(progress, self.operation(workflow_id)), ..Decision::default() }
             }
             // Complete only on the exact count, so that both lost and duplicated signals are detected.
             Scenario::SignalOne | Scenario::SignalMany if progress.signals != self.calls(number) => Decision::default(),
@@ -296,19 +309,19 @@ impl Plan {
             | Scenario::Child
             | Scenario::Nexus
             | Scenario::SignalOne
-            | Scenario::SignalMany => self.complete(),
+            | Scenario::SignalMany => self.complete(workflow_id),
         }
     }
 
-    fn activities(&self, all: u64, concurrency: u64, progress: &Progress) -> Decision {
+    fn activities(&self, workflow_id: &str, all: u64, concurrency: u64, progress: &Progress) -> Decision {
         if progress.activities == all {
-            return self.complete();
+            return self.complete(workflow_id);
         }
         // Schedule the next wave only when the previous one has finished.
         if !progress.activities.is_multiple_of(concurrency) || (progress.activities == 0 && progress.tasks > 0) {
             return Decision::default();
         }
-        let commands = (0..concurrency).map(|n| self.activity(progress.activities + n)).collect();
+        let commands = (0..concurrency).map(|n| self.activity(workflow_id, progress.activities + n)).collect();
         Decision { commands, ..Decision::default() }
     }
 
@@ -316,8 +329,8 @@ impl Plan {
         if progress.tasks == 0 { vec![command] } else { Vec::new() }
     }
 
-    fn complete(&self) -> Decision {
-        let attributes = CompleteWorkflowExecutionCommandAttributes { result: Some(self.payload.clone()) };
+    fn complete(&self, workflow_id: &str) -> Decision {
+        let attributes = CompleteWorkflowExecutionCommandAttributes { result: Some(self.result(workflow_id)) };
         let command = command(
             CommandType::CompleteWorkflowExecution,
             CommandAttributes::CompleteWorkflowExecutionCommandAttributes(attributes),
@@ -325,12 +338,12 @@ impl Plan {
         Decision { commands: vec![command], completes: true, ..Decision::default() }
     }
 
-    fn activity(&self, number: u64) -> Command {
+    fn activity(&self, workflow_id: &str, number: u64) -> Command {
         let attributes = ScheduleActivityTaskCommandAttributes {
             activity_id: (number + 1).to_string(),
             activity_type: Some(ActivityType { name: "echo".into() }),
             task_queue: Some(self.task_queue()),
-            input: Some(self.payload.clone()),
+            input: Some(self.payload(format!("{workflow_id}-activity-{number}"))),
             start_to_close_timeout: prost_types::Duration::try_from(ACTIVITY_TIMEOUT).ok(),
             request_eager_execution: self.eager,
             ..ScheduleActivityTaskCommandAttributes::default()
@@ -344,19 +357,19 @@ impl Plan {
             workflow_id: format!("{parent}-child"),
             workflow_type: Some(WorkflowType { name: "bench".into() }),
             task_queue: Some(self.task_queue()),
-            input: Some(self.payload.clone()),
+            input: Some(self.payload(format!("{parent}-child"))),
             ..StartChildWorkflowExecutionCommandAttributes::default()
         };
         let attributes = CommandAttributes::StartChildWorkflowExecutionCommandAttributes(attributes);
         command(CommandType::StartChildWorkflowExecution, attributes)
     }
 
-    fn operation(&self) -> Command {
+    fn operation(&self, workflow_id: &str) -> Command {
         let attributes = ScheduleNexusOperationCommandAttributes {
             endpoint: self.queue.clone(),
             service: "bench".into(),
             operation: "echo".into(),
-            input: self.payload.payloads.first().cloned(),
+            input: self.payload(format!("{workflow_id}-operation")).payloads.pop(),
             ..ScheduleNexusOperationCommandAttributes::default()
         };
         command(
@@ -413,7 +426,7 @@ mod tests {
             scenario,
             run: "r".into(),
             queue: "q".into(),
-            payload: Payloads::default(),
+            payload_bytes: 1_001,
             count,
             timer: Duration::from_secs(1),
             eager: false,
@@ -421,6 +434,17 @@ mod tests {
             first_due: 1_000_000_000,
             within: 60,
         }
+    }
+
+    #[test]
+    fn payloads_are_reproducible_and_share_no_content() {
+        let plan = plan(Scenario::Noop, 1);
+        assert_eq!(plan.result("r-0"), plan.result("r-0"));
+        let payloads = [plan.payload("r-0"), plan.payload("r-1"), plan.result("r-0")];
+        let data: Vec<u8> = payloads.iter().flat_map(|each| each.payloads[0].data.to_vec()).collect();
+        assert_eq!(data.len(), 3 * 1_001);
+        let distinct: std::collections::BTreeSet<_> = data.windows(6).collect();
+        assert_eq!(distinct.len(), data.windows(6).count());
     }
 
     #[test]

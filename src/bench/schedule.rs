@@ -27,7 +27,7 @@ pub async fn create(client: &Client, plan: &Plan, number: u64) -> anyhow::Result
         workflow_id: plan.schedule_id(number),
         workflow_type: Some(WorkflowType { name: "bench".into() }),
         task_queue: Some(plan.task_queue()),
-        input: Some(plan.payload.clone()),
+        input: Some(plan.payload(plan.schedule_id(number))),
         ..NewWorkflowExecutionInfo::default()
     };
     let interval = IntervalSpec {

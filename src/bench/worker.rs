@@ -302,8 +302,8 @@ impl Worker {
     async fn do_activity(&self, task: PollActivityTaskQueueResponse) {
         let request = RespondActivityTaskCompletedRequest {
             namespace: self.client.namespace(),
+            result: Some(self.plan.payload(&task.task_token)),
             task_token: task.task_token,
-            result: task.input,
             identity: self.identity.clone(),
             ..RespondActivityTaskCompletedRequest::default()
         };

@@ -57,7 +57,7 @@ pub(super) struct Args {
     /// Period over which the schedules become due.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     within: u64,
-    /// Size of each input and result.
+    /// Size of each input and result. The bytes are random, so they do not compress.
     #[arg(long, value_name = "BYTES", default_value_t = 64)]
     payload: usize,
     /// Report the resource usage of this local server process and its children. May be repeated.
