@@ -1,0 +1,181 @@
+// Package harness measures a durable execution system with a closed loop of clients, and checks every result.
+//
+// Each client starts a workflow, waits for its result and starts the next, until the duration has passed. The
+// measurement ends when the last workflow has returned, so it holds the whole cost of each workflow that it counts.
+// In a closed loop a stall delays only the workflows in flight: the percentiles understate the latency that requests
+// arriving at a fixed rate would see.
+package harness
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"flag"
+	"fmt"
+	"log"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+)
+
+// Shorter payloads could match the expected result by chance.
+const payloadMin = 8
+
+// Execute starts a workflow with a new id, and waits for its result.
+type Execute func(ctx context.Context, id string, job Job) (string, error)
+
+// Open connects to the system and starts a worker. The second result stops the worker. With zero pollers the SDK's
+// default applies.
+type Open func(pollers int) (Execute, func(), error)
+
+type options struct {
+	system                    string
+	loads                     []Load
+	concurrencies, pollers    []int
+	pids                      []int
+	payload, rounds           int
+	warmup, duration, timeout time.Duration
+	json                      bool
+}
+
+// Main parses the command line, and measures each combination of load, concurrency and pollers. It exits with status
+// 1 as soon as a workflow fails, times out or returns a wrong result.
+func Main(system string, hasPollers bool, open Open) {
+	log.SetFlags(0)
+	o := parseOptions(system, hasPollers)
+	if !o.json {
+		printHeading()
+	}
+	for range o.rounds {
+		for _, load := range o.loads {
+			for _, concurrency := range o.concurrencies {
+				for _, pollers := range o.pollers {
+					point := point{o.system, load.String(), concurrency, pollers, o.payload}
+					result, err := o.measure(open, load, point)
+					if err != nil {
+						log.Fatalf("%s with concurrency %d failed: %v", load, concurrency, err)
+					}
+					result.print(o.json)
+				}
+			}
+		}
+	}
+}
+
+func parseOptions(system string, hasPollers bool) options {
+	o := options{loads: []Load{{Kind: Noop}}, concurrencies: []int{20}, pollers: []int{0}}
+	listFlag(&o.loads, parseLoad, "load", "`list` of noop, steps:N, calls:N and fan-out:N (default noop)")
+	listFlag(&o.concurrencies, atLeast(1), "concurrency", "`list` of numbers of workflows in flight (default 20)")
+	if hasPollers {
+		listFlag(&o.pollers, atLeast(2), "pollers", "`list` of numbers of pollers per task type (default: the SDK's)")
+	}
+	listFlag(&o.pids, atLeast(1), "server-pids", "`list` of local server processes whose usage is reported (Linux)")
+	flag.StringVar(&o.system, "system", system, "name of the system in JSON output")
+	flag.IntVar(&o.payload, "payload", 64, "size of each input and result, in `bytes` of random Base64")
+	flag.IntVar(&o.rounds, "rounds", 1, "number of times to measure each combination")
+	flag.DurationVar(&o.warmup, "warmup", time.Second, "time under load before each measurement")
+	flag.DurationVar(&o.duration, "duration", 5*time.Second, "time for which each measurement starts workflows")
+	flag.DurationVar(&o.timeout, "timeout", 2*time.Minute, "time after which a workflow counts as stuck")
+	flag.BoolVar(&o.json, "json", false, "print one JSON object per measurement")
+	flag.Parse()
+	if flag.NArg() > 0 {
+		log.Fatalf("unexpected argument %q; separate the items of a list with commas", flag.Arg(0))
+	}
+	if o.payload < payloadMin || o.rounds < 1 || o.duration <= 0 {
+		log.Fatalf("-payload must be at least %d, and -rounds and -duration must be positive", payloadMin)
+	}
+	return o
+}
+
+// listFlag defines a flag whose items are separated by commas, and replace the default.
+func listFlag[T any](list *[]T, parse func(string) (T, error), name, usage string) {
+	flag.Func(name, usage, func(text string) error {
+		*list = nil
+		for item := range strings.SplitSeq(text, ",") {
+			value, err := parse(item)
+			if err != nil {
+				return err
+			}
+			*list = append(*list, value)
+		}
+		return nil
+	})
+}
+
+func atLeast(minimum int) func(string) (int, error) {
+	return func(text string) (int, error) {
+		number, err := strconv.Atoi(text)
+		if err != nil || number < minimum {
+			return 0, fmt.Errorf("%q is not a number of at least %d", text, minimum)
+		}
+		return number, nil
+	}
+}
+
+func (o options) measure(open Open, load Load, point point) (result, error) {
+	execute, stop, err := open(point.Pollers)
+	if err != nil {
+		return result{}, fmt.Errorf("starting the worker: %w", err)
+	}
+	defer stop()
+	// The warm-up only has to open connections and polls. A full one could take as long as the measurement.
+	small := Load{load.Kind, min(load.Steps, 1)}
+	if _, err := o.drive(execute, small, min(point.Concurrency, 20), o.warmup); err != nil {
+		return result{}, fmt.Errorf("warming up: %w", err)
+	}
+	before, err := readUsage(o.pids)
+	if err != nil {
+		return result{}, err
+	}
+	latencies, err := o.drive(execute, load, point.Concurrency, o.duration)
+	if err != nil {
+		return result{}, err
+	}
+	after, err := readUsage(o.pids)
+	if err != nil {
+		return result{}, err
+	}
+	return summarize(point, latencies, before, after), nil
+}
+
+// drive runs the closed loop, and returns the sorted latencies. Each client runs at least one workflow.
+func (o options) drive(execute Execute, load Load, concurrency int, duration time.Duration) ([]time.Duration, error) {
+	ctx, fail := context.WithCancelCause(context.Background())
+	defer fail(nil)
+	end := time.Now().Add(duration)
+	latencies := make([][]time.Duration, concurrency)
+	var clients sync.WaitGroup
+	for client := range concurrency {
+		clients.Go(func() {
+			for more := true; more; more = ctx.Err() == nil && time.Now().Before(end) {
+				id := "bench-" + rand.Text()
+				latency, err := o.runWorkflow(ctx, execute, id, load)
+				if err != nil {
+					fail(fmt.Errorf("workflow %s: %w", id, err))
+					return
+				}
+				latencies[client] = append(latencies[client], latency)
+			}
+		})
+	}
+	clients.Wait()
+	all := slices.Concat(latencies...)
+	slices.Sort(all)
+	return all, context.Cause(ctx)
+}
+
+// runWorkflow returns the time from the start call to the result, if the result is correct.
+func (o options) runWorkflow(ctx context.Context, execute Execute, id string, load Load) (time.Duration, error) {
+	ctx, cancel := context.WithTimeout(ctx, o.timeout)
+	defer cancel()
+	job := Job{load.Kind, load.Steps, expand(id, o.payload)}
+	begun := time.Now()
+	got, err := execute(ctx, id, job)
+	latency := time.Since(begun)
+	if err == nil && got != job.expected() {
+		err = errors.New("wrong result")
+	}
+	return latency, err
+}
