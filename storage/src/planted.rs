@@ -109,6 +109,12 @@ pub enum Bug {
     ShortPages,
     /// A restarted leader resumes leadership in its previous term.
     TermResumed,
+    /// A follower on standby counts as having the entries that are meant for it.
+    StandbyCounted,
+    /// A follower stays on standby although the other followers have stopped responding.
+    StandbyNeverEnds,
+    /// Followers are never told of the commits that were left out of earlier appends.
+    LastCommitUnannounced,
     /// Polls and tasks keep going to the queue's original broker.
     BrokerKept,
     /// A shard routes a pinned workflow's tasks as if the workflow were not pinned.
@@ -194,6 +200,9 @@ impl Bug {
         Self::OfferedOnce,
         Self::ShortPages,
         Self::TermResumed,
+        Self::StandbyCounted,
+        Self::StandbyNeverEnds,
+        Self::LastCommitUnannounced,
         Self::BrokerKept,
         Self::PinIgnored,
         Self::PlacesForgotten,
