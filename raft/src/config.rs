@@ -7,6 +7,7 @@ use std::time::Duration;
 use bristlecone_storage::planted::{self, Bug};
 use openraft::{Config, SnapshotPolicy};
 
+use crate::GroupId;
 use crate::error::Error;
 
 /// Settings shared by all groups of a node. The defaults suit a LAN.
@@ -29,8 +30,14 @@ pub struct RaftConfig {
     pub append_bytes_max: usize,
     /// Timeout of an append request. It is extended by one second for each 8 MiB in flight.
     pub append_timeout: Duration,
-    /// How long a commit notification waits to piggyback on new entries before it is sent alone.
+    /// How long a follower may be left unaware of a commit, so that it applies several entries at once and a later
+    /// append can carry the commit index.
     pub commit_delay: Duration,
+    /// How long a follower that was not needed for a commit is sent nothing, so that it syncs several entries at once.
+    /// A commit can take this much longer when another follower fails. It must be shorter than `heartbeat`.
+    pub standby_delay: Duration,
+    /// A group whose followers serve reads, and therefore get entries and commits without these two delays.
+    pub prompt_group: Option<GroupId>,
     /// Capacity of each group's openraft channels. Senders wait when a channel is full.
     pub channel_size: u64,
     /// Maximum number of entries applied in one write to the state store.
@@ -72,7 +79,9 @@ impl Default for RaftConfig {
             append_entries_max: 512,
             append_bytes_max: 2 << 20,
             append_timeout: Duration::from_secs(1),
-            commit_delay: Duration::from_millis(2),
+            commit_delay: Duration::from_millis(25),
+            standby_delay: Duration::from_millis(20),
+            prompt_group: None,
             channel_size: 1024,
             apply_entries_max: 256,
             apply_bytes_max: 4 << 20,

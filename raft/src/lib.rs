@@ -28,6 +28,7 @@ mod membership;
 mod meters;
 mod network;
 mod observer;
+mod pacing;
 mod pipeline;
 mod purge;
 mod rebuild;

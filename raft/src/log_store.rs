@@ -141,6 +141,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         if let Some(id) = committed {
+            self.shared.set_committed(id.index);
             let bytes = Bytes::from(types::log_id_to(&id).encode_to_vec());
             self.log.save_committed(self.shared.group, bytes);
         }

@@ -167,6 +167,7 @@ impl Group {
         wait: Duration,
         enough: impl Fn(Option<LogId>, u64) -> bool,
     ) -> Result<(), Error> {
+        self.inner.link.hurry(node);
         let mut metrics = self.inner.core.data_metrics();
         let reached = async {
             loop {

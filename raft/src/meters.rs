@@ -14,6 +14,7 @@ use crate::error::ProposeError;
 #[derive(Debug)]
 pub(crate) struct Meters {
     pub apply_latency: Histogram,
+    pub append_requests: Counter,
     pub leader_changes: Counter,
     pub elections: Counter,
     pub snapshot_sent_bytes: Counter,
@@ -33,6 +34,7 @@ impl Meters {
         let label = [("group", group.to_string())];
         Self {
             apply_latency: histogram!("raft_apply_latency"),
+            append_requests: counter!("raft_append_requests"),
             leader_changes: counter!("raft_leader_changes", &label),
             elections: counter!("raft_elections", &label),
             snapshot_sent_bytes: counter!("raft_snapshot_sent_bytes"),

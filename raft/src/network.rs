@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - Appends to a replica are pipelined: several are in flight, and responses are processed in order.
-//! - A commit notification without entries is delayed briefly, so that the next append can carry it.
+//! - Requests that no commit is waiting for are delayed briefly and combined (`pacing.rs`).
 //! - If a response shows that a replica lost entries it had acknowledged, the replica is *quarantined* until it is
 //!   removed from the membership. It then receives only quarantine notices. The response is not passed on to openraft,
 //!   because openraft assumes that a replica never loses acknowledged entries.
@@ -31,6 +31,7 @@ use prost::Message;
 use crate::NodeId;
 use crate::config::RaftConfig;
 use crate::frame::{self, AppendHead, AppendResponse, Kind, Quarantine, Status, TransferRequest, TransferResponse};
+use crate::pacing::Pace;
 use crate::pipeline::Pipeline;
 use crate::shared::Shared;
 use crate::snapshot::{SnapshotData, Snapshots};
@@ -58,6 +59,7 @@ pub(crate) struct Peer {
     /// The highest log id that the replica has acknowledged.
     acknowledged: Mutex<Option<LogId>>,
     quarantined: AtomicBool,
+    pub pace: Arc<Pace>,
 }
 
 /// An openraft client for one replica. Each openraft task has its own.
@@ -114,6 +116,13 @@ impl Link {
     pub fn quarantined(&self) -> Vec<NodeId> {
         let peers = self.peers.lock();
         peers.iter().filter(|(_, peer)| peer.is_quarantined()).map(|(node, _)| *node).collect()
+    }
+
+    /// Sends everything that is delayed for a replica now.
+    pub fn hurry(&self, to: NodeId) {
+        if let Some(peer) = self.peers.lock().get(&to) {
+            peer.pace.hurry();
+        }
     }
 
     fn peer(&self, to: NodeId) -> Arc<Peer> {
@@ -215,7 +224,11 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 return Err(quarantine_error());
             }
             let stream = match self.role {
-                Role::Heartbeat => Pipeline::heartbeat(self.link.clone(), self.to, peer, input, option.hard_ttl()),
+                Role::Heartbeat => {
+                    // The replicas that serve the commits also confirm the read barriers.
+                    peer.pace.standby_ended().await;
+                    Pipeline::heartbeat(self.link.clone(), self.to, peer, input, option.hard_ttl())
+                }
                 Role::Main | Role::Snapshot => Pipeline::replication(self.link.clone(), self.to, peer, input),
             };
             Ok(stream.boxed())

@@ -1,4 +1,12 @@
 //! Pipelines append requests to one replica: several are in flight, and responses are processed in order.
+//!
+//! # Contract
+//! - Requests are sent when `pacing.rs` allows it. While a replica is on standby, none is taken from openraft, which
+//!   then puts all new entries into the next one.
+//! - A response is never credited to a request that was created after its own. openraft matches responses to requests
+//!   by log id, and takes the creation time of the newest match as proof of leadership, also for read barriers. A later
+//!   request without entries ends at the same log id, so it *shadows* the earlier one. The response to a shadowed
+//!   request is reported only up to the entry before that request, and a later response covers the rest.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -6,6 +14,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bristlecone_storage::planted::{self, Bug};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
@@ -15,11 +24,15 @@ use tokio::time::{Instant, Sleep};
 use crate::NodeId;
 use crate::frame::{self, AppendResponse, Status};
 use crate::network::{Link, Peer, Rpc, decode_append_response, encode_append, quarantine_error, status_error};
+use crate::pacing::Pacer;
 use crate::transport::{Lane, TransportError};
 use crate::types::{LogId, TypeConfig};
 
 /// Assumed minimum throughput. It extends an append's timeout by about one second for each 8 MiB in flight.
 const BYTES_PER_MICROSECOND: u64 = 8;
+
+type Request = AppendEntriesRequest<TypeConfig>;
+type Outcome = Rpc<StreamAppendResult<TypeConfig>>;
 
 /// A stream that sends openraft's append requests and yields their results.
 pub(crate) struct Pipeline<S> {
@@ -31,13 +44,12 @@ pub(crate) struct Pipeline<S> {
     /// Maximum number of requests in flight.
     window: usize,
     timeout: Duration,
-    heartbeat: bool,
+    pacer: Pacer,
     in_flight: VecDeque<InFlight>,
     bytes_in_flight: usize,
-    /// A delayed request without entries. It is dropped if a request with entries follows, because that request also
-    /// carries the commit index.
-    held: Option<AppendEntriesRequest<TypeConfig>>,
-    hold: Duration,
+    /// A delayed request without entries. It is dropped if another request follows, because that one also carries a
+    /// commit index.
+    held: Option<Request>,
     hold_timer: Option<Pin<Box<Sleep>>>,
     input_ended: bool,
     /// Set after the first error, which ends the stream.
@@ -50,26 +62,27 @@ struct InFlight {
     last: Option<LogId>,
     /// Whether the replica had already acknowledged `previous` when the request was sent.
     previous_acknowledged: bool,
+    /// Whether openraft has since created another request that ends at `last`.
+    is_shadowed: bool,
     bytes: usize,
     timeout: Duration,
 }
 
 impl<S> Pipeline<S>
 where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    S: Stream<Item = Request> + Unpin,
 {
     pub fn replication(link: Arc<Link>, to: NodeId, peer: Arc<Peer>, input: S) -> Self {
         let lane = Lane::Append { group: link.shared.group };
-        let (window, timeout, hold) = (link.config.append_window, link.config.append_timeout, link.config.commit_delay);
-        Self::new(link, to, peer, input, lane, window, timeout, hold)
+        let (window, timeout) = (link.config.append_window, link.config.append_timeout);
+        let pacer = Pacer::replication(peer.pace.clone(), link.shared.group, &link.config);
+        Self::new(link, to, peer, input, lane, window, timeout, pacer)
     }
 
     /// Creates a pipeline for heartbeats. They use the control lane, so they do not wait behind appends. Only one is in
-    /// flight at a time, and none is delayed.
+    /// flight at a time.
     pub fn heartbeat(link: Arc<Link>, to: NodeId, peer: Arc<Peer>, input: S, timeout: Duration) -> Self {
-        let mut pipeline = Self::new(link, to, peer, input, Lane::Control, 1, timeout, Duration::ZERO);
-        pipeline.heartbeat = true;
-        pipeline
+        Self::new(link, to, peer, input, Lane::Control, 1, timeout, Pacer::immediate())
     }
 
     #[expect(clippy::too_many_arguments, reason = "a private constructor with two callers")]
@@ -81,7 +94,7 @@ where
         lane: Lane,
         window: usize,
         timeout: Duration,
-        hold: Duration,
+        pacer: Pacer,
     ) -> Self {
         Self {
             link,
@@ -91,11 +104,10 @@ where
             lane,
             window,
             timeout,
-            heartbeat: false,
+            pacer,
             in_flight: VecDeque::new(),
             bytes_in_flight: 0,
             held: None,
-            hold,
             hold_timer: None,
             input_ended: false,
             ended: false,
@@ -103,16 +115,10 @@ where
     }
 
     fn take_requests(&mut self, cx: &mut Context<'_>) {
-        let bytes_max = self.link.config.append_window_bytes.max(1);
-        while !self.input_ended && self.in_flight.len() < self.window && self.bytes_in_flight < bytes_max {
+        let is_hurried = self.pacer.poll(cx);
+        while self.takes_requests() {
             match self.input.poll_next_unpin(cx) {
-                Poll::Ready(Some(request)) if request.entries.is_empty() && !self.hold.is_zero() => {
-                    self.hold_request(request);
-                }
-                Poll::Ready(Some(request)) => {
-                    self.held = None;
-                    self.send(&request);
-                }
+                Poll::Ready(Some(request)) => self.take_request(request),
                 Poll::Ready(None) => self.input_ended = true,
                 Poll::Pending => break,
             }
@@ -121,45 +127,101 @@ where
             return;
         }
         let due = self.hold_timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
-        if (due || self.input_ended)
+        // The end of a standby is likely to bring entries, which make the held request unnecessary.
+        if ((due && !self.pacer.is_on_standby()) || is_hurried || self.input_ended)
             && let Some(request) = self.held.take()
         {
-            self.send(&request);
+            self.send(request);
         }
     }
 
-    fn hold_request(&mut self, request: AppendEntriesRequest<TypeConfig>) {
+    fn takes_requests(&self) -> bool {
+        !self.input_ended
+            && (!self.pacer.is_on_standby() || planted::has(Bug::StandbyCounted))
+            && self.in_flight.len() < self.window
+            && self.bytes_in_flight < self.link.config.append_window_bytes.max(1)
+    }
+
+    fn take_request(&mut self, request: Request) {
+        if request.entries.is_empty() {
+            for sent in self.in_flight.iter_mut().filter(|sent| sent.last == request.prev_log_id) {
+                sent.is_shadowed = true;
+            }
+            // While an entry is uncommitted, its commit may need the response to this request.
+            if request.leader_commit >= request.prev_log_id && !self.pacer.hold_delay().is_zero() {
+                return self.hold_request(request);
+            }
+        }
+        self.held = None;
+        self.send(request);
+    }
+
+    fn hold_request(&mut self, request: Request) {
         if self.held.replace(request).is_some() {
             return;
         }
+        let delay = self.pacer.hold_delay();
         match &mut self.hold_timer {
-            Some(timer) => timer.as_mut().reset(Instant::now() + self.hold),
-            None => self.hold_timer = Some(Box::pin(tokio::time::sleep(self.hold))),
+            Some(timer) => timer.as_mut().reset(Instant::now() + delay),
+            None => self.hold_timer = Some(Box::pin(tokio::time::sleep(delay))),
         }
     }
 
-    fn send(&mut self, request: &AppendEntriesRequest<TypeConfig>) {
-        let frame = encode_append(self.link.shared.group, request);
+    fn send(&mut self, mut request: Request) {
+        let last_entry = request.entries.last().map(|entry| entry.log_id);
+        let entry_bytes = request.entries.iter().map(|entry| entry.encoded.len()).sum();
+        request.leader_commit = self.pacer.commit_to_send(request.leader_commit, last_entry, entry_bytes);
+        let frame = encode_append(self.link.shared.group, &request);
         let bytes = frame.len();
         self.bytes_in_flight += bytes;
         let extra = Duration::from_micros(self.bytes_in_flight as u64 / BYTES_PER_MICROSECOND);
         let timeout = self.timeout + extra;
         let previous = request.prev_log_id;
+        let mut response = self.link.transport.call(self.to, self.lane, frame, timeout);
+        if planted::has(Bug::StandbyCounted) && self.pacer.is_on_standby() {
+            response = std::future::ready(Ok(frame::response(&AppendResponse::default()))).boxed();
+        }
+        self.link.shared.meters.append_requests.increment(1);
         self.in_flight.push_back(InFlight {
-            response: self.link.transport.call(self.to, self.lane, frame, timeout),
+            response,
             previous,
-            last: request.entries.last().map(|entry| entry.log_id).or(previous),
+            last: last_entry.or(previous),
             previous_acknowledged: previous.is_some() && previous <= self.peer.acknowledged(),
+            is_shadowed: false,
             bytes,
             timeout,
         });
     }
 
-    fn handle_response(
-        &mut self,
-        sent: &InFlight,
-        response: Result<Bytes, TransportError>,
-    ) -> Rpc<StreamAppendResult<TypeConfig>> {
+    /// Returns the result of the oldest request in flight, if its response has arrived.
+    fn take_response(&mut self, cx: &mut Context<'_>) -> Option<Outcome> {
+        let Poll::Ready(response) = self.in_flight.front_mut()?.response.poll_unpin(cx) else {
+            return None;
+        };
+        let sent = self.in_flight.pop_front()?;
+        self.bytes_in_flight -= sent.bytes;
+        let outcome = self.handle_response(&sent, response);
+        let Ok(Ok(matched)) = outcome else {
+            self.ended = true;
+            return Some(outcome);
+        };
+        let has_entries = sent.last != sent.previous;
+        if has_entries {
+            let was_needed = sent.last.is_some_and(|last| last.index > self.link.shared.committed());
+            self.pacer.acknowledged(sent.bytes, was_needed);
+        }
+        match (sent.is_shadowed, has_entries) {
+            (false, _) => Some(Ok(Ok(matched))),
+            (true, true) => Some(Ok(Ok(matched.min(sent.previous)))),
+            (true, false) => {
+                // There is nothing to report, but the window has room again.
+                cx.waker().wake_by_ref();
+                None
+            }
+        }
+    }
+
+    fn handle_response(&self, sent: &InFlight, response: Result<Bytes, TransportError>) -> Outcome {
         let raw = response.map_err(|error| self.link.failed(self.to, error, sent.timeout))?;
         let response: AppendResponse = frame::decode_response(raw).map_err(|status| {
             if status == Status::Quarantined {
@@ -175,7 +237,8 @@ where
         let result = response.into_stream_result(sent.previous, sent.last);
         match &result {
             Ok(matched) => self.peer.acknowledge(*matched),
-            Err(StreamAppendError::Conflict(at)) if sent.previous_acknowledged || self.heartbeat => {
+            // A heartbeat always follows an acknowledged entry.
+            Err(StreamAppendError::Conflict(at)) if sent.previous_acknowledged || self.lane == Lane::Control => {
                 tracing::error!(
                     group = self.link.shared.group,
                     peer = self.to,
@@ -193,9 +256,9 @@ where
 
 impl<S> Stream for Pipeline<S>
 where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    S: Stream<Item = Request> + Unpin,
 {
-    type Item = Rpc<StreamAppendResult<TypeConfig>>;
+    type Item = Outcome;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
@@ -206,18 +269,12 @@ where
             this.ended = true;
             return Poll::Ready(Some(Err(quarantine_error())));
         }
-        this.take_requests(cx);
-        let Some(first) = this.in_flight.front_mut() else {
-            let idle = this.input_ended && this.held.is_none();
-            return if idle { Poll::Ready(None) } else { Poll::Pending };
-        };
-        let Poll::Ready(response) = first.response.poll_unpin(cx) else {
-            return Poll::Pending;
-        };
-        let sent = this.in_flight.pop_front().expect("the front was just polled");
-        this.bytes_in_flight -= sent.bytes;
-        let result = this.handle_response(&sent, response);
-        this.ended = !matches!(result, Ok(Ok(_)));
-        Poll::Ready(Some(result))
+        // Responses come first, because they may begin a standby, and a new request may shadow them.
+        let outcome = this.take_response(cx).or_else(|| {
+            this.take_requests(cx);
+            this.take_response(cx)
+        });
+        let is_finished = this.input_ended && this.held.is_none() && this.in_flight.is_empty();
+        if outcome.is_some() || is_finished { Poll::Ready(outcome) } else { Poll::Pending }
     }
 }

@@ -48,6 +48,8 @@ pub(crate) struct Shared {
     kept: Mutex<BTreeMap<u64, u64>>,
     /// Total size of the entries that this process has appended to the group's log.
     appended_bytes: AtomicU64,
+    /// The index of the last entry that this process has seen committed.
+    committed: AtomicU64,
 }
 
 /// A group's state as of its last applied entry: its decoded `State` and `Extent` rows.
@@ -84,6 +86,7 @@ impl Shared {
             index,
             kept: Mutex::new(BTreeMap::new()),
             appended_bytes: AtomicU64::new(0),
+            committed: AtomicU64::new(0),
         }))
     }
 
@@ -136,6 +139,15 @@ impl Shared {
     /// Returns the highest index that may be purged while the current snapshots are being sent.
     pub fn kept_after(&self) -> Option<u64> {
         self.kept.lock().values().min().copied()
+    }
+
+    pub fn set_committed(&self, index: u64) {
+        self.committed.store(index, Ordering::Relaxed);
+    }
+
+    /// Returns a lower bound of the commit index.
+    pub fn committed(&self) -> u64 {
+        self.committed.load(Ordering::Relaxed)
     }
 
     pub fn count_appended(&self, bytes: usize) {

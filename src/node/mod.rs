@@ -67,7 +67,7 @@ use crate::health::{Clocks, Disk, Health};
 use crate::in_flight::InFlight;
 use crate::matching::Queues;
 use crate::memory::Budget;
-use crate::metadata::{Meta, MetaObserver};
+use crate::metadata::{META_GROUP, Meta, MetaObserver};
 use crate::routing::{ClusterControl, LocalLevels, NamespaceData, NodeInfo, PeerHandler, Sensors};
 use crate::statistics::Statistics;
 use crate::token::Tokens;
@@ -289,6 +289,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
             staging_dir: env.snapshots_dir(&config),
             append_window_bytes: config.memory.append_window(),
             feature_level_max: supported.max,
+            prompt_group: Some(META_GROUP),
             ..raft_config
         },
     };

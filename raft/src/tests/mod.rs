@@ -11,6 +11,7 @@ mod holds;
 mod members;
 mod mutated;
 mod network;
+mod pacing;
 mod purging;
 mod snapshots;
 mod tombstones;

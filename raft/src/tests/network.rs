@@ -29,6 +29,8 @@ struct Inner {
     /// Frames dropped per thousand.
     loss_per_mille: u32,
     delay_ms_max: u64,
+    /// An additional delay for each node's responses.
+    response_delays: BTreeMap<NodeId, Duration>,
     pipes: BTreeMap<(NodeId, NodeId, Lane), mpsc::UnboundedSender<Frame>>,
     calls: BTreeMap<Lane, u64>,
 }
@@ -47,6 +49,7 @@ impl Network {
             cuts: BTreeSet::new(),
             loss_per_mille: 0,
             delay_ms_max: 0,
+            response_delays: BTreeMap::new(),
             pipes: BTreeMap::new(),
             calls: BTreeMap::new(),
         };
@@ -87,6 +90,10 @@ impl Network {
         let mut inner = self.inner.lock();
         inner.loss_per_mille = loss_per_mille;
         inner.delay_ms_max = delay_ms_max;
+    }
+
+    pub fn delay_responses(&self, from: NodeId, delay: Duration) {
+        self.inner.lock().response_delays.insert(from, delay);
     }
 
     /// Returns the number of calls made on a lane.
@@ -135,7 +142,8 @@ async fn deliver(network: Network, from: NodeId, to: NodeId, lane: Lane, mut fra
         let network = network.clone();
         tokio::spawn(async move {
             let response = response.await;
-            sleep(network.delay()).await;
+            let extra = network.inner.lock().response_delays.get(&to).copied().unwrap_or_default();
+            sleep(network.delay() + extra).await;
             if network.passes(to, from) {
                 drop(frame.response.send(response));
             }

@@ -49,6 +49,7 @@ pub(super) const METRICS: &[Metric] = &[
     histogram("raft_commit_latency", FineSeconds, "Seconds from a proposal until the leader has applied it."),
     histogram("raft_apply_latency", FineSeconds, "Seconds per write of committed entries to the state store."),
     histogram("raft_read_barrier_latency", FineSeconds, "Seconds to confirm leadership with a quorum before a read."),
+    counter("raft_append_requests", "Appends, commit notifications and heartbeats that this node sent to followers."),
     counter("raft_read_barrier_failures", "Read barriers that found no quorum, or another leader."),
     counter("raft_snapshots_sent", "Snapshots that this node sent and that their receiver installed."),
     counter("raft_snapshot_send_failures", "Attempts to send a snapshot that failed, or whose receiver was busy."),

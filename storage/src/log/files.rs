@@ -17,7 +17,7 @@ use super::error::Corruption;
 use super::sector::SECTOR;
 use crate::vfs::{Open, Vfs, VfsFile};
 
-/// Bytes written per call when zero-filling a new file.
+/// Bytes written per sync when zero-filling a new file.
 const FILL_CHUNK_BYTES: usize = 1 << 20;
 
 /// Extensions of a complete segment file and of one that is still being created.
@@ -200,7 +200,7 @@ impl Files {
         while at < bytes {
             let count = (bytes - at).min(FILL_CHUNK_BYTES as u64);
             let zeros = usize::try_from(count).ok().and_then(|count| zeros.get(..count));
-            file.write_at(zeros.expect("count is at most the buffer's length"), at)?;
+            file.write_pages_at(zeros.expect("count is at most the buffer's length"), at)?;
             // Sync in small steps so that the log's commits do not queue behind one large sync.
             file.sync_data()?;
             at += count;

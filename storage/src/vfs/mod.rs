@@ -131,6 +131,14 @@ pub trait VfsFile: Debug + Send + Sync + 'static {
     /// `StorageFull` or another I/O error. Any part of the data may have been written.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
+    /// Like [`VfsFile::write_at`], for a range that will later be overwritten and synced in small pieces.
+    ///
+    /// # Errors
+    /// As for [`VfsFile::write_at`].
+    fn write_pages_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_at(bytes, offset)
+    }
+
     /// Extends the file with zeros to at least `len` bytes and reserves the disk space.
     ///
     /// # Errors

@@ -14,6 +14,8 @@ use super::{DirLock, FileType, Open, Space, Vfs, VfsFile, failed};
 
 /// The file that is locked in order to lock its directory.
 const LOCK_FILE: &str = "LOCK";
+/// The smallest common page size.
+const PAGE: usize = 4096;
 
 /// The operating system's file system. Paths are passed through unchanged.
 #[derive(Debug, Default, Clone, Copy)]
@@ -180,6 +182,13 @@ impl VfsFile for RealFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.0.write_all_at(bytes, offset)
+    }
+
+    /// Writes one page per call. Recent Linux kernels cache a larger write as one large folio, and then count all of it
+    /// as dirty and as written whenever a byte of it changes.
+    fn write_pages_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let mut pages = bytes.chunks(PAGE).zip((offset..).step_by(PAGE));
+        pages.try_for_each(|(page, at)| self.0.write_all_at(page, at))
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {

@@ -19,6 +19,7 @@ mod recovery;
 mod redelivery;
 mod repair;
 mod restore;
+mod standby;
 mod time_skipping;
 mod upgrade;
 mod versions;
@@ -46,10 +47,13 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 40] = [
+pub const ALL: [(&str, Option<Bug>); 43] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
+    ("follower-on-standby", Some(Bug::StandbyCounted)),
+    ("follower-on-standby", Some(Bug::StandbyNeverEnds)),
+    ("follower-on-standby", Some(Bug::LastCommitUnannounced)),
     ("clock-jump", Some(Bug::WallClock)),
     ("limit-across-failovers", Some(Bug::PlacesForgotten)),
     ("limit-across-failovers", Some(Bug::SilentShardUncounted)),
@@ -108,6 +112,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "write-on-isolated-leader" => {
                 isolated_leader::acknowledges_no_write(&TestCluster::new(seed, 1).await?).await
             }
+            "follower-on-standby" => standby::follower_on_standby(&TestCluster::new(seed, 1).await?).await,
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
             "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,
             "time-skipping" => time_skipping::beside_a_bystander(&TestCluster::new(seed, 1).await?).await,

@@ -1,0 +1,167 @@
+//! Decides when a leader sends entries and commit indexes to one replica, so that a commit costs few messages.
+//!
+//! A commit needs only a quorum. A replica whose acknowledgement arrives after the commit did not contribute to it, and
+//! goes on *standby*: for [`RaftConfig::standby_delay`] it is sent nothing, and then it gets all new entries in one
+//! request, which costs it one sync. That request races with the other replicas, so the fastest ones end up serving
+//! the commits. An idle group has no replica on standby.
+//!
+//! The other replicas learn of commits once per [`RaftConfig::commit_delay`], so they apply many entries in one write.
+//!
+//! # Contract
+//! - Pacing only delays requests and understates the commit index. Raft is safe under both, because to a replica they
+//!   look like a slow network. Only a replica's own response counts towards a commit or a read barrier.
+//! - A standby ends on a timer that nothing extends. So if a replica that serves the commits fails or stalls, a commit
+//!   or barrier waits at most one `standby_delay` longer, and the replica on standby takes over.
+//! - A commit index is understated only in a request whose own commit will cause another request.
+//! - [`RaftConfig::prompt_group`] has no standby, and its commit index is never understated.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Context;
+use std::time::Duration;
+
+use bristlecone_storage::planted::{self, Bug};
+use futures::task::AtomicWaker;
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::GroupId;
+use crate::config::RaftConfig;
+use crate::types::LogId;
+
+/// How long a commit notification of the prompt group waits for an append that can carry it.
+const PROMPT_COMMIT_DELAY: Duration = Duration::from_millis(2);
+/// A request of this size does not put its replica on standby. Its fixed cost is small in comparison, and the replica
+/// may be catching up.
+const STANDBY_REQUEST_BYTES: usize = 256 << 10;
+/// The commit index is announced after this many bytes at the latest, which keeps a replica's writes short.
+const UNANNOUNCED_BYTES_MAX: usize = 128 << 10;
+
+/// The part of a replica's pacing that other tasks can observe and influence.
+#[derive(Debug, Default)]
+pub(crate) struct Pace {
+    on_standby: watch::Sender<bool>,
+    hurried: AtomicBool,
+    /// Wakes the replication task.
+    waker: AtomicWaker,
+}
+
+/// Paces one stream of requests to a replica.
+pub(crate) struct Pacer {
+    pace: Arc<Pace>,
+    standby_delay: Duration,
+    /// How long a request without entries is held back.
+    hold_delay: Duration,
+    /// For how long the commit index may be understated.
+    announce_delay: Duration,
+    /// The end of the standby, if the replica is on standby.
+    standby: Option<Pin<Box<Sleep>>>,
+    /// The last commit index that was sent in full.
+    announced: Option<LogId>,
+    announce_at: Instant,
+    unannounced_bytes: usize,
+}
+
+impl Pace {
+    /// Has everything that is delayed for the replica sent now.
+    pub fn hurry(&self) {
+        self.hurried.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+
+    /// Waits for the end of the current standby, if there is one. The next may already have begun on return.
+    pub async fn standby_ended(&self) {
+        let mut on_standby = self.on_standby.subscribe();
+        if *on_standby.borrow_and_update() {
+            // `self` owns the sender, so the channel cannot close.
+            drop(on_standby.changed().await);
+        }
+    }
+}
+
+impl Pacer {
+    /// Creates the pacer of a replication stream.
+    pub fn replication(pace: Arc<Pace>, group: GroupId, config: &RaftConfig) -> Self {
+        if config.prompt_group == Some(group) {
+            return Self::new(pace, Duration::ZERO, PROMPT_COMMIT_DELAY, Duration::ZERO);
+        }
+        Self::new(pace, config.standby_delay, config.commit_delay, config.commit_delay)
+    }
+
+    /// Creates a pacer that delays nothing.
+    pub fn immediate() -> Self {
+        Self::new(Arc::default(), Duration::ZERO, Duration::ZERO, Duration::ZERO)
+    }
+
+    fn new(pace: Arc<Pace>, standby_delay: Duration, hold_delay: Duration, announce_delay: Duration) -> Self {
+        Self {
+            pace,
+            standby_delay,
+            hold_delay,
+            announce_delay,
+            standby: None,
+            announced: None,
+            announce_at: Instant::now(),
+            unannounced_bytes: 0,
+        }
+    }
+
+    /// Ends a standby that is over, and registers the task for its end otherwise. Returns whether [`Pace::hurry`] was
+    /// called since the last poll.
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> bool {
+        self.pace.waker.register(cx.waker());
+        let is_hurried = self.pace.hurried.swap(false, Ordering::AcqRel);
+        let is_over = self.standby.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready());
+        if is_hurried || (is_over && !planted::has(Bug::StandbyNeverEnds)) {
+            self.end_standby();
+        }
+        is_hurried
+    }
+
+    pub fn is_on_standby(&self) -> bool {
+        self.standby.is_some()
+    }
+
+    /// Returns how long a request without entries waits for an append that makes it unnecessary.
+    pub fn hold_delay(&self) -> Duration {
+        self.hold_delay
+    }
+
+    /// Notes that the replica acknowledged a request of `bytes` with entries. `was_needed` says whether the last of
+    /// them was still uncommitted.
+    pub fn acknowledged(&mut self, bytes: usize, was_needed: bool) {
+        if was_needed {
+            self.end_standby();
+        } else if self.standby.is_none() && bytes < STANDBY_REQUEST_BYTES && !self.standby_delay.is_zero() {
+            self.standby = Some(Box::pin(sleep(self.standby_delay)));
+            self.pace.on_standby.send_replace(true);
+        }
+    }
+
+    /// Returns the commit index to send in a request whose entries have `bytes` and end at `last`.
+    pub fn commit_to_send(&mut self, committed: Option<LogId>, last: Option<LogId>, bytes: usize) -> Option<LogId> {
+        let now = Instant::now();
+        self.unannounced_bytes += bytes;
+        let is_due = now >= self.announce_at || self.unannounced_bytes >= UNANNOUNCED_BYTES_MAX;
+        if last <= committed && planted::has(Bug::LastCommitUnannounced) {
+            return self.announced;
+        }
+        if is_due || last <= committed {
+            (self.announced, self.announce_at, self.unannounced_bytes) = (committed, now + self.announce_delay, 0);
+        }
+        self.announced
+    }
+
+    fn end_standby(&mut self) {
+        if self.standby.take().is_some() {
+            self.pace.on_standby.send_replace(false);
+        }
+    }
+}
+
+impl Drop for Pacer {
+    fn drop(&mut self) {
+        self.end_standby();
+    }
+}
