@@ -347,6 +347,7 @@ impl Queues {
             notice::Kind::PlaceReport(report) => self.handle_place_report(report),
             notice::Kind::LeaderHint(_)
             | notice::Kind::WorkerHeartbeats(_)
+            | notice::Kind::PrefetchGrant(_)
             | notice::Kind::Clock(_)
             | notice::Kind::Runs(_) => {}
         }

@@ -117,6 +117,12 @@ pub enum Bug {
     LastCommitUnannounced,
     /// Polls and tasks keep going to the queue's original broker.
     BrokerKept,
+    /// A node keeps prefetched tasks although their worker has stopped polling.
+    PrefetchKept,
+    /// A prefetched task whose start was persisted is left to time out.
+    PrefetchedStartDropped,
+    /// A broker lets nodes prefetch from a queue whose tasks have different priorities.
+    PrefetchIgnoresPriority,
     /// A shard routes a pinned workflow's tasks as if the workflow were not pinned.
     PinIgnored,
     /// A new shard leader does not load the running attempts that count towards concurrency limits.
@@ -204,6 +210,9 @@ impl Bug {
         Self::StandbyNeverEnds,
         Self::LastCommitUnannounced,
         Self::BrokerKept,
+        Self::PrefetchKept,
+        Self::PrefetchedStartDropped,
+        Self::PrefetchIgnoresPriority,
         Self::PinIgnored,
         Self::PlacesForgotten,
         Self::SilentShardUncounted,

@@ -55,11 +55,15 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
         let original = (soft.request_id == poll.request_id).then(|| for_soft_start(draft.id(), run, soft)).flatten();
         return respond_to_retry(draft, &input.run_id, original);
     }
+    let from_sticky = poll.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     if task.started_event_id != 0 {
-        let original = (task.request_id == poll.request_id).then(|| for_durable_start(draft.id(), run)).flatten();
+        let mut original = (task.request_id == poll.request_id).then(|| for_durable_start(draft.id(), run)).flatten();
+        if let Some(original) = original.as_mut().filter(|_| !from_sticky) {
+            // A sticky start that its worker never saw may be passed on to another worker, which has no history.
+            original.first_event_id = 1;
+        }
         return respond_to_retry(draft, &input.run_id, original);
     }
-    let from_sticky = poll.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     let polled = poll.queue.as_ref().map_or("", |queue| &queue.name);
     let durable = run.speculative.is_none();
     let moves_to_normal_queue = durable && run.head.sticky.as_ref().is_some_and(|sticky| sticky.queue != polled);

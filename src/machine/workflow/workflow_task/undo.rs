@@ -11,7 +11,8 @@ use crate::time::duration;
 use crate::{Step, reply};
 
 /// Undoes a start whose poll has gone away. A soft start is discarded, and a retried attempt, which has no started
-/// event yet, is offered again. A start that is already in history cannot be undone and must time out.
+/// event yet, is offered again. A start that is already in history cannot be undone. That is reported with
+/// `FAILED_PRECONDITION`, so that the caller can pass the start on to another poll.
 pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflowTaskStart) -> Step {
     let run_id = &input.run_id;
     let Some(run) = draft.get(run_id) else { return draft.unchanged(reply::done()) };
@@ -19,14 +20,14 @@ pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflo
         draft.soft_mut(run_id).soft_start = None;
         return draft.finish(reply::done());
     }
-    let is_marked = run.head.workflow_task.as_ref().is_some_and(|task| {
-        task.attempt > 1
-            && task.started_event_id != 0
+    let started = run.head.workflow_task.as_ref().filter(|task| {
+        task.started_event_id != 0
             && task.scheduled_event_id == input.scheduled_event_id
             && task.request_id == input.request_id
     });
-    if !is_marked || !run.buffered.is_empty() {
-        return draft.unchanged(reply::done());
+    let Some(task) = started else { return draft.unchanged(reply::done()) };
+    if task.attempt <= 1 || !run.buffered.is_empty() {
+        return draft.reject(reply::failed_precondition("the start is already persisted"));
     }
     draft.begin_transition(run_id);
     if let Some(task) = &mut draft.run_mut(run_id).head.workflow_task {
