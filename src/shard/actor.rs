@@ -9,6 +9,7 @@ mod commit;
 mod concurrency;
 mod decide;
 mod erasure;
+mod gather;
 mod isolate;
 mod meters;
 mod recover;
@@ -136,6 +137,7 @@ impl Actor {
         }
         self.proposer.confirmed(began_at);
         self.refresh_places();
+        let mut is_busy = false;
         loop {
             self.monitor.iteration_began();
             if *self.stop.borrow() {
@@ -151,12 +153,14 @@ impl Actor {
                 self.offer_again();
             }
             self.take_messages();
+            self.gather(is_busy).await;
             self.wake_due();
             self.expire();
             self.trim_cache();
             self.decide_batch();
             self.start_fetching();
             let idle = self.pending.is_empty();
+            is_busy = !idle;
             if let Err(reason) = self.commit().await {
                 return reason;
             }

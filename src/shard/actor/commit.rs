@@ -46,7 +46,7 @@ impl Actor {
     }
 
     /// Awaits `future` while admitting messages and handling background results.
-    async fn prefetch_during<T>(&mut self, future: impl Future<Output = T>) -> T {
+    pub(super) async fn prefetch_during<T>(&mut self, future: impl Future<Output = T>) -> T {
         tokio::pin!(future);
         loop {
             tokio::select! {
