@@ -24,7 +24,7 @@ use super::Config;
 use super::client::Client;
 use super::ledger::Ledger;
 use super::plan::{Plan, Scenario};
-use super::{schedule, search};
+use super::{schedule, search, spread};
 
 const IDENTITY: &str = "bristlecone-bench";
 /// Number of workflows verified concurrently.
@@ -98,6 +98,20 @@ pub async fn call_all(config: &Config, client: &Client, plan: &Arc<Plan>, ledger
         }
     };
     drive(count, config.concurrency, config.rate, one).await
+}
+
+/// Polls each workflow's own task queue, and completes the workflow.
+///
+/// # Errors
+/// Fails if a task is not dispatched, or a call fails permanently.
+pub async fn visit_all(config: &Config, client: &Client, plan: &Arc<Plan>, ledger: &Arc<Ledger>) -> anyhow::Result<()> {
+    let (client, plan, ledger) = (client.clone(), Arc::clone(plan), Arc::clone(ledger));
+    let count = plan.workflows();
+    let one = move |number: u64, _: Instant| {
+        let (client, plan, ledger) = (client.clone(), Arc::clone(&plan), Arc::clone(&ledger));
+        async move { spread::complete(&client, &plan, number).await.map(|()| ledger.completed(number)) }
+    };
+    drive(count, config.pollers, None, one).await
 }
 
 /// Deletes the plan's schedules.
@@ -179,11 +193,12 @@ fn flatten(ended: Result<anyhow::Result<()>, tokio::task::JoinError>) -> anyhow:
 }
 
 async fn start(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<String> {
+    spread::register(client, plan, number).await?;
     let request = StartWorkflowExecutionRequest {
-        namespace: client.namespace(),
+        namespace: spread::namespace(client, plan, number),
         workflow_id: plan.workflow_id(number),
         workflow_type: Some(WorkflowType { name: "bench".into() }),
-        task_queue: Some(plan.task_queue()),
+        task_queue: Some(spread::task_queue(plan, number)),
         input: Some(plan.payload(plan.workflow_id(number))),
         identity: IDENTITY.into(),
         // A fixed request id makes retries idempotent.
@@ -307,7 +322,7 @@ async fn outcome(client: &Client, plan: &Plan, ledger: &Ledger, number: u64) -> 
     let closes = !plan.scenario.leaves_open();
     let filter = if closes { HistoryEventFilterType::CloseEvent } else { HistoryEventFilterType::AllEvent };
     let request = GetWorkflowExecutionHistoryRequest {
-        namespace: client.namespace(),
+        namespace: spread::namespace(client, plan, number),
         execution: Some(WorkflowExecution { workflow_id: plan.workflow_id(number), run_id: ledger.run_id(number) }),
         history_event_filter_type: filter.into(),
         ..GetWorkflowExecutionHistoryRequest::default()
@@ -339,7 +354,7 @@ async fn outcome(client: &Client, plan: &Plan, ledger: &Ledger, number: u64) -> 
 
 async fn transitions(client: &Client, plan: &Plan) -> Option<u64> {
     let request = DescribeWorkflowExecutionRequest {
-        namespace: client.namespace(),
+        namespace: spread::namespace(client, plan, 0),
         execution: Some(WorkflowExecution { workflow_id: plan.workflow_id(0), run_id: String::new() }),
     };
     let described = client.call(|mut service| {

@@ -18,6 +18,7 @@ mod process;
 mod report;
 mod schedule;
 mod search;
+mod spread;
 mod update;
 mod worker;
 
@@ -98,6 +99,7 @@ pub async fn run(config: Config) -> anyhow::Result<Report> {
         "count, concurrency, pollers and priorities must be at least 1"
     );
     ensure!(config.rate.is_none_or(|rate| rate > 0.0), "rate must be greater than 0");
+    ensure!(config.versioning.is_none() || !config.scenario.is_spread(), "this scenario has no versioned workers");
     let config = Arc::new(config);
     let client = Client::connect(&config.connector, &config.targets, &config.namespace).await?;
     let servers = Servers::new(&config.server_pids, &config.server_dirs)?;
@@ -187,7 +189,11 @@ impl Pass {
                 let numbers = 0..self.plan.workflows();
                 self.ledger.expect_in_order(numbers.map(|number| self.plan.priority(number)));
             }
-            self.start_workers();
+            if scenario.is_spread() {
+                load::visit_all(&self.config, &self.client, &self.plan, &self.ledger).await?;
+            } else {
+                self.start_workers();
+            }
             self.ledger.wait_all().await?;
             measured.drained_in = Some(filled.elapsed());
             measured.elapsed = started_at.elapsed();

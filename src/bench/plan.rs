@@ -65,6 +65,10 @@ pub enum Scenario {
     Backlog,
     /// Like backlog, but with several priorities.
     Priorities,
+    /// Like backlog, but each workflow has its own task queue, which is polled once.
+    Queues,
+    /// Like queues, but each workflow first registers its own namespace. The namespaces are not deleted.
+    Namespaces,
     /// Workflows that start a long timer and are left open.
     Open,
     /// Updates to many workflows, waiting for each result.
@@ -83,7 +87,12 @@ impl Scenario {
 
     /// Returns whether all workflows start before any worker runs.
     pub fn is_backlog(self) -> bool {
-        matches!(self, Self::Backlog | Self::Priorities)
+        matches!(self, Self::Backlog | Self::Priorities) || self.is_spread()
+    }
+
+    /// Returns whether no two workflows share a task queue.
+    pub fn is_spread(self) -> bool {
+        matches!(self, Self::Queues | Self::Namespaces)
     }
 
     /// Returns the kind of call that is measured, or `None` if workflows are measured.
@@ -302,6 +311,8 @@ impl Plan {
             | Scenario::Latency
             | Scenario::Backlog
             | Scenario::Priorities
+            | Scenario::Queues
+            | Scenario::Namespaces
             | Scenario::Update
             | Scenario::Search
             | Scenario::Schedules

@@ -38,7 +38,7 @@ const BUCKETS: usize = LEVELS + 3;
 /// The node's burst in seconds, the same as a namespace's default.
 const NODE_BURST: f64 = 2.0;
 /// Maximum number of namespaces with buckets. When it is reached, all buckets are reset.
-const NAMESPACES_MAX: usize = 10_000;
+const NAMESPACES_MAX: usize = 16_384;
 
 /// The rate limit that an RPC counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,8 +21,8 @@ use super::{api_keys, backup, deployments, endpoints, feature_level, peer_creden
 const MEMBERS_MAX: usize = 256;
 /// Maximum number of task queues that have a configuration.
 const QUEUE_CONFIGS_MAX: usize = 10_000;
-/// Maximum number of namespaces in a cluster.
-const NAMESPACES_MAX: usize = 10_000;
+/// Maximum number of namespaces in a cluster: 10,000, with room for the built-in and the deleted ones.
+const NAMESPACES_MAX: usize = 12_000;
 
 /// Returns the rows that `call` writes, and the reply to send once they are applied. No rows means no change.
 ///
@@ -189,7 +189,7 @@ fn put_namespace(
         // A delayed update must not recreate a removed namespace.
         None if namespace.version != 0 => return Err(reply::namespace_not_found(&namespace.name)),
         None => {
-            if view.namespaces().count() >= NAMESPACES_MAX {
+            if view.namespaces().len() >= NAMESPACES_MAX {
                 return Err(reply::plain(
                     reply::code::RESOURCE_EXHAUSTED,
                     format!("the cluster has reached its limit of {NAMESPACES_MAX} namespaces"),

@@ -38,12 +38,9 @@ impl Deletions {
         self.signal.send_replace(());
         while self.view.changed().await.is_ok() {
             let now = self.view.borrow_and_update().clone();
-            // A namespace can be both registered and deleted between two observed views.
-            let mut ids = before.namespace_ids().chain(now.namespace_ids());
-            if ids.any(|id| !is_live(&now, id) && (is_live(&before, id) || before.namespace_by_id(id).is_none())) {
+            if now.has_deletion_since(&before) {
                 self.signal.send_replace(());
             }
-            drop(ids);
             before = now;
         }
     }

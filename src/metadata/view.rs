@@ -24,6 +24,7 @@ use prost::Message;
 
 use super::concurrency::ConcurrencyLimits;
 use super::deployments::{Deployments, QueueRouting, is_in_ramp};
+use super::namespaces::Namespaces;
 use super::{DELETED_INFIX, rules};
 use crate::telemetry;
 
@@ -40,8 +41,7 @@ pub struct MetaView {
     pub backup: Arc<backup::State>,
     members: BTreeMap<u64, Arc<record::Member>>,
     shards: BTreeMap<u64, Arc<record::Shard>>,
-    namespaces: BTreeMap<String, Arc<NamespaceEntry>>,
-    namespace_ids: BTreeMap<String, String>,
+    namespaces: Arc<Namespaces>,
     node_requests: BTreeMap<String, u64>,
     api_keys: Arc<BTreeMap<String, Arc<record::ApiKey>>>,
     pub(super) deployments: Deployments,
@@ -156,24 +156,22 @@ impl MetaView {
 
     /// Returns the namespace that currently has this name. It may be in the deleted state.
     pub fn namespace(&self, name: &str) -> Option<&Arc<NamespaceEntry>> {
-        self.namespace_by_id(self.namespace_ids.get(name)?)
+        self.namespaces.by_name(name)
     }
 
     /// Returns a namespace by id. It may be in the deleted state.
     pub fn namespace_by_id(&self, id: &str) -> Option<&Arc<NamespaceEntry>> {
-        self.namespaces.get(id)
+        self.namespaces.by_id(id)
     }
 
     /// Returns all namespaces, including deleted ones, ordered by name.
-    pub fn namespaces(&self) -> impl Iterator<Item = &Arc<NamespaceEntry>> {
-        let mut all: Vec<_> = self.namespaces.values().collect();
-        all.sort_by(|a, b| a.record.name.cmp(&b.record.name));
-        all.into_iter()
+    pub fn namespaces(&self) -> impl ExactSizeIterator<Item = &Arc<NamespaceEntry>> {
+        self.namespaces.iter()
     }
 
-    /// Returns the ids of all namespaces, including deleted ones.
-    pub(super) fn namespace_ids(&self) -> impl Iterator<Item = &str> {
-        self.namespaces.keys().map(String::as_str)
+    /// Returns whether a namespace has been deleted or removed since the view `before`.
+    pub(super) fn has_deletion_since(&self, before: &Self) -> bool {
+        !Arc::ptr_eq(&self.namespaces, &before.namespaces) && self.namespaces.has_deletion_since(&before.namespaces)
     }
 
     /// Returns all task queue configurations.
@@ -224,10 +222,10 @@ impl MetaView {
             }
             Key::Namespace { .. } => {
                 let record = record::Namespace::decode(value)?;
-                self.namespaces.insert(record.id.clone(), Arc::new(NamespaceEntry::new(record)));
+                Arc::make_mut(&mut self.namespaces).put(NamespaceEntry::new(record));
             }
             Key::NamespaceName { name } => {
-                self.namespace_ids.insert(name.into_owned(), String::from_utf8(value.to_vec())?);
+                Arc::make_mut(&mut self.namespaces).set_name(&name, Some(std::str::from_utf8(value)?));
             }
             Key::NodeRequest { request } => {
                 let node = value.try_into().map(u64::from_be_bytes).context("node id")?;
@@ -263,10 +261,10 @@ impl MetaView {
         let (_, parsed) = Key::parse(key).context("metadata row")?;
         match parsed {
             Key::NamespaceName { name } => {
-                self.namespace_ids.remove(name.as_ref());
+                Arc::make_mut(&mut self.namespaces).set_name(&name, None);
             }
             Key::Namespace { namespace } => {
-                self.namespaces.remove(&namespace.to_string());
+                Arc::make_mut(&mut self.namespaces).remove(&namespace.to_string());
             }
             Key::Shard { group } => {
                 self.shards.remove(&group);
@@ -313,7 +311,7 @@ impl NamespaceEntry {
         deleted.is_some() && !has_suffix()
     }
 
-    fn new(record: record::Namespace) -> Self {
+    pub(super) fn new(record: record::Namespace) -> Self {
         let reason_of = |(checksum, binary): (&String, &record::BadBinary)| (checksum.clone(), binary.reason.clone());
         let for_machine = machine::Namespace {
             id: record.id.clone(),

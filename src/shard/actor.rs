@@ -12,6 +12,7 @@ mod erasure;
 mod gather;
 mod isolate;
 mod meters;
+mod purge;
 mod recover;
 
 use std::collections::VecDeque;
@@ -156,6 +157,7 @@ impl Actor {
             self.gather(is_busy).await;
             self.wake_due();
             self.expire();
+            self.sweep_if_due();
             self.trim_cache();
             self.decide_batch();
             self.start_fetching();
@@ -280,11 +282,11 @@ impl Actor {
         let instant =
             |due: UnixNanos| now_at + Duration::from_nanos(u64::try_from(due.saturating_sub(now)).unwrap_or(0));
         let due = self.wakes.next_due(&self.deadlines, instant);
-        let due = [due, self.outbox.next_send().map(instant), self.backlog.next_reoffer()].into_iter().flatten().min();
-        let due = due.filter(|_| !self.is_held);
+        let (send_at, page_at) = (self.outbox.next_send().map(instant), self.outbox.next_page_at());
+        let due = [due, send_at, page_at, self.backlog.next_reoffer(), self.sweeper.next_at()];
+        let due = due.into_iter().flatten().min().filter(|_| !self.is_held);
         // Wake up periodically regardless, to advance the deadline horizon.
         let latest = now_at + Duration::from_secs(10);
-        let latest = self.sweeper.next_at().map_or(latest, |sweep_at| latest.min(sweep_at.max(self.expire_at)));
         let waits = !self.queries.is_empty() || !self.update_waits.is_empty();
         due.unwrap_or(latest).min(latest).min(if waits { self.expire_at } else { latest })
     }
@@ -379,13 +381,14 @@ impl Actor {
                 let found = found.map_err(|error| self.read_failed(&error))?;
                 self.deadlines.finish_scan(found);
             }
-            Event::Expired(found, took) => {
-                let found = found.map_err(|error| self.read_failed(&error))?;
-
-                for expired in self.sweeper.finished(found, took) {
-                    self.admit(expired.into_purge());
-                }
+            Event::Tasks(page) => {
+                let page = page.map_err(|error| self.read_failed(&error))?;
+                self.backlog.add_page(page);
             }
+            Event::Outbox(page) => self.take_outbox_page(page.map_err(|error| self.read_failed(&error))?),
+            Event::Places(read) => self.take_places(*read.map_err(|error| self.read_failed(&error))?),
+            Event::Expired(found, took) => self.purge(found.map_err(|error| self.read_failed(&error))?, took),
+            Event::Purged => self.sweeper.page_purged(),
             Event::Refill(refill, read) => {
                 self.backlog.refilled(refill);
                 read.map_err(|error| self.read_failed(&error))?;
@@ -408,17 +411,11 @@ impl Actor {
         let bytes = loaded.bytes;
         if let Some(cached) = self.entities.finish_load(key, loaded, !waiting.is_empty()) {
             self.deadlines.set_soft(key, machine::deadline(&cached.entity).soft);
+            self.outbox.adopt(&self.ctx.memory, key, &cached.entity);
         }
         self.cache_budget.reweigh(&mut self.entities, key, bytes, 0);
         self.ready.extend(waiting);
         Ok(())
-    }
-
-    fn sweep(&mut self) {
-        // A test that skips a month must still find the workflows that closed before.
-        let now = if self.ctx.test_clock.is_some() { self.ctx.clocks.wall() } else { self.now() };
-        let meta = self.ctx.meta.borrow().clone();
-        self.sweeper.start(&self.background, &meta, self.slots.clone(), now);
     }
 
     /// Wakes the entities that are due, and loads upcoming deadlines.
@@ -494,21 +491,13 @@ impl Actor {
         }
     }
 
-    /// Periodically handles query and update timeouts, and starts due retention sweeps.
+    /// Periodically handles query and update timeouts.
     fn expire(&mut self) {
         let now = Instant::now();
         if now < self.expire_at {
             return;
         }
         self.expire_at = now + EXPIRE_INTERVAL;
-        if !self.is_held && self.sweeper.take_due(now) {
-            // The retention may have been extended and a purge is irreversible, so refresh the metadata first.
-            if planted::has(Bug::StaleRetention) {
-                self.sweep();
-            } else {
-                self.background.after_barrier(Event::SweepBarrier);
-            }
-        }
         let expired = self.queries.expire(now, &self.ctx.meta.borrow());
         for id in expired.off_sticky {
             self.offer_off_sticky(id);

@@ -6,9 +6,11 @@ use std::time::Duration;
 use bristlecone_storage::state::{Error, StateStore};
 use tokio::sync::mpsc;
 
-use super::backlog::Refill;
+use super::backlog::{Refill, TaskPage};
 use super::erase::ErasurePlan;
 use super::fetch::{Fetch, Loaded};
+use super::outbox::OutboxPage;
+use super::places::Places;
 use super::quarantine::Quarantined;
 use super::retention::Swept;
 use super::{EntityKey, ShardContext, deadlines};
@@ -21,8 +23,16 @@ pub enum Event {
     Loaded(Vec<(EntityKey, Result<Loaded, Error>)>, Vec<Fetch>, Charge),
     /// A scan of deadline rows has finished.
     Deadlines(Result<deadlines::ScanResult, Error>),
-    /// A retention sweep has finished. The second field is how long it took.
+    /// A page of the tasks of earlier epochs was read.
+    Tasks(Result<TaskPage, Error>),
+    /// A page of the messages of earlier epochs was read.
+    Outbox(Result<OutboxPage, Error>),
+    /// The places of earlier epochs were read.
+    Places(Result<Box<Places>, Error>),
+    /// A page of a retention sweep was read. The second field is how long that took.
     Expired(Result<Swept, Error>, Duration),
+    /// The purges of that page have been committed or rejected.
+    Purged,
     /// More task rows were read for the backlog.
     Refill(Refill, Result<(), Error>),
     /// The metadata read barrier that blocks an entity has passed (`true`) or failed.
@@ -66,6 +76,12 @@ impl Background {
 
             drop(events.send(event(passed)));
         });
+    }
+
+    /// Runs `work` on its own task.
+    pub fn spawn(&self, work: impl Future<Output = Event> + Send + 'static) {
+        let events = self.sender.clone();
+        self.ctx.tasks.spawn(async move { drop(events.send(work.await)) });
     }
 
     /// Waits for the next result. Cancel safe.

@@ -20,6 +20,7 @@
 mod evict;
 mod level;
 mod read;
+mod recover;
 #[cfg(test)]
 mod tests;
 
@@ -44,6 +45,8 @@ use crate::metadata::concurrency::ConcurrencyLimits;
 use evict::Evicted;
 use level::Level;
 pub use read::Refill;
+use recover::Recovery;
+pub use recover::TaskPage;
 
 // Brokers size their queues for 16 full priority levels per shard.
 const _: () = assert!(OFFERED_PER_QUEUE_MAX == 16 * level::OFFERED_MAX);
@@ -77,6 +80,10 @@ pub struct Backlog {
     uses: u64,
     /// Number of refills in flight.
     reads: usize,
+    /// `None` once the rows of earlier epochs have been read.
+    recovery: Option<Recovery>,
+    /// Whether the next announcement must name every namespace.
+    announces_all: bool,
 }
 
 #[derive(Debug, Default)]
@@ -92,7 +99,7 @@ struct Queue {
 }
 
 /// Identifies a level within its queue. The levels of a key version are adjacent, with the most urgent first.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct LevelKey {
     version: String,
     priority: u8,
@@ -116,6 +123,9 @@ impl Backlog {
             // The task has moved, or was claimed by an outdated offer.
             self.level_of(&namespace_id, &taken).forget(&TaskPosition::of(&taken));
         }
+        if let Some(recovery) = &mut self.recovery {
+            recovery.on_row(namespace_id, key);
+        }
         self.share.grow(task.as_ref().map_or(0, level::added_bytes));
         let level = self.level_of(namespace_id, key);
         match task {
@@ -132,11 +142,11 @@ impl Backlog {
         }
     }
 
-    /// Marks a task as taken by a worker. The task may have been evicted from memory, so `row` must return the content
-    /// of its row if that row remains in the store.
+    /// Marks a task as taken by a worker. The task may have been evicted or not found yet, so `row` must return the
+    /// content of its row if that row remains in the store.
     pub fn take(&mut self, namespace_id: &str, key: TaskKey, row: impl FnOnce() -> Option<record::Task>) {
         let position = TaskPosition::of(&key);
-        let row = self.evicted.has_namespace(namespace_id).then(row).flatten();
+        let row = (self.is_recovering() || self.evicted.has_namespace(namespace_id)).then(row).flatten();
         if self.level_of(namespace_id, &key).take(&position, row) {
             self.taken.insert((position.run_id, position.event), (namespace_id.to_string(), key));
         }

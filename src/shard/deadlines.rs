@@ -30,6 +30,8 @@ const HORIZON: Duration = Duration::from_secs(60);
 pub const WAKES_MAX: usize = 256;
 /// Maximum number of due rows that one call examines while skipping deferred namespaces.
 const SCANNED_MAX: usize = 32_768;
+/// Maximum size of the rows that one scan returns, so that the first timers fire soon however many are due.
+const SCAN_BYTES_MAX: usize = 2 << 20;
 
 /// The deadlines of one shard.
 #[derive(Debug)]
@@ -152,7 +154,8 @@ impl Deadlines {
         [&self.retries, self.near.rows(), &self.soft]
     }
 
-    /// Returns the scan of all slots that starts an epoch.
+    /// Returns the scan of all slots that starts an epoch. The shard need not wait for it: a row that is deleted in the
+    /// meantime only causes a needless wake.
     pub fn first_scan(&mut self, slots: Range<Slot>, now: UnixNanos) -> Scan {
         self.horizon = now + nanos(HORIZON);
         self.begin_scan(slots.map(|slot| (slot, None)).collect())
@@ -186,7 +189,7 @@ impl Deadlines {
 
     fn begin_scan(&mut self, slots: BTreeMap<Slot, Option<Row>>) -> Scan {
         self.is_scanning = true;
-        Scan { slots, horizon: self.horizon, bytes_max: self.share.equal_part() / 2 }
+        Scan { slots, horizon: self.horizon, bytes_max: (self.share.equal_part() / 2).min(SCAN_BYTES_MAX) }
     }
 
     /// Adds the rows that a [`Scan`] read.

@@ -93,8 +93,8 @@ impl Host {
             return;
         }
         let started = Instant::now();
-        let recovery = Actor::recover(Arc::clone(&self.ctx), self.group.clone(), epoch, self.channels.clone());
-        let Some(mut actor) = recovery.await else { return };
+        let actor = Actor::recover(Arc::clone(&self.ctx), self.group.clone(), epoch, self.channels.clone());
+        let Some(mut actor) = actor else { return };
         self.channels.monitor.epoch_began();
         self.channels.monitor.set_due_runs(actor.due_runs());
         self.leads.send_replace(true);

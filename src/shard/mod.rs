@@ -48,6 +48,7 @@ pub mod rows;
 mod sizes;
 mod start_rate;
 mod status;
+mod table_scan;
 mod test_clock;
 mod traced;
 mod updates;

@@ -15,7 +15,9 @@
 //! applied after the receipt is deleted. Each attempt therefore expires a fixed time after its sender last confirmed
 //! its leadership. After the row is deleted, the receipt is kept for longer than that time.
 
-use std::collections::{HashMap, VecDeque};
+mod recover;
+
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +34,8 @@ use super::{EntityKey, ShardContext, start_rate};
 use crate::config::DynamicConfig;
 use crate::memory::{Budget, Charge, Tenant, weigh};
 use crate::telemetry::Operation;
+pub use recover::OutboxPage;
+use recover::Recovery;
 
 /// Timeout and validity period of one delivery attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,6 +60,8 @@ pub struct Outbox {
     /// The memory charge of each row, by sender and sequence.
     charges: HashMap<(EntityKey, u64), Charge>,
     start_rate: StartRateLimiter,
+    /// `None` once the rows of earlier epochs have been read.
+    recovery: Option<Recovery>,
 }
 
 impl Outbox {
@@ -75,6 +81,9 @@ impl Outbox {
 
     /// Dequeues the message of a deleted row. Returns the receiver, whose receipt is no longer needed.
     pub fn removed(&mut self, sender: &EntityKey, sequence: u64) -> Option<EntityId> {
+        if let Some(recovery) = &mut self.recovery {
+            recovery.on_deleted(sender, sequence);
+        }
         let pair = (sender.clone(), self.targets.remove(&(sender.clone(), sequence))?);
         let queue = self.pairs.get_mut(&pair)?;
         let at = queue.iter().position(|(known, _)| *known == sequence)?;
@@ -132,7 +141,9 @@ impl Outbox {
 
     /// Takes the queue heads that are ready to be sent.
     fn take_ready(&mut self) -> Vec<(EntityKey, u64, Send)> {
-        let ready = std::mem::take(&mut self.ready);
+        // A pair is listed twice if its head was settled before it was sent, by a reply to an earlier epoch.
+        let (mut ready, mut seen) = (std::mem::take(&mut self.ready), HashSet::new());
+        ready.retain(|pair| seen.insert(pair.clone()));
         let heads = ready.into_iter().filter_map(|pair| {
             let (sequence, send) = self.pairs.get(&pair)?.front()?;
             Some((pair.0, *sequence, send.clone()))

@@ -7,12 +7,15 @@
 //!
 //! Each accepted count request begins a *stream* of reports: a full one, followed by the changes of each batch. A
 //! stream ends with the epoch, and the next leader accepts no ticket until it has been asked to count again.
+//!
+//! A new leader reads the rows in the background. Until it has them all it accepts no count request, and so no ticket.
+//! It only notes the rows that change, and applies those changes again to the result of the read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bristlecone_machine::Row;
-use bristlecone_proto::node::{PlaceReport, QueueKey, Ticket};
+use bristlecone_proto::node::{CountPlaces, PlaceReport, QueueKey, Ticket};
 use bristlecone_proto::record::{ConcurrencyLimit, LimitOwner, Place};
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
@@ -28,6 +31,8 @@ use crate::metadata::concurrency::ConcurrencyLimits;
 const PLACE_BYTES: usize = 512;
 /// Size of a queue with its id, its owner and the first nodes of its trees.
 const QUEUE_BYTES: usize = 1_024;
+/// Maximum number of count requests that wait for the rows to be read. Brokers repeat the others.
+const POSTPONED_MAX: usize = 4_096;
 
 /// Mirrors the shard's place rows and owner rows.
 #[derive(Debug, Default)]
@@ -42,6 +47,15 @@ pub struct Places {
     changed: BTreeSet<LimitedQueue>,
     /// Other nodes that must be told a queue's owner.
     bystanders: BTreeSet<(LimitedQueue, u64)>,
+    /// `None` once the rows of earlier epochs have been read.
+    unread: Option<Unread>,
+}
+
+/// The changes and requests that arrive while the rows are being read.
+#[derive(Debug, Default)]
+struct Unread {
+    changed: BTreeMap<(EntityKey, String, i64), Option<Place>>,
+    requests: Vec<CountPlaces>,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +76,33 @@ struct Stream {
 }
 
 impl Places {
+    /// Creates the places of a new epoch. The result of [`Places::read`] must be passed to [`Places::finish_read`].
+    pub fn unread() -> Self {
+        Self { unread: Some(Unread::default()), ..Self::default() }
+    }
+
+    /// Returns whether the rows of earlier epochs are still being read.
+    pub fn is_unread(&self) -> bool {
+        self.unread.is_some()
+    }
+
+    /// Returns the count requests that can be handled now: all of them, or none while the rows are being read.
+    pub fn postpone_if_unread(&mut self, requests: Vec<CountPlaces>) -> Vec<CountPlaces> {
+        let Some(unread) = &mut self.unread else { return requests };
+        unread.requests.extend(requests);
+        unread.requests.truncate(POSTPONED_MAX);
+        Vec::new()
+    }
+
+    /// Takes over the rows that were read, and returns the postponed count requests.
+    pub fn finish_read(&mut self, read: Self) -> Vec<CountPlaces> {
+        let Unread { changed, requests } = std::mem::replace(self, read).unread.unwrap_or_default();
+        for ((entity, run_id, event), place) in changed {
+            self.on_row(&entity, &run_id, event, place);
+        }
+        requests
+    }
+
     /// Reads the rows of a shard that consists of `slots`. Blocks on disk.
     ///
     /// # Errors
@@ -85,6 +126,10 @@ impl Places {
     /// Records that a place row was written, or deleted if `place` is `None`. A deleted row need not have existed.
     pub fn on_row(&mut self, entity: &EntityKey, run_id: &str, event: i64, place: Option<Place>) {
         let key = (entity.clone(), run_id.to_owned(), event);
+        if let Some(unread) = &mut self.unread {
+            unread.changed.insert(key, place);
+            return;
+        }
         if let Some(freed) = self.held.remove(&key) {
             self.held_bytes -= place_bytes(entity, run_id, &freed);
             self.count(entity, &freed, -1);

@@ -18,10 +18,11 @@ use prost::encoding::message;
 use crate::loader::WrittenHistory;
 use crate::visibility::index;
 
-/// A history up to about this many events is deleted key by key instead of by range.
-const FEW_EVENTS: i64 = 64;
+/// A history up to about this many events is deleted key by key instead of by range. Shorter runs can close at
+/// such a rate that their range deletions would force several flushes a second.
+const FEW_EVENTS: i64 = 512;
 /// A run's other rows, which include one per signal received, are deleted key by key up to this number.
-const FEW_ROWS: usize = 64;
+const FEW_ROWS: usize = 512;
 
 /// Appends the writes for one row. For a history row, returns the encoded events so that they can be cached.
 pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> Option<WrittenHistory> {

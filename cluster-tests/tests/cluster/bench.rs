@@ -8,7 +8,7 @@ use bristlecone_cluster_tests::node::server_binary;
 use super::json;
 
 /// The name, `--count` and extra options of each scenario.
-const SCENARIOS: [(&str, u64, &[&str]); 16] = [
+const SCENARIOS: [(&str, u64, &[&str]); 18] = [
     ("start-only", 40, &[]),
     ("noop", 40, &["--rate", "50"]),
     ("latency", 5, &[]),
@@ -22,6 +22,8 @@ const SCENARIOS: [(&str, u64, &[&str]); 16] = [
     ("backlog", 100, &[]),
     // Each priority level must have more tasks waiting than the two pollers can have in flight.
     ("priorities", 200, &["--pollers", "2"]),
+    ("queues", 20, &[]),
+    ("namespaces", 3, &[]),
     ("open", 10, &[]),
     ("update", 250, &["--concurrency", "8"]),
     ("search", 20, &[]),

@@ -9,6 +9,8 @@
 //!
 //! Waiting polls are not counted here, because they are charged on the node that their worker called.
 
+use std::collections::BTreeSet;
+
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
 use prost::Message;
@@ -41,7 +43,7 @@ impl Brokers {
     /// requested at its next poll.
     pub fn note_evicted(&mut self, namespace_ids: &[String], now: Instant) -> Vec<QueueKey> {
         self.capacity.note_overflow(now);
-        let mut polled = Vec::new();
+        let (namespace_ids, mut polled) = (BTreeSet::from_iter(namespace_ids), Vec::new());
         for (key, queue) in self.queues.iter_mut().filter(|(key, _)| namespace_ids.contains(&key.namespace_id)) {
             if queue.has_polls() {
                 polled.push(key.clone());

@@ -112,6 +112,7 @@ impl Actor {
         }
         self.report_places();
         self.dispatch_backlog();
+        self.continue_recovery();
         let now = self.now();
         for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {
             let from = self.proposer.sender(Arc::clone(&self.ctx), self.mailbox.clone());

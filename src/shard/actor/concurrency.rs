@@ -9,7 +9,7 @@ use super::Actor;
 use crate::matching::LimitedQueue;
 use crate::shard::EntityKey;
 use crate::shard::mailbox::Claim;
-use crate::shard::places::owner_key;
+use crate::shard::places::{Places, owner_key};
 
 impl Actor {
     /// Returns whether concurrency limits allow a claim to proceed. If its ticket is valid, adds a place to `input`.
@@ -49,7 +49,7 @@ impl Actor {
 
     /// Handles brokers' requests to count running attempts. A request that is ignored here is sent again.
     pub(super) fn count_places(&mut self, requests: Vec<CountPlaces>) {
-        for CountPlaces { queue, owner, .. } in requests {
+        for CountPlaces { queue, owner, .. } in self.places.postpone_if_unread(requests) {
             let (Some(key), Some(owner)) = (queue, owner) else { continue };
             let view = self.ctx.meta.borrow().clone();
             let is_current =
@@ -98,7 +98,14 @@ impl Actor {
 
     /// Frees the places of an entity that can no longer end its attempts, because it is quarantined or erased.
     pub(super) fn free_places(&mut self, key: &EntityKey) {
-        let (rows, limits) = (self.places.deletions(key), self.proposer.limits());
+        let rows = if self.places.is_unread() {
+            // This is rare, and the deletions belong in the same batch, so read the entity's slot here.
+            let stored = Places::read(&*self.ctx.store, &[key.slot()]);
+            stored.inspect_err(|error| self.ctx.read_failures.report(error)).unwrap_or_default().deletions(key)
+        } else {
+            self.places.deletions(key)
+        };
+        let limits = self.proposer.limits();
         let Some(cached) = self.entities.loaded(key) else { return };
         if let Err(error) = limits.append(key.slot(), &cached.entity, &rows, self.pending.rows()) {
             return tracing::error!(%error, workflow = key.workflow_id(), "failed to free a workflow's places");

@@ -1,23 +1,21 @@
 //! Rebuilds the actor's in-memory state from the store when an epoch begins.
+//!
+//! # Contract
+//! The actor reads nothing before it serves requests, so a failover takes the same time with any backlog. Entities are
+//! loaded on demand, and no step depends on the mirrors of deadline, task, outbox and place rows. Reader tasks fill
+//! those in the background, and each mirror's module says how it merges their results with newer changes.
 
-use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::Arc;
 
 use bristlecone_proto::entity::{Wake, input};
 use bristlecone_raft::{Epoch, Group};
-use bristlecone_storage::planted;
-use bristlecone_storage::planted::Bug;
 use bristlecone_storage::state::keys::Slot;
-use bristlecone_storage::state::{Direction, Error, Read, keys};
-use prost::Message;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Actor;
-use crate::loader::report_undecodable;
 use crate::memory::{CacheShare, Tenant};
-use crate::shard::background::Background;
+use crate::shard::background::{Background, Event};
 use crate::shard::backlog::Backlog;
 use crate::shard::cache::EntityCache;
 use crate::shard::clock::ShardTime;
@@ -26,7 +24,7 @@ use crate::shard::due_calls::DueCalls;
 use crate::shard::due_runs::DueRuns;
 use crate::shard::mailbox::{Mailbox, ShardMessage};
 use crate::shard::memory::CacheBudget;
-use crate::shard::outbox::Outbox;
+use crate::shard::outbox::{Outbox, OutboxPage};
 use crate::shard::places::Places;
 use crate::shard::proposer::Proposer;
 use crate::shard::queries::Queries;
@@ -34,7 +32,7 @@ use crate::shard::reoffer::ReofferRequests;
 use crate::shard::retention::Sweeper;
 use crate::shard::status::Monitor;
 use crate::shard::wakes::WakeThrottle;
-use crate::shard::{EntityKey, ShardContext, deadlines};
+use crate::shard::{EntityKey, ShardContext};
 
 /// The state that outlives epochs and connects each actor to the shard's handle.
 #[derive(Clone)]
@@ -50,30 +48,20 @@ pub struct Channels {
 }
 
 impl Actor {
-    /// Creates the actor of a new epoch from the stored deadlines, tasks and outbox rows. Returns `None` if the group
-    /// has no slot range or the store cannot be read.
-    pub async fn recover(ctx: Arc<ShardContext>, group: Group, epoch: Epoch, channels: Channels) -> Option<Self> {
+    /// Creates the actor of a new epoch, and starts reading the stored rows. Returns `None` if the group has no slot
+    /// range.
+    pub fn recover(ctx: Arc<ShardContext>, group: Group, epoch: Epoch, channels: Channels) -> Option<Self> {
         let extent = group.extent()?;
         let slots = Slot::try_from(extent.first_slot).ok()?..Slot::try_from(extent.end_slot).ok()?;
         let mut time = ShardTime::new(epoch.time);
         let now = time.read(ctx.time());
-        let store = Arc::clone(&ctx.store);
-        let range = slots.clone();
-        let share = CacheShare::new(&ctx.memory.backlogs, group.id());
+        let backlog = Backlog::unread(slots.clone(), CacheShare::new(&ctx.memory.backlogs, group.id()));
         let mut deadlines = Deadlines::new(CacheShare::new(&ctx.memory.deadlines, group.id()));
         let scan = deadlines.first_scan(slots.clone(), now);
-        let read = ctx.tasks.blocking(move || Recovered::read(&*store, range, share, scan)).await;
-        let recovered = read.inspect_err(|error| ctx.read_failures.report(error)).ok()?;
-        deadlines.finish_scan(recovered.deadlines);
-        let mut outbox = Outbox::default();
-        let sends = if planted::has(Bug::OutboxForgotten) { Vec::new() } else { recovered.sends };
-        for (sender, sequence, send) in sends {
-            outbox.charge(&ctx.memory, &sender, sequence, Some(&send));
-            outbox.added(&sender, sequence, send);
-        }
+        let outbox = Outbox::unread(slots.clone());
         let Channels { mailbox, reoffer, stop, monitor } = channels;
         let is_held = ctx.meta.borrow().is_held();
-        let places_charge = ctx.memory.backlogs.charge(Tenant::numbered(group.id()), recovered.places.bytes());
+        let places_charge = ctx.memory.backlogs.charge(Tenant::numbered(group.id()), 0);
         let mut actor = Self {
             mailbox,
             reoffer,
@@ -93,8 +81,8 @@ impl Actor {
             proposer: Proposer::new(group, epoch),
             deadlines,
             wakes: WakeThrottle::after_failover(),
-            backlog: recovered.backlog,
-            places: recovered.places,
+            backlog,
+            places: Places::unread(),
             places_charge,
             outbox,
             update_waits: Default::default(),
@@ -110,55 +98,46 @@ impl Actor {
             ctx,
         };
         actor.quarantine_counter.request(&actor.background, actor.slots.clone());
-        // Wake each sender with a corrupt outbox row. Loading it fails, which quarantines it.
+        actor.background.read_rows(move |store| Event::Deadlines(scan.read(store)));
+        let slots: Vec<Slot> = actor.slots.clone().collect();
+        actor.background.read_rows(move |store| Event::Places(Places::read(store, &slots).map(Box::new)));
         // The test clock may know of steps that the last epoch did not commit, and a wake corrects that.
-        let tracked = actor.ctx.test_clock.as_ref().map(|clock| clock.tracked()).unwrap_or_default();
-        for key in recovered.corrupt_senders.into_iter().chain(tracked) {
-            actor.admit(ShardMessage::one_way(key.to_id(), input::Kind::Wake(Wake {})));
-            actor.wakes.queued();
+        for key in actor.ctx.test_clock.as_ref().map(|clock| clock.tracked()).unwrap_or_default() {
+            actor.wake_now(&key);
         }
         Some(actor)
     }
-}
 
-struct Recovered {
-    backlog: Backlog,
-    places: Places,
-    deadlines: deadlines::ScanResult,
-    sends: Vec<(EntityKey, u64, bristlecone_proto::entity::Send)>,
-    /// Entities with an outbox row that cannot be decoded.
-    corrupt_senders: BTreeSet<EntityKey>,
-}
-
-impl Recovered {
-    fn read(
-        store: &(impl Read + ?Sized),
-        slots: Range<Slot>,
-        share: CacheShare,
-        scan: deadlines::Scan,
-    ) -> Result<Self, Error> {
-        let slots: Vec<Slot> = slots.collect();
-        let backlog = Backlog::read(store, &slots, share)?;
-        let places = Places::read(store, &slots)?;
-        let deadlines = scan.read(store)?;
-        let (mut sends, mut corrupt_senders) = (Vec::new(), BTreeSet::new());
-        for slot in slots {
-            store.scan(&keys::outbox(slot), Direction::Forward, &mut |key, value| {
-                if let Ok((_, keys::Key::Outbox { namespace, workflow, sequence })) = keys::Key::parse(key) {
-                    let sender = EntityKey::new(&namespace.to_string(), &workflow);
-                    match bristlecone_proto::entity::Send::decode(value) {
-                        Ok(send) => sends.push((sender, sequence, send)),
-                        Err(error) => {
-                            report_undecodable("outbox", &error);
-                            corrupt_senders.insert(sender);
-                        }
-                    }
-                }
-                std::ops::ControlFlow::Continue(())
-            })?;
+    /// Requests the next pages of task and outbox rows. Call this only when the batch has no unapplied rows.
+    pub(super) fn continue_recovery(&mut self) {
+        if let Some(page) = self.backlog.next_page() {
+            self.background.read_rows(move |store| Event::Tasks(page.read(store)));
         }
-        // A sender's other messages must not overtake the corrupt one.
-        sends.retain(|(sender, ..)| !corrupt_senders.contains(sender));
-        Ok(Self { backlog, places, deadlines, sends, corrupt_senders })
+        if let Some(page) = self.outbox.next_page() {
+            self.background.read_rows(move |store| Event::Outbox(page.read(store)));
+        }
+    }
+
+    /// Queues the messages of a page, and wakes each sender with a corrupt row. Loading it fails, which quarantines it.
+    pub(super) fn take_outbox_page(&mut self, page: OutboxPage) {
+        for sender in self.outbox.add_page(&self.ctx.memory, page) {
+            self.wake_now(&sender);
+        }
+    }
+
+    /// Takes over the stored places, and then tells their brokers of the new leader.
+    pub(super) fn take_places(&mut self, read: Places) {
+        // A batch may be in flight, so leave the requests to the loop. Their reports must follow their own batch.
+        for request in self.places.finish_read(read) {
+            self.reoffer.request_count(&request);
+        }
+        if self.places.bytes() > 0 {
+            self.reoffer.request_all();
+        }
+    }
+
+    fn wake_now(&mut self, key: &EntityKey) {
+        self.admit(ShardMessage::one_way(key.to_id(), input::Kind::Wake(Wake {})));
+        self.wakes.queued();
     }
 }

@@ -110,7 +110,11 @@ impl Backlog {
 
     /// Returns the ids of the namespaces with evicted queues, once per round. They must be sent to all brokers.
     pub fn take_announcement(&mut self) -> Vec<String> {
-        if std::mem::take(&mut self.announces) { self.evicted.namespaces.keys().cloned().collect() } else { Vec::new() }
+        let mut ids = self.take_recovered_namespaces();
+        if std::mem::take(&mut self.announces) {
+            ids.extend(self.evicted.namespaces.keys().cloned());
+        }
+        ids.into_iter().collect()
     }
 
     /// Starts waiting reloads, up to the limit per namespace.

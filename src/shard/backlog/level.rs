@@ -309,7 +309,7 @@ impl Level {
         for (position, task) in changed_while_reading {
             if let Some(task) = task {
                 self.unread = self.unread.saturating_sub(1);
-                self.admit(position, task);
+                self.admit_unless_held(position, task);
             }
         }
         if self.flows.values().all(|flow| flow.unread.is_none()) {
@@ -317,8 +317,15 @@ impl Level {
         }
     }
 
+    /// Adds a row that was read from the store, unless its task is already in memory.
+    pub fn admit_unless_held(&mut self, position: TaskPosition, task: Task) {
+        if !self.held.contains_key(&position) {
+            self.admit(position, task);
+        }
+    }
+
     /// Holds a new row in memory, unless its flow is full or has older unread rows.
-    pub fn admit(&mut self, position: TaskPosition, task: Task) {
+    fn admit(&mut self, position: TaskPosition, task: Task) {
         let id = self.flow_of(&task);
         let limit = self.shares().waiting(&id);
         let is_behind = |flow: &Flow| flow.frontier().is_some_and(|frontier| *frontier <= position);
@@ -335,13 +342,17 @@ impl Level {
         }
     }
 
-    /// Drops the held tasks that lie after an unread row. Call this after admitting rows out of order.
+    /// Drops the waiting tasks that lie after an unread row. Call this after admitting rows out of order.
     pub fn keep_oldest(&mut self) {
         for flow in self.flows.values_mut() {
             let Some(frontier) = &flow.unread else { continue };
             for position in flow.waiting.split_off(frontier) {
-                self.held.remove(&position);
-                self.unread += 1;
+                if self.held.get(&position).is_some_and(|held| !held.has_row) {
+                    flow.waiting.insert(position);
+                } else {
+                    self.held.remove(&position);
+                    self.unread += 1;
+                }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Reads task rows into a backlog: all of them when an epoch begins, then more as flows drain.
+//! Reads more task rows into a backlog as its flows drain.
 //!
 //! Everything here may block on disk, so it runs on reader tasks.
 
@@ -12,10 +12,9 @@ use bristlecone_storage::state::keys::{self, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
 use prost::Message;
 
-use super::level::{FlowId, FlowRead, added_bytes};
-use super::{Backlog, LevelKey, TaskPosition};
+use super::level::{FlowId, FlowRead};
+use super::{LevelKey, TaskPosition};
 use crate::loader::report_undecodable;
-use crate::memory::CacheShare;
 
 /// A request to read more rows for one level of a queue. It also carries the results back.
 #[derive(Debug)]
@@ -24,51 +23,6 @@ pub struct Refill {
     pub(super) level: LevelKey,
     pub(super) ramp_percentage: f32,
     pub(super) flows: BTreeMap<FlowId, FlowRead>,
-}
-
-impl Backlog {
-    /// Builds the backlog from the task rows of `slots`, keeping as much as fits into `share`. The caller must
-    /// then call [`Backlog::reroute`].
-    ///
-    /// # Errors
-    /// Fails if the store cannot be read.
-    pub fn read(rows: &(impl Read + ?Sized), slots: &[Slot], share: CacheShare) -> Result<Self, Error> {
-        let mut backlog = Self { share, ..Self::default() };
-        for slot in slots {
-            rows.scan(&keys::tasks(*slot), Direction::Forward, &mut |key, value| {
-                if let Ok((_, Key::Task { namespace, kind, queue, version, priority, scheduled, run, event })) =
-                    Key::parse(key)
-                    && let Some(task) = decode(value)
-                {
-                    let (namespace_id, name) = (namespace.to_string(), queue.into_owned());
-                    let position = TaskPosition { scheduled, run_id: run.to_string().into(), event };
-                    let level = LevelKey { version: version.into_owned(), priority };
-                    backlog.recover(QueueKey { namespace_id, name, kind: kind.into() }, level, position, task);
-                }
-                ControlFlow::Continue(())
-            })?;
-        }
-        backlog.queues.values_mut().flat_map(|queue| queue.levels.values_mut()).for_each(|level| level.keep_oldest());
-        // Rate limit the initial offers by sending them as a round.
-        for queue in backlog.queues.values_mut() {
-            queue.is_changed = false;
-        }
-        backlog.reoffer();
-        Ok(backlog)
-    }
-
-    fn recover(&mut self, key: QueueKey, level: LevelKey, position: TaskPosition, task: Task) {
-        let is_evicted = self.queues.get(&key).is_none_or(|queue| queue.is_partial)
-            && self.evicted.levels(&key).any(|evicted| *evicted == level);
-        if is_evicted && key.name != bristlecone_machine::validate::INTERNAL_TASK_QUEUE {
-            return;
-        }
-        self.share.grow(added_bytes(&task));
-        self.level(key, level).admit(position, task);
-        // Clear the list of changed queues, or it would grow to include every queue, even the evicted ones.
-        self.changed.clear();
-        self.trim();
-    }
 }
 
 impl Refill {
@@ -142,6 +96,7 @@ impl Refill {
     }
 }
 
-fn decode(value: &[u8]) -> Option<Task> {
+/// Decodes a task row, and reports it if it is corrupt.
+pub(super) fn decode(value: &[u8]) -> Option<Task> {
     Task::decode(value).map_err(|error| report_undecodable("task", &error)).ok()
 }

@@ -64,10 +64,27 @@ impl Shard {
         numbers.into_iter().for_each(|number| self.write(priority, number, Some(fairness_key)));
     }
 
-    fn fail_over(&mut self) {
+    fn begin_epoch(&mut self) {
         self.in_flight_refills.clear();
-        self.backlog =
-            Backlog::read(&self.store, &Vec::from_iter(0..SLOTS), CacheShare::alone(self.bytes_max)).unwrap();
+        let meta = Arc::clone(&self.backlog.meta);
+        self.backlog = Backlog::unread(0..SLOTS, CacheShare::alone(self.bytes_max));
+        self.backlog.reroute(&meta);
+    }
+
+    fn read_page(&mut self) -> Option<TaskPage> {
+        self.backlog.next_page().map(|page| page.read(&self.store).unwrap())
+    }
+
+    fn finish_recovery(&mut self) {
+        while let Some(page) = self.read_page() {
+            self.backlog.add_page(page);
+            self.backlog.trim();
+        }
+    }
+
+    fn fail_over(&mut self) {
+        self.begin_epoch();
+        self.finish_recovery();
     }
 
     /// Returns the tasks offered after one batch. The rows read now are passed back in the next step.
@@ -264,13 +281,56 @@ fn taken_tasks_do_not_occupy_the_offer_window() {
     assert_eq!(shard.numbers(), [7]);
 }
 
-/// Writes, overwrites and deletes rows during refills, both with few fairness keys and with more keys than flows.
+#[test]
+fn the_first_page_offers_the_oldest_tasks_of_every_queue_and_the_last_completes_the_count() {
+    let mut shard = Shard::new();
+    shard.fill(3, 0..MANY, "");
+    shard.write_in("other", key(3, MANY + 3), Some(record::Task::default()));
+    shard.begin_epoch();
+    let page = shard.read_page().unwrap();
+    shard.backlog.add_page(page);
+    let first = shard.numbers();
+    assert!(shard.backlog.is_recovering() && first.contains(&0) && first.contains(&(MANY + 3)));
+    shard.write_in("other", key(3, MANY + 3), None);
+    shard.fill(3, MANY..MANY + 100, "");
+    shard.finish_recovery();
+    shard.offers();
+    assert_eq!(shard.reported[&3].count, MANY as u64 + 100);
+}
+
+#[test]
+fn a_late_page_offers_no_task_that_was_deleted_or_taken() {
+    let mut shard = Shard::new();
+    shard.fill(3, 0..4, "");
+    shard.begin_epoch();
+    let page = shard.read_page().unwrap();
+    shard.write(3, 1, None);
+    shard.backlog.take("n", key(3, 2), || Some(record::Task::default()));
+    shard.backlog.add_page(page);
+    assert_eq!(shard.numbers(), [0, 3]);
+    shard.backlog.give_back("r", 2);
+    assert_eq!(shard.numbers(), [2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_recovered_queues_are_offered_at_the_rate_of_a_round_and_announced() {
+    let mut shard = Shard::new();
+    for number in 0..1_000 {
+        shard.write_in("n", TaskKey { queue: number.to_string(), ..key(3, number) }, Some(record::Task::default()));
+    }
+    shard.fail_over();
+    assert_eq!(shard.numbers().len(), REOFFER_QUEUES);
+    assert_eq!(shard.backlog.take_announcement(), ["n"]);
+}
+
+/// Writes, overwrites and deletes rows during refills and scans, with few fairness keys and with more keys than flows.
 #[test]
 fn offers_exactly_the_stored_rows() {
     for (seed, keys) in (0..).zip([1, 3, 100, 4 * FLOWS_MAX]) {
         let (mut shard, mut rng) = (Shard::new(), StdRng::seed_from_u64(seed));
         let mut rows = BTreeSet::new();
         for round in 0..60 {
+            let page = shard.read_page();
             for _ in 0..1_500 {
                 let number = rng.random_range(0..(round + 1) * 1_000);
                 let name = if rng.random_bool(0.5) { 0 } else { rng.random_range(0..keys) };
@@ -280,6 +340,9 @@ fn offers_exactly_the_stored_rows() {
                 } else if rows.remove(&number) {
                     shard.write(3, number, None);
                 }
+            }
+            if let Some(page) = page {
+                shard.backlog.add_page(page);
             }
             for number in shard.step().iter().map(|task| task.scheduled_event_id) {
                 assert!(rows.contains(&number), "{number} is offered and has no row");
@@ -292,8 +355,9 @@ fn offers_exactly_the_stored_rows() {
                     _ => {}
                 }
             }
-            if round == 40 { shard.fail_over() } else { shard.backlog.reoffer() }
+            if round == 40 { shard.begin_epoch() } else { shard.backlog.reoffer() }
         }
+        assert!(!shard.backlog.is_recovering());
         let mut drained = shard.drain();
         drained.sort_unstable();
         assert!(drained.len() > WAITING_MAX);
@@ -348,7 +412,7 @@ async fn many_queues_stay_within_the_share_and_each_is_offered_when_it_is_polled
         }
         assert!(shard.backlog.bytes() <= BYTES_MAX / 8 * 9);
         assert!(shard.numbers().contains(&0), "the other namespace keeps its queue");
-        assert_eq!(shard.backlog.take_announcement(), ["n"]);
+        assert_eq!(shard.backlog.take_announcement(), if fails_over { vec!["n", "quiet"] } else { vec!["n"] });
         for number in 1..600 {
             shard.backlog.reoffer_queue(&queue("n", &name(number)));
             shard.backlog.on_poll(&queue("n", &name(number)));

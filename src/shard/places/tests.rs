@@ -190,6 +190,18 @@ fn a_lost_report_is_noticed_and_frees_its_place() {
 }
 
 #[test]
+fn a_place_that_is_freed_during_the_read_is_not_counted() {
+    let (mut places, mut read) = (Places::unread(), Places::default());
+    for event in [5, 6] {
+        read.on_row(&entity(), "r", event, Some(Place { task_queue: "q".into(), fairness_key: "a".into() }));
+    }
+    places.on_row(&entity(), "r", 5, None);
+    assert!(places.postpone_if_unread(vec![CountPlaces::default()]).is_empty());
+    assert_eq!(places.finish_read(read).len(), 1);
+    assert_eq!(places.queues[&LimitedQueue::new("n", "q")].running["a"], 1);
+}
+
+#[test]
 fn freeing_a_place_twice_frees_no_other() {
     let mut places = Places::default();
     let (place, other) = (Place { task_queue: "q".into(), fairness_key: "a".into() }, EntityKey::new("n", "x"));

@@ -6,6 +6,7 @@
 
 mod api_keys;
 mod archival;
+mod backlogs;
 mod batch;
 mod bootstrap;
 mod callbacks;
@@ -47,7 +48,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 43] = [
+pub const ALL: [(&str, Option<Bug>); 46] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -60,6 +61,9 @@ pub const ALL: [(&str, Option<Bug>); 43] = [
     ("time-skipping", Some(Bug::SkipMovesShardTime)),
     ("stale-receiver", Some(Bug::StaleShardFinal)),
     ("stale-retention", Some(Bug::StaleRetention)),
+    ("long-queue-after-failover", Some(Bug::BacklogTailForgotten)),
+    ("long-outbox-after-failover", Some(Bug::UnreadMessageOvertaken)),
+    ("retention-in-shared-slot", Some(Bug::SweepSkipsNamespaces)),
     ("version-rollout", Some(Bug::PinIgnored)),
     ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
     ("sharded-archival-under-faults", Some(Bug::FailedUploadIgnored)),
@@ -119,6 +123,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
             "version-rollout" => versions::rollout(&TestCluster::new(seed, 2).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
+            "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,
+            "long-outbox-after-failover" => backlogs::long_outbox(&TestCluster::new(seed, 1).await?).await,
+            "retention-in-shared-slot" => backlogs::shared_slot(&TestCluster::new(seed, 1).await?).await,
             "archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 1).await?).await,
             "sharded-archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 3).await?).await,
             "archival-rate" => archival::rate(&TestCluster::new(seed, 1).await?).await,

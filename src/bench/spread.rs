@@ -1,0 +1,85 @@
+//! The `queues` and `namespaces` scenarios, in which each workflow has a task queue or a namespace of its own.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollWorkflowTaskQueueRequest, RegisterNamespaceRequest, RespondWorkflowTaskCompletedRequest,
+};
+use tonic::{Code, Request};
+
+use super::client::Client;
+use super::plan::{Plan, Progress, Scenario};
+use super::worker::POLL_TIMEOUT;
+
+const RETENTION: Duration = Duration::from_secs(86_400);
+
+/// Returns the namespace of a workflow.
+pub fn namespace(client: &Client, plan: &Plan, number: u64) -> String {
+    if plan.scenario == Scenario::Namespaces { format!("{}-{number}", plan.queue) } else { client.namespace() }
+}
+
+/// Returns the task queue of a workflow.
+pub fn task_queue(plan: &Plan, number: u64) -> TaskQueue {
+    let shared = plan.task_queue();
+    if plan.scenario == Scenario::Queues {
+        TaskQueue { name: format!("{}-{number}", plan.queue), ..shared }
+    } else {
+        shared
+    }
+}
+
+/// Registers the namespace of a workflow, if it has its own.
+///
+/// # Errors
+/// Fails if the server rejects the namespace.
+pub async fn register(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()> {
+    if plan.scenario != Scenario::Namespaces {
+        return Ok(());
+    }
+    let request = RegisterNamespaceRequest {
+        namespace: namespace(client, plan, number),
+        workflow_execution_retention_period: prost_types::Duration::try_from(RETENTION).ok(),
+        ..RegisterNamespaceRequest::default()
+    };
+    let registered = client.call(|mut service| {
+        let request = request.clone();
+        async move { service.register_namespace(request).await }
+    });
+    match registered.await {
+        // An earlier attempt succeeded, but its response was lost.
+        Err(status) if status.code() == Code::AlreadyExists => Ok(()),
+        registered => registered.map(drop).with_context(|| format!("registering {}", request.namespace)),
+    }
+}
+
+/// Polls the task queue of a workflow once, and completes the workflow.
+///
+/// # Errors
+/// Fails if the poll returns no task, or a call fails permanently.
+pub async fn complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()> {
+    let (namespace, workflow_id) = (namespace(client, plan, number), plan.workflow_id(number));
+    let polled = client.call(|mut service| {
+        let mut request = Request::new(PollWorkflowTaskQueueRequest {
+            namespace: namespace.clone(),
+            task_queue: Some(task_queue(plan, number)),
+            ..PollWorkflowTaskQueueRequest::default()
+        });
+        request.set_timeout(POLL_TIMEOUT);
+        async move { service.poll_workflow_task_queue(request).await }
+    });
+    let task_token = polled.await.with_context(|| format!("polling for {workflow_id}"))?.task_token;
+    ensure!(!task_token.is_empty(), "the task of {workflow_id} was not dispatched");
+    let commands = plan.decide(&workflow_id, &Progress::default()).commands;
+    let request = RespondWorkflowTaskCompletedRequest { namespace, task_token, commands, ..Default::default() };
+    let completed = client.call(|mut service| {
+        let request = request.clone();
+        async move { service.respond_workflow_task_completed(request).await }
+    });
+    match completed.await {
+        // An earlier attempt may have succeeded. The final check of the outcomes shows whether it did.
+        Err(status) if status.code() == Code::NotFound => Ok(()),
+        completed => completed.map(drop).with_context(|| format!("completing {workflow_id}")),
+    }
+}
