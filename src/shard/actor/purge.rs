@@ -1,4 +1,4 @@
-//! Runs the pages of retention sweeps: confirms the metadata, reads a page, and purges its runs. See `shard::retention`.
+//! Runs the pages of retention sweeps (`shard::retention`): confirms the metadata, reads a page, and purges its runs.
 
 use std::sync::Arc;
 use std::time::Duration;
