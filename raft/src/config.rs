@@ -10,6 +10,9 @@ use openraft::{Config, SnapshotPolicy};
 use crate::GroupId;
 use crate::error::Error;
 
+/// Assumed minimum rate at which an entry is replicated, synced and applied.
+const PROPOSAL_BYTES_PER_MICROSECOND: u64 = 4;
+
 /// Settings shared by all groups of a node. The defaults suit a LAN.
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
@@ -53,6 +56,8 @@ pub struct RaftConfig {
     pub keep_log_bytes: u64,
     /// Maximum log bytes retained for a replica that is alive but slow.
     pub keep_log_for_slow_bytes: u64,
+    /// Size of the first files of a snapshot. Those of a large snapshot grow.
+    pub snapshot_file_bytes_min: u64,
     /// Size of one snapshot chunk.
     pub snapshot_chunk_bytes: usize,
     /// How long the sender waits for a snapshot chunk to be acknowledged.
@@ -89,6 +94,7 @@ impl Default for RaftConfig {
             flush_interval: Duration::from_secs(60),
             keep_log_bytes: 64 << 20,
             keep_log_for_slow_bytes: 1 << 30,
+            snapshot_file_bytes_min: 8 << 20,
             snapshot_chunk_bytes: 1 << 20,
             snapshot_chunk_timeout: Duration::from_secs(10),
             snapshot_install_timeout: Duration::from_secs(120),
@@ -100,10 +106,15 @@ impl Default for RaftConfig {
 }
 
 impl RaftConfig {
-    /// Returns the leader lease: how long a leader may act without contact to a quorum. A proposal times out after
-    /// twice this time.
+    /// Returns the leader lease: how long a leader may act without contact to a quorum.
     pub fn lease(&self) -> Duration {
         self.election_max
+    }
+
+    /// Returns how long a proposal of `bytes` may take: twice the lease, and about one second for each 4 MiB. A timeout
+    /// ends the epoch, so a large entry that could never meet its deadline would disrupt its shard at every retry.
+    pub fn proposal_timeout(&self, bytes: usize) -> Duration {
+        self.lease() * 2 + Duration::from_micros(bytes as u64 / PROPOSAL_BYTES_PER_MICROSECOND)
     }
 
     pub(crate) fn to_openraft(&self, name: &str) -> Result<Arc<Config>, Error> {

@@ -140,6 +140,9 @@ pub(crate) struct SnapshotOpen {
     pub extent: Option<record::Extent>,
     #[prost(message, repeated, tag = "5")]
     pub files: Vec<SnapshotFileHead>,
+    /// `files` is empty, and the chunks describe their files instead. Set only if the receiver accepts a stream.
+    #[prost(bool, tag = "6")]
+    pub is_streamed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -162,6 +165,12 @@ pub(crate) struct SnapshotChunk {
     /// CRC32C of the chunk.
     #[prost(fixed32, tag = "4")]
     pub crc: u32,
+    /// The file that the chunk belongs to. Needed only in a stream.
+    #[prost(message, optional, tag = "5")]
+    pub head: Option<SnapshotFileHead>,
+    /// The stream ends with this chunk's file.
+    #[prost(bool, tag = "6")]
+    pub is_last_file: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
@@ -178,6 +187,9 @@ pub(crate) struct SnapshotResponse {
     /// The receiver's vote. Set only in the response to `SnapshotDone`.
     #[prost(message, optional, tag = "2")]
     pub vote: Option<record::Vote>,
+    /// The receiver understands [`SnapshotOpen::is_streamed`].
+    #[prost(bool, tag = "3")]
+    pub accepts_stream: bool,
 }
 
 /// Asks any replica to send a snapshot: an open request and the chunks. It responds after the last chunk.
@@ -189,6 +201,9 @@ pub(crate) struct SnapshotFetch {
     /// The lowest applied index that the caller can use.
     #[prost(uint64, tag = "2")]
     pub index_min: u64,
+    /// The caller understands [`SnapshotOpen::is_streamed`].
+    #[prost(bool, tag = "3")]
+    pub accepts_stream: bool,
 }
 
 /// Tells a replica that it has lost entries it had acknowledged. The response uses the same message.

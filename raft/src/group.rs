@@ -187,8 +187,8 @@ impl Group {
         }
     }
 
-    /// Replicates `decision` and waits until a quorum has synced it and this node has applied it, for at most twice the
-    /// leader lease. A [hold](Group::hold) can delay the start.
+    /// Replicates `decision` and waits until a quorum has synced it and this node has applied it, for at most
+    /// [`RaftConfig::proposal_timeout`]. A [hold](Group::hold) can delay the start.
     ///
     /// # Errors
     /// - [`ProposeError::NotLeader`]: not appended. The epoch has ended; retry on the leader.
@@ -366,7 +366,7 @@ impl Group {
             self.inner.core.write(proposal).with_leader(leader).responder(responder).await.ok()?;
             response.await.ok()
         };
-        match timeout(self.inner.config.lease() * 2, written).await {
+        match timeout(self.inner.config.proposal_timeout(bytes), written).await {
             Ok(Some(Ok(done))) => Ok((done.data, done.log_id.index)),
             Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => {
                 Err(ProposeError::NotLeader { hint: self.hint(&forward) })

@@ -219,6 +219,7 @@ impl Groups {
         let _changing = self.node.changing.lock().await;
         let removed = self.node.groups.write().remove(&id);
         let group = removed.ok_or(Error::NoSuchGroup(id))?;
+        group.inner.shared.mark_removed();
         group.shutdown().await;
         let extent = group.extent();
         let mut batch = BatchBuilder::new();

@@ -160,7 +160,7 @@ async fn snapshot_done(node: &Node, group: &Group, body: Bytes) -> Result<Bytes,
     };
     let installed = group.inner.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
     let response = installed.map_err(|_| Status::Stopped)?;
-    Ok(frame::response(&SnapshotResponse { rejection: String::new(), vote: Some(types::vote_to(&response.vote)) }))
+    Ok(frame::response(&SnapshotResponse { vote: Some(types::vote_to(&response.vote)), ..Default::default() }))
 }
 
 fn quarantine(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status> {
@@ -185,7 +185,7 @@ fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_raft_proto::re
 }
 
 pub(crate) fn snapshot_response(result: Result<(), String>) -> Bytes {
-    frame::response(&SnapshotResponse { rejection: result.err().unwrap_or_default(), vote: None })
+    frame::response(&SnapshotResponse { rejection: result.err().unwrap_or_default(), vote: None, accepts_stream: true })
 }
 
 pub(crate) fn decode<M: Message + Default>(body: Bytes) -> Result<M, Status> {

@@ -258,7 +258,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let _kept = shared.keep_log_after(snapshot.meta.last_log_id.map_or(0, |id| id.index));
         let sent = tokio::select! {
             biased;
-            sent = crate::snapshot_send::send(&self.link, self.to, vote, &shared) => sent,
+            sent = crate::snapshot_send::send(&self.link, self.to, vote) => sent,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         let vote = sent.map_err(|error| StreamingError::Unreachable(Unreachable::from_string(error)))?;

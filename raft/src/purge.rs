@@ -5,7 +5,8 @@
 //! - The durable applied index. It is read back from the store, not assumed.
 //! - The last index of any snapshot that is being sent.
 //! - The index up to which a backup has stored the log (`shipping.rs`).
-//! - On the leader, the index of the slowest live replica, unless that replica is too many bytes behind.
+//! - On the leader, the index of the slowest live replica, unless that replica is too many bytes behind. The
+//!   limit is higher for a while after a snapshot, by the entries that were appended during its transfer.
 //! - An index that keeps the most recent entries, so that a replica can catch up after a short outage. This margin is
 //!   limited by size and by age.
 
@@ -144,7 +145,7 @@ fn slowest_live_replica(group: &Group, marks: &VecDeque<Mark>, now: Mark, config
         // appended since then.
         let mark = marks.iter().rev().find(|mark| mark.index <= index).or(marks.front());
         let behind = mark.map_or(0, |mark| now.bytes - mark.bytes);
-        behind <= config.keep_log_for_slow_bytes
+        behind <= config.keep_log_for_slow_bytes.saturating_add(group.inner.shared.catch_up_bytes())
     };
     let indexes = replicas.iter().filter(|(node, _)| live(*node)).map(|(_, id)| id.map_or(0, |id| id.index));
     // An empty replica needs a snapshot in any case.

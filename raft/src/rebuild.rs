@@ -27,12 +27,12 @@ use crate::inbound::{decode, snapshot_response};
 use crate::log_store::decode_vote;
 use crate::network::Link;
 use crate::shared::{Shared, storage};
-use crate::snapshot::{Files, SnapshotData, Snapshots};
+use crate::snapshot::{Files, IDLE_TIMEOUT, SnapshotData, Snapshots};
 use crate::transport::{Lane, TransportError};
 use crate::types::{self, Vote};
 use crate::{GroupId, NodeId, snapshot_send};
 
-/// How long a source may take to export a snapshot. Sending it may take longer.
+/// How long a source may take to begin sending a snapshot. Sending all of it may take longer.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Rebuilds the state store in [`Env::state`], which must be empty at first. It is cheap to clone.
@@ -48,7 +48,7 @@ struct Inner {
     /// The group and the transfer id of the current fetch. Any other snapshot is refused: a leader that sent it would
     /// count on this node having it, but the new store is discarded if the node crashes before it is complete.
     expected: Mutex<Option<(GroupId, u64)>>,
-    received_chunks: AtomicU64,
+    received_requests: AtomicU64,
 }
 
 impl Rebuild {
@@ -58,7 +58,7 @@ impl Rebuild {
     /// [`Error::Storage`] if the staging directory is unusable.
     pub fn new(env: Env) -> Result<Self, Error> {
         let snapshots = Arc::new(Snapshots::new(env.vfs.clone(), env.tasks.clone(), env.entropy.clone(), &env.config)?);
-        let inner = Inner { env, snapshots, expected: Mutex::default(), received_chunks: AtomicU64::new(0) };
+        let inner = Inner { env, snapshots, expected: Mutex::default(), received_requests: AtomicU64::new(0) };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -84,7 +84,7 @@ impl Rebuild {
     /// - [`Error::Storage`], [`Error::Unsupported`]: the node must stop.
     pub async fn fetch(&self, group: GroupId, from: NodeId) -> Result<(), Error> {
         let Inner { snapshots, expected, .. } = &*self.inner;
-        let transfer = snapshots.new_transfer_id().max(1);
+        let transfer = snapshots.new_transfer_id();
         *expected.lock() = Some((group, transfer));
         let fetched = self.receive(group, from, transfer).await;
         *expected.lock() = None;
@@ -101,19 +101,20 @@ impl Rebuild {
 
     async fn serve(&self, from: NodeId, request: Bytes) -> Result<Bytes, Status> {
         let Request { kind, group, body } = frame::decode_request(request)?;
-        let Inner { env, snapshots, expected, received_chunks } = &*self.inner;
+        let Inner { env, snapshots, expected, received_requests } = &*self.inner;
         match kind {
             Kind::SnapshotOpen => {
                 let open: SnapshotOpen = decode(body)?;
                 if *expected.lock() != Some((group, open.transfer)) {
                     return Err(Status::NoSuchGroup);
                 }
+                received_requests.fetch_add(1, Ordering::Relaxed);
                 Ok(snapshot_response(snapshots.open(group, &open)))
             }
             Kind::SnapshotChunk => {
                 let (chunk, bytes) = frame::decode_sized::<SnapshotChunk>(body).ok_or(Status::Malformed)?;
                 let written = snapshots.chunk(group, chunk, bytes).await;
-                received_chunks.fetch_add(written.is_ok().into(), Ordering::Relaxed);
+                received_requests.fetch_add(written.is_ok().into(), Ordering::Relaxed);
                 Ok(snapshot_response(written))
             }
             Kind::SnapshotFetch => {
@@ -132,7 +133,7 @@ impl Rebuild {
     /// Asks `from` to send a snapshot, and returns it with the sender's vote.
     async fn receive(&self, group: GroupId, from: NodeId, transfer: u64) -> Result<(Files, Vote), Error> {
         let Inner { env, snapshots, .. } = &*self.inner;
-        let fetch = SnapshotFetch { transfer, index_min: self.index_min(group) };
+        let fetch = SnapshotFetch { transfer, index_min: self.index_min(group), accepts_stream: true };
         let request = frame::request(Kind::SnapshotFetch, group, &fetch);
         match env.transport.call(from, Lane::Snapshot, request, FETCH_TIMEOUT).await {
             Ok(raw) => match frame::decode_response::<SnapshotResponse>(raw) {
@@ -150,13 +151,13 @@ impl Rebuild {
         }
     }
 
-    /// Waits until no more chunks arrive. The source keeps sending after the call has timed out.
+    /// Waits until no more requests arrive. The source keeps sending after the call has timed out.
     async fn wait_while_receiving(&self) {
-        let Inner { env, received_chunks, .. } = &*self.inner;
+        let received_requests = &self.inner.received_requests;
         loop {
-            let before = received_chunks.load(Ordering::Relaxed);
-            tokio::time::sleep(env.config.snapshot_chunk_timeout).await;
-            if received_chunks.load(Ordering::Relaxed) == before {
+            let before = received_requests.load(Ordering::Relaxed);
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            if received_requests.load(Ordering::Relaxed) == before {
                 return;
             }
         }

@@ -9,9 +9,7 @@
 //! - Only the logical rows count: merge operands, tombstones and the layout of files do not.
 
 use std::fmt;
-use std::future::poll_fn;
 use std::ops::ControlFlow;
-use std::task::Poll;
 use std::time::Duration;
 
 use bristlecone_storage::state::{KeyRange, View, hash_row};
@@ -25,6 +23,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::error::Error;
 use crate::group::Group;
+use crate::runtime::suspend_once;
 use crate::shared::{AppliedState, storage};
 use crate::{GroupId, NodeId};
 
@@ -119,12 +118,6 @@ impl fmt::Debug for PendingHashes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PendingHashes").finish_non_exhaustive()
     }
-}
-
-/// Returns `Pending` once, without arranging to be woken.
-fn suspend_once() -> impl Future<Output = ()> {
-    let mut is_resumed = false;
-    poll_fn(move |_| if std::mem::replace(&mut is_resumed, true) { Poll::Ready(()) } else { Poll::Pending })
 }
 
 fn digest(

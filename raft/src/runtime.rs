@@ -7,8 +7,9 @@
 //! be created inside [`NodeContext::enter`].
 
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bristlecone_storage::runtime::{Entropy, Tasks};
@@ -116,4 +117,10 @@ impl AsyncRuntime for NodeRuntime {
     {
         self.0.block_on(future)
     }
+}
+
+/// Returns `Pending` once, without arranging to be woken.
+pub(crate) fn suspend_once() -> impl Future<Output = ()> {
+    let mut is_resumed = false;
+    poll_fn(move |_| if std::mem::replace(&mut is_resumed, true) { Poll::Ready(()) } else { Poll::Pending })
 }

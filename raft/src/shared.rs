@@ -1,7 +1,7 @@
 //! The state that the components of one group share, mainly its applied state and the rows that store it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bristlecone_raft_proto::record;
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::cursor::{EpochId, epoch_of};
 use crate::error::Error;
@@ -46,6 +47,10 @@ pub(crate) struct Shared {
     index: watch::Sender<u64>,
     /// For each snapshot that is being sent, the index after which entries must be kept. Keyed by guard number.
     kept: Mutex<BTreeMap<u64, u64>>,
+    /// The log bytes that accumulated while a snapshot was sent, and until when its receiver may lag by that much more.
+    catch_up: Mutex<Option<(u64, Instant)>>,
+    /// Set before the replica's rows are deleted.
+    is_removed: AtomicBool,
     /// Total size of the entries that this process has appended to the group's log.
     appended_bytes: AtomicU64,
     /// The index of the last entry that this process has seen committed.
@@ -85,6 +90,8 @@ impl Shared {
             applied: Mutex::new(applied),
             index,
             kept: Mutex::new(BTreeMap::new()),
+            catch_up: Mutex::new(None),
+            is_removed: AtomicBool::new(false),
             appended_bytes: AtomicU64::new(0),
             committed: AtomicU64::new(0),
         }))
@@ -148,6 +155,27 @@ impl Shared {
     /// Returns a lower bound of the commit index.
     pub fn committed(&self) -> u64 {
         self.committed.load(Ordering::Relaxed)
+    }
+
+    /// Lets replicas lag by `bytes` more than usual before their entries are purged, up to the time `until`.
+    pub fn allow_catch_up(&self, bytes: u64, until: Instant) {
+        let mut catch_up = self.catch_up.lock();
+        let earlier = catch_up.filter(|(_, until)| Instant::now() < *until);
+        *catch_up = Some(earlier.map_or((bytes, until), |earlier| (bytes.max(earlier.0), until.max(earlier.1))));
+    }
+
+    /// Returns the additional lag that [`Shared::allow_catch_up`] currently allows, in bytes.
+    pub fn catch_up_bytes(&self) -> u64 {
+        self.catch_up.lock().filter(|(_, until)| Instant::now() < *until).map_or(0, |(bytes, _)| bytes)
+    }
+
+    pub fn mark_removed(&self) {
+        self.is_removed.store(true, Ordering::SeqCst);
+    }
+
+    /// Fails if the replica is being removed. Rows that were read before a successful call are complete.
+    pub fn require_not_removed(&self) -> Result<(), Error> {
+        if self.is_removed.load(Ordering::SeqCst) { Err(Error::NoSuchGroup(self.group)) } else { Ok(()) }
     }
 
     pub fn count_appended(&self, bytes: usize) {

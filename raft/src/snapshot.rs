@@ -5,6 +5,9 @@
 //! consistent view of the store, so its rows match its applied log id. Each snapshot has its own subdirectory in the
 //! staging directory. Startup removes these subdirectories and nothing else.
 //!
+//! The receiver accepts chunks only in order, and ignores those that it already has. It installs a streamed snapshot
+//! only if it has every byte up to the end of the file that the sender marked as the last one.
+//!
 //! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
 //! | some files exported or received | files in staging | they are removed at startup; the leader starts over |
@@ -20,7 +23,7 @@ use std::time::Duration;
 use bristlecone_raft_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Entropy, Tasks};
-use bristlecone_storage::state::{Batch, SnapshotFile, StateStore, keys};
+use bristlecone_storage::state::{Batch, KeyRange, SnapshotFile, StateStore, keys};
 use bristlecone_storage::vfs::{FileType, Open, Vfs, VfsFile};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -30,14 +33,14 @@ use tokio::time::Instant;
 use crate::GroupId;
 use crate::config::RaftConfig;
 use crate::error::Error;
-use crate::frame::{SnapshotChunk, SnapshotOpen};
+use crate::frame::{SnapshotChunk, SnapshotFileHead, SnapshotOpen};
 use crate::shared::{AppliedState, Shared, overlap, slots, storage};
 use crate::types::{self, SnapshotMeta, Vote};
 
 /// Maximum number of files in one snapshot.
 const FILES_MAX: usize = 4096;
 /// An incoming transfer that has been idle for this long may be evicted by another one.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Disk space that must remain free after an export: this many bytes, or 5% of the disk if that is less.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
@@ -82,6 +85,8 @@ struct Incoming {
     vote: Vote,
     applied: AppliedState,
     files: Vec<SnapshotFile>,
+    /// Whether the sender will add to `files`.
+    has_more_files: bool,
     /// The index of the current file and the number of bytes received for it.
     at: (usize, u64),
     /// Checksum of the bytes received for the current file.
@@ -92,9 +97,21 @@ struct Incoming {
 
 /// A staging directory that is deleted on drop.
 #[derive(Debug)]
-struct Staging {
+pub(crate) struct Staging {
     vfs: Arc<dyn Vfs>,
-    path: PathBuf,
+    pub path: PathBuf,
+}
+
+impl Staging {
+    /// Deletes one file. Blocks on disk I/O.
+    pub fn remove(&self, file: &SnapshotFile) -> Result<(), Error> {
+        self.vfs.remove(&file.path).map_err(|error| Error::Storage(format!("staging directory: {error}")))
+    }
+
+    /// Returns the place for a file that will be received.
+    fn file(&self, number: usize, head: &SnapshotFileHead) -> SnapshotFile {
+        SnapshotFile { path: self.path.join(format!("{number:06}.sst")), bytes: head.bytes, crc: head.crc }
+    }
 }
 
 impl Drop for Staging {
@@ -138,10 +155,12 @@ impl Snapshots {
         }
     }
 
-    /// Exports the group's current rows to files.
+    /// Exports all of the group's current rows to files.
     pub async fn export(&self, shared: &Arc<Shared>) -> Result<Files, Error> {
-        self.require_disk_space(shared)?;
-        self.export_from(shared.store.clone(), shared.group).await
+        self.require_disk_space(shared.group, self.estimate_bytes(shared)?)?;
+        let files = self.export_from(shared.store.clone(), shared.group).await?;
+        shared.require_not_removed()?;
+        Ok(files)
     }
 
     /// Exports a group's rows from any store, without checking the free disk space.
@@ -151,35 +170,31 @@ impl Snapshots {
         let export = move || {
             let view = store.view();
             let applied = AppliedState::read(group, &*view)?.ok_or(Error::NoSuchGroup(group))?;
-            let mut ranges = vec![keys::group_rows(group)];
-            if let Some(extent) = &applied.extent {
-                // The planted bug exports only half of the slots. Round up, so that the first slot is always included.
-                // Without it, the cluster could not bootstrap.
-                let half = (extent.first_slot + extent.end_slot).div_ceil(2);
-                let short = record::Extent { end_slot: half, ..*extent };
-                ranges.insert(0, slots(if planted::has(Bug::SnapshotCutShort) { &short } else { extent }));
-            }
-            let files = view.export(&ranges, &staging.path).map_err(storage)?;
+            let files = view.export(&snapshot_ranges(group, &applied), &staging.path).map_err(storage)?;
             Ok::<_, Error>(Files { applied, files, _staging: staging })
         };
         self.tasks.blocking(export).await
     }
 
-    /// Fails if an export would fill the disk. A full disk would stop this node, and each later leader would then
-    /// attempt the same export and stop too.
-    fn require_disk_space(&self, shared: &Shared) -> Result<(), Error> {
+    /// Fails if exporting `bytes` would fill the disk. A full disk would stop this node, and each later leader would
+    /// then attempt the same export and stop too.
+    pub fn require_disk_space(&self, group: GroupId, bytes: u64) -> Result<(), Error> {
+        let space = self.vfs.space(&self.staging);
+        let space = space.map_err(|error| Error::Storage(format!("staging directory: {error}")))?;
+        if space.free < bytes.saturating_add(FREE_BYTES_MIN.min(space.total / 20)) {
+            tracing::warn!(group, mib = bytes >> 20, "not enough disk space to export a snapshot");
+            return Err(Error::Busy("not enough disk space to export a snapshot".to_string()));
+        }
+        Ok(())
+    }
+
+    /// Estimates the size of the group's rows on disk.
+    fn estimate_bytes(&self, shared: &Shared) -> Result<u64, Error> {
         let slots = |extent: &record::Extent| u64::from(extent.end_slot.saturating_sub(extent.first_slot));
         let own = shared.with_applied(|applied| applied.extent.as_ref().map_or(0, slots));
         let all: u64 = self.extents.lock().values().map(slots).sum();
         // Slots are hash buckets, so they are about equal in size.
-        let rows = shared.store.usage().map_err(storage)?.disk.saturating_mul(own) / all.max(1);
-        let space = self.vfs.space(&self.staging);
-        let space = space.map_err(|error| Error::Storage(format!("staging directory: {error}")))?;
-        if space.free < rows.saturating_add(FREE_BYTES_MIN.min(space.total / 20)) {
-            tracing::warn!(group = shared.group, mib = rows >> 20, "not enough disk space to export a snapshot");
-            return Err(Error::Busy("not enough disk space to export a snapshot".to_string()));
-        }
-        Ok(())
+        Ok(shared.store.usage().map_err(storage)?.disk.saturating_mul(own) / all.max(1))
     }
 
     /// Opens an exported file for reading. Blocks on disk I/O.
@@ -187,7 +202,7 @@ impl Snapshots {
         self.vfs.open(&file.path, Open::Existing).map_err(|error| Error::Storage(error.to_string()))
     }
 
-    /// Starts receiving a snapshot. Aborts any earlier transfer for the same group.
+    /// Starts receiving a snapshot. Aborts any other transfer for the same group.
     pub fn open(&self, group: GroupId, open: &SnapshotOpen) -> Result<(), String> {
         let vote = open.vote.as_ref().map(types::vote_from).ok_or("no vote")?;
         let state = open.state.as_ref().ok_or("no state")?;
@@ -202,8 +217,12 @@ impl Snapshots {
             return Err(format!("more than {FILES_MAX} files"));
         }
         let mut incoming = self.incoming.lock();
-        incoming.remove(&group);
         let now = Instant::now();
+        if let Ok(repeated) = find(&mut incoming, group, open.transfer) {
+            repeated.touched = now;
+            return Ok(());
+        }
+        incoming.remove(&group);
         if incoming.len() >= self.incoming_max {
             incoming.retain(|_, transfer| now - transfer.touched < IDLE_TIMEOUT);
         }
@@ -211,54 +230,36 @@ impl Snapshots {
             return Err("busy with other snapshots".to_string());
         }
         let staging = self.new_staging("in", group).map_err(|error| error.to_string())?;
-        let file = |(number, head): (usize, &crate::frame::SnapshotFileHead)| SnapshotFile {
-            path: staging.path.join(format!("{number:06}.sst")),
-            bytes: head.bytes,
-            crc: head.crc,
-        };
-        let files = open.files.iter().enumerate().map(file).collect();
-        let transfer = open.transfer;
-        incoming.insert(group, Incoming { transfer, vote, applied, files, at: (0, 0), crc: 0, staging, touched: now });
+        let files = open.files.iter().enumerate().map(|(number, head)| staging.file(number, head)).collect();
+        let (transfer, has_more_files) = (open.transfer, open.is_streamed);
+        let opened =
+            Incoming { transfer, vote, applied, files, has_more_files, at: (0, 0), crc: 0, staging, touched: now };
+        incoming.insert(group, opened);
         Ok(())
     }
 
-    /// Writes the next chunk. Chunks must arrive in order.
+    /// Writes the next chunk. Chunks must arrive in order, but may be repeated.
     pub async fn chunk(&self, group: GroupId, chunk: SnapshotChunk, bytes: Bytes) -> Result<(), String> {
         if crc32c::crc32c(&bytes) != chunk.crc {
             return Err("chunk checksum mismatch".to_string());
         }
-        let (file, crc) = {
-            let mut incoming = self.incoming.lock();
-            let transfer = find(&mut incoming, group, chunk.transfer)?;
-            transfer.touched = Instant::now();
-            transfer.skip_full_files();
-            let number = usize::try_from(chunk.file).map_err(|_| "no such file")?;
-            if (number, chunk.offset) != transfer.at {
-                return Err("a chunk is missing".to_string());
-            }
-            let file = transfer.files.get(number).ok_or("no such file")?;
-            if chunk.offset + bytes.len() as u64 > file.bytes {
-                return Err("a file is longer than announced".to_string());
-            }
-            let crc = crc32c::crc32c_append(transfer.crc, &bytes);
-            // Reject a corrupt file now. Otherwise installing it would fail and stop this node, even though the fault
-            // lies with the sender.
-            if chunk.offset + bytes.len() as u64 == file.bytes && crc != file.crc {
-                return Err("file checksum mismatch".to_string());
-            }
-            (file.clone(), crc)
-        };
-        let vfs = self.vfs.clone();
-        let (offset, len) = (chunk.offset, bytes.len() as u64);
+        let at = (usize::try_from(chunk.file).map_err(|_| "no such file")?, chunk.offset);
+        let accepted = find(&mut self.incoming.lock(), group, chunk.transfer)?.accept(at, &chunk, &bytes)?;
+        let Some((file, crc)) = accepted else { return Ok(()) };
+        let (vfs, end) = (self.vfs.clone(), chunk.offset + bytes.len() as u64);
         let write = move || {
             let open = vfs.open(&file.path, Open::Create)?;
-            open.write_at(&bytes, offset)?;
-            if offset + len == file.bytes { open.sync_all() } else { Ok(()) }
+            open.write_at(&bytes, chunk.offset)?;
+            // Sync every chunk. Syncing a whole file at once would delay the syncs of the log on the same disk.
+            if end == file.bytes { open.sync_all() } else { open.sync_data() }
         };
         self.tasks.blocking(write).await.map_err(|error| error.to_string())?;
         let mut incoming = self.incoming.lock();
         let transfer = find(&mut incoming, group, chunk.transfer)?;
-        (transfer.at.1, transfer.crc) = (offset + len, crc);
+        // If the write was slow, a repetition of the chunk may have overtaken it. Both write the same bytes.
+        if transfer.at == at {
+            (transfer.at.1, transfer.crc) = (end, crc);
+        }
         Ok(())
     }
 
@@ -268,7 +269,7 @@ impl Snapshots {
             let mut incoming = self.incoming.lock();
             let found = find(&mut incoming, group, transfer)?;
             found.skip_full_files();
-            if found.at != (found.files.len(), 0) {
+            if found.has_more_files || found.at != (found.files.len(), 0) {
                 return Err("files are missing".to_string());
             }
             incoming.remove(&group).ok_or("no such transfer")?
@@ -305,10 +306,10 @@ impl Snapshots {
         self.extents.lock().remove(&group);
     }
 
-    /// Returns a random transfer id.
+    /// Returns a random transfer id. It is never 0, which is the id of a reservation.
     pub fn new_transfer_id(&self) -> u64 {
         // 64 of the 128 random bits are enough.
-        self.entropy.next() as u64
+        (self.entropy.next() as u64).max(1)
     }
 
     pub async fn blocking<R, F>(&self, work: F) -> R
@@ -319,7 +320,7 @@ impl Snapshots {
         self.tasks.blocking(work).await
     }
 
-    fn new_staging(&self, what: &str, group: GroupId) -> Result<Staging, Error> {
+    pub fn new_staging(&self, what: &str, group: GroupId) -> Result<Staging, Error> {
         let failed = |error| Error::Storage(format!("staging directory: {error}"));
         loop {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
@@ -331,6 +332,18 @@ impl Snapshots {
             }
         }
     }
+}
+
+/// Returns the key ranges of a group's snapshot, in order.
+pub(crate) fn snapshot_ranges(group: GroupId, applied: &AppliedState) -> Vec<KeyRange> {
+    let rows = applied.extent.map(|extent| {
+        // The planted bug exports only half of the slots. Round up, so that the first slot is always included. Without
+        // it, the cluster could not bootstrap.
+        let half = (extent.first_slot + extent.end_slot).div_ceil(2);
+        let short = record::Extent { end_slot: half, ..extent };
+        slots(if planted::has(Bug::SnapshotCutShort) { &short } else { &extent })
+    });
+    rows.into_iter().chain([keys::group_rows(group)]).collect()
 }
 
 /// Removes each subdirectory that has the name of a staged snapshot and holds only snapshot files.
@@ -360,6 +373,43 @@ fn is_snapshot_file(name: &str) -> bool {
 }
 
 impl Incoming {
+    /// Validates the chunk at position `at`. Returns its file and the checksum of that file up to the chunk's end, or
+    /// `None` if the chunk is already stored.
+    fn accept(
+        &mut self,
+        at: (usize, u64),
+        chunk: &SnapshotChunk,
+        bytes: &[u8],
+    ) -> Result<Option<(SnapshotFile, u32)>, String> {
+        self.touched = Instant::now();
+        self.skip_full_files();
+        if at < self.at {
+            return Ok(None);
+        }
+        if at != self.at {
+            return Err("a chunk is missing".to_string());
+        }
+        let number = at.0;
+        if let Some(head) = chunk.head.filter(|_| self.has_more_files && number == self.files.len()) {
+            if number == FILES_MAX {
+                return Err(format!("more than {FILES_MAX} files"));
+            }
+            self.files.push(self.staging.file(number, &head));
+            self.has_more_files = !chunk.is_last_file;
+        }
+        let file = self.files.get(number).ok_or("no such file")?;
+        let (end, crc) = (chunk.offset + bytes.len() as u64, crc32c::crc32c_append(self.crc, bytes));
+        if end > file.bytes {
+            return Err("a file is longer than announced".to_string());
+        }
+        // Reject a corrupt file now. Otherwise installing it would fail and stop this node, even though the fault lies
+        // with the sender.
+        if end == file.bytes && crc != file.crc {
+            return Err("file checksum mismatch".to_string());
+        }
+        Ok(Some((file.clone(), crc)))
+    }
+
     fn skip_full_files(&mut self) {
         while self.files.get(self.at.0).is_some_and(|file| self.at.1 == file.bytes) {
             (self.at, self.crc) = ((self.at.0 + 1, 0), 0);

@@ -1,4 +1,12 @@
 //! Sends a snapshot to a replica: an open request, then the chunks, then a done request.
+//!
+//! # Contract
+//! - The snapshot is *streamed*: each file is exported when the previous one has been sent (`snapshot_export.rs`). An
+//!   older receiver needs the list of files in advance, and so a whole export.
+//! - The transfer is throttled (`snapshot_throttle.rs`).
+//! - A request without a response is repeated, so the transfer resumes where a network failure interrupted it. The
+//!   receiver ignores a request that it has already processed.
+//! - The transfer starts over after a longer failure, a restart of either node, or a change of leader.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -6,9 +14,9 @@ use std::time::Duration;
 
 use bristlecone_storage::log::Log;
 use bristlecone_storage::state::SnapshotFile;
-use bristlecone_storage::vfs::read_exact_at;
+use bristlecone_storage::vfs::{VfsFile, read_exact_at};
 use bytes::Bytes;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::NodeId;
 use crate::error::Error;
@@ -17,24 +25,25 @@ use crate::frame::{
 };
 use crate::log_store::decode_vote;
 use crate::network::Link;
-use crate::shared::Shared;
-use crate::snapshot::Files;
-use crate::transport::Lane;
+use crate::shared::AppliedState;
+use crate::snapshot::{Files, IDLE_TIMEOUT};
+use crate::snapshot_export::Export;
+use crate::snapshot_throttle::Throttle;
+use crate::transport::{Lane, TransportError};
 use crate::types::{self, Vote};
 
 /// Assumed minimum rate at which a receiver verifies and installs a snapshot, in bytes per second.
 const INSTALL_BYTES_PER_SECOND: u64 = 8 << 20;
-/// How often the sender renews its reservation at the receiver while it exports the snapshot. The receiver may evict a
-/// reservation that has been idle for a minute.
-const RESERVATION_RENEW_INTERVAL: Duration = Duration::from_secs(20);
-/// Delay after a failed transfer.
+/// How often the sender repeats its open request while it exports. The receiver may evict an idle transfer.
+const RENEW_INTERVAL: Duration = Duration::from_secs(20);
+/// Delay after a failed request or transfer.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Sends the group's current rows, waits until the receiver has installed them, and returns the receiver's vote.
-///
-/// Dropping the future aborts the transfer. A partial transfer cannot be resumed.
-pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Shared>) -> Result<Vote, Error> {
-    let sent = try_send(link, to, vote, shared).await;
+/// Dropping the future aborts the transfer.
+pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Error> {
+    let shared = &link.shared;
+    let sent = try_send(link, to, vote).await;
     if let Err(error @ (Error::Rejected(_) | Error::Storage(_))) = &sent {
         // This warning may be the only sign that the receiver's disk is failing, because a replica writes no entries
         // while it waits for a snapshot.
@@ -45,7 +54,7 @@ pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Share
     } else {
         shared.meters.snapshot_send_failures.increment(1);
         // Back off, because each attempt repeats the expensive export.
-        tokio::time::sleep(RETRY_DELAY).await;
+        sleep(RETRY_DELAY).await;
     }
     sent
 }
@@ -61,92 +70,181 @@ pub(crate) async fn serve_fetch(link: &Link, log: &Log, to: NodeId, fetch: Snaps
     let _permit = link.snapshots.sends.acquire().await.map_err(|_| "it is stopping")?;
     // If this replica leads, the receiver can then catch up without a second snapshot.
     let _kept = shared.keep_log_after(applied);
-    let snapshot = link.snapshots.export(shared).await.map_err(|error| error.to_string())?;
+    let mut transfer = Transfer::new(link, to, fetch.transfer);
+    let source = Source::open(link, fetch.accepts_stream).await.map_err(|error| error.to_string())?;
     // Read the vote after the rows, so that it is at least that of the leader that committed them.
     let vote = log.state(shared.group).vote.and_then(|bytes| decode_vote(bytes).ok()).ok_or("it has no vote")?;
-    send_files(link, to, fetch.transfer, &vote, &snapshot).await.map_err(|error| error.to_string())
+    transfer.send_rows(&vote, source).await.map_err(|error| error.to_string())?;
+    transfer.throttle.finish();
+    Ok(())
 }
 
-async fn try_send(link: &Link, to: NodeId, vote: Vote, shared: &Arc<Shared>) -> Result<Vote, Error> {
+async fn try_send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Error> {
     let busy = |_| Error::Busy("the node is stopping".to_string());
     let _permit = link.snapshots.sends.acquire().await.map_err(busy)?;
-    let chunk_timeout = link.config.snapshot_chunk_timeout;
-    // Reserve capacity at the receiver first, so that the export is not wasted.
-    let now = shared.applied();
-    let (vote_now, state) = (Some(types::vote_to(&vote)), Some(now.to_record()));
-    let reservation = SnapshotOpen { vote: vote_now, state, extent: now.extent, ..SnapshotOpen::default() };
-    let reservation = frame::request(Kind::SnapshotOpen, shared.group, &reservation);
-    step(link, to, reservation.clone(), chunk_timeout).await?;
-    let mut export = pin!(link.snapshots.export(shared));
-    let snapshot = loop {
-        match timeout(RESERVATION_RENEW_INTERVAL, export.as_mut()).await {
-            Ok(export) => break export?,
-            // Ignore a failed renewal: the next one may succeed.
-            Err(_) => drop(step(link, to, reservation.clone(), chunk_timeout).await),
-        }
-    };
-    let transfer = link.snapshots.new_transfer_id();
-    send_files(link, to, transfer, &vote, &snapshot).await?;
-    let done = frame::request(Kind::SnapshotDone, shared.group, &SnapshotDone { transfer });
+    let group = link.shared.group;
+    // Reserve capacity at the receiver first, so that the export is not wasted. Try only once: a receiver that is down
+    // must not occupy the permit.
+    let reservation = frame::request(Kind::SnapshotOpen, group, &open_message(0, &vote, &link.shared.applied()));
+    let reserved = call(link, to, reservation.clone(), link.config.snapshot_chunk_timeout).await;
+    let reserved = accepted(to, reserved)?;
+    let mut transfer = Transfer::new(link, to, link.snapshots.new_transfer_id());
+    let source = renewing(link, to, &reservation, Source::open(link, reserved.accepts_stream)).await?;
+    transfer.send_rows(&vote, source).await?;
+    let done = frame::request(Kind::SnapshotDone, group, &SnapshotDone { transfer: transfer.id });
     // The receiver verifies all files before it responds, so the timeout grows with their size.
-    let bytes: u64 = snapshot.files.iter().map(|file| file.bytes).sum();
-    let wait = link.config.snapshot_install_timeout + Duration::from_secs(bytes / INSTALL_BYTES_PER_SECOND);
-    let response = step(link, to, done, wait).await?;
+    let wait = link.config.snapshot_install_timeout + Duration::from_secs(transfer.bytes / INSTALL_BYTES_PER_SECOND);
+    let (response, _) = transfer.step(done, wait).await?;
     let vote = response.vote.as_ref().ok_or_else(|| Error::Rejected("the response has no vote".to_string()))?;
+    transfer.throttle.finish();
     Ok(types::vote_from(vote))
 }
 
-async fn send_files(link: &Link, to: NodeId, transfer: u64, vote: &Vote, snapshot: &Files) -> Result<(), Error> {
-    let group = link.shared.group;
-    let open = frame::request(Kind::SnapshotOpen, group, &open_message(transfer, vote, snapshot));
-    step(link, to, open, link.config.snapshot_chunk_timeout).await?;
-    for (number, file) in (0u32..).zip(&snapshot.files) {
-        send_file(link, to, group, transfer, number, file).await?;
-    }
-    Ok(())
+/// The rows to send.
+enum Source {
+    Stream(Export),
+    Whole(Files),
 }
 
-async fn send_file(
-    link: &Link,
+impl Source {
+    async fn open(link: &Link, is_streamed: bool) -> Result<Self, Error> {
+        if is_streamed {
+            Export::open(link).await.map(Self::Stream)
+        } else {
+            link.snapshots.export(&link.shared).await.map(Self::Whole)
+        }
+    }
+}
+
+/// The sender's side of one transfer.
+struct Transfer<'l> {
+    link: &'l Link,
     to: NodeId,
-    group: crate::GroupId,
-    transfer: u64,
-    number: u32,
-    file: &SnapshotFile,
-) -> Result<(), Error> {
-    let open = link.snapshots.open_file(file)?;
-    let mut offset = 0;
-    while offset < file.bytes {
-        let len = (file.bytes - offset).min(link.config.snapshot_chunk_bytes as u64);
-        let (source, at) = (open.clone(), offset);
-        let read = move || {
-            let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
-            read_exact_at(&*source, &mut bytes, at).map(|()| bytes)
-        };
-        let bytes = link.snapshots.blocking(read).await.map_err(|error| Error::Storage(error.to_string()))?;
-        let head = SnapshotChunk { transfer, file: number, offset, crc: crc32c::crc32c(&bytes) };
-        let request = frame::request_with(Kind::SnapshotChunk, group, &head, &bytes);
-        step(link, to, request, link.config.snapshot_chunk_timeout).await?;
-        link.shared.meters.snapshot_sent_bytes.increment(len);
-        offset += len;
-    }
-    Ok(())
+    id: u64,
+    throttle: Throttle<'l>,
+    /// The number of files that have been sent, and their total size.
+    files: u32,
+    bytes: u64,
 }
 
-fn open_message(transfer: u64, vote: &Vote, snapshot: &Files) -> SnapshotOpen {
-    let head = |file: &SnapshotFile| SnapshotFileHead { bytes: file.bytes, crc: file.crc };
-    SnapshotOpen {
-        transfer,
-        vote: Some(types::vote_to(vote)),
-        state: Some(snapshot.applied.to_record()),
-        extent: snapshot.applied.extent,
-        files: snapshot.files.iter().map(head).collect(),
+impl<'l> Transfer<'l> {
+    fn new(link: &'l Link, to: NodeId, id: u64) -> Self {
+        Self { link, to, id, throttle: Throttle::new(link), files: 0, bytes: 0 }
+    }
+
+    async fn send_rows(&mut self, vote: &Vote, source: Source) -> Result<(), Error> {
+        match source {
+            Source::Stream(export) => self.send_stream(vote, export).await,
+            Source::Whole(snapshot) => {
+                let files = snapshot.files.iter().map(head).collect();
+                self.open(&SnapshotOpen { files, ..open_message(self.id, vote, &snapshot.applied) }).await?;
+                for file in &snapshot.files {
+                    self.send_file(file, false).await?;
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// A receiver that has just been downgraded takes the open request for that of a snapshot without files. It then
+    /// rejects the first chunk, so it installs nothing.
+    async fn send_stream(&mut self, vote: &Vote, mut export: Export) -> Result<(), Error> {
+        let open = SnapshotOpen { is_streamed: true, ..open_message(self.id, vote, &export.applied) };
+        let open = self.open(&open).await?;
+        loop {
+            let began = Instant::now();
+            let part = renewing(self.link, self.to, &open, export.next_part()).await?;
+            self.throttle.pause(began.elapsed()).await;
+            self.send_file(&part.file, part.is_last).await?;
+            if part.is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Sends the open request, and returns it.
+    async fn open(&self, message: &SnapshotOpen) -> Result<Bytes, Error> {
+        let request = frame::request(Kind::SnapshotOpen, self.link.shared.group, message);
+        self.step(request.clone(), self.link.config.snapshot_chunk_timeout).await?;
+        Ok(request)
+    }
+
+    async fn send_file(&mut self, file: &SnapshotFile, is_last_file: bool) -> Result<(), Error> {
+        let link = self.link;
+        let open = link.snapshots.open_file(file)?;
+        let mut offset = 0;
+        while offset < file.bytes {
+            let len = (file.bytes - offset).min(link.config.snapshot_chunk_bytes as u64);
+            let bytes = read(link, open.clone(), offset, len).await?;
+            let (crc, head) = (crc32c::crc32c(&bytes), Some(head(file)));
+            let chunk = SnapshotChunk { transfer: self.id, file: self.files, offset, crc, head, is_last_file };
+            let request = frame::request_with(Kind::SnapshotChunk, link.shared.group, &chunk, &bytes);
+            let (_, took) = self.step(request, link.config.snapshot_chunk_timeout).await?;
+            link.shared.meters.snapshot_sent_bytes.increment(len);
+            offset += len;
+            self.throttle.pause(took).await;
+        }
+        self.files += 1;
+        self.bytes += file.bytes;
+        Ok(())
+    }
+
+    /// Repeats a request until it gets a response, or until the receiver may have evicted the transfer. Returns the
+    /// response and the duration of the last attempt.
+    async fn step(&self, request: Bytes, wait: Duration) -> Result<(SnapshotResponse, Duration), Error> {
+        let (group, first) = (self.link.shared.group, Instant::now());
+        let mut is_interrupted = false;
+        loop {
+            let began = Instant::now();
+            match call(self.link, self.to, request.clone(), wait).await {
+                Err(error) if first.elapsed() < IDLE_TIMEOUT => {
+                    if !std::mem::replace(&mut is_interrupted, true) {
+                        tracing::info!(group, peer = self.to, %error, "snapshot transfer interrupted; will resume");
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
+                outcome => return Ok((accepted(self.to, outcome)?, began.elapsed())),
+            }
+        }
     }
 }
 
-async fn step(link: &Link, to: NodeId, request: Bytes, timeout: Duration) -> Result<SnapshotResponse, Error> {
-    let response = link.transport.call(to, Lane::Snapshot, request, timeout).await;
-    let raw = response.map_err(|error| Error::Busy(error.to_string()))?;
+/// Waits for `work`, and meanwhile repeats the `open` request, so that the receiver does not evict the transfer.
+async fn renewing<T>(link: &Link, to: NodeId, open: &Bytes, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    loop {
+        if let Ok(result) = timeout(RENEW_INTERVAL, work.as_mut()).await {
+            return result;
+        }
+        // Ignore a failed renewal: the next one may succeed.
+        drop(call(link, to, open.clone(), link.config.snapshot_chunk_timeout).await);
+    }
+}
+
+async fn read(link: &Link, file: Arc<dyn VfsFile>, offset: u64, len: u64) -> Result<Vec<u8>, Error> {
+    let read = move || {
+        let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
+        read_exact_at(&*file, &mut bytes, offset).map(|()| bytes)
+    };
+    link.snapshots.blocking(read).await.map_err(|error| Error::Storage(error.to_string()))
+}
+
+fn open_message(transfer: u64, vote: &Vote, applied: &AppliedState) -> SnapshotOpen {
+    let (vote, state) = (Some(types::vote_to(vote)), Some(applied.to_record()));
+    SnapshotOpen { transfer, vote, state, extent: applied.extent, ..SnapshotOpen::default() }
+}
+
+fn head(file: &SnapshotFile) -> SnapshotFileHead {
+    SnapshotFileHead { bytes: file.bytes, crc: file.crc }
+}
+
+async fn call(link: &Link, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, TransportError> {
+    link.transport.call(to, Lane::Snapshot, request, wait).await
+}
+
+/// Decodes the outcome of a call, and fails unless the receiver has accepted the request.
+fn accepted(to: NodeId, outcome: Result<Bytes, TransportError>) -> Result<SnapshotResponse, Error> {
+    let raw = outcome.map_err(|error| Error::Busy(error.to_string()))?;
     let response: SnapshotResponse =
         frame::decode_response(raw).map_err(|status| Error::Busy(format!("node {to} responded with {status:?}")))?;
     if response.rejection.is_empty() { Ok(response) } else { Err(Error::Rejected(response.rejection)) }

@@ -98,3 +98,16 @@ async fn shard_time_does_not_run_backwards() {
     assert_eq!(next.epoch.time, cursor.time);
     cluster.assert_healthy();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_large_proposal_has_more_time() {
+    let cluster = Cluster::of_three(19).await;
+    let mut shard = cluster.lead(1).await;
+    for node in 1..=3 {
+        cluster.node(node).vfs.set_sync_delay(Duration::from_secs(30));
+    }
+    let began = tokio::time::Instant::now();
+    assert_eq!(shard.put(1, "large", &vec![1; 800_000]).await, Err(ProposeError::Unknown));
+    let extra = began.elapsed() - cluster.config.lease() * 2;
+    assert!((200..=202).contains(&extra.as_millis()), "{extra:?}");
+}

@@ -139,7 +139,7 @@ proptest! {
     fn corrupt_messages_do_not_panic(
         transfer: u64, tail in vec(any::<u8>(), 0..100), changes in vec(mutation(), 1..5)
     ) {
-        let chunk = SnapshotChunk { transfer, file: 1, offset: 77, crc: crc32c::crc32c(&tail) };
+        let chunk = SnapshotChunk { transfer, file: 1, offset: 77, crc: crc32c::crc32c(&tail), ..Default::default() };
         let (vote, last) = (Some(record::Vote::default()), Some(record::LogId::default()));
         let rpc = VoteRequest { vote, last, transfer: true };
         let open = SnapshotOpen { transfer, ..SnapshotOpen::default() };

@@ -14,6 +14,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::frame::{self, SnapshotResponse};
 use crate::{Groups, Lane, NodeId, Transport, TransportError};
 
 #[derive(Clone)]
@@ -33,6 +34,7 @@ struct Inner {
     response_delays: BTreeMap<NodeId, Duration>,
     pipes: BTreeMap<(NodeId, NodeId, Lane), mpsc::UnboundedSender<Frame>>,
     calls: BTreeMap<Lane, u64>,
+    hides_stream_support: bool,
 }
 
 struct Frame {
@@ -52,6 +54,7 @@ impl Network {
             response_delays: BTreeMap::new(),
             pipes: BTreeMap::new(),
             calls: BTreeMap::new(),
+            hides_stream_support: false,
         };
         Self { inner: Arc::new(Mutex::new(inner)) }
     }
@@ -94,6 +97,11 @@ impl Network {
 
     pub fn delay_responses(&self, from: NodeId, delay: Duration) {
         self.inner.lock().response_delays.insert(from, delay);
+    }
+
+    /// Makes every node respond to snapshot requests like a version that cannot receive a stream.
+    pub fn hide_stream_support(&self) {
+        self.inner.lock().hides_stream_support = true;
     }
 
     /// Returns the number of calls made on a lane.
@@ -141,7 +149,13 @@ async fn deliver(network: Network, from: NodeId, to: NodeId, lane: Lane, mut fra
         let response = groups.handle(from, lane, frame.payload);
         let network = network.clone();
         tokio::spawn(async move {
-            let response = response.await;
+            let mut response = response.await;
+            if lane == Lane::Snapshot
+                && network.inner.lock().hides_stream_support
+                && let Ok(decoded) = frame::decode_response::<SnapshotResponse>(response.clone())
+            {
+                response = frame::response(&SnapshotResponse { accepts_stream: false, ..decoded });
+            }
             let extra = network.inner.lock().response_delays.get(&to).copied().unwrap_or_default();
             sleep(network.delay() + extra).await;
             if network.passes(to, from) {

@@ -82,3 +82,22 @@ async fn a_short_absence_needs_no_snapshot() {
     assert_eq!(cluster.installs(), Vec::new());
     cluster.assert_healthy();
 }
+
+#[tokio::test(start_paused = true)]
+async fn retains_more_of_the_log_after_a_snapshot() {
+    for (allowance, is_purged) in [(0, true), (1 << 20, false)] {
+        let cluster = Cluster::with_config(54, 3, RaftConfig { keep_log_for_slow_bytes: 1, ..config() }).await;
+        cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
+        let mut shard = cluster.lead(1).await;
+        cluster.converge(1).await;
+        let slow = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
+        cluster.node(slow).vfs.set_sync_delay(Duration::from_secs(30));
+        shard.group.inner.shared.allow_catch_up(allowance, tokio::time::Instant::now() + Duration::from_secs(60));
+        for number in 0..80u32 {
+            shard.put(1, "a", &number.to_le_bytes()).await.expect("a decision");
+            sleep(Duration::from_millis(100)).await;
+        }
+        let status = shard.group.status();
+        assert_eq!(status.purged_index > status.matched[&slow], is_purged, "{status:?}");
+    }
+}

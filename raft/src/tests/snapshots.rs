@@ -5,11 +5,15 @@ use std::time::Duration;
 
 use bristlecone_storage::state::{Batch, BatchBuilder};
 use bristlecone_storage::vfs::Vfs;
-use tokio::time::sleep;
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
 
 use super::Cluster;
 use super::cluster::{extent, key};
-use crate::{GroupId, Lane, RaftConfig};
+use crate::frame::{SnapshotChunk, SnapshotFileHead, SnapshotOpen};
+use crate::snapshot_export::Export;
+use crate::snapshot_throttle::Throttle;
+use crate::{Error, GroupId, Lane, RaftConfig};
 
 const ROW: usize = 20_000;
 
@@ -134,5 +138,115 @@ async fn rejects_a_snapshot_that_overlaps_another_group() {
     assert_eq!(cluster.group(4, 1).applied(), 0);
     cluster.groups(4).remove(2).await.expect("removed");
     shard.group.wait_caught_up(4, 0, Duration::from_secs(30)).await.expect("caught up");
+    cluster.assert_healthy();
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_resumes_after_lost_requests_and_lost_responses() {
+    let cluster = loaded(45, 4, 20).await;
+    let shard = cluster.lead(1).await;
+    let leader = shard.group.status().leader;
+    cluster.groups(4).create_empty(1).await.expect("created");
+    cluster.network.set_loss_and_delay(0, 20);
+    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+    let mut transfer = None;
+    for (from, to) in [(leader, 4), (4, leader)] {
+        let before = cluster.network.calls(Lane::Snapshot);
+        cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > before + 30).await;
+        assert_eq!(*transfer.get_or_insert_with(|| staged(&cluster, 4)), staged(&cluster, 4));
+        cluster.network.cut(from, to);
+        sleep(Duration::from_secs(25)).await;
+        let exported = Path::new("/data/snapshots").join(&staged(&cluster, leader)[0]);
+        assert_eq!(cluster.node(leader).vfs.list(&exported).expect("a directory").len(), 1);
+        cluster.network.heal();
+    }
+    cluster.converge(1).await;
+    // The snapshot has 144 chunks.
+    let calls = cluster.network.calls(Lane::Snapshot);
+    assert!(calls < 165, "{calls} calls");
+    assert_eq!(installs_of(&cluster, 1), 1);
+    cluster.assert_healthy();
+}
+
+#[tokio::test(start_paused = true)]
+async fn sender_gives_up_on_a_dead_receiver() {
+    let mut cluster = loaded(46, 4, 20).await;
+    let shard = cluster.lead(1).await;
+    let leader = shard.group.status().leader;
+    cluster.groups(4).create_empty(1).await.expect("created");
+    cluster.network.set_loss_and_delay(0, 20);
+    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+    cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 20).await;
+    cluster.crash(4);
+    sleep(Duration::from_secs(90)).await;
+    assert_eq!(staged(&cluster, leader), Vec::<String>::new());
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_complete_only_after_its_last_file() {
+    let cluster = loaded(47, 4, 5).await;
+    let (snapshots, applied) = (&cluster.groups(4).node.snapshots, cluster.group(1, 1).inner.shared.applied());
+    let (vote, state) = (Some(Default::default()), Some(applied.to_record()));
+    let open = SnapshotOpen { transfer: 7, vote, state, is_streamed: true, ..SnapshotOpen::default() };
+    let send = async |file, is_last_file| {
+        let crc = crc32c::crc32c(b"rows");
+        let head = Some(SnapshotFileHead { bytes: 4, crc });
+        let chunk = SnapshotChunk { transfer: 7, file, offset: 0, crc, head, is_last_file };
+        snapshots.chunk(1, chunk, Bytes::from_static(b"rows")).await
+    };
+    snapshots.open(1, &open).expect("opened");
+    assert!(snapshots.done(1, 7).await.is_err());
+    send(0, false).await.expect("the first file");
+    assert!(snapshots.done(1, 7).await.is_err());
+    assert_eq!(send(2, true).await, Err("a chunk is missing".to_string()));
+    snapshots.open(1, &open).expect("a repeated request");
+    send(1, true).await.expect("the last file");
+    send(0, false).await.expect("a repeated chunk");
+    assert_eq!(send(2, true).await, Err("no such file".to_string()));
+    snapshots.done(1, 7).await.expect("complete");
+}
+
+/// The store frees the files of a removed replica even if a view is open, so later parts could lack rows.
+#[tokio::test(start_paused = true)]
+async fn export_fails_once_its_replica_is_removed() {
+    let cluster = loaded(48, 3, 5).await;
+    let mut export = Export::open(&cluster.group(3, 1).inner.link).await.expect("opened");
+    assert!(!export.next_part().await.expect("a file").is_last);
+    cluster.groups(3).remove(1).await.expect("removed");
+    assert!(matches!(export.next_part().await, Err(Error::NoSuchGroup(1))));
+    assert_eq!(staged(&cluster, 3), Vec::<String>::new());
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_pauses_only_while_the_group_is_busy_and_the_log_is_short() {
+    let cluster = loaded(49, 3, 5).await;
+    let link = cluster.group(1, 1).inner.link.clone();
+    let _permit = link.snapshots.sends.acquire().await.expect("a permit");
+    let (mut throttle, took) = (Throttle::new(&link), Duration::from_secs(1));
+    for (appended, expected) in [(0, Duration::ZERO), (1, took), (0, Duration::ZERO), (1 << 30, Duration::ZERO)] {
+        link.shared.count_appended(appended);
+        let began = Instant::now();
+        throttle.pause(took).await;
+        assert_eq!(began.elapsed(), expected, "after {appended} bytes");
+    }
+    throttle.finish();
+    assert_eq!(link.shared.catch_up_bytes(), (1 << 30) + 1);
+    sleep(took * 5).await;
+    assert_eq!(link.shared.catch_up_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_receiver_gets_a_whole_snapshot() {
+    let cluster = loaded(50, 4, 5).await;
+    let shard = cluster.lead(1).await;
+    cluster.network.hide_stream_support();
+    cluster.groups(4).create_empty(1).await.expect("created");
+    cluster.network.set_loss_and_delay(0, 20);
+    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+    cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 5).await;
+    let leader = shard.group.status().leader;
+    let exported = Path::new("/data/snapshots").join(&staged(&cluster, leader)[0]);
+    assert!(cluster.node(leader).vfs.list(&exported).expect("a directory").len() > 1);
+    cluster.converge(1).await;
     cluster.assert_healthy();
 }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::super::Env;
 use super::super::reconciler::ReconcilerContext;
 use super::publish_history;
+use super::scrub_throttle::ScrubThrottle;
 
 /// How often the loops look for due work and for a changed interval.
 const TICK: Duration = Duration::from_secs(1);
@@ -35,14 +36,24 @@ pub(in crate::node) fn spawn_checks(ctx: &Arc<ReconcilerContext>, env: &Env) {
     env.tasks.spawn_service("repair monitor", monitor(Arc::clone(ctx), env.clone()));
 }
 
-/// Verifies the checksums of all rows at startup, and then once per interval.
+/// Verifies the checksums of all rows in the background: after startup, and then once per interval.
 async fn scrub(ctx: Arc<ReconcilerContext>) {
     loop {
         let store = Arc::clone(&ctx.shard_context.store);
         // End the scrub when this task is aborted, so that a repair or a shutdown need not wait for it.
         let running = Arc::new(());
         let task = Arc::downgrade(&running);
-        let verify = move || store.verify_while(&|| task.strong_count() > 0);
+        let groups = ctx.groups.clone();
+        let verify = move || {
+            let applied = || groups.list().iter().map(Group::applied).sum::<u64>();
+            let throttle = ScrubThrottle::new(applied());
+            store.verify_while(&|| {
+                if let Some(pause) = throttle.pause(applied) {
+                    std::thread::sleep(pause);
+                }
+                task.strong_count() > 0
+            })
+        };
         if let Err(error) = ctx.shard_context.tasks.blocking(verify).await {
             ctx.shard_context.read_failures.report(&error);
         }

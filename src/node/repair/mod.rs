@@ -19,6 +19,7 @@
 
 mod checks;
 mod rebuild;
+mod scrub_throttle;
 mod store_files;
 
 use std::sync::Arc;

@@ -20,6 +20,7 @@ mod recovery;
 mod redelivery;
 mod repair;
 mod restore;
+mod snapshots;
 mod standby;
 mod time_skipping;
 mod upgrade;
@@ -48,7 +49,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 46] = [
+pub const ALL: [(&str, Option<Bug>); 47] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -88,6 +89,7 @@ pub const ALL: [(&str, Option<Bug>); 46] = [
     ("repair-from-stale-replica", Some(Bug::RepairLowersVote)),
     ("repair-diverged-leader", Some(Bug::RepairKeepsDivergedRows)),
     ("repair-two-nodes", None),
+    ("snapshot-across-partition", Some(Bug::SnapshotViewReopened)),
     ("recovery-from-one-disk", Some(Bug::UncommittedTailDropped)),
     ("recovery-from-one-disk", Some(Bug::SendSequenceReused)),
     ("nexus-completion-outlasts-quarantine", None),
@@ -161,6 +163,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-from-stale-replica" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, false).await,
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
             "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
+            "snapshot-across-partition" => snapshots::across_partition(seed).await,
             "recovery-from-one-disk" => recovery::from_one_disk(&TestCluster::new(seed, 3).await?).await,
             "nexus-completion-outlasts-quarantine" => {
                 nexus::completion_outlasts_quarantine(&TestCluster::new(seed, 1).await?).await
