@@ -265,8 +265,12 @@ impl HistoryRead {
         if end.running {
             return Ok(Page { batches: Vec::new(), next: self.wait.then_some(token) });
         }
-        let page = source.events(&self.entity, &token, PAGE_EVENTS_MAX, false, call.work_deadline()).await?;
-        let last = page.batches.into_iter().next_back().ok_or_else(corrupt_history)?;
+        let last = if end.last_batch.is_empty() {
+            let page = source.events(&self.entity, &token, PAGE_EVENTS_MAX, false, call.work_deadline()).await?;
+            page.batches.into_iter().next_back().ok_or_else(corrupt_history)?
+        } else {
+            end.last_batch
+        };
         if self.raw {
             // Like Temporal 1.31, return the whole batch. Clients use its last event.
             return Ok(Page { batches: vec![last], next: None });

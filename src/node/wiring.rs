@@ -173,6 +173,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         archiver: new_epochs,
         outbound: new_call_epochs,
         open_circuits: Default::default(),
+        wide_batches: Default::default(),
         tracer: tracer.clone(),
     });
     let archiver = Archiver::new(shard_context.clone(), shards.clone(), archive_locations.clone()).run(epochs).boxed();

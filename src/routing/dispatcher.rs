@@ -235,7 +235,8 @@ impl TaskDispatcher {
         }
         let workflow_task = match completed.next {
             Some(started) => {
-                let mut task = self.workflow_task_with_events(entity, started, deadline).await?;
+                let mut task =
+                    self.workflow_task_with_events(entity, started, completed.next_batches, deadline).await?;
                 task.queries = completed.next_queries;
                 Some(task)
             }
@@ -289,15 +290,21 @@ impl TaskDispatcher {
         Ok(*response)
     }
 
+    /// Builds a task that is returned with a completion. Reads its events unless the shard has sent them as `batches`.
     async fn workflow_task_with_events(
         &self,
         entity: &EntityId,
         started: WorkflowTaskStarted,
+        batches: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<PollWorkflowTaskQueueResponse> {
         let run_id = started.token.as_ref().map(|token| token.run_id.clone()).unwrap_or_default();
         let (first, end) = (started.first_event_id, started.next_event_id);
-        let events = self.history.read_events(entity, &run_id, first, end, PAGE_EVENTS, false, deadline).await?;
+        let events = if batches.is_empty() {
+            self.history.read_events(entity, &run_id, first, end, PAGE_EVENTS, false, deadline).await?
+        } else {
+            EventPage { batches, next_event_id: 0 }
+        };
         let delivery =
             WorkflowDelivery { started: Some(started.into()), events: Some(events), ..WorkflowDelivery::default() };
         self.assemble(entity, delivery)

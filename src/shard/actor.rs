@@ -73,6 +73,9 @@ const STARTS_READY_MAX: usize = 128;
 /// A step counts as short if its input and its entity use at most this much memory.
 const SHORT_INPUT_BYTES: usize = 256 << 10;
 const SHORT_ENTITY_BYTES: usize = 1 << 20;
+/// The limit for a step that only starts, heartbeats or completes one task. Its cost depends on the size of its entity
+/// only when that is checked or weighed, so the steps of a fan-out need not each move to another thread.
+const SHORT_TASK_ENTITY_BYTES: usize = 8 << 20;
 /// How often query and update timeouts are checked.
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -238,7 +241,8 @@ impl Actor {
             Body::Input { input, .. } => input.encoded_len() <= SHORT_INPUT_BYTES,
             _ => true,
         };
-        is_small_input && cached.entity.schedule.is_none() && cached.weight.bytes() <= SHORT_ENTITY_BYTES
+        let bytes_max = if is_task_step(&message.body) { SHORT_TASK_ENTITY_BYTES } else { SHORT_ENTITY_BYTES };
+        is_small_input && cached.entity.schedule.is_none() && cached.weight.bytes() <= bytes_max
     }
 
     /// Waits for a message, a background result, a deadline, or a change of leadership.
@@ -312,7 +316,7 @@ impl Actor {
             // Do not load an entity for a caller that has timed out.
             if message.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 reject(message, CallError::Busy);
-            } else {
+            } else if let Some(message) = self.start_at_once(message) {
                 self.admit_with(message, &mut probe);
             }
         }
@@ -409,11 +413,15 @@ impl Actor {
         let Some(waiting) = self.entities.unblock(key) else { return Ok(()) };
         let loaded = loaded.map_err(|error| self.read_failed(&error))?;
         let bytes = loaded.bytes;
-        if let Some(cached) = self.entities.finish_load(key, loaded, !waiting.is_empty()) {
+        if let Some(cached) = self.entities.finish_load(key, loaded) {
             self.deadlines.set_soft(key, machine::deadline(&cached.entity).soft);
             self.outbox.adopt(&self.ctx.memory, key, &cached.entity);
         }
         self.cache_budget.reweigh(&mut self.entities, key, bytes, 0);
+        let waiting: Vec<_> = waiting.into_iter().filter_map(|message| self.start_at_once(message)).collect();
+        if let Some(cached) = self.entities.loaded(key) {
+            cached.has_ready_message = !waiting.is_empty();
+        }
         self.ready.extend(waiting);
         Ok(())
     }
@@ -507,6 +515,12 @@ impl Actor {
         }
         self.update_waits.expire(&mut self.entities, &mut self.pending, now);
     }
+}
+
+fn is_task_step(body: &Body) -> bool {
+    use input::Kind::{CompleteActivity, HeartbeatActivity, StartActivity, StartWorkflowTask};
+    let Body::Input { input, .. } = body else { return false };
+    matches!(input.kind, Some(StartWorkflowTask(_) | StartActivity(_) | HeartbeatActivity(_) | CompleteActivity(_)))
 }
 
 /// Asks the broker whether a query's queue has pollers, so that the query can fail early if it has none.

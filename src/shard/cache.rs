@@ -107,6 +107,12 @@ impl CachedEntity {
         }
     }
 
+    fn take_waiters(&mut self) -> Vec<HistoryWaiter> {
+        let open = self.entity.current().filter(|run| run.is_running());
+        let stays = |waiter: &HistoryWaiter| waiter.awaits_close() && open.is_some_and(|run| run.id == waiter.run_id());
+        self.waiters.extract_if(.., |waiter| !stays(waiter)).collect()
+    }
+
     fn is_needed(&self) -> bool {
         self.is_pinned() || self.waiters.iter().any(|waiter| !waiter.respond.is_closed())
     }
@@ -160,6 +166,12 @@ impl RecentEvents {
         {
             self.bytes -= bytes.len();
         }
+    }
+
+    /// Returns the batch that consists of the events `first..end`, if it is cached.
+    pub fn batch(&self, run_id: &str, first: i64, end: i64) -> Option<&Bytes> {
+        let (batch_end, bytes) = self.batches.get(&first)?;
+        (self.run_id == run_id && *batch_end == end).then_some(bytes)
     }
 
     /// Returns a page of events `first..end` and the next page's first event id, if the events are cached.
@@ -263,15 +275,13 @@ impl EntityCache {
         Some(self.get(key)?.waiting.take().unwrap_or_default())
     }
 
-    /// Stores the result of a fetch, and returns the updated entity. `has_messages` keeps it cached until its next
-    /// message is decided.
-    pub fn finish_load(&mut self, key: &EntityKey, loaded: Loaded, has_messages: bool) -> Option<&CachedEntity> {
+    /// Stores the result of a fetch, and returns the updated entity.
+    pub fn finish_load(&mut self, key: &EntityKey, loaded: Loaded) -> Option<&CachedEntity> {
         let entry = self.get(key)?;
         if let Some(entity) = loaded.entity {
             entry.cached = Some(Box::new(CachedEntity::new(entity)));
         }
         let cached = entry.cached.as_deref_mut()?;
-        cached.has_ready_message = has_messages;
         cached.faults.merge(loaded.faults);
         for (run_id, run) in loaded.runs {
             if let Some((run, first)) = run {
@@ -312,9 +322,9 @@ impl EntityCache {
         }
     }
 
-    /// Takes the long polls that wait for the entity's history to grow.
+    /// Takes the entity's long polls, except those that wait for an open run to close.
     pub fn take_waiters(&mut self, key: &EntityKey) -> Vec<HistoryWaiter> {
-        let mut waiters = self.loaded(key).map(|cached| std::mem::take(&mut cached.waiters)).unwrap_or_default();
+        let mut waiters = self.loaded(key).map(CachedEntity::take_waiters).unwrap_or_default();
         if !self.parked.is_empty() {
             waiters.extend(self.parked.remove(key).into_iter().flatten());
         }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::entity::{
-    ActivityStarted, Input, Poll, Quarantine, UndoActivityStart, UndoWorkflowTaskStart, input,
+    ActivityStarted, EntityId, Input, Poll, Quarantine, UndoActivityStart, UndoWorkflowTaskStart, input,
 };
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{Deliver, EventPage, OfferedTask, QueryDelivery, WorkflowDelivery, deliver};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_storage::state::keys::Slot;
+use bristlecone_storage::state::keys::{Slot, slot_of};
 use tokio::time::Instant;
 
 use super::cache::EntityCache;
@@ -76,6 +76,7 @@ fn deliver(
         task: None,
     };
     let queues = ctx.queues.clone();
+    delivery.add_cached_input(ctx, &entity);
     match delivery.missing_events() {
         None => queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into()),
         Some(wanted) => {
@@ -84,9 +85,13 @@ fn deliver(
             let starting = queues.begin_start();
             tasks.spawn(async move {
                 let _starting = starting;
-                let Some(page) = read(&ctx, EntityKey::of(&entity).slot(), wanted).await else {
+                let slot = EntityKey::of(&entity).slot();
+                let Some(page) = read(&ctx, slot, &wanted).await else {
                     return tracing::error!("failed to read the history for a task; the task will time out");
                 };
+                if let (Delivery::Activity(_), Some(batch)) = (&delivery, page.batches.first()) {
+                    ctx.wide_batches.add(slot, &wanted.run_id, batch, &ctx.memory, &ctx.tasks);
+                }
                 match delivery.add_events(page) {
                     Ok(()) => {
                         queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into());
@@ -105,7 +110,7 @@ fn deliver(
 }
 
 /// Reads events from the store, retrying for up to five seconds.
-async fn read(ctx: &ShardContext, slot: Slot, wanted: EventRange) -> Option<EventPage> {
+async fn read(ctx: &ShardContext, slot: Slot, wanted: &EventRange) -> Option<EventPage> {
     let reader = EventReader { store: Arc::clone(&ctx.store), tasks: ctx.tasks.clone() };
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
@@ -133,6 +138,16 @@ impl Delivery {
             drop(self.add_events(EventPage { batches, next_event_id }));
         }
         self
+    }
+
+    /// Attaches an activity's scheduled event if it is missing and its batch is in the node's cache.
+    fn add_cached_input(&mut self, ctx: &ShardContext, entity: &EntityId) {
+        let (Self::Activity(_), Some(wanted)) = (&*self, self.missing_events()) else { return };
+        let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
+        if let Some(event) = ctx.wide_batches.event(slot, &wanted.run_id, wanted.first) {
+            // On failure the event stays missing, and is read from the store.
+            drop(self.add_events(EventPage { batches: vec![event], next_event_id: 0 }));
+        }
     }
 
     /// Returns the range of events that the task still needs.

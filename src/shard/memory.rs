@@ -155,8 +155,10 @@ pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Ste
 /// Returns `StateTooLarge` if the step must be dropped. A step that does not grow the state always passes.
 pub fn check_growth(budget: &Budget, cached: &mut CachedEntity, step: &Step, written: usize) -> Result<(), CallError> {
     let bytes_max = budget.responses.capacity() / 100 * STATE_PERCENT;
+    // A loose bound would make a large entity be weighed every few steps, so weigh the step's own rows instead.
+    let added = (cached.weight.bytes() > LARGE_BYTES).then(|| weigh_task_rows(&step.rows)).flatten();
     let bound = &mut cached.weight.payloads_bound;
-    *bound = bound.saturating_add(written.saturating_mul(AMPLIFICATION_MAX));
+    *bound = bound.saturating_add(added.unwrap_or(written.saturating_mul(AMPLIFICATION_MAX)));
     let Some(next) = step.next.as_ref().filter(|_| *bound > bytes_max) else { return Ok(()) };
     let after = weigh_payloads(next);
     if after > bytes_max && after > weigh_payloads(&cached.entity) {
@@ -184,6 +186,21 @@ pub fn schedule_starts_max(budget: &Budget, entity: &Entity, input: &Input) -> u
 fn weigh_payloads(entity: &Entity) -> usize {
     let open_runs = entity.runs.values().filter(|run| run.is_running()).map(|run| weigh_run_payloads(run));
     open_runs.chain(entity.schedule.iter().map(|schedule| weigh(&*schedule.definition))).sum()
+}
+
+/// Returns an upper bound on what `rows` add to [`weigh_payloads`], or `None` unless they are all of the kinds that
+/// starting and completing a task writes.
+fn weigh_task_rows(rows: &[Row]) -> Option<usize> {
+    let weigh_row = |row: &Row| match row {
+        Row::Head { head, .. } => Some(head.as_deref().map_or(0, weigh)),
+        Row::Activity { activity, .. } => Some(activity.as_deref().map_or(0, |row| ROW_BYTES + weigh(row))),
+        Row::Buffered { event, .. } => Some(event.as_deref().map_or(0, |row| ROW_BYTES + weigh(row))),
+        // Only a run's first event stays in memory.
+        Row::History { first_event_id, .. } => (*first_event_id > 1).then_some(0),
+        Row::Task { .. } | Row::Place { .. } | Row::Deadline { .. } | Row::Entity(_) => Some(0),
+        _ => None,
+    };
+    rows.iter().map(weigh_row).sum()
 }
 
 fn admitted(entity: &Entity) -> impl Iterator<Item = &Arc<UpdateRequest>> {

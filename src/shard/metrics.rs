@@ -99,6 +99,13 @@ impl BatchMetrics {
         }
     }
 
+    /// Records the values of a step that waits for no batch.
+    pub fn publish_step(transition: &Transition<'_>) {
+        let mut values = Self::default();
+        values.record(transition);
+        values.publish();
+    }
+
     fn count(&mut self, counter: &Counter, amount: u64) {
         self.increments.push((counter.clone(), amount));
     }

@@ -7,7 +7,8 @@
 //! # Contract
 //! Whenever the actor decides a message, its memory equals the applied state plus the batch that it is building.
 //! A reply is sent only after its batch is applied. If the batch writes nothing, the reply waits instead for a read
-//! barrier that began after the decision.
+//! barrier that began after the decision. The only exception is a workflow task that writes nothing and shows only
+//! applied state (`actor/decide/soft.rs`).
 //!
 //! The first failure ends the epoch. The in-memory state is dropped, callers are told that the outcome is unknown, and
 //! a new epoch begins if this node still leads.
@@ -52,6 +53,7 @@ mod table_scan;
 mod test_clock;
 mod traced;
 mod updates;
+mod wide_batches;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,6 +77,7 @@ pub use due_calls::{CallEpoch, Destination, DueCalls, OpenCircuits};
 pub use due_runs::{DueRuns, Floors};
 pub use history::EventReader;
 pub use test_clock::{TestClock, Unbalanced};
+pub use wide_batches::WideBatches;
 
 use crate::config::DynamicConfig;
 use crate::health::{Clocks, ReadFailures};
@@ -200,6 +203,8 @@ pub struct ShardContext {
     pub outbound: mpsc::UnboundedSender<CallEpoch>,
     /// The destinations to which this node sends no calls for now.
     pub open_circuits: OpenCircuits,
+    /// The event batches from which fan-outs take their inputs.
+    pub wide_batches: WideBatches,
     /// Continues the traces of polls.
     pub tracer: Tracer,
 }

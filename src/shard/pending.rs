@@ -31,8 +31,6 @@ pub struct Effects {
     pub actions: Vec<PostCommit>,
     /// Entities that the batch changes. They stay cached until it is applied, because their stored rows are stale.
     pub touched: Vec<EntityKey>,
-    /// Entities whose history grew.
-    pub grown: Vec<EntityKey>,
     /// Deleted outbox rows, as sender, sequence and receiver. Their receipts can be deleted.
     pub delivered: Vec<(EntityId, u64, EntityId)>,
     /// Due rows that the batch writes or deletes.
@@ -106,11 +104,6 @@ impl PendingBatch {
     /// Records that the batch changes an entity.
     pub fn touch(&mut self, key: &EntityKey) {
         self.effects.touched.push(key.clone());
-    }
-
-    /// Records that the batch must wake an entity's history long polls.
-    pub fn history_grew(&mut self, key: &EntityKey) {
-        self.effects.grown.push(key.clone());
     }
 
     /// Records that the batch deletes an outbox row.

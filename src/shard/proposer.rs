@@ -1,6 +1,7 @@
 //! Commits the batches of one epoch through Raft.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_raft::{Decision, Epoch, Group, ProposeError, ReadError};
@@ -16,6 +17,10 @@ use super::status::EpochEndReason;
 use super::{ShardContext, outbox};
 use crate::telemetry::Operation;
 
+/// For how long a successful commit, counted from its start, lets the leader deliver soft starts without a barrier.
+/// With the default timeouts, no other leader is elected this soon, except by a transfer.
+const LEASE: Duration = Duration::from_millis(400);
+
 /// Numbers and proposes the decisions of one epoch, and tracks when leadership was last confirmed.
 pub struct Proposer {
     group: Group,
@@ -26,6 +31,10 @@ pub struct Proposer {
     feature_level: u32,
     /// The latest wall time at which this node is known to have been the leader.
     led_at: UnixNanos,
+    /// When the latest commit began, by the monotonic clock.
+    began: Instant,
+    /// When the lease from the latest successful commit ends.
+    lease_ends: Instant,
     writes: Operation,
     confirmations: Operation,
 }
@@ -39,6 +48,8 @@ impl Proposer {
             epoch,
             number: 0,
             led_at: 0,
+            began: Instant::now(),
+            lease_ends: Instant::now(),
             writes: Operation::persistence("UpdateWorkflowExecution"),
             confirmations: Operation::persistence("AssertShardOwnership"),
         }
@@ -77,8 +88,9 @@ impl Proposer {
         let decision = (!rows.is_empty() || meta_index != 0).then(|| self.next_decision(rows, meta_index, time));
         let (group, epoch) = (self.group.clone(), self.epoch);
         let operation = if decision.is_some() { &self.writes } else { &self.confirmations }.clone();
+        let began = Instant::now();
+        self.began = began;
         async move {
-            let began = Instant::now();
             match decision {
                 Some(decision) => {
                     let outcome = propose(&group, &epoch, decision?).await;
@@ -94,9 +106,16 @@ impl Proposer {
         }
     }
 
-    /// Records that a commit which began at wall time `began_at` has succeeded.
+    /// Records that the latest commit, which began at wall time `began_at`, has succeeded.
     pub fn confirmed(&mut self, began_at: UnixNanos) {
         self.led_at = began_at;
+        self.lease_ends = self.began + LEASE;
+    }
+
+    /// Returns whether this node very likely still leads. That is no proof, so it must never be used to serve a read.
+    pub fn has_lease(&self) -> bool {
+        let is_recent = Instant::now() < self.lease_ends || planted::has(Bug::SoftStartWithoutLease);
+        is_recent && self.group.leadership().borrow().is_local
     }
 
     /// Returns what an outbox delivery needs to send in this epoch.

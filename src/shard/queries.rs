@@ -60,6 +60,18 @@ pub struct HistoryWaiter {
     pub deadline: Instant,
 }
 
+impl HistoryWaiter {
+    /// Returns whether the caller waits for the run to close, and not for its next event.
+    pub fn awaits_close(&self) -> bool {
+        self.head.wait_after_event_id == i64::MAX
+    }
+
+    /// Returns the id of the run that the caller named, which is empty for the current run.
+    pub fn run_id(&self) -> &str {
+        self.head.head.as_ref().and_then(|head| head.execution.as_ref()).map_or("", |execution| &execution.run_id)
+    }
+}
+
 /// A query that is offered to workers as a separate task.
 #[derive(Debug)]
 struct DirectQueryTask {

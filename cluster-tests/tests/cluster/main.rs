@@ -24,6 +24,7 @@ mod discovery;
 mod dns;
 mod durability;
 mod environment;
+mod fan_out;
 mod http_port;
 mod isolation;
 mod listeners;

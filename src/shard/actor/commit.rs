@@ -8,18 +8,18 @@ use tokio::time::Instant;
 
 use super::Actor;
 use crate::shard::delivery::finish_claim;
-use crate::shard::mailbox::{Body, ShardMessage};
+use crate::shard::mailbox::ShardMessage;
 use crate::shard::pending::{Effects, PostCommit};
 use crate::shard::status::EpochEndReason;
 use crate::shard::traced::Commit;
-use crate::shard::{CallError, EntityKey, outbox};
+use crate::shard::{CallError, outbox};
 
 /// During a commit, the actor stops taking from the mailbox once this many messages are ready.
 const READY_MAX: usize = 4_096;
 
 impl Actor {
     /// Commits the pending batch and performs its effects. While the commit is in flight, the actor keeps loading
-    /// entities but decides no messages.
+    /// entities and delivering soft starts, but decides nothing that writes.
     pub(super) async fn commit(&mut self) -> Result<(), EpochEndReason> {
         if self.pending.is_empty() {
             return Ok(());
@@ -67,7 +67,7 @@ impl Actor {
         }
     }
 
-    fn perform(&mut self, Effects { actions, touched, grown, delivered, due_changes, calls, metrics, runs }: Effects) {
+    fn perform(&mut self, Effects { actions, touched, delivered, due_changes, calls, metrics, runs }: Effects) {
         metrics.publish();
         self.ctx.statistics.record_runs(runs);
         self.due_runs.applied(due_changes);
@@ -101,7 +101,6 @@ impl Actor {
         for (sender, sequence, target) in delivered {
             self.ctx.tasks.spawn(outbox::forget(Arc::clone(&self.ctx), sender, sequence, target));
         }
-        self.wake_readers(grown);
         self.dispatch();
     }
 
@@ -117,17 +116,6 @@ impl Actor {
         for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {
             let from = self.proposer.sender(Arc::clone(&self.ctx), self.mailbox.clone());
             self.ctx.tasks.spawn(outbox::deliver(from, sender.to_id(), sequence, send));
-        }
-    }
-
-    /// Requeues the long polls of entities whose history grew, so that the next batch answers them.
-    fn wake_readers(&mut self, grown: Vec<EntityKey>) {
-        for key in grown {
-            for waiter in self.entities.take_waiters(&key) {
-                let entity = waiter.head.entity.clone().unwrap_or_default();
-                let body = Body::AwaitHistory { head: waiter.head, respond: waiter.respond };
-                self.ready.push_back(ShardMessage { entity, body, deadline: Some(waiter.deadline) });
-            }
         }
     }
 

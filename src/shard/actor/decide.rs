@@ -3,13 +3,15 @@
 mod claim;
 mod guard;
 mod query;
+mod readers;
+mod soft;
 
 use std::time::Duration;
 
 use bristlecone_machine as machine;
 use bristlecone_machine::{Entity, Row, StepContext, reply};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
-use bristlecone_proto::entity::{EntityId, HistoryEnd, Input, Reply, input};
+use bristlecone_proto::entity::{EntityId, Input, Reply, input};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::planted;
@@ -20,18 +22,17 @@ use tokio::time::Instant;
 use super::Actor;
 use crate::loader::WrittenHistory;
 use crate::metadata::NamespaceEntry;
+use crate::shard::delivery::PAGE_EVENTS;
 use crate::shard::due_calls::{Destination, NewCall};
 use crate::shard::due_runs::DueChange;
 use crate::shard::erase::Target;
 use crate::shard::freshness::Lookup;
 use crate::shard::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage, is_wake, reject};
-use crate::shard::metrics::Transition;
+use crate::shard::metrics::{BatchMetrics, Transition};
 use crate::shard::queries::{HistoryWaiter, WaitingQuery};
 use crate::shard::traced::RequestTrace;
 use crate::shard::{CallError, EntityKey, memory, updates};
 
-/// Maximum number of history long polls per entity.
-const WAITERS_MAX: usize = 10_000;
 /// Delay before retrying a failed wake.
 const WAKE_RETRY_NANOS: i64 = 1_000_000_000;
 
@@ -41,6 +42,15 @@ struct StepOutcome {
     history_grew: bool,
     /// A workflow task or the run itself closed.
     task_closed: bool,
+}
+
+/// Which steps may take effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StepMode {
+    /// Any step. It becomes part of the pending batch.
+    Batch,
+    /// Only a soft start, which leaves the pending batch unchanged. Any other step is discarded.
+    SoftStartOnly,
 }
 
 impl Actor {
@@ -180,6 +190,11 @@ impl Actor {
             && completed.next.is_some()
         {
             completed.next_queries = self.attach_queries(key, &completed.run_id);
+            if let (Some(next), Some(cached)) = (&completed.next, self.entities.loaded(key)) {
+                // The caller reads the events itself if they need more than one page.
+                let page = cached.recent.page(&completed.run_id, next.first_event_id, next.next_event_id, PAGE_EVENTS);
+                completed.next_batches = page.filter(|(_, rest)| *rest == 0).unwrap_or_default().0;
+            }
         }
         if let Some(input::Kind::UndoWorkflowTaskStart(undo)) = &input.kind {
             self.backlog.give_back(&undo.run_id, undo.scheduled_event_id);
@@ -233,6 +248,18 @@ impl Actor {
         input: &Input,
         caller_timeout_ms: u64,
     ) -> Result<(Reply, StepOutcome), CallError> {
+        self.step_in(StepMode::Batch, key, id, input, caller_timeout_ms)
+    }
+
+    /// Like [`Actor::step`], but fails with `Busy` and changes nothing if `mode` does not allow the step.
+    fn step_in(
+        &mut self,
+        mode: StepMode,
+        key: &EntityKey,
+        id: &EntityId,
+        input: &Input,
+        caller_timeout_ms: u64,
+    ) -> Result<(Reply, StepOutcome), CallError> {
         let now = self.now();
         let meta = self.ctx.meta.borrow().clone();
         let namespace = meta.namespace_by_id(&id.namespace_id);
@@ -267,6 +294,9 @@ impl Actor {
             reason => reason.is_some(),
         };
         let mut step = self.guarded_step(key, input, &context)?;
+        if mode == StepMode::SoftStartOnly && !soft::is_soft_start(&step) {
+            return Err(CallError::Busy);
+        }
         self.ctx.open_circuits.mark_blocked(&id.namespace_id, &mut step.reply);
         self.ready.charge(step.work);
         if lookup.missed() && !self.passed_barrier {
@@ -282,14 +312,12 @@ impl Actor {
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
         self.size_warnings.check(&cached.entity, &step, &settings.warn);
-        let (metrics, now) = (&*namespace.metrics, context.now);
-        self.pending.record_metrics(&Transition {
-            namespace: metrics,
-            before: &cached.entity,
-            input,
-            step: &step,
-            now,
-        });
+        let transition =
+            Transition { namespace: &namespace.metrics, before: &cached.entity, input, step: &step, now: context.now };
+        match mode {
+            StepMode::Batch => self.pending.record_metrics(&transition),
+            StepMode::SoftStartOnly => BatchMetrics::publish_step(&transition),
+        }
         if let Some(next) = step.next.as_ref().filter(|_| settings.protocol.cancel_commands && !self.is_held) {
             self.pending.cancel_activities(&cached.entity, next);
         }
@@ -332,7 +360,7 @@ impl Actor {
         }
         self.cache_budget.reweigh(&mut self.entities, key, 0, self.pending.bytes() - before);
         if outcome.history_grew {
-            self.pending.history_grew(key);
+            self.wake_readers(key);
         }
         if !step.update_changes.is_empty()
             && let Some(cached) = self.entities.loaded(key)
@@ -398,35 +426,6 @@ impl Actor {
             self.entities.push_recent(key, history);
         }
         outcome
-    }
-
-    /// Replies with the end of a run's history, or parks the long poll until there are more events.
-    pub(super) fn read_history_end(&mut self, key: &EntityKey, entity: &EntityId, waiter: HistoryWaiter) {
-        let input = Input { kind: waiter.head.head.clone().map(input::Kind::HistoryHead), origin: None };
-        let reply = match self.step(key, entity, &input, 0) {
-            Ok((reply, _)) => reply,
-            Err(error) => return drop(waiter.respond.send(Err(error))),
-        };
-        let after = waiter.head.wait_after_event_id;
-        let waits = match &reply.kind {
-            Some(ReplyKind::HistoryEnd(HistoryEnd { next_event_id, running, .. })) => {
-                *running && *next_event_id <= after && waiter.deadline > Instant::now()
-            }
-            _ => false,
-        };
-        if waits && let Some(cached) = self.entities.loaded(key) {
-            // Remove cancelled readers, because nothing else removes them from an idle run. Do this only each time the
-            // number of readers doubles. On an active run, all readers pass through here together, so checking the list
-            // for each of them would take quadratic time.
-            let waiting = cached.waiters.len();
-            if waiting.is_power_of_two() || waiting >= WAITERS_MAX {
-                cached.waiters.retain(|waiter| !waiter.respond.is_closed());
-            }
-        }
-        match self.entities.loaded(key) {
-            Some(cached) if waits && cached.waiters.len() < WAITERS_MAX => cached.waiters.push(waiter),
-            _ => self.pending.reply(waiter.respond, reply),
-        }
     }
 }
 

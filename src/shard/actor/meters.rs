@@ -9,6 +9,7 @@ use crate::telemetry::Operation;
 pub(super) struct Meters {
     pub cache_requests: Counter,
     pub cache_misses: Counter,
+    pub tasks_without_barrier: Counter,
     pub wakes: Operation,
 }
 
@@ -19,6 +20,7 @@ impl Meters {
         Self {
             cache_requests: counter!("cache_requests", &cache),
             cache_misses: counter!("cache_miss", &cache),
+            tasks_without_barrier: counter!("shard_tasks_without_barrier"),
             wakes: Operation::task("TimerActiveTaskWake"),
         }
     }

@@ -20,6 +20,7 @@ mod recovery;
 mod redelivery;
 mod repair;
 mod restore;
+mod slow_commit;
 mod snapshots;
 mod standby;
 mod time_skipping;
@@ -49,13 +50,16 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 47] = [
+pub const ALL: [(&str, Option<Bug>); 50] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
     ("follower-on-standby", Some(Bug::StandbyCounted)),
     ("follower-on-standby", Some(Bug::StandbyNeverEnds)),
     ("follower-on-standby", Some(Bug::LastCommitUnannounced)),
+    ("tasks-during-slow-commit", Some(Bug::SoftStartUnapplied)),
+    ("tasks-during-slow-commit", Some(Bug::SoftStartWithoutLease)),
+    ("result-during-slow-commit", Some(Bug::ResultBeforeCommit)),
     ("clock-jump", Some(Bug::WallClock)),
     ("limit-across-failovers", Some(Bug::PlacesForgotten)),
     ("limit-across-failovers", Some(Bug::SilentShardUncounted)),
@@ -119,6 +123,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 isolated_leader::acknowledges_no_write(&TestCluster::new(seed, 1).await?).await
             }
             "follower-on-standby" => standby::follower_on_standby(&TestCluster::new(seed, 1).await?).await,
+            "tasks-during-slow-commit" => {
+                slow_commit::delivers_only_settled_tasks(&TestCluster::new(seed, 1).await?).await
+            }
+            "result-during-slow-commit" => slow_commit::withholds_result(&TestCluster::new(seed, 1).await?).await,
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
             "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,
             "time-skipping" => time_skipping::beside_a_bystander(&TestCluster::new(seed, 1).await?).await,

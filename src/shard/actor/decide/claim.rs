@@ -4,7 +4,7 @@ use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_machine::time::nanos;
 use bristlecone_machine::versioning;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
-use bristlecone_proto::entity::{EntityId, Input};
+use bristlecone_proto::entity::{EntityId, Input, WorkflowTaskStarted};
 use bristlecone_proto::node::WorkflowDelivery;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::{node, record};
@@ -40,13 +40,7 @@ impl Actor {
         self.redeem_ticket(&claim, &input);
         let (outcome, delivery) = match reply.kind {
             Some(ReplyKind::WorkflowTaskStarted(started)) => {
-                self.backlog.take(&entity.namespace_id, claim.task_key(), || {
-                    let run = self.entities.loaded(key)?.entity.runs.get(&claim.task.run_id)?;
-                    (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(&entity))
-                });
-                let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
-                let delivery = WorkflowDelivery { started: Some(started), events: None, queries };
-                (Outcome::Started, Some(Delivery::Workflow(Box::new(delivery))))
+                (Outcome::Started, Some(self.take_workflow_task(key, &entity, &claim, started)))
             }
             Some(ReplyKind::ActivityStarted(started)) => (Outcome::Started, Some(Delivery::Activity(started))),
             Some(ReplyKind::Rejected(rejection)) if versioning::is_misrouted(&rejection) => {
@@ -62,6 +56,22 @@ impl Actor {
         };
         let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
         self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
+    }
+
+    /// Takes a started workflow task off its queue, and builds its delivery without the events.
+    pub(super) fn take_workflow_task(
+        &mut self,
+        key: &EntityKey,
+        entity: &EntityId,
+        claim: &Claim,
+        started: Box<WorkflowTaskStarted>,
+    ) -> Delivery {
+        self.backlog.take(&entity.namespace_id, claim.task_key(), || {
+            let run = self.entities.loaded(key)?.entity.runs.get(&claim.task.run_id)?;
+            (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(entity))
+        });
+        let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
+        Delivery::Workflow(Box::new(WorkflowDelivery { started: Some(started), events: None, queries }))
     }
 
     fn claim_query(&mut self, key: &EntityKey, claim: Claim) {

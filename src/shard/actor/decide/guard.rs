@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bristlecone_machine as machine;
-use bristlecone_machine::{Entity, Step, StepContext, reply};
+use bristlecone_machine::{Entity, Run, Step, StepContext, reply};
 use bristlecone_proto::entity::Input;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_storage::runtime::panic_message;
@@ -18,7 +18,9 @@ use crate::shard::{CallError, EntityKey};
 /// Failed steps, with no successful write in between, after which an entity is quarantined.
 const FAILURES_MAX: u32 = 2;
 /// Invariants are checked on one in this many steps, because the check is linear in the size of the entity.
-const CHECK_ONE_IN: u128 = 64;
+const CHECK_ONE_IN: usize = 64;
+/// A large entity is checked less often, so that the average step checks at most this many rows.
+const CHECKED_ROWS_PER_STEP: usize = 2;
 /// With debug assertions, every step of an entity with at most this many rows is checked.
 const ALWAYS_CHECKED_ROWS: usize = 256;
 
@@ -113,11 +115,10 @@ impl Actor {
 }
 
 fn is_sampled(entity: &Entity, seed: u128) -> bool {
-    let rows = || -> usize {
-        let of_runs = entity.runs.values().map(|run| run.due.len() + run.children.len() + run.signal_requests.len());
-        of_runs.sum::<usize>() + entity.sends.len()
-    };
-    seed.is_multiple_of(CHECK_ONE_IN) || (cfg!(debug_assertions) && rows() <= ALWAYS_CHECKED_ROWS)
+    let rows_of = |run: &Run| run.due.len().max(run.activities.len()) + run.children.len() + run.signal_requests.len();
+    let rows = entity.runs.values().map(|run| rows_of(run)).sum::<usize>() + entity.sends.len();
+    let one_in = CHECK_ONE_IN.max(rows / CHECKED_ROWS_PER_STEP);
+    seed.is_multiple_of(one_in as u128) || (cfg!(debug_assertions) && rows <= ALWAYS_CHECKED_ROWS)
 }
 
 /// Returns whether this input must not be rejected, because the rejection would be lost or cause endless retries.
