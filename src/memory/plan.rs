@@ -24,7 +24,7 @@ pub struct LimitTooSmall(usize);
 pub struct Plan {
     /// The node's total memory limit.
     pub limit: usize,
-    /// RocksDB's memtables and block cache.
+    /// The write buffer, and RocksDB's memtables and block cache.
     pub store: usize,
     /// The Raft log's in-memory tail.
     pub log: usize,
@@ -94,7 +94,7 @@ impl Plan {
         }
     }
 
-    /// Returns the part of [`Plan::store`] for memtables. It is capped, because memtables are flushed long before they
+    /// Returns the part of [`Plan::store`] for unflushed rows. It is capped, because they are flushed long before they
     /// could use more.
     pub fn memtables(&self) -> usize {
         (self.store / 3).min(128 * MIB)

@@ -103,6 +103,8 @@ pub enum Bug {
     HoleApplied,
     /// A snapshot is merged with the existing rows instead of replacing them.
     IngestOverOld,
+    /// In the write buffer, a delete cancels the put before it, although the store may hold an older value.
+    BufferedDeleteCanceled,
     /// Tasks that were offered once are never offered again.
     OfferedOnce,
     /// A lagging replica returns an incomplete history.
@@ -203,6 +205,7 @@ impl Bug {
         Self::RetriedAsNew,
         Self::HoleApplied,
         Self::IngestOverOld,
+        Self::BufferedDeleteCanceled,
         Self::OfferedOnce,
         Self::ShortPages,
         Self::TermResumed,

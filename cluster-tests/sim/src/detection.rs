@@ -29,6 +29,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         | Bug::FenceForgotten => &["B-9"],
         Bug::UncommittedTailDropped | Bug::SendSequenceReused => &["B-18"],
         Bug::UnreadMessageOvertaken | Bug::BacklogTailForgotten | Bug::SweepSkipsNamespaces => &["B-32"],
+        Bug::BufferedDeleteCanceled => &["B-31"],
         Bug::StepNotMeasured => &["B-10"],
         Bug::CopyAdmitted => &["B-11"],
         Bug::RoutingNotFenced | Bug::DrainedAtFirstCount => &["B-20"],

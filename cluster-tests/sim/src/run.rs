@@ -14,7 +14,7 @@ use tonic::Status;
 use super::invariants::b2_replicas::{self, Replicas};
 use super::invariants::{
     b1_durable, b2_visibility, b3_liveness, b3_rows, b4_once, b4_schedules, b5_linear, b6_timers, b12_shutdown,
-    b13_levels, b25_concurrency,
+    b13_levels, b25_concurrency, b31_coalescing,
 };
 use super::ledger;
 use super::options::Options;
@@ -100,6 +100,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
                 every.tick().await;
                 replicas.sample(&world);
                 b13_levels::sample(&world);
+                b31_coalescing::check(&world);
                 b6_timers::track_readiness(&world);
                 if tick % 50 == 0 {
                     b3_rows::check(&world);

@@ -161,7 +161,7 @@ impl<'a> IntoIterator for &'a Batch {
     }
 }
 
-impl Op<'_> {
+impl<'a> Op<'a> {
     /// Returns whether the operation affects only keys in `range`.
     pub fn is_within(&self, range: &KeyRange) -> bool {
         match self {
@@ -169,6 +169,14 @@ impl Op<'_> {
                 range.contains(key)
             }
             Op::DeleteRange { start, end } => &range.start[..] <= *start && *end <= &range.end[..],
+        }
+    }
+
+    /// Returns the operation's key, or the start of its range.
+    pub(super) fn first_key(&self) -> &'a [u8] {
+        match *self {
+            Op::Put { key, .. } | Op::Delete { key } | Op::SingleDelete { key } | Op::Add { key, .. } => key,
+            Op::DeleteRange { start, .. } => start,
         }
     }
 }
@@ -368,7 +376,8 @@ fn check_key(key: &[u8]) -> Result<(), Malformed> {
     Ok(())
 }
 
-fn take_op<'a>(rest: &mut &'a [u8]) -> Option<Op<'a>> {
+/// Decodes the operation at the front of `rest` and advances past it.
+pub(super) fn take_op<'a>(rest: &mut &'a [u8]) -> Option<Op<'a>> {
     let (kind, after) = rest.split_first()?;
     *rest = after;
     let first = take_bytes(rest)?;

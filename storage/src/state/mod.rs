@@ -10,6 +10,7 @@
 //! faults the simulation controls. Both must pass the same conformance suite (`conformance.rs`).
 
 pub mod batch;
+mod buffer;
 #[cfg(test)]
 mod conformance;
 mod error;

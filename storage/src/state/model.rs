@@ -6,6 +6,8 @@
 //! - [`ModelStore::crash`] stops the store and returns a new one that contains only the durable rows.
 //! - The store is deterministic: the same calls always produce the same results and rows.
 //! - A misused `SingleDelete` is rejected, whereas RocksDB does not detect it.
+//! - Flushed writes pass through the write buffer, as they do on their way to RocksDB. The result is compared with that
+//!   of the original writes ([`ModelStore::miscoalesced_row`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -16,6 +18,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::batch::{Batch, BatchBuilder, Op};
+use super::buffer::Buffer;
 use super::error::{Error, Result};
 use super::range::KeyRange;
 use super::snapshot::{self, Sink, corrupt_file};
@@ -59,6 +62,7 @@ struct State {
     full: bool,
     stalled: bool,
     poisoned: Option<String>,
+    miscoalesced: Option<Bytes>,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -124,6 +128,11 @@ impl ModelStore {
         self.state.read().unflushed.len()
     }
 
+    /// Returns the key of the first row that a flush has stored wrongly because it coalesced the writes.
+    pub fn miscoalesced_row(&self) -> Option<Bytes> {
+        self.state.read().miscoalesced.clone()
+    }
+
     /// Simulates a full disk. Operations that need space then fail and, except for exports, poison the store.
     pub fn set_full(&self, full: bool) {
         self.state.write().full = full;
@@ -159,12 +168,28 @@ impl Tables {
     }
 
     fn apply_all(&mut self, batches: &[Batch]) -> Result<()> {
-        batches.iter().try_for_each(|batch| self.apply(batch))
+        self.apply(batches.iter().flatten())
     }
 
-    fn apply(&mut self, batch: &Batch) -> Result<()> {
+    /// Applies the net effect of batches without range deletions. Returns the first key for which that went wrong.
+    fn apply_coalesced(&mut self, batches: &[Batch]) -> Result<Option<Bytes>> {
+        let keys: BTreeSet<&[u8]> = batches.iter().flatten().map(|op| op.first_key()).collect();
+        let touched = keys.iter().filter_map(|key| self.rows.get_key_value(*key));
+        let rows = Arc::new(touched.map(|(key, row)| (key.clone(), row.clone())).collect());
+        let mut expected = Self { rows, deleted: BTreeSet::new() };
+        expected.apply_all(batches)?;
+        let mut buffer = Buffer::with_capacity(0);
+        for batch in batches {
+            buffer.append(batch);
+        }
+        self.apply(buffer.coalesced())?;
+        let value = |tables: &Self, key: &[u8]| tables.rows.get(key).map(|row| row.value.clone());
+        Ok(keys.into_iter().find(|key| value(self, key) != value(&expected, key)).map(Bytes::copy_from_slice))
+    }
+
+    fn apply<'a>(&mut self, ops: impl Iterator<Item = Op<'a>>) -> Result<()> {
         let rows = Arc::make_mut(&mut self.rows);
-        for op in batch {
+        for op in ops {
             match op {
                 Op::Put { key, value } => {
                     let puts = rows.get(key).map_or(0, |row| row.puts);
@@ -220,9 +245,15 @@ impl State {
             return Ok(());
         }
         self.check_space()?;
-        for batch in self.unflushed.drain(..writes).flatten() {
-            self.unflushed_bytes -= batch.bytes().len();
-            self.durable.apply(&batch)?;
+        let batches: Vec<Batch> = self.unflushed.drain(..writes).flatten().collect();
+        self.unflushed_bytes -= batches.iter().map(|batch| batch.bytes().len()).sum::<usize>();
+        for run in batches.chunk_by(|one, next| Buffer::accepts(one) && Buffer::accepts(next)) {
+            if run.iter().all(Buffer::accepts) {
+                let wrong = self.durable.apply_coalesced(run)?;
+                self.miscoalesced = self.miscoalesced.take().or(wrong);
+            } else {
+                self.durable.apply_all(run)?;
+            }
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 //!
 //! # Contract
 //! The store uses one column family and no write-ahead log. A crash leaves a prefix of the writes, because:
+//! - the write buffer is drained in order, and each drain is one batch (`rocks/writer.rs`);
 //! - a batch is never split across memtables;
 //! - memtables are flushed in order (so `unordered_write` must stay off);
 //! - an ingest is preceded by a flush, with all writes blocked in between.
@@ -19,6 +20,7 @@ mod sst;
 mod tests;
 mod throttle;
 mod tuning;
+mod writer;
 
 use std::fmt;
 use std::io;
@@ -33,10 +35,11 @@ use parking_lot::RwLock;
 use rocksdb::statistics::Ticker;
 use rocksdb::{
     Cache, DB, DBRawIterator, Env, ErrorKind, IngestExternalFileOptions, Options, ReadOptions, ReadTier, Snapshot,
-    WriteBatch, WriteOptions, properties,
+    properties,
 };
 
-use super::batch::{Batch, BatchBuilder, Op};
+use super::batch::{Batch, BatchBuilder};
+use super::buffer::Overlay;
 use super::error::{Error, Result};
 use super::keys;
 use super::range::KeyRange;
@@ -48,6 +51,7 @@ use crate::vfs::{RealVfs, Vfs};
 use integrity::ManifestMark;
 use sst::SstSink;
 use throttle::CompactionThrottle;
+use writer::BufferedWriter;
 
 pub use integrity::is_store_file;
 pub use tuning::RocksOptions;
@@ -55,13 +59,13 @@ pub use tuning::RocksOptions;
 /// A [`StateStore`] backed by RocksDB.
 pub struct RocksStore {
     _throttle: CompactionThrottle,
+    writer: BufferedWriter,
     db: Arc<DB>,
     /// Options for writing snapshot files. They share their statistics with the database.
     sst: Options,
     cache: Cache,
-    reads: ReadOptions,
     persisted_reads: ReadOptions,
-    /// Writes hold this lock in shared mode. Ingest and reclaim hold it exclusively to block writes.
+    /// Appends to the write buffer hold this lock in shared mode. Changes that bypass the buffer hold it exclusively.
     order: RwLock<()>,
     /// The error that stopped the store.
     poisoned: OnceLock<String>,
@@ -133,12 +137,13 @@ impl RocksStore {
         let mut persisted_reads = ReadOptions::default();
         persisted_reads.set_read_tier(ReadTier::Persisted);
         let db = Arc::new(db);
+        let buffer_bytes = if matches!(mode, Mode::ReadOnly) { 0 } else { options.buffer_bytes() };
         Ok(Self {
             _throttle: CompactionThrottle::start(Arc::clone(&db)).map_err(|error| io_error(directory, &error))?,
+            writer: BufferedWriter::start(Arc::clone(&db), buffer_bytes).map_err(|error| io_error(directory, &error))?,
             db,
             sst: tuned,
             cache,
-            reads: ReadOptions::default(),
             persisted_reads,
             order: RwLock::new(()),
             poisoned: OnceLock::new(),
@@ -220,17 +225,14 @@ impl RocksStore {
         walk(&mut rows, direction, visit).map_err(|error| self.read_failed(error))
     }
 
-    fn cursor_with(&self, mut options: ReadOptions, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
-        self.check_running()?;
-        options.set_iterate_lower_bound(&bounds.start[..]);
-        options.set_iterate_upper_bound(&bounds.end[..]);
-        options.set_total_order_seek(true);
-        let rows = self.db.raw_iterator_opt(options);
-        Ok(Box::new(RocksCursor { store: self, rows, bounds: bounds.clone() }))
+    fn current_view(&self) -> RocksView<'_> {
+        let (snapshot, overlay) = self.writer.snapshot();
+        RocksView { store: self, snapshot: Arc::new(snapshot), overlay }
     }
 
     fn flush_now(&self) -> Result<()> {
         let began = Instant::now();
+        self.drain()?;
         self.db.flush().map_err(|error| self.write_failed(error))?;
         self.flush_latency.record(began.elapsed());
         let failures = self.property(properties::BACKGROUND_ERRORS)?;
@@ -248,31 +250,22 @@ impl RocksStore {
         Ok(value.unwrap_or(0))
     }
 
-    fn write_now(&self, batches: &[Batch]) -> Result<()> {
-        self.write_with(WriteOptions::default(), batches).map_err(|error| self.write_failed(error))
+    fn drain(&self) -> Result<()> {
+        self.writer.drain().map_err(|error| self.write_failed(error))
     }
 
-    fn write_with(&self, mut options: WriteOptions, batches: &[Batch]) -> std::result::Result<(), rocksdb::Error> {
-        let bytes = batches.iter().map(|batch| batch.bytes().len() + 2 * batch.len()).sum::<usize>();
-        if bytes == 0 {
-            return Ok(());
-        }
-        let mut joined = WriteBatch::with_capacity_bytes(bytes + BATCH_HEADER_BYTES);
-        for op in batches.iter().flatten() {
-            match op {
-                Op::Put { key, value } => joined.put(key, value),
-                Op::Delete { key } => joined.delete(key),
-                Op::SingleDelete { key } => joined.single_delete(key),
-                Op::DeleteRange { start, end } => joined.delete_range(start, end),
-                Op::Add { key, amount } => joined.merge(key, amount.to_le_bytes()),
-            }
-        }
-        options.disable_wal(true);
-        self.db.write_opt(joined, &options)
+    fn try_append(&self, batches: &[Batch]) -> Result<bool> {
+        self.writer.try_append(batches).map_err(|error| self.write_failed(error))
+    }
+
+    /// Bypasses the write buffer. The caller holds `order` exclusively.
+    fn write_now(&self, batches: &[Batch]) -> Result<()> {
+        self.writer.write_through(batches).map_err(|error| self.write_failed(error))
     }
 
     fn reclaim_exclusive(&self, range: &KeyRange, tombstone: Batch) -> Result<()> {
         let _exclusive = self.order.write();
+        self.drain()?;
         let mut empty = true;
         self.scan(range, Direction::Forward, &mut |_, _| {
             empty = false;
@@ -300,34 +293,35 @@ impl fmt::Debug for RocksStore {
 
 impl Read for RocksStore {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.get_with(key, &self.reads)
+        self.current_view().get(key)
     }
 
     fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>> {
-        self.multi_get_with(keys, &self.reads)
+        self.current_view().multi_get(keys)
     }
 
     fn scan(&self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()> {
-        self.scan_with(ReadOptions::default(), range, direction, visit)
+        self.current_view().scan(range, direction, visit)
     }
 
     fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
-        self.cursor_with(ReadOptions::default(), bounds)
+        self.current_view().detached_cursor(bounds)
     }
 }
 
 impl StateStore for RocksStore {
     fn view(&self) -> Box<dyn View + '_> {
-        let snapshot = self.db.snapshot();
-        let mut reads = ReadOptions::default();
-        reads.set_snapshot(&snapshot);
-        Box::new(RocksView { store: self, snapshot, reads })
+        Box::new(self.current_view())
     }
 
     fn probe(&self) -> Probe<'_> {
-        let mut rows = None;
+        let (mut undrained, mut rows) = (None, None);
         Box::new(move |range| {
             if self.check_running().is_err() || !has_one_owner(range) {
+                return false;
+            }
+            // Capture the buffers before creating the iterator, so that a drain in between hides no write from both.
+            if undrained.get_or_insert_with(|| self.writer.undrained()).touches(range) {
                 return false;
             }
             let rows = rows.get_or_insert_with(|| {
@@ -344,20 +338,23 @@ impl StateStore for RocksStore {
 
     fn write(&self, batches: &[Batch]) -> Result<()> {
         self.check_running()?;
+        if !self.writer.accepts(batches) {
+            // Drain before taking the lock, so that little is left to drain while writes are blocked.
+            self.drain()?;
+            let _exclusive = self.order.write();
+            return self.write_now(batches);
+        }
         let _shared = self.order.read();
-        self.write_now(batches)
+        while !self.try_append(batches)? {
+            self.drain()?;
+        }
+        Ok(())
     }
 
     fn try_write(&self, batches: &[Batch]) -> Result<bool> {
         self.check_running()?;
         let Some(_shared) = self.order.try_read() else { return Ok(false) };
-        let mut options = WriteOptions::default();
-        options.set_no_slowdown(true);
-        match self.write_with(options, batches) {
-            Ok(()) => Ok(true),
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
-            Err(error) => Err(self.write_failed(error)),
-        }
+        Ok(self.writer.accepts(batches) && self.try_append(batches)?)
     }
 
     fn flush(&self) -> Result<()> {
@@ -453,7 +450,7 @@ impl StateStore for RocksStore {
         let blobs = blobs.map_err(|error| self.read_failed(error))?.unwrap_or(0);
         Ok(Usage {
             disk: self.property(properties::TOTAL_SST_FILES_SIZE)? + blobs,
-            unflushed: self.property(properties::SIZE_ALL_MEM_TABLES)?,
+            unflushed: self.property(properties::SIZE_ALL_MEM_TABLES)? + self.writer.bytes_len() as u64,
             cache: self.cache.get_usage() as u64,
         })
     }
@@ -475,11 +472,33 @@ impl StateStore for RocksStore {
     }
 }
 
+#[derive(Clone)]
 struct RocksView<'s> {
     store: &'s RocksStore,
-    snapshot: Snapshot<'s>,
-    /// Read options that select `snapshot`.
-    reads: ReadOptions,
+    snapshot: Arc<Snapshot<'s>>,
+    /// The writes that `snapshot` does not include yet.
+    overlay: Overlay,
+}
+
+impl<'s> RocksView<'s> {
+    /// Returns read options that select the snapshot, and that must not outlive it.
+    fn options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(&*self.snapshot);
+        options
+    }
+
+    /// Returns a cursor that keeps its own handle of the view.
+    fn detached_cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + 's>> {
+        let store = self.store;
+        store.check_running()?;
+        let mut options = self.options();
+        options.set_iterate_lower_bound(&bounds.start[..]);
+        options.set_iterate_upper_bound(&bounds.end[..]);
+        options.set_total_order_seek(true);
+        let rows = store.db.raw_iterator_opt(options);
+        Ok(Box::new(RocksCursor { rows, view: self.clone(), bounds: bounds.clone() }))
+    }
 }
 
 impl fmt::Debug for RocksView<'_> {
@@ -490,31 +509,28 @@ impl fmt::Debug for RocksView<'_> {
 
 impl Read for RocksView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.store.get_with(key, &self.reads)
+        self.store.check_running()?;
+        self.overlay.get(key, || self.store.get_with(key, &self.options()))
     }
 
     fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>> {
-        self.store.multi_get_with(keys, &self.reads)
+        let stored = self.store.multi_get_with(keys, &self.options())?;
+        keys.iter().zip(stored).map(|(key, stored)| self.overlay.get(key, || Ok(stored))).collect()
     }
 
     fn scan(&self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
-        self.store.scan_with(options, range, direction, visit)
+        self.overlay.scan(range, direction, visit, |visit| self.store.scan_with(self.options(), range, direction, visit))
     }
 
     fn scan_uncached(&self, range: &KeyRange, visit: &mut Visitor<'_>) -> Result<()> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
+        let (mut options, direction) = (self.options(), Direction::Forward);
         options.fill_cache(false);
         options.set_readahead_size(BULK_READ_BYTES);
-        self.store.scan_with(options, range, Direction::Forward, visit)
+        self.overlay.scan(range, direction, visit, |visit| self.store.scan_with(options, range, direction, visit))
     }
 
     fn cursor(&self, bounds: &KeyRange) -> Result<Box<dyn Cursor + '_>> {
-        let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
-        self.store.cursor_with(options, bounds)
+        self.detached_cursor(bounds)
     }
 }
 
@@ -531,8 +547,6 @@ impl View for RocksView<'_> {
 
 /// Name of the only column family.
 const FAMILY: &str = "default";
-/// Length of the sequence number and count that start a RocksDB `WriteBatch`.
-const BATCH_HEADER_BYTES: usize = 12;
 const BULK_READ_BYTES: usize = 1 << 20;
 
 /// Operating system errors that do not indicate corruption.
@@ -616,14 +630,16 @@ fn walk(
 
 /// Reuses one iterator for many scans, because creating an iterator costs more than scanning a few rows.
 struct RocksCursor<'s> {
-    store: &'s RocksStore,
+    /// Declared before `view`, so that it is dropped before its snapshot.
     rows: DBRawIterator<'s>,
+    view: RocksView<'s>,
     bounds: KeyRange,
 }
 
 impl Cursor for RocksCursor<'_> {
     fn scan(&mut self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()> {
-        self.store.check_running()?;
+        let RocksView { store, overlay, .. } = &self.view;
+        store.check_running()?;
         let range = range.within(&self.bounds);
         if range.is_empty() {
             return Ok(());
@@ -638,10 +654,12 @@ impl Cursor for RocksCursor<'_> {
                 }
             }
         }
-        let mut visit_within = |key: &[u8], value: &[u8]| {
-            if range.contains(key) { visit(key, value) } else { ControlFlow::Break(()) }
-        };
-        walk(&mut self.rows, direction, &mut visit_within).map_err(|error| self.store.read_failed(error))
+        overlay.scan(&range, direction, visit, |visit| {
+            let mut visit_within = |key: &[u8], value: &[u8]| {
+                if range.contains(key) { visit(key, value) } else { ControlFlow::Break(()) }
+            };
+            walk(&mut self.rows, direction, &mut visit_within).map_err(|error| store.read_failed(error))
+        })
     }
 }
 

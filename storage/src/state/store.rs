@@ -186,7 +186,7 @@ pub trait StateStore: Read + Sync + 'static {
     /// - [`Poisoned`](super::Error::Poisoned): the store stopped after an earlier error.
     fn write(&self, batches: &[Batch]) -> Result<()>;
 
-    /// Like [`StateStore::write`], but returns `false` without writing if the call would have to wait for a flush,
+    /// Like [`StateStore::write`], but returns `false` without writing if the call might have to wait for a flush,
     /// compaction or ingest.
     ///
     /// # Errors

@@ -18,6 +18,7 @@ pub(crate) mod b25_concurrency;
 pub(crate) mod b2_histories;
 pub(crate) mod b2_replicas;
 pub(crate) mod b2_visibility;
+pub(crate) mod b31_coalescing;
 pub(crate) mod b3_liveness;
 pub(crate) mod b3_rows;
 pub(crate) mod b4_once;

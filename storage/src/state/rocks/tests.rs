@@ -9,6 +9,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, WaitForCompactOptions};
 use tempfile::TempDir;
 
 use super::*;
+use crate::state::Op;
 use crate::state::conformance::{self, Subject};
 use crate::state::keys::{EntityRow, Key, RunRow};
 use crate::vfs::RealVfs;
@@ -162,6 +163,12 @@ fn numbered(number: u64) -> [Batch; 2] {
     [rows, batch(|batch| batch.put(b"count", &number.to_be_bytes()))]
 }
 
+/// Like [`numbered`], with a row that is not overwritten soon, so that memtables fill despite the write buffer.
+fn growing(number: u64) -> [Batch; 3] {
+    let [rows, count] = numbered(number);
+    [rows, batch(|batch| batch.put(format!("filler {}", number % 4096).as_bytes(), &[number as u8; 800])), count]
+}
+
 fn apply(map: &mut Map, batch: &Batch) {
     for op in batch {
         match op {
@@ -188,7 +195,7 @@ fn child_that_writes_until_it_is_killed() {
     let store = RocksStore::open(Path::new(&directory), options()).expect("the store opens");
     let first = count(store.get(b"count").expect("the read succeeds"));
     for number in first + 1.. {
-        store.write(&numbered(number)).expect("the write succeeds");
+        store.write(&growing(number)).expect("the write succeeds");
         if number.is_multiple_of(500) {
             if number.is_multiple_of(FLUSH_INTERVAL) {
                 store.flush().expect("the flush succeeds");
@@ -227,7 +234,7 @@ fn killed_process_leaves_a_prefix_of_the_writes() {
         let found = rows(&store).expect("nothing is corrupt");
         let count = count(store.get(b"count").expect("the read succeeds"));
         assert!(count >= persisted, "{persisted} writes were persisted, but only {count} survived");
-        (applied + 1..=count).flat_map(numbered).for_each(|batch| apply(&mut expected, &batch));
+        (applied + 1..=count).flat_map(growing).for_each(|batch| apply(&mut expected, &batch));
         applied = count;
         assert!(found == expected, "after {count} writes");
         store.verify().expect("nothing is corrupt");
@@ -554,6 +561,60 @@ fn try_write_returns_false_instead_of_blocking() {
     assert_eq!(store.get(&stalled).expect("the store runs"), None);
     store.write(&row(&stalled)).expect("a blocking write succeeds");
     assert!(store.get(&stalled).expect("the store runs").is_some());
+}
+
+#[test]
+fn short_lived_rows_do_not_reach_rocksdb() {
+    let store = RocksStore::in_memory(options()).unwrap();
+    let life = |number: u8| {
+        batch(|batch| {
+            batch.put(&[0, 1, number], b"open");
+            batch.put(b"head", &[number]);
+            batch.add(b"count", 1);
+            batch.single_delete(&[0, 1, number]);
+        })
+    };
+    store.write(&(0..100).map(life).collect::<Vec<_>>()).unwrap();
+    store.flush().unwrap();
+    assert_eq!(store.db.latest_sequence_number(), 2, "one put and one addition, of 400 operations");
+    assert_eq!(rows(&store).unwrap().into_values().collect::<Vec<_>>(), [100_i64.to_le_bytes().to_vec(), vec![99]]);
+}
+
+/// A view that counted a buffer twice or not at all during its drain would see a counter that differs from the row.
+#[test]
+fn views_are_consistent_during_drains() {
+    const WRITES: i64 = 20_000;
+    let store = RocksStore::in_memory(options()).unwrap();
+    let write = |number: i64| {
+        batch(|batch| {
+            batch.add(b"\0\0sum", 1);
+            batch.put(b"\0\0row", &number.to_le_bytes());
+            if number % 3_000 == 0 {
+                batch.delete_range(&KeyRange::one(&b"other"[..]));
+            }
+        })
+    };
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (1..=WRITES).try_for_each(|number| store.write(&[write(number)])));
+        let mut last = 0;
+        while !writer.is_finished() {
+            let view = store.view();
+            let row = view.get(b"\0\0row").unwrap();
+            assert_eq!(view.get(b"\0\0sum").unwrap(), row);
+            assert_eq!(rows(&*view).unwrap().get(&b"\0\0sum"[..]).map(Vec::as_slice), row.as_deref());
+            let number = row.map_or(0, |row| i64::from_le_bytes(row[..].try_into().unwrap()));
+            assert!(std::mem::replace(&mut last, number) <= number, "a write disappeared");
+        }
+        writer.join().unwrap().unwrap();
+    });
+    assert_eq!(store.get(b"\0\0sum").unwrap().unwrap(), &WRITES.to_le_bytes()[..]);
+}
+
+#[test]
+fn a_read_only_store_buffers_nothing() {
+    let subject = DiskSubject::new();
+    let store = RocksStore::open_read_only(&subject.state(), options()).unwrap();
+    assert!(store.write(&[batch(|batch| batch.put(b"a", b"1"))]).is_err());
 }
 
 #[test]

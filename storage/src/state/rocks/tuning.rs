@@ -12,7 +12,7 @@ use crate::state::{batch, keys, snapshot};
 /// Resource limits of a RocksDB store. All sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct RocksOptions {
-    /// Total size of the memtables, which hold unflushed rows.
+    /// Total size of the write buffers and memtables, which hold unflushed rows.
     pub memtable_bytes: usize,
     /// Size of the cache for data blocks, indexes and filters.
     pub cache_bytes: usize,
@@ -39,6 +39,11 @@ impl RocksOptions {
     /// Returns smaller limits for a mostly idle development server.
     pub fn small() -> Self {
         Self { memtable_bytes: 16 << 20, cache_bytes: 16 << 20, open_files_max: 128, ..Self::server() }
+    }
+
+    /// Returns the size at which a write buffer is drained. At the maximum, it holds about 1,000 short workflows.
+    pub(super) fn buffer_bytes(&self) -> usize {
+        (self.memtable_bytes / 10).min(4 << 20)
     }
 }
 
@@ -105,8 +110,8 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     ));
     tuned.set_unordered_write(false);
 
-    // Use two memtables so that writes continue while one is being flushed.
-    tuned.set_write_buffer_size((options.memtable_bytes / 2).max(1 << 20));
+    // Use two memtables so that writes continue while one is being flushed. There are also two write buffers.
+    tuned.set_write_buffer_size((options.memtable_bytes / 2 - options.buffer_bytes()).max(1 << 20));
     tuned.set_max_write_buffer_number(2);
     tuned.set_level_zero_file_num_compaction_trigger(throttle::L0_TRIGGER_NORMAL);
     // Slow down writes only at twice the highest compaction trigger, so that level-0 files can accumulate while a large
