@@ -10,6 +10,7 @@
 
 mod capacity;
 mod describe;
+mod grants;
 mod hints;
 mod limits;
 mod memory;
@@ -26,7 +27,9 @@ use std::time::Duration;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{LevelBacklog, LimitHold, Offer, OfferedTask, PollRegister, QueueKey, Ticket};
+use bristlecone_proto::node::{
+    LevelBacklog, LimitHold, Offer, OfferedTask, PollRegister, PrefetchGrant, QueueKey, Ticket,
+};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueueConfig};
 use bristlecone_storage::runtime::UnixNanos;
@@ -42,6 +45,7 @@ use crate::metadata::QueueConfigs;
 use crate::rate_limit::RateLimiter;
 use capacity::Capacity;
 pub(super) use describe::LEVEL_DEFAULT;
+use grants::Grants;
 use hints::Recall;
 use limits::Ledgers;
 use poll_queue::Waiting;
@@ -83,6 +87,8 @@ pub struct Brokers {
     timers: Vec<(QueueKey, Duration)>,
     /// Polls to end with an empty response, as (node id, poll id).
     recalled: Vec<(u64, u64)>,
+    /// Grants and revocations to send, with their nodes.
+    grants: Vec<(u64, PrefetchGrant)>,
     undecided: Vec<Undecided>,
     /// The task queue configurations that operators have set.
     configs: QueueConfigs,
@@ -135,6 +141,7 @@ struct Queue {
     /// When [`Brokers::wake`] will be called next.
     timer: Option<Instant>,
     recall: Option<Recall>,
+    grants: Grants,
     /// The monotonic and wall-clock time of the last poll, for converting one to the other.
     clock: (Instant, UnixNanos),
     used: Instant,
@@ -212,6 +219,16 @@ pub struct Match {
     claims: u32,
     since: Instant,
     until: Instant,
+}
+
+impl Match {
+    /// Returns the poll to send with the claim. For a start that is passed on, it has the request id of that start.
+    pub fn claiming_poll(&self) -> Poll {
+        match self.task.started_request_id.as_str() {
+            "" => self.poll.clone(),
+            request_id => Poll { request_id: request_id.to_owned(), ..self.poll.clone() },
+        }
+    }
 }
 
 impl Brokers {
@@ -306,6 +323,7 @@ impl Brokers {
         for matched in &matches {
             *self.unsettled.entry(matched.poll.node_id).or_default() += 1;
         }
+        queue.review_grants(key, &matches, &mut self.grants, now);
         let recall_pause = queue.recall_polls(&mut self.recalled, now);
         self.timers.extend(pause.into_iter().chain(recall_pause).map(|pause| (key.clone(), pause)));
         matches
@@ -340,6 +358,7 @@ impl Brokers {
         };
         queue.used = now;
         queue.is_private |= offer.tasks.iter().any(|task| task.sticky);
+        queue.grants.note_offer(&offer, now);
         let added = queue.note_backlog(&offer, now);
         if !queue.is_private && (!queue.polled || now.duration_since(queue.last_poll) > NO_POLLER_TIME) {
             count_unpolled_tasks(&key, added);
@@ -387,7 +406,8 @@ impl Brokers {
             (Outcome::Started | Outcome::Retry | Outcome::Misrouted, Some(reoffered)) => {
                 queue.hold(order, reoffered, now);
             }
-            (Outcome::Retry, None) if claims < CLAIMS_MAX => {
+            // A start that is passed on gets only one claim, because this poll may have received it.
+            (Outcome::Retry, None) if claims < CLAIMS_MAX && task.started_request_id.is_empty() => {
                 tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
                 // Until the retry, offers of this task are handled as if the claim were still in flight.
                 queue.claimed_tasks.insert(order.clone(), Some(Offered { node, group_id, task, claims }));
@@ -462,6 +482,7 @@ impl Queue {
             limited: None,
             timer: None,
             recall: None,
+            grants: Grants::default(),
             clock: (now, 0),
             used: now,
             last_poll: now,

@@ -13,12 +13,14 @@
 
 mod broker;
 mod fair;
+mod give_back;
 mod ledger;
 mod limits;
 mod local_shards;
 mod metrics;
 mod nexus;
 mod polls;
+mod prefetch;
 mod rendezvous;
 mod scaling;
 mod stop;
@@ -40,6 +42,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 pub use self::metrics::QueueSeries;
+pub use give_back::Undo;
 #[cfg(test)]
 pub(crate) use ledger::Ledger;
 pub use ledger::{LimitedQueue, RUNNING_MAX, rank};
@@ -48,7 +51,7 @@ pub use nexus::{NexusTask, PendingNexusTask};
 pub use polls::{Delivered, Parked};
 
 use crate::in_flight::{InFlight, Operation};
-use crate::memory::CacheShare;
+use crate::memory::{Account, CacheShare};
 use crate::metadata::MetaView;
 use crate::transport::{Change, Peers};
 
@@ -93,12 +96,13 @@ struct Inner {
     starts: InFlight,
     /// Task starts that are being undone because their poll on this node has ended.
     undos: InFlight,
-    undo_sender: OnceLock<mpsc::Sender<(Box<Undelivered>, Operation)>>,
+    undo_sender: OnceLock<mpsc::Sender<Undo>>,
     peers: Peers,
     shards: Arc<dyn LocalShards>,
     tasks: Tasks,
     clock: Arc<dyn Clock>,
     polls: polls::Polls,
+    prefetch: prefetch::Prefetch,
     nexus: nexus::NexusTasks,
     brokers: Mutex<broker::Brokers>,
     /// Wakes [`Queues::run_limits`] when a ledger needs a recount, or the brokers have changed.
@@ -110,7 +114,8 @@ struct Inner {
 }
 
 impl Queues {
-    /// Creates the task queues of node `me`, whose brokers stay within `memory`. The caller spawns [`Queues::run`].
+    /// Creates the task queues of node `me`, whose brokers stay within `memory`. Prefetched tasks are charged to
+    /// `responses`. The caller spawns [`Queues::run`] and [`Queues::run_prefetch`].
     pub fn new(
         me: u64,
         peers: Peers,
@@ -118,6 +123,7 @@ impl Queues {
         tasks: Tasks,
         clock: Arc<dyn Clock>,
         memory: CacheShare,
+        responses: Account,
     ) -> Self {
         let polls = polls::Polls::new(clock.wall().unsigned_abs());
         let inner = Inner {
@@ -133,6 +139,7 @@ impl Queues {
             tasks,
             clock,
             polls,
+            prefetch: prefetch::Prefetch::new(responses),
             brokers: Mutex::new(broker::Brokers::new(memory)),
             ledger_work: Notify::new(),
             delivered: Mutex::default(),
@@ -150,8 +157,8 @@ impl Queues {
     }
 
     /// Returns a channel of the task starts that no poll on this node received. For each one, the receiver must ask the
-    /// shard's current leader to undo the start, and must hold the `Operation` until that is done. Call this once.
-    pub fn undos(&self) -> mpsc::Receiver<(Box<Undelivered>, Operation)> {
+    /// shard's current leader to undo the start, and must hold its `operation` until that is done. Call this once.
+    pub fn undos(&self) -> mpsc::Receiver<Undo> {
         let (sender, receiver) = mpsc::channel(UNDOS_MAX);
         drop(self.inner.undo_sender.set(sender));
         receiver
@@ -226,6 +233,7 @@ impl Queues {
 
     /// Ends the polls on this node that `matches` selects, with an empty response.
     pub fn end_polls(&self, matches: impl Fn(&QueueKey, &bristlecone_proto::entity::Poll) -> bool) {
+        self.end_spares(&matches);
         for (queue, poll_id) in self.inner.polls.end(matches) {
             self.cancel(&queue, poll_id);
         }
@@ -345,9 +353,9 @@ impl Queues {
             }
             notice::Kind::CountPlaces(request) => self.inner.shards.count_places(&request),
             notice::Kind::PlaceReport(report) => self.handle_place_report(report),
+            notice::Kind::PrefetchGrant(grant) => self.handle_grant(grant),
             notice::Kind::LeaderHint(_)
             | notice::Kind::WorkerHeartbeats(_)
-            | notice::Kind::PrefetchGrant(_)
             | notice::Kind::Clock(_)
             | notice::Kind::Runs(_) => {}
         }
@@ -459,7 +467,7 @@ impl Queues {
 
     fn handle_offer(&self, from: u64, offer: Offer) {
         let Some(queue) = offer.queue.clone() else { return };
-        let group_id = offer.group_id;
+        let (from, group_id) = (if offer.node_id == 0 { from } else { offer.node_id }, offer.group_id);
         if queue.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE
             && !offer.tasks.is_empty()
             && let Some(internal_work) = self.inner.internal_work.get()
@@ -478,37 +486,24 @@ impl Queues {
         if delivery.task.is_none() {
             // A delivery that can be undone did start a task, of a kind that this version does not know.
             if delivery.undo.is_some() {
-                self.give_back(from, polls::give_back(&delivery));
+                self.give_back_delivery(from, &delivery);
             }
             return self.inner.polls.recall(delivery.poll_id);
         }
+        self.charge_prefetched(&delivery);
         let Err(delivery) = self.inner.polls.deliver(from, delivery) else { return };
         tracing::debug!(poll = delivery.poll_id, "poll ended before its task arrived; undoing the start");
-        self.give_back(from, polls::give_back(&delivery));
-    }
-
-    /// Undoes the start of a task whose poll on this node has ended. That poll can never get the task, so the undo is
-    /// safe to retry. Retries are needed because `shard_node` may have lost leadership since it delivered the task.
-    fn give_back(&self, shard_node: u64, undelivered: Box<Undelivered>) {
-        // A query or Nexus task (it has no `undo`) must go back to the node that delivered it, because it exists only
-        // in that node's memory.
-        let sender = self.inner.undo_sender.get().filter(|_| undelivered.undo.is_some());
-        if let Some(sender) = sender {
-            if self.inner.undos.count() < UNDOS_MAX
-                && let Ok(permit) = sender.try_reserve()
-            {
-                return permit.send((undelivered, self.inner.undos.begin()));
-            }
-            ::metrics::counter!("task_undos_not_retried").increment(1);
-        }
-        self.send_notice(shard_node, notice::Kind::Undelivered(undelivered));
+        self.give_back_delivery(from, &delivery);
     }
 
     fn claim_all(&self, matches: Vec<broker::Match>) {
-        let (timers, recalled) = {
+        let (timers, recalled, grants) = {
             let mut brokers = self.inner.brokers.lock();
-            (brokers.take_timers(), brokers.take_recalled())
+            (brokers.take_timers(), brokers.take_recalled(), brokers.take_grants())
         };
+        for (node, grant) in grants {
+            self.send_notice(node, notice::Kind::PrefetchGrant(grant));
+        }
         for (node, poll_id) in recalled {
             ::metrics::counter!("task_queue_polls_recalled").increment(1);
             self.send_notice(node, notice::Kind::Deliver(Box::new(Deliver { poll_id, ..Deliver::default() })));
@@ -543,7 +538,7 @@ impl Queues {
             queue: Some(matched.queue.clone()),
             group_id: matched.group_id,
             task: Some(matched.task.clone()),
-            poll: Some(matched.poll.clone()),
+            poll: Some(matched.claiming_poll()),
             backlog_count_hint: matched.backlog_count,
             poller_delta: matched.poller_delta,
             ticket: None,
@@ -660,6 +655,10 @@ mod tests {
     }
 
     pub(super) fn queues() -> (Queues, QueueKey) {
+        queues_with(Account::alone(1 << 30))
+    }
+
+    pub(super) fn queues_with(responses: Account) -> (Queues, QueueKey) {
         let tasks = Tasks::single_threaded();
         let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
         let key = QueueKey { namespace_id: "n".into(), name: "q".into(), kind: 1 };
@@ -671,6 +670,7 @@ mod tests {
                 tasks,
                 Arc::new(SystemClock),
                 CacheShare::default(),
+                responses,
             ),
             key,
         )

@@ -159,8 +159,9 @@ impl Polls {
             poll_id: delivery.poll_id,
             give_back: give_back(&delivery),
         };
-        waiting.deliver.send(Some(delivered)).map_err(|_| {
+        waiting.deliver.send(Some(delivered)).map_err(|unsent| {
             self.not_served(delivery.poll_id);
+            delivery.task = unsent.map(|delivered| delivered.task);
             delivery
         })
     }
@@ -211,6 +212,22 @@ impl Polls {
 }
 
 impl Parked {
+    /// Returns the poll's id on this node.
+    pub(super) fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the poll as it is registered.
+    pub(super) fn poll(&self) -> &Poll {
+        &self.poll
+    }
+
+    /// Makes the poll end no later than `until`.
+    pub(super) fn ending_by(mut self, until: Instant) -> Self {
+        self.until = self.until.min(until);
+        self
+    }
+
     /// Returns whether the poll can still receive a task.
     pub(super) fn waits(&self) -> bool {
         self.queues.inner.polls.waiting.lock().contains_key(&self.id)
@@ -234,7 +251,11 @@ impl Parked {
             }
             Err(_) => {
                 // Remove the poll first, then check for a delivery that raced with the timeout.
-                self.queues.inner.polls.waiting.lock().remove(&self.id);
+                let waiting = self.queues.inner.polls.waiting.lock().remove(&self.id);
+                // The broker knows only the deadline that the poll was registered with.
+                if waiting.is_some_and(|waiting| waiting.until > self.until) {
+                    self.queues.cancel(&self.queue, self.id);
+                }
                 Ok(self.delivered.try_recv().ok().flatten())
             }
         }
@@ -259,7 +280,9 @@ impl Queues {
     /// Hands back a task that will not reach its worker, so that its shard offers it again.
     pub fn decline(&self, delivered: Delivered) {
         self.inner.polls.not_served(delivered.poll_id);
-        self.give_back(delivered.from, delivered.give_back);
+        let Delivered { task, group_id, from, poll_id, give_back, .. } = delivered;
+        let pass_on = self.offer_of_unseen(poll_id, &task, &give_back, (from, group_id));
+        self.give_back(from, give_back, pass_on);
     }
 }
 

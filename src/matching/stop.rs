@@ -50,6 +50,7 @@ impl Queues {
     /// keep waiting for deliveries until [`Queues::end_all_polls`]. The caller bounds the wait.
     pub async fn withdraw(&self) {
         *self.inner.withdrawn.write() = true;
+        self.close_prefetch();
         self.inner.brokers.lock().close();
         self.choose_brokers();
         let own_claims = wait_until(|| !self.inner.brokers.lock().has_claims(|_| true));

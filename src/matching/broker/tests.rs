@@ -9,16 +9,16 @@ fn key() -> QueueKey {
     QueueKey { namespace_id: "ns".into(), name: "q".into(), kind: 1 }
 }
 
-fn poll(id: u64, left_ms: u64) -> PollRegister {
+pub(super) fn poll(id: u64, left_ms: u64) -> PollRegister {
     let poll = Poll { node_id: 7, poll_id: id, identity: format!("worker-{id}"), ..Poll::default() };
     PollRegister { queue: Some(key()), poll: Some(poll), left_ms }
 }
 
-fn task(run: &str, priority: u32, scheduled: i64) -> OfferedTask {
+pub(super) fn task(run: &str, priority: u32, scheduled: i64) -> OfferedTask {
     OfferedTask { run_id: run.into(), priority, scheduled_time: Some(timestamp(scheduled)), ..OfferedTask::default() }
 }
 
-fn offer(tasks: Vec<OfferedTask>) -> Offer {
+pub(super) fn offer(tasks: Vec<OfferedTask>) -> Offer {
     let mut backlog = BTreeMap::<u32, LevelBacklog>::new();
     for task in &tasks {
         let level = backlog.entry(task.priority).or_default();

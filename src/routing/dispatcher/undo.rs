@@ -9,7 +9,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::TaskDispatcher;
-use crate::in_flight::Operation;
+use crate::matching::Undo;
+use crate::routing::Result;
 
 /// How long an undo is retried. If it has not succeeded by then, the task is recovered when its own timeout expires.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
@@ -17,26 +18,36 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 impl TaskDispatcher {
     /// Sends each undo from [`crate::matching::Queues::undos`] to the leader of its shard. Runs until the node stops.
-    pub async fn undo_starts(self, mut undos: mpsc::Receiver<(Box<Undelivered>, Operation)>) {
-        while let Some((undelivered, operation)) = undos.recv().await {
+    pub async fn undo_starts(self, mut undos: mpsc::Receiver<Undo>) {
+        while let Some(Undo { undelivered, pass_on, operation }) = undos.recv().await {
             let dispatcher = self.clone();
             self.tasks.spawn(async move {
-                dispatcher.undo_start(undelivered).await;
+                let outcome = dispatcher.undo_start(&undelivered).await;
+                let is_persisted = outcome.is_err_and(|rejection| rejection.code == code::FAILED_PRECONDITION);
+                if let Some(offer) = pass_on.filter(|_| is_persisted) {
+                    dispatcher.queues.offer(*offer);
+                }
                 drop(operation);
             });
         }
     }
 
-    async fn undo_start(&self, undelivered: Box<Undelivered>) {
-        let Undelivered { entity: Some(entity), undo: Some(Input { kind: Some(undo), .. }), .. } = &*undelivered else {
-            return;
+    async fn undo_start(&self, undelivered: &Undelivered) -> Result<()> {
+        let Undelivered { entity: Some(entity), undo: Some(Input { kind: Some(undo), .. }), .. } = undelivered else {
+            return Ok(());
         };
         let deadline = Instant::now() + UNDO_TIMEOUT;
-        while let Err(rejection) = self.router.send(entity, undo.clone(), deadline).await
-            && matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
-        {
+        loop {
+            let outcome = self.router.send(entity, undo.clone(), deadline).await;
+            let is_transient = outcome.as_ref().is_err_and(|rejection| {
+                matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
+            });
+            if !is_transient {
+                return outcome;
+            }
             if Instant::now() + RETRY_PAUSE >= deadline {
-                return metrics::counter!("task_undos_failed").increment(1);
+                metrics::counter!("task_undos_failed").increment(1);
+                return outcome;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }

@@ -16,6 +16,7 @@ mod deployments;
 mod isolated_leader;
 mod metadata;
 mod nexus;
+mod prefetch;
 mod recovery;
 mod redelivery;
 mod repair;
@@ -50,7 +51,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 50] = [
+pub const ALL: [(&str, Option<Bug>); 54] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -70,6 +71,10 @@ pub const ALL: [(&str, Option<Bug>); 50] = [
     ("long-outbox-after-failover", Some(Bug::UnreadMessageOvertaken)),
     ("retention-in-shared-slot", Some(Bug::SweepSkipsNamespaces)),
     ("version-rollout", Some(Bug::PinIgnored)),
+    ("prefetch-handover", Some(Bug::PrefetchKept)),
+    ("prefetch-handover", Some(Bug::PrefetchedStartDropped)),
+    ("prefetch-urgent-task", Some(Bug::PrefetchIgnoresPriority)),
+    ("prefetch-under-faults", None),
     ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
     ("sharded-archival-under-faults", Some(Bug::FailedUploadIgnored)),
     ("archival-rate", None),
@@ -132,6 +137,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "time-skipping" => time_skipping::beside_a_bystander(&TestCluster::new(seed, 1).await?).await,
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
             "version-rollout" => versions::rollout(&TestCluster::new(seed, 2).await?).await,
+            "prefetch-handover" => prefetch::handover(&TestCluster::new(seed, 3).await?).await,
+            "prefetch-urgent-task" => prefetch::urgent_task(&TestCluster::new(seed, 3).await?).await,
+            "prefetch-under-faults" => prefetch::under_faults(&TestCluster::new(seed, 3).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
             "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,
             "long-outbox-after-failover" => backlogs::long_outbox(&TestCluster::new(seed, 1).await?).await,

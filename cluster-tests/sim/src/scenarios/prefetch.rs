@@ -1,0 +1,222 @@
+//! Scenarios: prefetched workflow tasks are neither stranded nor duplicated (B-27), and yield to urgent ones (B-28).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_proto::temporal::api::common::v1::Priority;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeWorkflowExecutionRequest, GetWorkflowExecutionHistoryRequest, PollWorkflowTaskQueueRequest,
+    PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest,
+};
+use bytes::Bytes;
+use futures::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{TestCluster, WAIT_TIMEOUT, internals, until};
+use crate::node::SimNode;
+use crate::rng::Rng;
+use crate::run::is_formed;
+use crate::script;
+use crate::tenants::{Tenant, execution, timed};
+use crate::wire::Service;
+
+const NAMESPACE: &str = "default";
+/// The size of a backlog, and the part of it that the quick worker takes before something happens.
+const WORKFLOWS: usize = 120;
+const TAKEN: usize = 60;
+/// The workflow task timeout. Without faults, a task must change workers in half of that time.
+const TASK_TIMEOUT_MS: u64 = 10_000;
+const HANDOVER_TIME: Duration = Duration::from_millis(TASK_TIMEOUT_MS / 2);
+
+/// The workflows of one task queue, each of which needs one workflow task.
+struct Backlog {
+    tenant: Tenant,
+    queue: TaskQueue,
+    /// The workflows whose task has not been completed.
+    open: Arc<Mutex<BTreeSet<String>>>,
+    /// The tokens that workers have received.
+    tokens: BTreeSet<Bytes>,
+    /// The number of tasks that were started for one worker and received by another.
+    passed_on: usize,
+}
+
+/// Checks that the tasks which were prefetched for a worker reach another one promptly when that worker stops polling
+/// or its node shuts down, whether or not their starts have been persisted.
+pub(super) async fn handover(cluster: &TestCluster) -> anyhow::Result<()> {
+    let node = cluster.other(&[])?;
+    let (api, other_api) = (cluster.api(&node), cluster.api(&cluster.other(&[&node])?));
+    for (name, persists, shuts_down) in [("soft", false, false), ("persisted", true, false), ("shutdown", true, true)] {
+        let mut backlog = Backlog::start(cluster, &node, name).await?;
+        backlog.take_some(&api).await?;
+        if persists {
+            backlog.persist_starts(&other_api).await;
+        }
+        if shuts_down {
+            node.request_shutdown();
+        }
+        let left = backlog.finish(&other_api, HANDOVER_TIME).await?;
+        ensure!(left == 0, "violated: B-27: {left} prefetched tasks did not reach another worker ({name})");
+        ensure!(!persists || backlog.passed_on > 0, "no task was prefetched ({name})");
+    }
+    Ok(())
+}
+
+/// Checks that a task with a higher priority overtakes the prefetched ones.
+pub(super) async fn urgent_task(cluster: &TestCluster) -> anyhow::Result<()> {
+    let node = cluster.other(&[])?;
+    let (api, mut backlog) = (cluster.api(&node), Backlog::start(cluster, &node, "ordinary").await?);
+    backlog.take_some(&api).await?;
+    let priority = Some(Priority { priority_key: 1, ..Priority::default() });
+    api.clone()
+        .start_workflow_execution(StartWorkflowExecutionRequest { priority, ..backlog.request("urgent") })
+        .await?;
+    // The offer and the revocation each need one message.
+    sleep(Duration::from_millis(10)).await;
+    let next = backlog.take(&api, "quick").await?;
+    ensure!(next.as_deref() == Some("urgent"), "violated: B-28: {next:?} was dispatched before an urgent task");
+    Ok(())
+}
+
+/// Checks that no token is handed out twice and every workflow completes, if a node crashes or pauses at about the time
+/// when prefetched tasks are given back.
+pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
+    let mut rng = Rng::of(cluster.world.options.seed, "prefetch");
+    for round in 0..6 {
+        let nodes = cluster.world.nodes();
+        let (node, victim) = (rng.pick(&nodes).context("no node")?, rng.pick(&nodes).context("no node")?);
+        let mut backlog = Backlog::start(cluster, node, &format!("round{round}")).await?;
+        let (api, other_api) = (cluster.api(node), cluster.api(&cluster.other(&[victim])?));
+        backlog.take_some(&api).await?;
+        backlog.persist_starts(&api).await;
+        let (delay, crashes) = (rng.millis(0..=200), round % 2 == 0);
+        let fault = async {
+            sleep(delay).await;
+            if crashes {
+                cluster.world.crash(victim, false);
+                cluster.world.start(victim);
+            } else if victim.pause() {
+                sleep(Duration::from_secs(6)).await;
+                victim.resume();
+            }
+        };
+        let (left, ()) = tokio::join!(backlog.finish(&other_api, WAIT_TIMEOUT), fault);
+        ensure!(left? == 0, "violated: B-27: prefetched tasks were lost with node {}", victim.number);
+        until("the recovered node", async || is_formed(&cluster.world)).await?;
+        sleep(Duration::from_secs(15)).await;
+    }
+    Ok(())
+}
+
+impl Backlog {
+    /// Starts the workflows on a new task queue, in a cluster whose network is fast enough for a worker to be quick.
+    async fn start(cluster: &TestCluster, node: &Arc<SimNode>, name: &str) -> anyhow::Result<Self> {
+        let nodes = cluster.world.nodes();
+        for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (from, to))) {
+            cluster.world.network.set_latency(&from.host, &to.host, Duration::ZERO..=Duration::from_millis(1));
+        }
+        let id = internals(node)?.meta.view().namespace(NAMESPACE).context("no namespace")?.record.id.clone();
+        let ids: BTreeSet<String> = (0..WORKFLOWS).map(|number| format!("{name}-{number}")).collect();
+        let backlog = Self {
+            tenant: Tenant { name: NAMESPACE.into(), id },
+            queue: TaskQueue { name: name.into(), ..script::queue() },
+            open: Arc::new(Mutex::new(ids.clone())),
+            tokens: BTreeSet::new(),
+            passed_on: 0,
+        };
+        let start = async |id: &String| cluster.api(node).start_workflow_execution(backlog.request(id)).await;
+        try_join_all(ids.iter().map(start)).await?;
+        Ok(backlog)
+    }
+
+    fn request(&self, workflow_id: &str) -> StartWorkflowExecutionRequest {
+        StartWorkflowExecutionRequest {
+            task_queue: Some(self.queue.clone()),
+            workflow_task_timeout: script::millis(TASK_TIMEOUT_MS),
+            ..self.tenant.start(workflow_id)
+        }
+    }
+
+    /// Polls as the quick worker, for long enough that its node prefetches.
+    async fn take_some(&mut self, api: &Service) -> anyhow::Result<()> {
+        for _ in 0..TAKEN {
+            self.take(api, "quick").await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the history of each open workflow, which persists its soft start.
+    async fn persist_starts(&self, api: &Service) {
+        let read = async |id: String| {
+            let (namespace, execution) = (NAMESPACE.into(), execution(&id, ""));
+            let request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
+            drop(api.clone().get_workflow_execution_history(timed(request)).await);
+        };
+        let open = self.open.lock().clone();
+        join_all(open.into_iter().map(read)).await;
+    }
+
+    /// Polls as a second worker for at most `time`, and returns the number of workflows that are still open.
+    async fn finish(&mut self, api: &Service, time: Duration) -> anyhow::Result<usize> {
+        let (open, end) = (Arc::clone(&self.open), Instant::now() + time);
+        loop {
+            tokio::select! {
+                biased;
+                _ = timeout(end - Instant::now(), until("completions", async || open.lock().is_empty())) => break,
+                taken = self.take(api, "second") => drop(taken?),
+            }
+        }
+        Ok(open.lock().len())
+    }
+
+    /// Polls once, completes the task in the background, and returns its workflow id.
+    async fn take(&mut self, api: &Service, identity: &str) -> anyhow::Result<Option<String>> {
+        let request = PollWorkflowTaskQueueRequest {
+            namespace: NAMESPACE.into(),
+            task_queue: Some(self.queue.clone()),
+            identity: identity.into(),
+            ..Default::default()
+        };
+        let Ok(task) = api.clone().poll_workflow_task_queue(timed(request)).await.map(tonic::Response::into_inner)
+        else {
+            sleep(Duration::from_millis(100)).await;
+            return Ok(None);
+        };
+        let Some(id) = task.workflow_execution.as_ref().map(|execution| execution.workflow_id.clone()) else {
+            return Ok(None);
+        };
+        ensure!(self.tokens.insert(task.task_token.clone()), "violated: B-27: two polls got the same token for {id}");
+        self.passed_on += usize::from(started_for(&task).is_some_and(|worker| worker != identity));
+        tokio::spawn(complete(api.clone(), task.task_token, id.clone(), Arc::clone(&self.open)));
+        Ok(Some(id))
+    }
+}
+
+/// Completes a workflow. It stays open if its task has been started again.
+async fn complete(mut api: Service, task_token: Bytes, workflow_id: String, open: Arc<Mutex<BTreeSet<String>>>) {
+    let commands = vec![script::complete("")];
+    let request = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
+    let (namespace, execution) = (NAMESPACE.to_string(), execution(&workflow_id, ""));
+    let describe = DescribeWorkflowExecutionRequest { namespace, execution };
+    // The outcome of a failed call is unknown, so ask the workflow.
+    let mut is_closed = api.respond_workflow_task_completed(timed(request)).await.is_ok();
+    while !is_closed {
+        sleep(Duration::from_secs(5)).await;
+        let described = api.describe_workflow_execution(timed(describe.clone())).await.ok();
+        let info = described.and_then(|described| described.into_inner().workflow_execution_info);
+        is_closed = info.is_some_and(|info| info.close_time.is_some());
+    }
+    open.lock().remove(&workflow_id);
+}
+
+/// Returns the worker identity in a task's started event.
+fn started_for(task: &PollWorkflowTaskQueueResponse) -> Option<&str> {
+    match task.history.as_ref()?.events.last()?.attributes.as_ref()? {
+        Attributes::WorkflowTaskStartedEventAttributes(started) => Some(&started.identity),
+        _ => None,
+    }
+}
