@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, timeout_at};
 
+use super::probes::{FRAME_HEADER_BYTES, PREFACE_BYTES, ProbeDelay};
 use crate::listen::{State, Usage};
 use crate::memory::{Charge, Tenant};
 use crate::tls::Stream;
@@ -26,9 +27,6 @@ use crate::tls::Stream;
 const READ_BYTES_PER_YIELD: usize = 32 << 10;
 /// How long the server waits for a silent client to close its side of the connection.
 const LINGER_TIME: Duration = Duration::from_secs(2);
-/// Sizes of the HTTP/2 client preface and of the following SETTINGS frame's header, which starts with a 24-bit length.
-const PREFACE_BYTES: usize = 24;
-const FRAME_HEADER_BYTES: usize = 9;
 
 /// A handle to a connection's state, stored in the extensions of each of its requests.
 #[derive(Debug, Clone)]
@@ -203,6 +201,8 @@ pub(super) struct Socket {
     stream: Stream,
     /// `None` for HTTP/1, and once the handshake is complete.
     handshake: Option<Handshake>,
+    /// `None` for HTTP/1.
+    probes: Option<ProbeDelay>,
     read_since_yield: usize,
 }
 
@@ -216,7 +216,7 @@ struct Handshake {
 impl Socket {
     pub fn new(stream: Stream, client: &Client, is_http2: bool) -> Self {
         let handshake = is_http2.then(|| Handshake { client: client.clone(), head: Vec::new(), received: 0 });
-        Self { stream, handshake, read_since_yield: 0 }
+        Self { stream, handshake, probes: is_http2.then(ProbeDelay::new), read_since_yield: 0 }
     }
 
     /// Discards input until the client closes its side, the client stops sending, or `deadline` passes. If the socket
@@ -252,7 +252,11 @@ impl AsyncRead for Socket {
             return Poll::Pending;
         }
         let before = buf.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
+        let Self { stream, probes, .. } = &mut *self;
+        let read = match probes {
+            Some(probes) => probes.poll_read(stream, cx, buf),
+            None => Pin::new(stream).poll_read(cx, buf),
+        };
         let bytes = buf.filled().get(before..).unwrap_or_default();
         self.read_since_yield = if read.is_ready() { self.read_since_yield + bytes.len() } else { 0 };
         self.handshake.take_if(|handshake| handshake.advance(bytes));

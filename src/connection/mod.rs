@@ -5,8 +5,10 @@
 //! ports share one set of [`Pools`], one table of `Uploads` and the same time limits, so neither is a way around the
 //! limits of the other.
 
+mod batch;
 mod client;
 mod lifetime;
+mod probes;
 mod serve;
 mod upload;
 

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::body::Body;
 
+use super::batch::WriteBatch;
 use super::client::{Client, Socket};
 use super::lifetime::{DRAIN_TIME_MIN, Lifetime, Step, drain_time, limit};
 use crate::auth::RemoteAddress;
@@ -240,7 +241,8 @@ impl<S: Service> Connection<S> {
             }
             call(service.clone(), &caller, request)
         });
-        let socket = TokioIo::new(socket);
+        let batch = WriteBatch::new(socket);
+        let socket = TokioIo::new(&batch);
         let mut http = pin!(if is_http2 {
             Either::Right(http2_builder(&self.settings(), self.options.streams_max).serve_connection(socket, service))
         } else {
@@ -262,11 +264,11 @@ impl<S: Service> Connection<S> {
                         () = sleep_until(until) => {}
                         Ok(()) = self.stopping.changed() => {}
                         Some(()) = OptionFuture::from(verified.as_mut().map(VerifiedClient::follow_reload)) => continue,
-                        ended = &mut http => return ended.is_ok(),
+                        ended = batch.drive(&mut http) => return matches!(ended, Ok(Ok(()))),
                     }
                     // If this process was paused, data that the client sent in time may still be unread.
-                    if let std::task::Poll::Ready(ended) = futures::poll!(&mut http) {
-                        return ended.is_ok();
+                    if let std::task::Poll::Ready(ended) = futures::poll!(pin!(batch.drive(&mut http))) {
+                        return matches!(ended, Ok(Ok(())));
                     }
                 }
                 Step::GoAway(reason) => {

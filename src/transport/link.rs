@@ -32,7 +32,7 @@ use super::history::History;
 use super::lane::Lane;
 use super::long_polls::{LongPoll, LongPolls};
 use super::network::Network;
-use super::outbox::{Item, Outbox, Payload};
+use super::outbox::{Coalescing, Item, Outbox, Payload};
 use super::peer_log::RejectionLog;
 use super::peer_state::PeerState;
 use super::peers::Change;
@@ -104,7 +104,13 @@ enum Gate {
 impl Link {
     /// Creates an idle link. It dials the peer when the first message is queued.
     pub(super) fn new(context: Arc<Context>, peer_state: Arc<PeerState>, lane: Lane) -> Self {
-        let outbox = Outbox::new(lane.limits(), lane == Lane::Control);
+        let coalescing = match lane {
+            Lane::Control => Coalescing::Window,
+            Lane::Calls => Coalescing::Yield,
+            // Raft has batched these already, and a commit waits for them.
+            Lane::AppendEven | Lane::AppendOdd | Lane::Snapshot => Coalescing::None,
+        };
+        let outbox = Outbox::new(lane.limits(), coalescing);
         let calls = Calls { gate: Gate::Open, waiting: HashMap::new(), long_polls: LongPolls::default() };
         Self { context, peer_state, lane, outbox, started: AtomicBool::new(false), calls: Mutex::new(calls) }
     }

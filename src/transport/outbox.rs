@@ -103,10 +103,23 @@ impl Item {
     }
 }
 
+/// How an outbox collects frames, so that they share a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Coalescing {
+    /// The writer takes the frames that are queued when it wakes up.
+    None,
+    /// The writer first lets the thread's other ready tasks run, which takes no time on an idle node. A commit completes
+    /// many calls at once, and the runtime would otherwise run the writer after each of them.
+    Yield,
+    /// A burst of frames is collected for [`COALESCE_WINDOW`]. The heartbeats of thousands of groups then share a write,
+    /// while the few heartbeats that confirm a read barrier are still sent immediately.
+    Window,
+}
+
 #[derive(Debug)]
 pub(super) struct Outbox {
     limits: LaneLimits,
-    coalesces: bool,
+    coalescing: Coalescing,
     queue: Mutex<Queue>,
     filled: Notify,
     drained: Notify,
@@ -126,10 +139,8 @@ struct Queue {
 }
 
 impl Outbox {
-    /// Creates an empty outbox. If `coalesces` is set, a burst of frames is collected into one write. The heartbeats of
-    /// thousands of groups then share a write, while the few heartbeats that confirm a read barrier are still sent
-    /// immediately.
-    pub(super) fn new(limits: LaneLimits, coalesces: bool) -> Self {
+    /// Creates an empty outbox.
+    pub(super) fn new(limits: LaneLimits, coalescing: Coalescing) -> Self {
         let queue = Queue {
             first: 1,
             items: VecDeque::new(),
@@ -138,7 +149,7 @@ impl Outbox {
             window_start: Instant::now(),
             window_frames: 0,
         };
-        Self { limits, coalesces, queue: Mutex::new(queue), filled: Notify::new(), drained: Notify::new() }
+        Self { limits, coalescing, queue: Mutex::new(queue), filled: Notify::new(), drained: Notify::new() }
     }
 
     /// Queues a frame and returns its sequence number, which is also its call number unless one was set.
@@ -206,8 +217,20 @@ impl Outbox {
     pub(super) async fn due(&self) {
         loop {
             self.filled().await;
-            let Some(due) = self.coalesces.then(|| self.queue.lock().window_end()).flatten() else { return };
-            tokio::time::sleep_until(due).await;
+            match self.coalescing {
+                Coalescing::None => return,
+                Coalescing::Yield => {
+                    tokio::task::yield_now().await;
+                    // The frames may have been withdrawn meanwhile. An empty write would postpone the next ping.
+                    if self.queue.lock().frames > 0 {
+                        return;
+                    }
+                }
+                Coalescing::Window => {
+                    let Some(due) = self.queue.lock().window_end() else { return };
+                    tokio::time::sleep_until(due).await;
+                }
+            }
         }
     }
 
@@ -225,7 +248,7 @@ impl Outbox {
                 batch.push(item);
             }
         }
-        if self.coalesces {
+        if self.coalescing == Coalescing::Window {
             queue.count_in_window(batch.len());
         }
         drop(queue);

@@ -26,7 +26,7 @@ use super::history::History;
 use super::lane::{Lane, PerLane};
 use super::link::{Context, Link};
 use super::network::Network;
-use super::outbox::{Item, Outbox, Payload};
+use super::outbox::{Coalescing, Item, Outbox, Payload};
 use super::peer_log::RejectionLog;
 use super::peer_state::PeerState;
 use super::stream::ConnectionError;
@@ -353,7 +353,7 @@ async fn call_once(
     payload: Payload,
     sent: &mut bool,
 ) -> Result<Bytes, PeerError> {
-    let outbox = Outbox::new(Lane::Calls.limits(), false);
+    let outbox = Outbox::new(Lane::Calls.limits(), Coalescing::None);
     let number = outbox.offer(Item::new(Kind::Request, payload)?)?;
     let dialled = handshake::dial(context, address, Expected::AnyNode, Lane::Calls).await;
     let mut connection = dialled.map_err(|failure| failure.error)?;

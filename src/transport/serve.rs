@@ -29,7 +29,7 @@ use super::handshake::{self, Connection, NotServed, PeerIdentity};
 use super::lane::{Lane, LaneLimits};
 use super::link::Context;
 use super::network::{ByteStream, Listener};
-use super::outbox::{Item, Outbox, Payload};
+use super::outbox::{Coalescing, Item, Outbox, Payload};
 use super::peer_state::{LaneGuard, PeerState, Process};
 use super::peers::Peers;
 use super::stream::{ConnectionError, FrameReader};
@@ -110,7 +110,8 @@ async fn serve_connection(
         },
         Some(_) | None => None,
     };
-    let outbox = Arc::new(Outbox::new(lane.limits(), false));
+    let coalescing = if lane == Lane::Calls { Coalescing::Yield } else { Coalescing::None };
+    let outbox = Arc::new(Outbox::new(lane.limits(), coalescing));
     let calls = Arc::new(Calls::default());
     let session = Session { context, handler, peer, process, peer_state: peer_state.as_deref(), lane, outbox, calls };
     let superseded = async {

@@ -188,6 +188,25 @@ over_both!(queued_frames_share_a_write, |net: Net| async move {
 });
 
 #[tokio::test(start_paused = true)]
+async fn notices_of_tasks_that_are_ready_together_share_a_write() {
+    const TASKS: u64 = 15;
+    let net = Net::Model(Model::new(1));
+    let (one, two, writes) = counted(&net).await;
+    assert!(one.ask(2, "connect").await.is_ok());
+    let (before, peers) = (writes.load(Ordering::Relaxed), one.peers.clone());
+    // The tasks run one after the other, so the writer is woken between any two notices.
+    tokio::spawn(async move {
+        for number in 0..TASKS {
+            let peers = peers.clone();
+            tokio::spawn(async move { peers.notify(2, hint(number)).expect("queued") }).await.expect("no panic");
+        }
+    });
+    until(&two.handler.notices, |notices| notices.iter().copied().eq(0..TASKS)).await;
+    // The model completes some writes in pieces.
+    assert!(writes.load(Ordering::Relaxed) - before <= 4, "{writes:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn heartbeats_of_many_groups_share_writes() {
     const BEATS: usize = 500;
     let net = Net::Model(Model::new(1));
