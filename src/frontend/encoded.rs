@@ -12,7 +12,7 @@ use crate::memory;
 
 /// Memory that a call uses besides its handler and request: its stream, its task and a parked poll's registration.
 const CALL_BYTES: usize = 8 << 10;
-/// Minimum size of the transport's buffer for a response.
+/// Minimum charge for a response, which covers its stream and its headers.
 const RESPONSE_BUFFER_BYTES: usize = 8 << 10;
 /// Largest encoded request that the frontend can process in a few milliseconds.
 const SHORT_REQUEST_BYTES: usize = 64 << 10;

@@ -1,159 +1,184 @@
 //! Framing and compression of unary gRPC calls.
 //!
 //! # Contract
-//! Messages pass through as bytes. This lets the frontend check a request before decoding it, and lets tonic's code be
-//! compiled once instead of once per RPC.
+//! Messages pass through as bytes, which lets the frontend check a request before decoding it. The errors for oversized
+//! requests have grpc-go's code and text. SDKs recognize them by both, and would otherwise retry the request.
+//!
+//! tonic's codec is not used. It is built for streams, so it allocates several buffers for each call. Its gzip level is
+//! fixed and slow, which matters because the Go SDK compresses by default.
 
+use std::convert::Infallible;
+use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
-use std::task::{Context, Poll};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::bufread::GzDecoder;
+use flate2::write::GzEncoder;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use tonic::Status;
 use tonic::body::Body;
-use tonic::codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic::server::Grpc;
-use tonic::{Code, Status};
+use tonic::metadata::MetadataValue;
 
 use super::status;
 use crate::frontend::encoded::EncodedResponse;
 
 /// Maximum size of a request in bytes, both before and after decompression.
 pub(super) const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// Size of a gRPC message's prefix: a compression flag and a big-endian length.
+pub(super) const PREFIX_BYTES: usize = 5;
 
 /// The sizes in bytes of the responses that are worth compressing. A smaller one fits into a few packets anyway, and a
 /// larger one would occupy a runtime thread, which Raft shares, for too long.
 const COMPRESSED_BYTES: RangeInclusive<usize> = 8 << 10..=256 << 10;
 
+const ENCODING: &str = "grpc-encoding";
+const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
+
 /// Maps an encoded request to an encoded response.
 type Handle = Box<dyn FnOnce(Bytes) -> EncodedResponse + Send>;
 
-/// Extracts the message from a gRPC request, passes it to `handle`, and frames the result as a gRPC response.
-/// The message may have `bytes_max` bytes, both before and after decompression.
+/// How a client compresses its messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Encoding {
+    Identity,
+    Gzip,
+    Zstd,
+}
+
+/// Extracts the message from a gRPC request, passes it to `handle`, and frames the result as a gRPC response. The body
+/// must have been received already, within the memory budget. The message may have `bytes_max` bytes, both before and
+/// after decompression.
 pub(super) fn serve(
     request: http::Request<Body>,
     bytes_max: usize,
     handle: Handle,
 ) -> BoxFuture<'static, http::Response<Body>> {
-    let mut grpc = Grpc::new(Raw)
-        .accept_compressed(CompressionEncoding::Gzip)
-        .accept_compressed(CompressionEncoding::Zstd)
-        .max_decoding_message_size(bytes_max)
-        .max_encoding_message_size(usize::MAX);
+    exchange(request, bytes_max, handle).map(|response| response.unwrap_or_else(Status::into_http)).boxed()
+}
+
+async fn exchange(
+    request: http::Request<Body>,
+    bytes_max: usize,
+    handle: Handle,
+) -> Result<http::Response<Body>, Status> {
+    let encoding = encoding_of(request.headers())?;
     // As on Temporal, a client asks for compression by using it. Many more accept it than would gain from it.
-    if request.headers().get("grpc-encoding").is_some_and(|encoding| encoding == "gzip") {
-        grpc = grpc.send_compressed(CompressionEncoding::Gzip);
-    }
-    Box::pin(async move { reword_size_errors(grpc.unary(Handler(Some(handle)), request).await, bytes_max) })
+    let may_compress = encoding == Encoding::Gzip && accepts_gzip(request.headers());
+    let body = request.into_body().collect().await?.to_bytes();
+    let response = handle(unframe(body, encoding, bytes_max)?);
+    let message = response.await.map_err(status::of)?;
+    respond(&message, may_compress).map_err(|error| Status::internal(format!("cannot send the response: {error}")))
 }
 
-/// Replaces tonic's errors for oversized requests with those of grpc-go. SDKs recognize grpc-go's errors by their code
-/// and text. Given tonic's errors, they would retry the oversized request.
-fn reword_size_errors(response: http::Response<Body>, bytes_max: usize) -> http::Response<Body> {
-    const TOO_LARGE: &str = "Error, decoded message length too large: found ";
-    const TOO_LARGE_DECOMPRESSED: &str = "Error decompressing: size limit, of ";
-    let Some(status) = Status::from_header_map(response.headers()) else { return response };
-    let message = match status.code() {
-        Code::OutOfRange => status.message().strip_prefix(TOO_LARGE).map(|rest| {
-            let bytes = rest.split(' ').next().unwrap_or_default();
-            format!("grpc: received message larger than max ({bytes} vs. {bytes_max})")
-        }),
-        Code::ResourceExhausted if status.message().starts_with(TOO_LARGE_DECOMPRESSED) => {
-            Some(format!("grpc: message after decompression larger than max {bytes_max}"))
+fn encoding_of(headers: &HeaderMap) -> Result<Encoding, Status> {
+    match headers.get(ENCODING).map(HeaderValue::as_bytes) {
+        None | Some(b"identity") => Ok(Encoding::Identity),
+        Some(b"gzip") => Ok(Encoding::Gzip),
+        Some(b"zstd") => Ok(Encoding::Zstd),
+        Some(_) => {
+            let mut status = Status::unimplemented("unsupported grpc-encoding; use gzip, zstd or identity");
+            status.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("gzip,zstd,identity"));
+            Err(status)
         }
-        _ => None,
+    }
+}
+
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let accepted = headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
+    accepted.is_some_and(|accepted| accepted.split(',').any(|encoding| encoding.trim() == "gzip"))
+}
+
+/// Returns the only message of a body.
+fn unframe(body: Bytes, encoding: Encoding, bytes_max: usize) -> Result<Bytes, Status> {
+    let Some(([flag, length @ ..], message)) = body.split_first_chunk::<PREFIX_BYTES>() else {
+        return Err(Status::internal("the request has no message"));
     };
-    match message {
-        Some(message) => Status::resource_exhausted(message).into_http(),
-        None => response,
+    let length = u32::from_be_bytes(*length) as usize;
+    if length > bytes_max {
+        let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
+        return Err(Status::resource_exhausted(text));
     }
+    if message.len() != length {
+        return Err(Status::internal("the request's message does not have the length that it declares"));
+    }
+    let decompressed = match (*flag, encoding) {
+        (0, _) => return Ok(body.slice(PREFIX_BYTES..)),
+        (1, Encoding::Gzip) => read_up_to(GzDecoder::new(message), length, bytes_max + 1),
+        (1, Encoding::Zstd) => {
+            zstd::Decoder::with_buffer(message).and_then(|decoder| read_up_to(decoder, length, bytes_max + 1))
+        }
+        _ => return Err(Status::internal(format!("the compression flag {flag} does not match grpc-encoding"))),
+    };
+    let message = decompressed.map_err(|error| Status::internal(format!("cannot decompress the request: {error}")))?;
+    if message.len() > bytes_max {
+        let text = format!("grpc: message after decompression larger than max {bytes_max}");
+        return Err(Status::resource_exhausted(text));
+    }
+    Ok(message.into())
 }
 
-/// Adapts a one-shot handler to the service interface that tonic calls.
-struct Handler(Option<Handle>);
-
-impl tower::Service<tonic::Request<Bytes>> for Handler {
-    type Response = tonic::Response<Vec<u8>>;
-    type Error = Status;
-    type Future = BoxFuture<'static, Result<Self::Response, Status>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: tonic::Request<Bytes>) -> Self::Future {
-        let Some(handle) = self.0.take() else {
-            return std::future::ready(Err(Status::internal("a call has one request"))).boxed();
-        };
-        handle(request.into_inner()).map(|response| response.map(respond).map_err(status::of)).boxed()
-    }
+fn read_up_to(decoder: impl Read, compressed_bytes: usize, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut message = Vec::with_capacity((2 * compressed_bytes).min(bytes_max));
+    decoder.take(bytes_max as u64).read_to_end(&mut message)?;
+    Ok(message)
 }
 
-fn respond(message: Vec<u8>) -> tonic::Response<Vec<u8>> {
-    let mut response = tonic::Response::new(message);
-    if !COMPRESSED_BYTES.contains(&response.get_ref().len()) {
-        response.disable_compression();
+fn respond(message: &[u8], may_compress: bool) -> io::Result<http::Response<Body>> {
+    let is_compressed = may_compress && COMPRESSED_BYTES.contains(&message.len());
+    let data = if is_compressed { frame(1, &gzip(message)?) } else { frame(0, message) }?;
+    let trailers = HeaderMap::from_iter([(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"))]);
+    let frames = [Frame::data(data), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
+    let mut response = http::Response::new(Body::new(StreamBody::new(futures::stream::iter(frames))));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    if may_compress {
+        response.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
     }
-    response
+    Ok(response)
 }
 
-/// Passes encoded messages through.
-#[derive(Debug, Clone, Copy)]
-struct Raw;
-
-impl Codec for Raw {
-    type Encode = Vec<u8>;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
+fn frame(flag: u8, message: &[u8]) -> io::Result<Bytes> {
+    let length = u32::try_from(message.len()).map_err(io::Error::other)?.to_be_bytes();
+    Ok([&[flag], length.as_slice(), message].concat().into())
 }
 
-impl Encoder for Raw {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, message: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&message);
-        Ok(())
-    }
-}
-
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
+fn gzip(message: &[u8]) -> io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::with_capacity(message.len() / 2), Compression::fast());
+    encoder.write_all(message)?;
+    encoder.finish()
 }
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::{BodyExt, Full};
+    use http_body_util::Full;
+    use tonic::Code;
 
     use super::*;
 
-    /// Sends an empty message in `encoding`. Returns the encoding of the response, and whether it is compressed.
-    async fn compression_of(encoding: &str, response_bytes: usize) -> (Option<http::HeaderValue>, bool) {
-        let request = http::Request::builder().header("grpc-encoding", encoding).header("grpc-accept-encoding", "gzip");
-        let request = request.body(Body::new(Full::new(Bytes::from_static(&[0; 5])))).expect("valid headers");
+    /// Sends `body` in `encoding` to a handler that responds with `response_bytes` zeros.
+    async fn call(encoding: &str, body: &[u8], response_bytes: usize) -> http::Response<Body> {
+        let request = http::Request::builder().header(ENCODING, encoding).header(ACCEPT_ENCODING, "zstd, gzip");
+        let request = request.body(Body::new(Full::new(Bytes::copy_from_slice(body)))).expect("valid headers");
         let handle: Handle = Box::new(move |_| std::future::ready(Ok(vec![0; response_bytes])).boxed());
-        let (head, body) = serve(request, REQUEST_BYTES_MAX, handle).await.into_parts();
-        let frame = body.collect().await.expect("a body").to_bytes();
-        (head.headers.get("grpc-encoding").cloned(), frame.first() == Some(&1))
+        serve(request, REQUEST_BYTES_MAX, handle).await
+    }
+
+    /// Sends an empty message in `encoding`. Returns the encoding of the response, and whether it is compressed.
+    async fn compression_of(encoding: &str, response_bytes: usize) -> (Option<HeaderValue>, bool) {
+        let (head, body) = call(encoding, &[0; PREFIX_BYTES], response_bytes).await.into_parts();
+        let body = body.collect().await.expect("a body").to_bytes();
+        assert_eq!(unframe(body.clone(), Encoding::Gzip, REQUEST_BYTES_MAX).unwrap(), vec![0; response_bytes]);
+        (head.headers.get(ENCODING).cloned(), body.first() == Some(&1))
     }
 
     #[tokio::test]
     async fn only_medium_responses_to_gzip_requests_are_compressed() {
-        let gzip = Some(http::HeaderValue::from_static("gzip"));
+        let gzip = Some(HeaderValue::from_static("gzip"));
         assert_eq!(compression_of("gzip", 100).await, (gzip.clone(), false));
         assert_eq!(compression_of("gzip", 10_000).await, (gzip.clone(), true));
         assert_eq!(compression_of("gzip", 1 << 20).await, (gzip, false));
@@ -161,9 +186,32 @@ mod tests {
     }
 
     #[test]
-    fn other_out_of_range_errors_are_not_reworded() {
-        let response = reword_size_errors(Status::out_of_range("newer build exists").into_http(), REQUEST_BYTES_MAX);
-        let status = Status::from_header_map(response.headers()).expect("the response has a status");
-        assert_eq!((status.code(), status.message()), (Code::OutOfRange, "newer build exists"));
+    fn the_limit_after_decompression_is_exact() {
+        let body = frame(1, &gzip(&[7; 1_000]).unwrap()).unwrap();
+        assert_eq!(unframe(body.clone(), Encoding::Gzip, 1_000).unwrap(), vec![7; 1_000]);
+        assert_eq!(unframe(body, Encoding::Gzip, 999).unwrap_err().code(), Code::ResourceExhausted);
+    }
+
+    #[tokio::test]
+    async fn malformed_requests_are_rejected() {
+        let compressed = gzip(b"message").unwrap();
+        let mut corrupt = compressed.clone();
+        // The checksum precedes the length, which ends the data.
+        corrupt[compressed.len() - 5] ^= 1;
+        let cases: [(&str, &[u8], Code); 9] = [
+            ("identity", &[], Code::Internal),
+            ("identity", &[0, 0, 0], Code::Internal),
+            ("identity", &[0, 0, 0, 0, 2, 7], Code::Internal),
+            ("identity", &frame(1, &compressed).unwrap(), Code::Internal),
+            ("gzip", &frame(2, &compressed).unwrap(), Code::Internal),
+            ("gzip", &frame(1, &compressed[..compressed.len() - 1]).unwrap(), Code::Internal),
+            ("gzip", &frame(1, &corrupt).unwrap(), Code::Internal),
+            ("zstd", &frame(1, &compressed).unwrap(), Code::Internal),
+            ("snappy", &[0; PREFIX_BYTES], Code::Unimplemented),
+        ];
+        for (encoding, body, code) in cases {
+            let status = Status::from_header_map(call(encoding, body, 0).await.headers());
+            assert_eq!(status.map(|status| status.code()), Some(code), "{encoding}: {body:?}");
+        }
     }
 }

@@ -4,13 +4,10 @@ use bytes::{Bytes, BytesMut};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::codec::REQUEST_BYTES_MAX;
+use super::codec::{PREFIX_BYTES, REQUEST_BYTES_MAX};
 use super::status;
 use crate::connection::{STREAM_BYTES, Uploads};
 use crate::memory::Tenant;
-
-/// Size of a gRPC message's prefix: a compression flag and a big-endian length.
-const PREFIX_BYTES: usize = 5;
 
 /// Reads a body that holds one gRPC message. A truncated or oversized message is returned as far as it was read,
 /// and the decoder rejects it. `bytes_max` sets a lower limit than the decoder's.
