@@ -108,11 +108,11 @@ impl Item {
 pub(super) enum Coalescing {
     /// The writer takes the frames that are queued when it wakes up.
     None,
-    /// The writer first lets the thread's other ready tasks run, which takes no time on an idle node. A commit completes
-    /// many calls at once, and the runtime would otherwise run the writer after each of them.
+    /// The writer first lets the thread's other ready tasks run, which takes no time on an idle node. A commit
+    /// completes many calls at once, and the runtime would otherwise run the writer after each of them.
     Yield,
-    /// A burst of frames is collected for [`COALESCE_WINDOW`]. The heartbeats of thousands of groups then share a write,
-    /// while the few heartbeats that confirm a read barrier are still sent immediately.
+    /// A burst of frames is collected for [`COALESCE_WINDOW`]. The heartbeats of thousands of groups then share a
+    /// write, while the few heartbeats that confirm a read barrier are still sent immediately.
     Window,
 }
 
