@@ -78,7 +78,7 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     let sender = fillers.pop().context("there is no sender")?;
     for id in &fillers {
         api.start_workflow_execution(tenant.start(id)).await?;
-        complete_task(&api, &tenant.name, vec![script::signal("dead end", ""); FILLER_MESSAGES]).await?;
+        complete_task(&api, &tenant.name, vec![script::signal("dead end", "filler"); FILLER_MESSAGES]).await?;
     }
     api.start_workflow_execution(tenant.start(&sender)).await?;
     complete_task(&api, &tenant.name, vec![script::signal("receiver", "first")]).await?;
