@@ -119,7 +119,7 @@ fn queue(name: &str) -> Option<TaskQueue> {
 async fn poll(api: &Service, tenant: &Tenant, name: &str) -> anyhow::Result<()> {
     let request =
         PollWorkflowTaskQueueRequest { namespace: tenant.name.clone(), task_queue: queue(name), ..Default::default() };
-    let task = api.clone().poll_workflow_task_queue(request).await?.into_inner();
+    let task = api.clone().poll_workflow_task_queue(timed(request)).await?.into_inner();
     ensure!(!task.task_token.is_empty(), "the queue {name} delivered no task");
     Ok(())
 }
