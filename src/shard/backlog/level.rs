@@ -60,6 +60,8 @@ pub(super) struct Level {
     unread: u64,
     /// Number of tasks added since the last report.
     added: u32,
+    /// Whether stored rows were found since the last report. They raise the count, but are not new tasks.
+    has_found: bool,
     /// The rows that have changed since the read in flight began, or `None` if no read is in flight. The read may
     /// return stale results for these rows. If a row must be admitted once the read has ended, its value is the task.
     changed_while_reading: Option<BTreeMap<TaskPosition, Option<Task>>>,
@@ -160,9 +162,9 @@ impl Level {
         }
     }
 
-    /// Returns whether tasks were added since the last report.
+    /// Returns whether tasks were added or found since the last report.
     pub fn has_grown(&self) -> bool {
-        self.added > 0
+        self.added > 0 || self.has_found
     }
 
     /// Records that a row was written or overwritten.
@@ -267,6 +269,7 @@ impl Level {
             .filter(|at| *at != UnixNanos::MIN)
             .min()
             .unwrap_or_default();
+        self.has_found = false;
         LevelBacklog { count: held as u64 + self.unread, oldest, added: std::mem::take(&mut self.added) }
     }
 
@@ -320,6 +323,7 @@ impl Level {
     /// Adds a row that was read from the store, unless its task is already in memory.
     pub fn admit_unless_held(&mut self, position: TaskPosition, task: Task) {
         if !self.held.contains_key(&position) {
+            self.has_found = true;
             self.admit(position, task);
         }
     }

@@ -292,6 +292,9 @@ fn the_first_page_offers_the_oldest_tasks_of_every_queue_and_the_last_completes_
     let first = shard.numbers();
     assert!(shard.backlog.is_recovering() && first.contains(&0) && first.contains(&(MANY + 3)));
     shard.write_in("other", key(3, MANY + 3), None);
+    let page = shard.read_page().unwrap();
+    shard.backlog.add_page(page);
+    assert!(shard.step().is_empty() && shard.reported[&3].count > WAITING_MAX as u64, "each page raises the count");
     shard.fill(3, MANY..MANY + 100, "");
     shard.finish_recovery();
     shard.offers();
