@@ -189,7 +189,7 @@ fn put_namespace(
         // A delayed update must not recreate a removed namespace.
         None if namespace.version != 0 => return Err(reply::namespace_not_found(&namespace.name)),
         None => {
-            if view.namespaces().len() >= NAMESPACES_MAX {
+            if view.namespace_count() >= NAMESPACES_MAX {
                 return Err(reply::plain(
                     reply::code::RESOURCE_EXHAUSTED,
                     format!("the cluster has reached its limit of {NAMESPACES_MAX} namespaces"),

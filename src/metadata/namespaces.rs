@@ -1,73 +1,99 @@
 //! The namespaces of a view, indexed by id and by name.
 //!
 //! # Contract
-//! Views share one set until a namespace changes. That change copies the indexes, but no name, id or record.
+//! Views share one set until a namespace changes. The indexes are divided into buckets by hash, and such a change
+//! copies only the buckets that it touches. The order by name is computed when it is first needed.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::view::NamespaceEntry;
 
 /// All namespaces, including deleted ones.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Namespaces {
-    by_id: BTreeMap<Arc<str>, Arc<NamespaceEntry>>,
-    /// By the name in the record, and then by id.
-    by_name: BTreeMap<(Arc<str>, Arc<str>), Arc<NamespaceEntry>>,
-    /// The rows that map names to ids.
-    ids: BTreeMap<Arc<str>, Arc<str>>,
+    /// By [`bucket_of`] the id.
+    by_id: BTreeMap<u8, Bucket<Arc<NamespaceEntry>>>,
+    /// The rows that map names to ids, by [`bucket_of`] the name.
+    ids: BTreeMap<u8, Bucket<Arc<str>>>,
+    sorted: Arc<OnceLock<Vec<Arc<NamespaceEntry>>>>,
 }
+
+type Bucket<V> = Arc<BTreeMap<Arc<str>, V>>;
 
 impl Namespaces {
     /// Returns the namespace with this id.
     pub fn by_id(&self, id: &str) -> Option<&Arc<NamespaceEntry>> {
-        self.by_id.get(id)
+        self.by_id.get(&bucket_of(id))?.get(id)
     }
 
     /// Returns the namespace that this name maps to.
     pub fn by_name(&self, name: &str) -> Option<&Arc<NamespaceEntry>> {
-        self.by_id(self.ids.get(name)?)
+        self.by_id(self.ids.get(&bucket_of(name))?.get(name)?)
+    }
+
+    /// Returns the number of namespaces.
+    pub fn count(&self) -> usize {
+        self.by_id.values().map(|bucket| bucket.len()).sum()
     }
 
     /// Returns all namespaces, ordered by name.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<NamespaceEntry>> {
-        self.by_name.values()
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<NamespaceEntry>> {
+        let sorted = self.sorted.get_or_init(|| {
+            let mut all: Vec<_> = self.by_id.values().flat_map(|bucket| bucket.values().cloned()).collect();
+            all.sort_by(|a, b| a.record.name.cmp(&b.record.name));
+            all
+        });
+        sorted.iter()
     }
 
     /// Adds or replaces a namespace.
     pub fn put(&mut self, entry: NamespaceEntry) {
-        let (id, entry) = (Arc::<str>::from(entry.record.id.as_str()), Arc::new(entry));
-        self.remove(&id);
-        self.by_name.insert((entry.record.name.as_str().into(), Arc::clone(&id)), Arc::clone(&entry));
-        self.by_id.insert(id, entry);
+        let entry = Arc::new(entry);
+        set(&mut self.by_id, &entry.record.id, Some(Arc::clone(&entry)));
+        self.sorted = Arc::default();
     }
 
     /// Removes a namespace, but not the row that maps its name.
     pub fn remove(&mut self, id: &str) {
-        if let Some((id, entry)) = self.by_id.remove_entry(id) {
-            self.by_name.remove(&(entry.record.name.as_str().into(), id));
-        }
+        set(&mut self.by_id, id, None);
+        self.sorted = Arc::default();
     }
 
     /// Maps a name to an id, or frees it if `id` is `None`.
     pub fn set_name(&mut self, name: &str, id: Option<&str>) {
-        match id {
-            Some(id) => self.ids.insert(name.into(), id.into()),
-            None => self.ids.remove(name),
-        };
+        set(&mut self.ids, name, id.map(Arc::from));
     }
 
     /// Returns whether a namespace has been deleted or removed since `before`. That includes one that was both
     /// registered and deleted in between.
     pub fn has_deletion_since(&self, before: &Self) -> bool {
-        let is_newly_deleted = |(id, entry): (&Arc<str>, &Arc<NamespaceEntry>)| {
-            entry.is_deleted() && before.by_id(id).is_none_or(|known| !known.is_deleted())
-        };
-        // Both sets are ordered by id, so one pass finds every id that is still there.
-        let mut ids = self.by_id.keys();
-        let mut live_before = before.by_id.iter().filter(|(_, entry)| !entry.is_deleted());
-        self.by_id.iter().any(is_newly_deleted) || live_before.any(|(id, _)| !ids.any(|known| known == id))
+        let is_live = |all: &Self, id: &str| all.by_id(id).is_some_and(|entry| !entry.is_deleted());
+        let mut ids = self.unshared_ids(before).chain(before.unshared_ids(self));
+        ids.any(|id| !is_live(self, id) && (is_live(before, id) || before.by_id(id).is_none()))
     }
+
+    /// Returns the ids in the buckets that this set does not share with `other`.
+    fn unshared_ids<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a str> {
+        self.by_id
+            .iter()
+            .filter(move |&(number, bucket)| !other.by_id.get(number).is_some_and(|it| Arc::ptr_eq(it, bucket)))
+            .flat_map(|(_, bucket)| bucket.keys().map(|id| &**id))
+    }
+}
+
+fn set<V: Clone>(index: &mut BTreeMap<u8, Bucket<V>>, key: &str, value: Option<V>) {
+    let bucket = Arc::make_mut(index.entry(bucket_of(key)).or_default());
+    match value {
+        Some(value) => bucket.insert(key.into(), value),
+        None => bucket.remove(key),
+    };
+}
+
+fn bucket_of(key: &str) -> u8 {
+    xxh3_64(key.as_bytes()) as u8
 }
 
 #[cfg(test)]

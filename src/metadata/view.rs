@@ -165,8 +165,13 @@ impl MetaView {
     }
 
     /// Returns all namespaces, including deleted ones, ordered by name.
-    pub fn namespaces(&self) -> impl ExactSizeIterator<Item = &Arc<NamespaceEntry>> {
+    pub fn namespaces(&self) -> impl Iterator<Item = &Arc<NamespaceEntry>> {
         self.namespaces.iter()
+    }
+
+    /// Returns the number of namespaces, including deleted ones.
+    pub(super) fn namespace_count(&self) -> usize {
+        self.namespaces.count()
     }
 
     /// Returns whether a namespace has been deleted or removed since the view `before`.
