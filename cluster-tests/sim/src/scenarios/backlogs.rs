@@ -27,9 +27,9 @@ use crate::wire::Service;
 
 /// More tasks than a new leader reads of one queue and slot at first.
 const ACTIVITIES: usize = 100;
-/// Workflows whose undeliverable messages each fill a page of the outbox, and the number of those messages.
-const FILLERS: usize = 4;
-const FILLER_MESSAGES: usize = 1_100;
+/// Workflows whose undeliverable messages fill four pages of the outbox, and the number of those messages.
+const FILLERS: usize = 20;
+const FILLER_MESSAGES: usize = 220;
 
 /// Checks that a new leader dispatches every task of a long queue.
 pub(super) async fn long_queue(cluster: &TestCluster) -> anyhow::Result<()> {
