@@ -141,15 +141,20 @@ need_build_tools() {
   need_rocksdb
 }
 
+# need_virtualenv DIR REQUIREMENTS: creates a virtualenv, unless it holds these requirements already.
+need_virtualenv() {
+  local venv=$1 requirements=$2
+  cmp -s "$requirements" "$venv/requirements.txt" && return
+  rm -rf "$venv"
+  python3 -m venv "$venv" || { install_packages python3-venv && python3 -m venv "$venv"; }
+  "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$requirements"
+  cp "$requirements" "$venv/requirements.txt"
+}
+
 # Installs the Python SDK in a virtualenv, and exports its interpreter as BRISTLECONE_PYTHON.
 need_python_sdk() {
-  local venv=$tools/python requirements=$root/cluster-tests/sdk/python/requirements.txt
-  if ! cmp -s "$requirements" "$venv/requirements.txt"; then
-    rm -rf "$venv"
-    python3 -m venv "$venv" || { install_packages python3-venv && python3 -m venv "$venv"; }
-    "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$requirements"
-    cp "$requirements" "$venv/requirements.txt"
-  fi
+  local venv=$tools/python
+  need_virtualenv "$venv" "$root/cluster-tests/sdk/python/requirements.txt"
   # The SDK's sandbox re-imports modules for every workflow. Caching their bytecode halves the test time.
   unset PYTHONDONTWRITEBYTECODE
   export PYTHONPYCACHEPREFIX=$tools/pycache BRISTLECONE_PYTHON=$venv/bin/python
