@@ -11,9 +11,10 @@ use std::convert::Infallible;
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 
+use bristlecone_storage::runtime::compute;
 use bytes::Bytes;
 use flate2::Compression;
-use flate2::bufread::GzDecoder;
+use flate2::bufread::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -27,6 +28,7 @@ use tonic::metadata::MetadataValue;
 
 use super::status;
 use crate::frontend::encoded::EncodedResponse;
+use crate::memory;
 
 /// Maximum size of a request in bytes, both before and after decompression.
 pub(super) const REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -36,6 +38,12 @@ pub(super) const PREFIX_BYTES: usize = 5;
 /// The sizes in bytes of the responses that are worth compressing. A smaller one fits into a few packets anyway, and a
 /// larger one would occupy a runtime thread, which Raft shares, for too long.
 const COMPRESSED_BYTES: RangeInclusive<usize> = 8 << 10..=256 << 10;
+
+/// Largest compressed request that is decompressed on a runtime thread. The output limit does not bound the work: a
+/// gzip stream of empty blocks takes almost 2 s per MiB, and yields nothing.
+const INLINE_COMPRESSED_BYTES_MAX: usize = 16 << 10;
+/// Decompressed bytes are charged to the memory budget in steps of this size.
+const CHARGE_STEP_BYTES: usize = 64 << 10;
 
 const ENCODING: &str = "grpc-encoding";
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
@@ -107,26 +115,38 @@ fn unframe(body: Bytes, encoding: Encoding, bytes_max: usize) -> Result<Bytes, S
     if message.len() != length {
         return Err(Status::internal("the request's message does not have the length that it declares"));
     }
-    let decompressed = match (*flag, encoding) {
-        (0, _) => return Ok(body.slice(PREFIX_BYTES..)),
-        (1, Encoding::Gzip) => read_up_to(GzDecoder::new(message), length, bytes_max + 1),
-        (1, Encoding::Zstd) => {
-            zstd::Decoder::with_buffer(message).and_then(|decoder| read_up_to(decoder, length, bytes_max + 1))
-        }
-        _ => return Err(Status::internal(format!("the compression flag {flag} does not match grpc-encoding"))),
-    };
-    let message = decompressed.map_err(|error| Status::internal(format!("cannot decompress the request: {error}")))?;
-    if message.len() > bytes_max {
-        let text = format!("grpc: message after decompression larger than max {bytes_max}");
-        return Err(Status::resource_exhausted(text));
+    match (*flag, encoding) {
+        (0, _) => Ok(body.slice(PREFIX_BYTES..)),
+        // Ignoring the later members of a gzip stream could leave a shorter request that is still valid.
+        (1, Encoding::Gzip) => decompress(MultiGzDecoder::new(message), length, bytes_max),
+        (1, Encoding::Zstd) => decompress(zstd::Decoder::with_buffer(message).map_err(corrupt)?, length, bytes_max),
+        _ => Err(Status::internal(format!("the compression flag {flag} does not match grpc-encoding"))),
     }
-    Ok(message.into())
 }
 
-fn read_up_to(decoder: impl Read, compressed_bytes: usize, bytes_max: usize) -> io::Result<Vec<u8>> {
-    let mut message = Vec::with_capacity((2 * compressed_bytes).min(bytes_max));
-    decoder.take(bytes_max as u64).read_to_end(&mut message)?;
-    Ok(message)
+/// Reads the output of `decoder`, whose input has `compressed_bytes`. Any number of calls may do so at once, so they
+/// are charged as they go. The charge never exceeds that for the decoded request, which replaces it.
+fn decompress(mut decoder: impl Read, compressed_bytes: usize, bytes_max: usize) -> Result<Bytes, Status> {
+    let step = CHARGE_STEP_BYTES.min(bytes_max + 1);
+    let mut work = move || -> Result<Bytes, Status> {
+        let mut message = Vec::with_capacity((2 * compressed_bytes).min(step));
+        loop {
+            memory::charge_request(compressed_bytes.max(message.len()), 0).map_err(|full| status::of(full.into()))?;
+            let read = decoder.by_ref().take(step as u64).read_to_end(&mut message).map_err(corrupt)?;
+            if message.len() > bytes_max {
+                let text = format!("grpc: message after decompression larger than max {bytes_max}");
+                return Err(Status::resource_exhausted(text));
+            }
+            if read < step {
+                return Ok(message.into());
+            }
+        }
+    };
+    if compressed_bytes > INLINE_COMPRESSED_BYTES_MAX { compute(work) } else { work() }
+}
+
+fn corrupt(error: io::Error) -> Status {
+    Status::internal(format!("cannot decompress the request: {error}"))
 }
 
 fn respond(message: &[u8], may_compress: bool) -> io::Result<http::Response<Body>> {
@@ -159,6 +179,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::memory::{Budget, CallMemory, Plan, Priority, Tenant};
 
     /// Sends `body` in `encoding` to a handler that responds with `response_bytes` zeros.
     async fn call(encoding: &str, body: &[u8], response_bytes: usize) -> http::Response<Body> {
@@ -192,13 +213,51 @@ mod tests {
         assert_eq!(unframe(body, Encoding::Gzip, 999).unwrap_err().code(), Code::ResourceExhausted);
     }
 
+    #[test]
+    fn every_member_of_a_gzip_stream_is_read() {
+        for sizes in [[0, 0], [1, 2], [CHARGE_STEP_BYTES, 0], [CHARGE_STEP_BYTES, 1]] {
+            let body = frame(1, &sizes.map(|bytes| gzip(&vec![7; bytes]).unwrap()).concat()).unwrap();
+            assert_eq!(unframe(body, Encoding::Gzip, REQUEST_BYTES_MAX).unwrap(), vec![7; sizes[0] + sizes[1]]);
+        }
+    }
+
+    #[tokio::test]
+    async fn decompression_stops_at_the_size_limit_or_the_memory_budget() {
+        let budget = Budget::new(Plan::development());
+        let endless = || {
+            let work = async { decompress(io::repeat(0), 100, REQUEST_BYTES_MAX).unwrap_err() };
+            memory::within(Some(CallMemory::new(&budget, Priority::Normal)), work)
+        };
+        assert!(endless().await.message().contains("larger than max"));
+        assert_eq!(budget.requests.used(), 0);
+        let _others = budget.requests.charge(Tenant::NONE, budget.requests.capacity());
+        assert!(endless().await.message().contains("memory budget"));
+    }
+
+    /// A decoder that ends only after another task has run.
+    struct Slow;
+
+    impl Read for Slow {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            let (run, has_run) = std::sync::mpsc::channel();
+            tokio::spawn(async move { run.send(0) });
+            has_run.recv_timeout(std::time::Duration::from_secs(60)).map_err(io::Error::other)
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn decompressing_a_large_request_blocks_no_other_task() {
+        let call = tokio::spawn(async { decompress(Slow, INLINE_COMPRESSED_BYTES_MAX + 1, REQUEST_BYTES_MAX) });
+        assert!(call.await.unwrap().unwrap().is_empty());
+    }
+
     #[tokio::test]
     async fn malformed_requests_are_rejected() {
         let compressed = gzip(b"message").unwrap();
         let mut corrupt = compressed.clone();
         // The checksum precedes the length, which ends the data.
         corrupt[compressed.len() - 5] ^= 1;
-        let cases: [(&str, &[u8], Code); 9] = [
+        let cases: [(&str, &[u8], Code); 11] = [
             ("identity", &[], Code::Internal),
             ("identity", &[0, 0, 0], Code::Internal),
             ("identity", &[0, 0, 0, 0, 2, 7], Code::Internal),
@@ -206,6 +265,12 @@ mod tests {
             ("gzip", &frame(2, &compressed).unwrap(), Code::Internal),
             ("gzip", &frame(1, &compressed[..compressed.len() - 1]).unwrap(), Code::Internal),
             ("gzip", &frame(1, &corrupt).unwrap(), Code::Internal),
+            ("gzip", &frame(1, &[]).unwrap(), Code::Internal),
+            (
+                "gzip",
+                &frame(1, &[compressed.as_slice(), b"trailing bytes".as_slice()].concat()).unwrap(),
+                Code::Internal,
+            ),
             ("zstd", &frame(1, &compressed).unwrap(), Code::Internal),
             ("snappy", &[0; PREFIX_BYTES], Code::Unimplemented),
         ];
