@@ -138,9 +138,11 @@ impl RocksStore {
         persisted_reads.set_read_tier(ReadTier::Persisted);
         let db = Arc::new(db);
         let buffer_bytes = if matches!(mode, Mode::ReadOnly) { 0 } else { options.buffer_bytes() };
+        let failed = |error: io::Error| io_error(directory, &error);
+        let writer = BufferedWriter::start(Arc::clone(&db), buffer_bytes).map_err(failed)?;
         Ok(Self {
-            _throttle: CompactionThrottle::start(Arc::clone(&db)).map_err(|error| io_error(directory, &error))?,
-            writer: BufferedWriter::start(Arc::clone(&db), buffer_bytes).map_err(|error| io_error(directory, &error))?,
+            _throttle: CompactionThrottle::start(Arc::clone(&db), writer.written_rows()).map_err(failed)?,
+            writer,
             db,
             sst: tuned,
             cache,
@@ -519,7 +521,8 @@ impl Read for RocksView<'_> {
     }
 
     fn scan(&self, range: &KeyRange, direction: Direction, visit: &mut Visitor<'_>) -> Result<()> {
-        self.overlay.scan(range, direction, visit, |visit| self.store.scan_with(self.options(), range, direction, visit))
+        self.overlay
+            .scan(range, direction, visit, |visit| self.store.scan_with(self.options(), range, direction, visit))
     }
 
     fn scan_uncached(&self, range: &KeyRange, visit: &mut Visitor<'_>) -> Result<()> {

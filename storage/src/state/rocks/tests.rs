@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::Ordering;
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, WaitForCompactOptions};
 use tempfile::TempDir;
@@ -577,6 +578,7 @@ fn short_lived_rows_do_not_reach_rocksdb() {
     store.write(&(0..100).map(life).collect::<Vec<_>>()).unwrap();
     store.flush().unwrap();
     assert_eq!(store.db.latest_sequence_number(), 2, "one put and one addition, of 400 operations");
+    assert_eq!(store.writer.written_rows().load(Ordering::Relaxed), 400, "the compaction throttle counts all of them");
     assert_eq!(rows(&store).unwrap().into_values().collect::<Vec<_>>(), [100_i64.to_le_bytes().to_vec(), vec![99]]);
 }
 

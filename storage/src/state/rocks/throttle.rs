@@ -6,6 +6,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -19,7 +20,7 @@ pub(super) const L0_TRIGGER_BUSY: i32 = 32;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The load is heavy if this many rows are written per CPU core in one sample interval. That is equivalent to about 700
-/// workflow starts.
+/// workflow starts. Rows count before they are coalesced, because the store is flushed as the Raft log grows.
 const BUSY_ROWS: u64 = 8_000;
 /// Consecutive quiet samples after which heavy load has ended. Long enough to span an election.
 const COOLDOWN_SAMPLES: u32 = 3;
@@ -29,14 +30,14 @@ const COOLDOWN_SAMPLES: u32 = 3;
 pub(super) struct CompactionThrottle(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 
 impl CompactionThrottle {
-    pub fn start(db: Arc<DB>) -> io::Result<Self> {
+    /// Starts the thread. `written` counts the rows that are written to the store, from 0.
+    pub fn start(db: Arc<DB>, written: Arc<AtomicU64>) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let cores = thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-        let mut monitor =
-            LoadMonitor { busy_rows: BUSY_ROWS * cores, sequence: db.latest_sequence_number(), busy_for: 0 };
+        let mut monitor = LoadMonitor { busy_rows: BUSY_ROWS * cores, written: 0, busy_for: 0 };
         let thread = thread::Builder::new().name("state-throttle".into()).spawn(move || {
             while stopped.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                monitor.sample(&db);
+                monitor.sample(&db, written.load(Ordering::Relaxed));
             }
         })?;
         Ok(Self(Some((stop, thread))))
@@ -55,16 +56,16 @@ impl Drop for CompactionThrottle {
 
 struct LoadMonitor {
     busy_rows: u64,
-    /// RocksDB's sequence number at the last sample. It increases by one for each row written.
-    sequence: u64,
+    /// The total of written rows at the last sample.
+    written: u64,
     /// Number of further samples for which the load still counts as heavy.
     busy_for: u32,
 }
 
 impl LoadMonitor {
-    fn sample(&mut self, db: &DB) {
-        let (before, sequence) = (self.files(), db.latest_sequence_number());
-        let rows = sequence - std::mem::replace(&mut self.sequence, sequence);
+    fn sample(&mut self, db: &DB, written: u64) {
+        let before = self.files();
+        let rows = written - std::mem::replace(&mut self.written, written);
         self.busy_for = if rows >= self.busy_rows { COOLDOWN_SAMPLES } else { self.busy_for.saturating_sub(1) };
         if self.files() != before
             && let Err(error) = db.set_options(&[("level0_file_num_compaction_trigger", &self.files().to_string())])
@@ -95,11 +96,11 @@ mod tests {
             db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
             i32::try_from(db.property_int_value(properties::num_files_at_level(0)).unwrap().unwrap()).unwrap()
         };
-        let mut monitor = LoadMonitor { busy_rows: 10, sequence: 0, busy_for: 0 };
+        let mut monitor = LoadMonitor { busy_rows: 10, written: 0, busy_for: 0 };
         let mut load = |flushes: i32, rows: u8| {
             for _ in 0..flushes {
                 (0..rows).for_each(|row| db.put([row], b"").unwrap());
-                monitor.sample(&db);
+                monitor.sample(&db, db.latest_sequence_number());
                 db.flush().unwrap();
             }
             files()

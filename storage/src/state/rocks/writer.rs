@@ -13,6 +13,7 @@
 //! After a failed drain the frozen buffer stays readable, and all further writes fail with the same error.
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
@@ -35,6 +36,7 @@ const SLOT_OPS_MAX: usize = 8 * SLOT_OPS_DRAINED;
 pub(super) struct BufferedWriter {
     shared: Arc<Shared>,
     thread: Option<(mpsc::SyncSender<()>, JoinHandle<()>)>,
+    written_rows: Arc<AtomicU64>,
 }
 
 struct Shared {
@@ -66,7 +68,7 @@ impl BufferedWriter {
             while woken.recv_timeout(DRAIN_INTERVAL) != Err(RecvTimeoutError::Disconnected) && drained.drain().is_ok() {
             }
         })?;
-        Ok(Self { shared, thread: Some((wake, thread)) })
+        Ok(Self { shared, thread: Some((wake, thread)), written_rows: Arc::default() })
     }
 
     /// Returns whether the batches can be buffered. Others must be written with [`Self::write_through`].
@@ -88,6 +90,7 @@ impl BufferedWriter {
         for batch in batches {
             active.append(batch);
         }
+        self.count_rows(batches);
         if !was_due
             && is_due(&active)
             && let Some((wake, _)) = &self.thread
@@ -106,6 +109,7 @@ impl BufferedWriter {
     /// Writes the batches to RocksDB after all earlier writes. The caller must block appends.
     pub fn write_through(&self, batches: &[Batch]) -> Result<(), Error> {
         self.drain()?;
+        self.count_rows(batches);
         write(&self.shared.db, batches.iter().flatten(), batches.iter().map(|batch| batch.bytes().len()).sum())
     }
 
@@ -124,11 +128,20 @@ impl BufferedWriter {
         Overlay::new(buffers.frozen.as_ref().map(|(buffer, _)| buffer), &buffers.active)
     }
 
+    /// Returns the counter of all operations that were written, before coalescing.
+    pub fn written_rows(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.written_rows)
+    }
+
     /// Returns the size of the buffered writes.
     pub fn bytes_len(&self) -> usize {
         let buffers = self.shared.buffers.lock();
         let frozen = buffers.frozen.as_ref().map_or(0, |(buffer, _)| buffer.read().bytes_len());
         frozen + buffers.active.read().bytes_len()
+    }
+
+    fn count_rows(&self, batches: &[Batch]) {
+        self.written_rows.fetch_add(batches.iter().map(|batch| batch.len() as u64).sum(), Ordering::Relaxed);
     }
 }
 
