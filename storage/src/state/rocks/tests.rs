@@ -613,6 +613,22 @@ fn views_are_consistent_during_drains() {
 }
 
 #[test]
+fn a_buffer_counts_as_used_memory_until_its_last_view_ends() {
+    let store = RocksStore::in_memory(options()).unwrap();
+    // The view must include the buffer that takes the write, so try again if a periodic drain comes in between.
+    let view = std::iter::repeat_with(|| {
+        store.write(&[batch(|batch| batch.put(b"a", &[0; 1_000]))]).unwrap();
+        store.current_view()
+    })
+    .find(|view| view.overlay.touches(&KeyRange::all()))
+    .unwrap();
+    store.flush().unwrap();
+    assert!(store.writer.bytes_len() > 1_000);
+    drop(view);
+    assert_eq!(store.writer.bytes_len(), 0);
+}
+
+#[test]
 fn a_read_only_store_buffers_nothing() {
     let subject = DiskSubject::new();
     let store = RocksStore::open_read_only(&subject.state(), options()).unwrap();

@@ -15,7 +15,7 @@
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -53,12 +53,14 @@ struct Buffers {
     active: SharedBuffer,
     /// The buffer that is being drained, and RocksDB's sequence number before the drain.
     frozen: Option<(SharedBuffer, u64)>,
+    /// The buffers that have been frozen, with their sizes. A view keeps them in memory after their drain.
+    retired: Vec<(Weak<RwLock<Buffer>>, usize)>,
 }
 
 impl BufferedWriter {
     /// Starts the thread, which drains a buffer when it has `drained_bytes`. With 0, nothing is buffered.
     pub fn start(db: Arc<DB>, drained_bytes: usize) -> io::Result<Self> {
-        let buffers = Mutex::new(Buffers { active: new_buffer(drained_bytes), frozen: None });
+        let buffers = Mutex::new(Buffers { active: new_buffer(drained_bytes), frozen: None, retired: Vec::new() });
         let shared =
             Arc::new(Shared { db, drained_bytes, buffers, draining: Mutex::new(()), failure: OnceLock::new() });
         let (wake, woken) = mpsc::sync_channel(1);
@@ -133,11 +135,11 @@ impl BufferedWriter {
         Arc::clone(&self.written_rows)
     }
 
-    /// Returns the size of the buffered writes.
+    /// Returns the size of the buffered writes, including drained ones that views have pinned.
     pub fn bytes_len(&self) -> usize {
         let buffers = self.shared.buffers.lock();
-        let frozen = buffers.frozen.as_ref().map_or(0, |(buffer, _)| buffer.read().bytes_len());
-        frozen + buffers.active.read().bytes_len()
+        let pinned = buffers.retired.iter().filter(|(buffer, _)| buffer.strong_count() > 0);
+        pinned.map(|(_, bytes)| *bytes).sum::<usize>() + buffers.active.read().bytes_len()
     }
 
     fn count_rows(&self, batches: &[Batch]) {
@@ -174,11 +176,14 @@ impl Shared {
     /// Replaces the active buffer, unless it is empty.
     fn freeze(&self) -> Option<SharedBuffer> {
         let mut buffers = self.buffers.lock();
-        if buffers.active.read().bytes_len() == 0 {
+        let bytes = buffers.active.read().bytes_len();
+        if bytes == 0 {
             return None;
         }
         let frozen = std::mem::replace(&mut buffers.active, new_buffer(self.drained_bytes));
         buffers.frozen = Some((Arc::clone(&frozen), self.db.latest_sequence_number()));
+        buffers.retired.retain(|(buffer, _)| buffer.strong_count() > 0);
+        buffers.retired.push((Arc::downgrade(&frozen), bytes));
         Some(frozen)
     }
 }
