@@ -86,12 +86,9 @@ fn deliver(
             tasks.spawn(async move {
                 let _starting = starting;
                 let slot = EntityKey::of(&entity).slot();
-                let Some(page) = read(&ctx, slot, &wanted).await else {
+                let Some(page) = read(&ctx, slot, &wanted, matches!(delivery, Delivery::Activity(_))).await else {
                     return tracing::error!("failed to read the history for a task; the task will time out");
                 };
-                if let (Delivery::Activity(_), Some(batch)) = (&delivery, page.batches.first()) {
-                    ctx.wide_batches.add(slot, &wanted.run_id, batch, &ctx.memory, &ctx.tasks);
-                }
                 match delivery.add_events(page) {
                     Ok(()) => {
                         queues.deliver(to, Deliver { task: Some(delivery.task()), ..envelope }.into());
@@ -109,18 +106,25 @@ fn deliver(
     }
 }
 
-/// Reads events from the store, retrying for up to five seconds.
-async fn read(ctx: &ShardContext, slot: Slot, wanted: &EventRange) -> Option<EventPage> {
+/// Reads events from the store, retrying for up to five seconds. Activities of one batch share a read.
+async fn read(ctx: &ShardContext, slot: Slot, wanted: &EventRange, is_activity: bool) -> Option<EventPage> {
     let reader = EventReader { store: Arc::clone(&ctx.store), tasks: ctx.tasks.clone() };
     let until = Instant::now() + Duration::from_secs(5);
     while Instant::now() < until {
-        let permit = ctx.memory.history_read().await;
-        match reader.read(slot, wanted.clone()).await {
+        let stored = async {
+            let _permit = ctx.memory.history_read().await;
+            reader.read(slot, wanted.clone()).await
+        };
+        let page = if is_activity {
+            ctx.wide_batches.read_once(slot, wanted, stored, &ctx.memory, &ctx.tasks).await
+        } else {
+            stored.await
+        };
+        match page {
             Ok(page) => return Some(page),
             Err(ReadError::Store(error)) => ctx.read_failures.report(&error),
             Err(error) => tracing::warn!(%error, "failed to read history events; retrying"),
         }
-        drop(permit);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     None

@@ -3,7 +3,7 @@
 //!
 //! # Contract
 //! Only batches that were read from the store are added. They are committed and never change, so the cache is valid
-//! across epochs. A miss costs one read.
+//! across epochs. A miss costs one read, however many tasks of the batch start at the same time.
 //!
 //! A batch is added when its first task starts, not when it is written, so waiting fan-outs use no memory. It is
 //! dropped when it has been idle for [`IDLE_MAX`], or to make room, least recently used first.
@@ -12,13 +12,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_proto::node::EventPage;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::keys::Slot;
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::sync::Mutex as AsyncMutex;
 
+use super::history::EventRange;
 use crate::memory::{Budget, Charge, Tenant, next_field};
 
 /// A batch is wide if it has at least this many events.
@@ -29,12 +33,16 @@ const BATCHES_MAX: usize = 64;
 const ACCOUNT_DIVISOR: usize = 4;
 /// A batch is dropped once it has not been used for between one and two of these intervals.
 const IDLE_MAX: Duration = Duration::from_secs(5);
+/// Number of locks that the slots share. It is well above the number of history reads that a node runs at once.
+const READ_LOCKS: usize = 256;
 
 /// The wide batches that a node's activity starts have recently read. Clones share them.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct WideBatches {
     /// Least recently used first.
     batches: Arc<Mutex<VecDeque<Batch>>>,
+    /// A slot's lock is held from a miss until its batch has been added.
+    read_locks: Arc<[AsyncMutex<()>]>,
 }
 
 #[derive(Debug)]
@@ -50,6 +58,12 @@ struct Batch {
     charge: Charge,
 }
 
+impl Default for WideBatches {
+    fn default() -> Self {
+        Self { batches: Arc::default(), read_locks: (0..READ_LOCKS).map(|_| AsyncMutex::new(())).collect() }
+    }
+}
+
 impl WideBatches {
     /// Returns an encoded `History` with only this event, if its batch is cached. The time that this takes does not
     /// depend on the size of the batch.
@@ -63,16 +77,39 @@ impl WideBatches {
         Some(event)
     }
 
+    /// Returns a page that contains the first event of `wanted`. Awaits `read` and caches its batch, unless an earlier
+    /// caller has done so meanwhile. A fan-out starts a task for every waiting poll at once, and all of them miss.
+    ///
+    /// # Errors
+    /// Fails if `read` does.
+    pub(super) async fn read_once<E>(
+        &self,
+        slot: Slot,
+        wanted: &EventRange,
+        read: impl Future<Output = Result<EventPage, E>>,
+        budget: &Budget,
+        tasks: &Tasks,
+    ) -> Result<EventPage, E> {
+        let lock = self.read_locks.get(usize::from(slot) % READ_LOCKS);
+        let _reading = OptionFuture::from(lock.map(AsyncMutex::lock)).await;
+        if let Some(event) = self.event(slot, &wanted.run_id, wanted.first) {
+            return Ok(EventPage { batches: vec![event], next_event_id: 0 });
+        }
+        let page = read.await?;
+        if let Some(batch) = page.batches.first() {
+            self.add(slot, &wanted.run_id, batch, budget, tasks);
+        }
+        Ok(page)
+    }
+
     /// Adds a batch that was read from the store, if it is wide and there is memory for it.
-    pub fn add(&self, slot: Slot, run_id: &str, bytes: &Bytes, budget: &Budget, tasks: &Tasks) {
+    fn add(&self, slot: Slot, run_id: &str, bytes: &Bytes, budget: &Budget, tasks: &Tasks) {
         let Some((first_event_id, offsets)) = index(bytes).filter(|(_, offsets)| offsets.len() > EVENTS_MIN) else {
             return;
         };
         let (size, size_max) = (bytes.len() + size_of_val(&*offsets), budget.entities.capacity() / ACCOUNT_DIVISOR);
         let mut batches = self.batches.lock();
-        let is_same =
-            |batch: &Batch| (batch.slot, batch.first_event_id) == (slot, first_event_id) && batch.run_id == run_id;
-        if size > size_max || budget.is_under_pressure() || batches.iter().any(is_same) {
+        if size > size_max || budget.is_under_pressure() {
             return;
         }
         // The sweeper ends when it leaves the cache empty, and nothing else does that, so there is exactly one.
@@ -121,9 +158,11 @@ fn index(batch: &Bytes) -> Option<(i64, Vec<usize>)> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::ops::Range;
 
     use bristlecone_proto::temporal::api::history::v1::History;
+    use futures::future::join_all;
 
     use super::*;
     use crate::memory::Plan;
@@ -137,7 +176,7 @@ mod tests {
     async fn returns_single_events_of_wide_batches_until_they_are_idle() {
         let (cache, budget, tasks) =
             (WideBatches::default(), Budget::new(Plan::development()), Tasks::single_threaded());
-        for ids in [1..4, 4..2_000, 4..2_000] {
+        for ids in [1..4, 4..2_000] {
             cache.add(7, "run", &batch(ids), &budget, &tasks);
         }
         cache.add(7, "corrupt", &[batch(1..20), Bytes::from_static(&[0xff])].concat().into(), &budget, &tasks);
@@ -151,6 +190,23 @@ mod tests {
             assert_eq!((cache.event(7, "run", 4), budget.entities.used()), (None, 0));
             cache.add(7, "run", &batch(4..20), &budget, &tasks);
         }
+    }
+
+    #[tokio::test]
+    async fn concurrent_misses_share_one_read_and_a_failed_read_fails_only_its_caller() {
+        let (cache, tasks, reads) = (WideBatches::default(), Tasks::single_threaded(), Cell::new(0));
+        let budget = Budget::new(Plan::development());
+        let read = async || {
+            tokio::task::yield_now().await;
+            reads.set(reads.get() + 1);
+            if reads.get() == 1 { Err(()) } else { Ok(EventPage { batches: vec![batch(1..100)], next_event_id: 0 }) }
+        };
+        let range = |first| EventRange { run_id: "run".into(), first, end: first + 1, max_events: 1, reverse: false };
+        let ranges: Vec<_> = (1..20).map(range).collect();
+        let pages = join_all(ranges.iter().map(|wanted| cache.read_once(7, wanted, read(), &budget, &tasks))).await;
+        let batches: Vec<_> = pages.into_iter().flatten().flat_map(|page| page.batches).collect();
+        let expected: Vec<_> = std::iter::once(batch(1..100)).chain((3..20).map(|id| batch(id..id + 1))).collect();
+        assert_eq!((reads.get(), batches), (2, expected));
     }
 
     #[tokio::test]

@@ -8,12 +8,14 @@ use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
 use bristlecone_proto::temporal::api::command::v1::{Command, command};
 use bristlecone_proto::temporal::api::common::v1::Payloads;
+use futures::future::join_all;
 
 use super::isolation::{complete, poll_activity, poll_workflow, schedule_activity};
 
 /// Together, the inputs are too large for the entity's cache of recent events.
 const ACTIVITIES: usize = 100;
 const INPUT_BYTES: usize = 1 << 10;
+const POLLERS: usize = 50;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn activities_share_one_read_of_their_batch() {
@@ -27,10 +29,11 @@ async fn activities_share_one_read_of_their_batch() {
     complete(&api, NAMESPACE, task.task_token, (0..ACTIVITIES).map(|id| schedule(&id.to_string())).collect()).await;
 
     let mut ids = BTreeSet::new();
-    for _ in 0..ACTIVITIES {
-        let task = poll_activity(&api, NAMESPACE, "q").await;
-        assert_eq!(task.input, Some(input_of(&task.activity_id)));
-        ids.insert(task.activity_id);
+    for _ in 0..ACTIVITIES / POLLERS {
+        for task in join_all((0..POLLERS).map(|_| poll_activity(&api, NAMESPACE, "q"))).await {
+            assert_eq!(task.input, Some(input_of(&task.activity_id)));
+            ids.insert(task.activity_id);
+        }
     }
     assert_eq!(ids.len(), ACTIVITIES);
     let metrics = scrape::get(metrics_port, "/metrics").await.expect("metrics");
