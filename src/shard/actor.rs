@@ -23,6 +23,7 @@ use std::time::Duration;
 use bristlecone_machine as machine;
 use bristlecone_proto::entity::{PersistTaskStart, Wake, input};
 use bristlecone_proto::node::VersionFilter;
+use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
 use bristlecone_storage::runtime::{Clock, UnixNanos, compute};
@@ -517,10 +518,26 @@ impl Actor {
     }
 }
 
+/// Returns whether the message concerns a single task, so that its step does not visit the run's other rows.
 fn is_task_step(body: &Body) -> bool {
-    use input::Kind::{CompleteActivity, HeartbeatActivity, StartActivity, StartWorkflowTask};
+    use input::Kind;
     let Body::Input { input, .. } = body else { return false };
-    matches!(input.kind, Some(StartWorkflowTask(_) | StartActivity(_) | HeartbeatActivity(_) | CompleteActivity(_)))
+    match &input.kind {
+        Some(
+            Kind::StartWorkflowTask(_)
+            | Kind::StartActivity(_)
+            | Kind::HeartbeatActivity(_)
+            | Kind::CompleteActivity(_)
+            | Kind::FailActivity(_),
+        ) => true,
+        // Other commands may close the run.
+        Some(Kind::CompleteWorkflowTask(complete)) => complete.request.as_ref().is_some_and(|request| {
+            let mut commands = request.commands.iter().map(|command| &command.attributes);
+            !machine::is_page(request)
+                && commands.all(|command| matches!(command, Some(Attributes::ScheduleActivityTaskCommandAttributes(_))))
+        }),
+        _ => false,
+    }
 }
 
 /// Asks the broker whether a query's queue has pollers, so that the query can fail early if it has none.
