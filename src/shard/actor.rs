@@ -319,6 +319,8 @@ impl Actor {
                 reject(message, CallError::Busy);
             } else if let Some(message) = self.start_at_once(message) {
                 self.admit_with(message, &mut probe);
+            } else {
+                self.meters.cache_requests.increment(1);
             }
         }
     }

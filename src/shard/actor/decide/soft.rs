@@ -40,7 +40,6 @@ impl Actor {
             let body = Body::Input { input, respond: ReplyTo::Claim(claim) };
             return Some(ShardMessage { entity, body, deadline });
         };
-        self.meters.cache_requests.increment(1);
         self.meters.tasks_without_barrier.increment(1);
         finish_claim(&self.ctx, &self.mailbox, self.proposer.group().id(), *claim, Outcome::Started, Some(delivery));
         None
