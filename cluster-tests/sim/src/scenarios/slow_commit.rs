@@ -6,12 +6,16 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone_proto::temporal::api::enums::v1::{EventType, HistoryEventFilterType};
+use bristlecone_proto::temporal::api::enums::v1::{
+    EventType, HistoryEventFilterType, UpdateWorkflowExecutionLifecycleStage,
+};
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use bristlecone_proto::temporal::api::update::v1::{self as update, Meta, WaitPolicy};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, PollWorkflowTaskQueueRequest, QueryWorkflowRequest,
     SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest, TerminateWorkflowExecutionRequest,
+    UpdateWorkflowExecutionRequest,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -27,10 +31,10 @@ const DELIVERY: Duration = Duration::from_millis(60);
 /// Longer than the lease, and shorter than a sync.
 const AFTER_LEASE: Duration = Duration::from_millis(500);
 
-/// Checks which of four waiting tasks are delivered while a signal is being committed.
+/// Checks which of five waiting tasks are delivered while a signal is being committed.
 pub(super) async fn delivers_only_settled_tasks(cluster: &TestCluster) -> anyhow::Result<()> {
     let (api, tenant) = connect(cluster).await?;
-    for id in ["queried", "signaled", "late", "quiet"] {
+    for id in ["queried", "updated", "signaled", "late", "quiet"] {
         let start = StartWorkflowExecutionRequest { task_queue: queue(id), ..tenant.start(id) };
         api.clone().start_workflow_execution(start).await?;
     }
@@ -38,6 +42,15 @@ pub(super) async fn delivers_only_settled_tasks(cluster: &TestCluster) -> anyhow
         namespace: tenant.name.clone(),
         execution: execution("queried", ""),
         query: Some(WorkflowQuery { query_type: "state".into(), ..Default::default() }),
+        ..Default::default()
+    };
+    let meta = Some(Meta { update_id: "slow".into(), ..Default::default() });
+    let input = Some(update::Input { name: "note".into(), ..Default::default() });
+    let update = UpdateWorkflowExecutionRequest {
+        namespace: tenant.name.clone(),
+        workflow_execution: execution("updated", ""),
+        wait_policy: Some(WaitPolicy { lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Completed.into() }),
+        request: Some(update::Request { meta, input, ..Default::default() }),
         ..Default::default()
     };
     let signal = SignalWorkflowExecutionRequest {
@@ -52,8 +65,9 @@ pub(super) async fn delivers_only_settled_tasks(cluster: &TestCluster) -> anyhow
         sleep(after).await;
         poll(&api, &tenant, id).await.map(|()| began.elapsed())
     };
-    let (_, _, quiet, signaled, queried, late) = tokio::join!(
+    let (_, _, _, quiet, signaled, queried, updated, late) = tokio::join!(
         timeout(2 * SYNC, async { api.clone().query_workflow(timed(query)).await }),
+        timeout(2 * SYNC, async { api.clone().update_workflow_execution(timed(update)).await }),
         async {
             sleep(DELIVERY).await;
             api.clone().signal_workflow_execution(timed(signal)).await
@@ -61,10 +75,12 @@ pub(super) async fn delivers_only_settled_tasks(cluster: &TestCluster) -> anyhow
         task("quiet", 2 * DELIVERY),
         task("signaled", 2 * DELIVERY),
         task("queried", 2 * DELIVERY),
+        task("updated", 2 * DELIVERY),
         task("late", AFTER_LEASE),
     );
     ensure!(signaled? >= SYNC, "violated: B-26: a worker saw a signal that was not committed");
     ensure!(queried? >= SYNC, "violated: B-26: a query reached a worker without a barrier");
+    ensure!(updated? >= SYNC, "violated: B-26: an update reached a worker without a barrier");
     ensure!(late? >= SYNC, "violated: B-26: a leader without a lease delivered a task at once");
     ensure!(quiet? < SYNC, "a task waited for a batch that does not change its workflow");
     Ok(())
