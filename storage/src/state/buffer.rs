@@ -12,7 +12,7 @@
 //! - The result also obeys the rule of [`Op::SingleDelete`] if the batches do. A single delete cancels the put before
 //!   it, which by that rule is the key's only value. One that precedes a put is kept, because the store would
 //!   otherwise hold two puts, and the next single delete would uncover the older one.
-//! - Range deletions are not buffered.
+//! - Range deletions are not buffered. A write that has one waits for a drain, so they should be rare.
 
 mod overlay;
 #[cfg(test)]

@@ -187,7 +187,7 @@ pub trait StateStore: Read + Sync + 'static {
     fn write(&self, batches: &[Batch]) -> Result<()>;
 
     /// Like [`StateStore::write`], but returns `false` without writing if the call might have to wait for a flush,
-    /// compaction or ingest.
+    /// compaction or ingest. A store may always do so for batches with a range deletion.
     ///
     /// # Errors
     /// As for [`StateStore::write`].
@@ -251,7 +251,7 @@ pub trait StateStore: Read + Sync + 'static {
     }
 
     /// Returns the first [`Corrupt`](super::Error::Corrupt) error that any call has reported about the store's own
-    /// files. A write or flush reports what a compaction has found.
+    /// files. The next flush, or a later write, reports what a compaction has found.
     fn corruption(&self) -> Option<&super::Error>;
 
     /// Returns the current disk and memory usage.

@@ -664,7 +664,7 @@ fn activity_counts_flushes_level_0_files_and_cache_lookups() {
 #[test]
 fn the_parts_of_a_scrub_cover_every_key() {
     for (bytes, count) in [(0, 1), (200 << 20, 4), (1 << 40, 1024), (u64::MAX, 1024)] {
-        let parts = super::verify_parts(bytes);
+        let parts = verify_parts(bytes);
         assert_eq!(parts.len(), count);
         assert!(parts.windows(2).all(|pair| pair[0].end == pair[1].start && !pair[0].is_empty()));
         assert_eq!(KeyRange::new(parts[0].start.clone(), parts[count - 1].end.clone()), KeyRange::all());
