@@ -6,7 +6,8 @@
 //! staging directory. Startup removes these subdirectories and nothing else.
 //!
 //! The receiver accepts chunks only in order, and ignores those that it already has. It installs a streamed snapshot
-//! only if it has every byte up to the end of the file that the sender marked as the last one.
+//! only if it has every byte up to the end of the file that the sender marked as the last one. It abandons a
+//! transfer that would fill its disk.
 //!
 //! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
@@ -24,7 +25,7 @@ use bristlecone_raft_proto::record;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Batch, KeyRange, SnapshotFile, StateStore, keys};
-use bristlecone_storage::vfs::{FileType, Open, Vfs, VfsFile};
+use bristlecone_storage::vfs::{FileType, Open, Space, Vfs, VfsFile};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -181,7 +182,7 @@ impl Snapshots {
     pub fn require_disk_space(&self, group: GroupId, bytes: u64) -> Result<(), Error> {
         let space = self.vfs.space(&self.staging);
         let space = space.map_err(|error| Error::Storage(format!("staging directory: {error}")))?;
-        if space.free < bytes.saturating_add(FREE_BYTES_MIN.min(space.total / 20)) {
+        if space.free < bytes.saturating_add(free_min(space)) {
             tracing::warn!(group, mib = bytes >> 20, "not enough disk space to export a snapshot");
             return Err(Error::Busy("not enough disk space to export a snapshot".to_string()));
         }
@@ -247,15 +248,14 @@ impl Snapshots {
         let accepted = find(&mut self.incoming.lock(), group, chunk.transfer)?.accept(at, &chunk, &bytes)?;
         let Some((file, crc)) = accepted else { return Ok(()) };
         let (vfs, end) = (self.vfs.clone(), chunk.offset + bytes.len() as u64);
-        let write = move || {
-            let open = vfs.open(&file.path, Open::Create)?;
-            open.write_at(&bytes, chunk.offset)?;
-            // Sync every chunk. Syncing a whole file at once would delay the syncs of the log on the same disk.
-            if end == file.bytes { open.sync_all() } else { open.sync_data() }
-        };
-        self.tasks.blocking(write).await.map_err(|error| error.to_string())?;
+        let written = self.tasks.blocking(move || write_chunk(&*vfs, &file, chunk.offset, &bytes)).await;
         let mut incoming = self.incoming.lock();
         let transfer = find(&mut incoming, group, chunk.transfer)?;
+        if let Err(error) = written {
+            // The sender starts over, so free the space now.
+            incoming.remove(&group);
+            return Err(error.to_string());
+        }
         // If the write was slow, a repetition of the chunk may have overtaken it. Both write the same bytes.
         if transfer.at == at {
             (transfer.at.1, transfer.crc) = (end, crc);
@@ -344,6 +344,23 @@ pub(crate) fn snapshot_ranges(group: GroupId, applied: &AppliedState) -> Vec<Key
         slots(if planted::has(Bug::SnapshotCutShort) { &short } else { &extent })
     });
     rows.into_iter().chain([keys::group_rows(group)]).collect()
+}
+
+/// Stores a received chunk, unless that would leave too little space for the log. A full disk would stop this node.
+fn write_chunk(vfs: &dyn Vfs, file: &SnapshotFile, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    let space = vfs.space(file.path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
+    // Half of the reserve may be used, because a node that is short of space still needs its replicas.
+    if space.free < bytes.len() as u64 + free_min(space) / 2 {
+        return Err(io::Error::other("not enough disk space to receive a snapshot"));
+    }
+    let open = vfs.open(&file.path, Open::Create)?;
+    open.write_at(bytes, offset)?;
+    // Sync every chunk. Syncing a whole file at once would delay the syncs of the log on the same disk.
+    if offset + bytes.len() as u64 == file.bytes { open.sync_all() } else { open.sync_data() }
+}
+
+fn free_min(space: Space) -> u64 {
+    FREE_BYTES_MIN.min(space.total / 20)
 }
 
 /// Removes each subdirectory that has the name of a staged snapshot and holds only snapshot files.

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::Cluster;
 use super::cluster::{extent, key};
 use crate::frame::{SnapshotChunk, SnapshotFileHead, SnapshotOpen};
+use crate::snapshot::Snapshots;
 use crate::snapshot_export::Export;
 use crate::snapshot_throttle::Throttle;
 use crate::{Error, GroupId, Lane, RaftConfig};
@@ -55,6 +56,20 @@ fn staged(cluster: &Cluster, node: u64) -> Vec<String> {
 
 fn installs_of(cluster: &Cluster, group: GroupId) -> usize {
     cluster.installs().iter().filter(|(installed, _)| *installed == group).count()
+}
+
+/// Returns the request that opens transfer 7 of group 1 as a stream.
+fn stream_open(cluster: &Cluster) -> SnapshotOpen {
+    let (vote, state) = (Some(Default::default()), Some(cluster.group(1, 1).inner.shared.applied().to_record()));
+    SnapshotOpen { transfer: 7, vote, state, is_streamed: true, ..SnapshotOpen::default() }
+}
+
+/// Delivers a file of one chunk to that transfer.
+async fn send_file(snapshots: &Snapshots, file: u32, is_last_file: bool) -> Result<(), String> {
+    let crc = crc32c::crc32c(b"rows");
+    let head = Some(SnapshotFileHead { bytes: 4, crc });
+    let chunk = SnapshotChunk { transfer: 7, file, offset: 0, crc, head, is_last_file };
+    snapshots.chunk(1, chunk, Bytes::from_static(b"rows")).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,15 +200,8 @@ async fn sender_gives_up_on_a_dead_receiver() {
 #[tokio::test(start_paused = true)]
 async fn stream_is_complete_only_after_its_last_file() {
     let cluster = loaded(47, 4, 5).await;
-    let (snapshots, applied) = (&cluster.groups(4).node.snapshots, cluster.group(1, 1).inner.shared.applied());
-    let (vote, state) = (Some(Default::default()), Some(applied.to_record()));
-    let open = SnapshotOpen { transfer: 7, vote, state, is_streamed: true, ..SnapshotOpen::default() };
-    let send = async |file, is_last_file| {
-        let crc = crc32c::crc32c(b"rows");
-        let head = Some(SnapshotFileHead { bytes: 4, crc });
-        let chunk = SnapshotChunk { transfer: 7, file, offset: 0, crc, head, is_last_file };
-        snapshots.chunk(1, chunk, Bytes::from_static(b"rows")).await
-    };
+    let (snapshots, open) = (&cluster.groups(4).node.snapshots, stream_open(&cluster));
+    let send = async |file, is_last_file| send_file(snapshots, file, is_last_file).await;
     snapshots.open(1, &open).expect("opened");
     assert!(snapshots.done(1, 7).await.is_err());
     send(0, false).await.expect("the first file");
@@ -249,4 +257,16 @@ async fn older_receiver_gets_a_whole_snapshot() {
     assert!(cluster.node(leader).vfs.list(&exported).expect("a directory").len() > 1);
     cluster.converge(1).await;
     cluster.assert_healthy();
+}
+
+#[tokio::test(start_paused = true)]
+async fn receiver_abandons_a_transfer_before_its_disk_is_full() {
+    let cluster = loaded(51, 4, 5).await;
+    let (snapshots, vfs) = (&cluster.groups(4).node.snapshots, &cluster.node(4).vfs);
+    snapshots.open(1, &stream_open(&cluster)).expect("opened");
+    send_file(snapshots, 0, false).await.expect("the first file");
+    let space = vfs.space(Path::new("/data/snapshots")).expect("a directory");
+    vfs.set_capacity(space.total - space.free + 100);
+    assert_eq!(send_file(snapshots, 1, true).await, Err("not enough disk space to receive a snapshot".to_string()));
+    assert_eq!(staged(&cluster, 4), Vec::<String>::new());
 }
