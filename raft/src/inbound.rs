@@ -153,8 +153,14 @@ fn snapshot_open(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Statu
 }
 
 async fn snapshot_done(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Status> {
-    let done: SnapshotDone = decode(body)?;
-    let (vote, meta, snapshot) = match node.snapshots.done(group.id(), done.transfer).await {
+    let SnapshotDone { transfer } = decode(body)?;
+    let replica = group.clone();
+    let install = async move { install_snapshot(&replica, transfer).await.unwrap_or_else(frame::error_response) };
+    node.snapshots.install_once(group.id(), transfer, install).await.ok_or(Status::Stopped)
+}
+
+async fn install_snapshot(group: &Group, transfer: u64) -> Result<Bytes, Status> {
+    let (vote, meta, snapshot) = match group.inner.link.snapshots.done(group.id(), transfer).await {
         Ok(complete) => complete,
         Err(rejection) => return Ok(snapshot_response(Err(rejection))),
     };

@@ -28,7 +28,7 @@ use bristlecone_storage::state::{Batch, KeyRange, SnapshotFile, StateStore, keys
 use bristlecone_storage::vfs::{FileType, Open, Space, Vfs, VfsFile};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use crate::GroupId;
@@ -75,6 +75,8 @@ pub(crate) struct Snapshots {
     pub sends: Semaphore,
     incoming_max: usize,
     incoming: Mutex<BTreeMap<GroupId, Incoming>>,
+    /// The last transfer of each group whose installation has begun.
+    installs: Mutex<BTreeMap<GroupId, Install>>,
     /// The slots that each group on this node owns.
     extents: Mutex<BTreeMap<GroupId, record::Extent>>,
 }
@@ -94,6 +96,14 @@ struct Incoming {
     crc: u32,
     staging: Staging,
     touched: Instant,
+}
+
+/// An installation that is running or has ended.
+#[derive(Debug)]
+struct Install {
+    transfer: u64,
+    /// The response to the sender, once the installation has ended.
+    response: watch::Receiver<Option<Bytes>>,
 }
 
 /// A staging directory that is deleted on drop.
@@ -137,6 +147,7 @@ impl Snapshots {
             sends: Semaphore::new(config.snapshots_max),
             incoming_max: config.snapshots_max,
             incoming: Mutex::new(BTreeMap::new()),
+            installs: Mutex::new(BTreeMap::new()),
             extents: Mutex::new(BTreeMap::new()),
         })
     }
@@ -263,6 +274,26 @@ impl Snapshots {
         Ok(())
     }
 
+    /// Runs `install` in the background, unless an earlier call did so for this transfer, and returns its response. So
+    /// a connection that is lost during an installation does not cost another transfer. Returns `None` if the node
+    /// is stopping.
+    pub async fn install_once<F>(&self, group: GroupId, transfer: u64, install: F) -> Option<Bytes>
+    where
+        F: Future<Output = Bytes> + Send + 'static,
+    {
+        let mut response = {
+            let mut installs = self.installs.lock();
+            if installs.get(&group).is_none_or(|last| last.transfer != transfer) {
+                let (respond, response) = watch::channel(None);
+                installs.insert(group, Install { transfer, response });
+                self.tasks.spawn(async move { drop(respond.send_replace(Some(install.await))) });
+            }
+            installs.get(&group)?.response.clone()
+        };
+        let ended = response.wait_for(Option::is_some).await.ok()?;
+        Option::clone(&ended)
+    }
+
     /// Completes a transfer and returns the snapshot, ready to be installed.
     pub async fn done(&self, group: GroupId, transfer: u64) -> Result<(Vote, SnapshotMeta, SnapshotData), String> {
         let taken = {
@@ -303,6 +334,7 @@ impl Snapshots {
     /// Aborts the incoming transfer of a removed group and releases its slots.
     pub fn forget(&self, group: GroupId) {
         self.incoming.lock().remove(&group);
+        self.installs.lock().remove(&group);
         self.extents.lock().remove(&group);
     }
 

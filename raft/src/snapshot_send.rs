@@ -192,13 +192,15 @@ impl<'l> Transfer<'l> {
     /// Repeats a request until it gets a response, or until the receiver may have evicted the transfer. Returns the
     /// response and the duration of the last attempt.
     async fn step(&self, request: Bytes, wait: Duration) -> Result<(SnapshotResponse, Duration), Error> {
-        let (group, first) = (self.link.shared.group, Instant::now());
-        let mut is_interrupted = false;
+        let group = self.link.shared.group;
+        // An installation can take minutes, so count from the first failure and not from the first attempt.
+        let mut interrupted: Option<Instant> = None;
         loop {
             let began = Instant::now();
             match call(self.link, self.to, request.clone(), wait).await {
-                Err(error) if first.elapsed() < IDLE_TIMEOUT => {
-                    if !std::mem::replace(&mut is_interrupted, true) {
+                Err(error) if interrupted.is_none_or(|at| at.elapsed() < IDLE_TIMEOUT) => {
+                    if interrupted.is_none() {
+                        interrupted = Some(Instant::now());
                         tracing::info!(group, peer = self.to, %error, "snapshot transfer interrupted; will resume");
                     }
                     sleep(RETRY_DELAY).await;

@@ -270,3 +270,20 @@ async fn receiver_abandons_a_transfer_before_its_disk_is_full() {
     assert_eq!(send_file(snapshots, 1, true).await, Err("not enough disk space to receive a snapshot".to_string()));
     assert_eq!(staged(&cluster, 4), Vec::<String>::new());
 }
+
+#[tokio::test(start_paused = true)]
+async fn lost_response_to_an_installation_costs_no_second_transfer() {
+    let cluster = loaded(52, 4, 5).await;
+    let shard = cluster.lead(1).await;
+    cluster.groups(4).create_empty(1).await.expect("created");
+    cluster.network.delay_responses(4, Duration::from_millis(100));
+    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+    cluster.until("the installation", |cluster| installs_of(cluster, 1) == 1).await;
+    let before = cluster.network.calls(Lane::Snapshot);
+    cluster.network.cut(4, shard.group.status().leader);
+    sleep(Duration::from_secs(1)).await;
+    cluster.network.heal();
+    shard.group.wait_caught_up(4, 0, cluster.config.snapshot_install_timeout * 2).await.expect("caught up");
+    assert_eq!(cluster.network.calls(Lane::Snapshot), before + 1);
+    cluster.assert_healthy();
+}
