@@ -36,6 +36,9 @@ use crate::types::{self, Vote};
 const INSTALL_BYTES_PER_SECOND: u64 = 8 << 20;
 /// How often the sender repeats its open request while it exports. The receiver may evict an idle transfer.
 const RENEW_INTERVAL: Duration = Duration::from_secs(20);
+/// How long a snapshot waits for other transfers to end. Its group's log cannot be purged meanwhile, whereas the next
+/// attempt begins at a later entry.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed request or transfer.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -80,8 +83,9 @@ pub(crate) async fn serve_fetch(link: &Link, log: &Log, to: NodeId, fetch: Snaps
 }
 
 async fn try_send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Error> {
-    let busy = |_| Error::Busy("the node is stopping".to_string());
-    let _permit = link.snapshots.sends.acquire().await.map_err(busy)?;
+    let Ok(Ok(_permit)) = timeout(PERMIT_TIMEOUT, link.snapshots.sends.acquire()).await else {
+        return Err(Error::Busy("other snapshots are being sent".to_string()));
+    };
     let group = link.shared.group;
     // Reserve capacity at the receiver first, so that the export is not wasted. Try only once: a receiver that is down
     // must not occupy the permit.

@@ -287,3 +287,19 @@ async fn lost_response_to_an_installation_costs_no_second_transfer() {
     assert_eq!(cluster.network.calls(Lane::Snapshot), before + 1);
     cluster.assert_healthy();
 }
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_that_waits_for_its_turn_does_not_retain_the_log() {
+    let cluster = loaded(53, 4, 5).await;
+    let mut shard = cluster.lead(1).await;
+    let link = shard.group.inner.link.clone();
+    let permits = link.snapshots.sends.acquire_many(2).await.expect("all permits");
+    cluster.groups(4).create_empty(1).await.expect("created");
+    shard.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+    cluster.until("an attempt", |_| link.shared.kept_after().is_some()).await;
+    let index = shard.put(3, "later", b"1").await.expect("a decision").index;
+    cluster.until("a later attempt", |_| link.shared.kept_after() >= Some(index)).await;
+    drop(permits);
+    cluster.converge(1).await;
+    cluster.assert_healthy();
+}

@@ -52,7 +52,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("raft_append_requests", "Appends, commit notifications and heartbeats that this node sent to followers."),
     counter("raft_read_barrier_failures", "Read barriers that found no quorum, or another leader."),
     counter("raft_snapshots_sent", "Snapshots that this node sent and that their receiver installed."),
-    counter("raft_snapshot_send_failures", "Attempts to send a snapshot that failed, or whose receiver was busy."),
+    counter("raft_snapshot_send_failures", "Attempts to send a snapshot that failed, or that found either node busy."),
     counter("raft_snapshot_sent_bytes", "Bytes of snapshots that this node sent."),
     counter("raft_snapshots_installed", "Snapshots that this node installed."),
     gauge("peer_reachable", "1 if this node has heard from the member in the last two seconds.")
