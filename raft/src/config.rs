@@ -11,7 +11,7 @@ use crate::GroupId;
 use crate::error::Error;
 
 /// Assumed minimum rate at which an entry is replicated, synced and applied.
-const PROPOSAL_BYTES_PER_MICROSECOND: u64 = 4;
+const BYTES_PER_MICROSECOND: u64 = 4;
 
 /// Settings shared by all groups of a node. The defaults suit a LAN.
 #[derive(Debug, Clone)]
@@ -31,7 +31,7 @@ pub struct RaftConfig {
     pub append_entries_max: u64,
     /// Maximum size of the entries in one append request. A larger entry is sent alone.
     pub append_bytes_max: usize,
-    /// Timeout of an append request. It is extended by one second for each 8 MiB in flight.
+    /// Timeout of an append request. It is extended by one second for each 4 MiB in flight.
     pub append_timeout: Duration,
     /// How long a follower may be left unaware of a commit, so that it applies several entries at once and a later
     /// append can carry the commit index.
@@ -114,7 +114,7 @@ impl RaftConfig {
     /// Returns how long a proposal of `bytes` may take: twice the lease, and about one second for each 4 MiB. A timeout
     /// ends the epoch, so a large entry that could never meet its deadline would disrupt its shard at every retry.
     pub fn proposal_timeout(&self, bytes: usize) -> Duration {
-        self.lease() * 2 + Duration::from_micros(bytes as u64 / PROPOSAL_BYTES_PER_MICROSECOND)
+        self.lease() * 2 + replication_time(bytes)
     }
 
     pub(crate) fn to_openraft(&self, name: &str) -> Result<Arc<Config>, Error> {
@@ -142,6 +142,12 @@ impl RaftConfig {
         };
         config.validate().map(Arc::new).map_err(|error| Error::Config(error.to_string()))
     }
+}
+
+/// Returns the additional time that entries of `bytes` may take. Proposals and appends share it, because an entry whose
+/// append always times out cannot commit, however long its proposal waits.
+pub(crate) fn replication_time(bytes: usize) -> Duration {
+    Duration::from_micros(bytes as u64 / BYTES_PER_MICROSECOND)
 }
 
 fn millis(duration: Duration) -> u64 {

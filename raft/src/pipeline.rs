@@ -22,14 +22,12 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use tokio::time::{Instant, Sleep};
 
 use crate::NodeId;
+use crate::config::replication_time;
 use crate::frame::{self, AppendResponse, Status};
 use crate::network::{Link, Peer, Rpc, decode_append_response, encode_append, quarantine_error, status_error};
 use crate::pacing::Pacer;
 use crate::transport::{Lane, TransportError};
 use crate::types::{LogId, TypeConfig};
-
-/// Assumed minimum throughput. It extends an append's timeout by about one second for each 8 MiB in flight.
-const BYTES_PER_MICROSECOND: u64 = 8;
 
 type Request = AppendEntriesRequest<TypeConfig>;
 type Outcome = Rpc<StreamAppendResult<TypeConfig>>;
@@ -174,8 +172,7 @@ where
         let frame = encode_append(self.link.shared.group, &request);
         let bytes = frame.len();
         self.bytes_in_flight += bytes;
-        let extra = Duration::from_micros(self.bytes_in_flight as u64 / BYTES_PER_MICROSECOND);
-        let timeout = self.timeout + extra;
+        let timeout = self.timeout + replication_time(self.bytes_in_flight);
         let previous = request.prev_log_id;
         let mut response = self.link.transport.call(self.to, self.lane, frame, timeout);
         if planted::has(Bug::StandbyCounted) && self.pacer.is_on_standby() {
