@@ -23,11 +23,11 @@ const CHUNK: u64 = 1 << 20;
 const CUT: Duration = Duration::from_secs(12);
 const WINDOW: Duration = Duration::from_secs(4);
 
-/// Waits until a node has received one or two chunks of a snapshot file that is not in `known`, and returns its path.
-async fn wait_for_part(data_dir: &Path, known: &[PathBuf]) -> PathBuf {
+/// Waits until a node has received one or two chunks of a snapshot file, and returns its path.
+async fn wait_for_part(data_dir: &Path) -> PathBuf {
     let is_part = |file: &PathBuf| fs::metadata(file).is_ok_and(|found| [CHUNK, 2 * CHUNK].contains(&found.len()));
     until("a partial snapshot file", SETTLE_TIMEOUT, || async {
-        received(data_dir).into_iter().find(|file| is_part(file) && !known.contains(file)).ok_or("none yet")
+        received(data_dir).into_iter().find(is_part).ok_or("none yet")
     })
     .await
 }
@@ -36,6 +36,10 @@ async fn wait_for_part(data_dir: &Path, known: &[PathBuf]) -> PathBuf {
 fn received(data_dir: &Path) -> Vec<PathBuf> {
     let within = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     within(data_dir.join("snapshots")).flat_map(within).collect()
+}
+
+fn received_bytes(data_dir: &Path) -> u64 {
+    received(data_dir).iter().filter_map(|file| fs::metadata(file).ok()).map(|file| file.len()).sum()
 }
 
 /// Starts a cluster under load whose snapshots are large.
@@ -56,7 +60,7 @@ async fn begin_snapshots(harness: &mut Harness, victim: usize) -> PathBuf {
     harness.cluster.node(victim).kill();
     harness.cluster.network().limit_bandwidth(victim, RATE).expect("limit the bandwidth");
     harness.begin_replace(victim, lost);
-    wait_for_part(&harness.cluster.node(victim).data_dir(), &[]).await
+    wait_for_part(&harness.cluster.node(victim).data_dir()).await
 }
 
 /// Lets the transfers complete, and checks that the node serves every acknowledged workflow.
@@ -87,9 +91,13 @@ async fn f20_snapshot_transfer_is_interrupted_twice() {
         harness.cluster.network().cut(victim);
         sleep_for(CUT).await;
         let data_dir = harness.cluster.node(victim).data_dir();
-        let cut_off = received(&data_dir);
+        let cut_off = received_bytes(&data_dir);
         harness.cluster.network().heal(victim);
-        wait_for_part(&data_dir, &cut_off).await;
+        until("a transfer to continue", SETTLE_TIMEOUT, || async {
+            let bytes = received_bytes(&data_dir);
+            if bytes == cut_off || bytes == 0 { Err(bytes) } else { Ok(()) }
+        })
+        .await;
         harness.cluster.node(victim).kill();
         harness.cluster.node(victim).start().expect("spawn the server");
         let during = harness.measure_throughput(WINDOW).await;
