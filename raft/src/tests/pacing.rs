@@ -78,6 +78,31 @@ async fn a_transfer_does_not_wait_for_the_end_of_a_standby() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_follower_on_standby_takes_over_from_one_that_is_removed() {
+    let cluster = Cluster::of_three(76).await;
+    let (mut shard, [fast, slow]) = lead(&cluster).await;
+    write(&mut shard, 10).await;
+    let began = Instant::now();
+    shard.group.remove_member(fast).await.expect("removed");
+    write(&mut shard, 10).await;
+    assert!(began.elapsed() < cluster.config.heartbeat, "{:?}", began.elapsed());
+    assert_eq!(cluster.log(slow).state(1).last.map(|id| id.index), Some(shard.group.applied()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_the_follower_on_standby_lacks_survives_the_leader() {
+    let mut cluster = cluster_with(RaftConfig { standby_delay: 150 * MILLI, ..RaftConfig::default() }).await;
+    let (mut shard, [_, slow]) = lead(&cluster).await;
+    write(&mut shard, 10).await;
+    let last = shard.put(1, "last", b"1").await.expect("a decision");
+    assert!(cluster.group(slow, 1).status().last_index < last.index);
+    cluster.crash(shard.group.status().leader);
+    cluster.lead(1).await;
+    cluster.converge(1).await;
+    assert_eq!(cluster.value(slow, 1, "last"), Some(b"1".to_vec()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_replica_of_the_prompt_group_follows_closely() {
     let cluster = cluster_with(RaftConfig { prompt_group: Some(1), ..RaftConfig::default() }).await;
     let (mut shard, followers) = lead(&cluster).await;
