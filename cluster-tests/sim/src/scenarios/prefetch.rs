@@ -7,10 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_proto::temporal::api::common::v1::Priority;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, GetWorkflowExecutionHistoryRequest, PollWorkflowTaskQueueRequest,
-    PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest,
+    PollWorkflowTaskQueueResponse, QueryWorkflowRequest, RespondWorkflowTaskCompletedRequest,
+    SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
 };
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
@@ -32,6 +34,8 @@ const TAKEN: usize = 60;
 /// The workflow task timeout. Without faults, a task must change workers in half of that time.
 const TASK_TIMEOUT_MS: u64 = 10_000;
 const HANDOVER_TIME: Duration = Duration::from_millis(TASK_TIMEOUT_MS / 2);
+/// After this time, the tasks of a worker that has stopped polling are back at the broker.
+const GIVE_BACK_TIME: Duration = Duration::from_millis(500);
 
 /// The workflows of one task queue, each of which needs one workflow task.
 struct Backlog {
@@ -63,6 +67,23 @@ pub(super) async fn handover(cluster: &TestCluster) -> anyhow::Result<()> {
         ensure!(left == 0, "violated: B-27: {left} prefetched tasks did not reach another worker ({name})");
         ensure!(!persists || backlog.passed_on > 0, "no task was prefetched ({name})");
     }
+    Ok(())
+}
+
+/// Checks that a start which is passed on carries no query that must see a later signal.
+pub(super) async fn query_after_signal(cluster: &TestCluster) -> anyhow::Result<()> {
+    let node = cluster.other(&[])?;
+    let (api, mut backlog) = (cluster.api(&node), Backlog::start(cluster, &node, "queried").await?);
+    // The tasks are not completed, because a query of a closed workflow would be dispatched first.
+    for _ in 0..TAKEN {
+        backlog.poll(&api, "quick").await?;
+    }
+    let open = backlog.open.lock().clone();
+    try_join_all(open.iter().map(|id| signal_and_query(api.clone(), id))).await?;
+    sleep(GIVE_BACK_TIME).await;
+    let task = backlog.poll(&api, "second").await?;
+    ensure!(started_for(&task) == Some("quick"), "no task was prefetched");
+    ensure!(task.queries.is_empty(), "violated: B-27: a query was sent with a task that lacks an earlier signal");
     Ok(())
 }
 
@@ -175,14 +196,7 @@ impl Backlog {
 
     /// Polls once, completes the task in the background, and returns its workflow id.
     async fn take(&mut self, api: &Service, identity: &str) -> anyhow::Result<Option<String>> {
-        let request = PollWorkflowTaskQueueRequest {
-            namespace: NAMESPACE.into(),
-            task_queue: Some(self.queue.clone()),
-            identity: identity.into(),
-            ..Default::default()
-        };
-        let Ok(task) = api.clone().poll_workflow_task_queue(timed(request)).await.map(tonic::Response::into_inner)
-        else {
+        let Ok(task) = self.poll(api, identity).await else {
             sleep(Duration::from_millis(100)).await;
             return Ok(None);
         };
@@ -194,6 +208,35 @@ impl Backlog {
         tokio::spawn(complete(api.clone(), task.task_token, id.clone(), Arc::clone(&self.open)));
         Ok(Some(id))
     }
+
+    async fn poll(&self, api: &Service, identity: &str) -> anyhow::Result<PollWorkflowTaskQueueResponse> {
+        let request = PollWorkflowTaskQueueRequest {
+            namespace: NAMESPACE.into(),
+            task_queue: Some(self.queue.clone()),
+            identity: identity.into(),
+            ..Default::default()
+        };
+        Ok(api.clone().poll_workflow_task_queue(timed(request)).await?.into_inner())
+    }
+}
+
+/// Signals a workflow, and then queries it in the background.
+async fn signal_and_query(mut api: Service, workflow_id: &str) -> anyhow::Result<()> {
+    let signal = SignalWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        workflow_execution: execution(workflow_id, ""),
+        signal_name: "earlier".into(),
+        ..Default::default()
+    };
+    let query = QueryWorkflowRequest {
+        namespace: NAMESPACE.into(),
+        execution: execution(workflow_id, ""),
+        query: Some(WorkflowQuery { query_type: "state".into(), ..Default::default() }),
+        ..Default::default()
+    };
+    api.signal_workflow_execution(timed(signal)).await?;
+    tokio::spawn(async move { drop(api.query_workflow(timed(query)).await) });
+    Ok(())
 }
 
 /// Completes a workflow. It stays open if its task has been started again.

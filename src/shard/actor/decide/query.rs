@@ -72,8 +72,12 @@ impl Actor {
     pub(super) fn attach_queries(&mut self, key: &EntityKey, run_id: &str) -> BTreeMap<String, WorkflowQuery> {
         let Some(cached) = self.entities.loaded(key) else { return Default::default() };
         cached.queries.retain(|query| !query.respond.is_closed());
+        // A start that is sent again lacks the events that were buffered since. A query that arrived after the start
+        // may have to see them, so it waits for the next task.
+        let is_outdated = cached.entity.runs.get(run_id).is_some_and(|run| !run.buffered.is_empty());
         let mut attached = BTreeMap::new();
-        for query in cached.queries.iter_mut().filter(|query| query.run_id == run_id) {
+        let fits = |query: &&mut WaitingQuery| query.run_id == run_id && (query.with_task || !is_outdated);
+        for query in cached.queries.iter_mut().filter(fits) {
             query.with_task = true;
             attached.insert(query.id.to_string(), query.request.query.clone().unwrap_or_default());
         }
