@@ -544,18 +544,19 @@ impl Queues {
             ticket: None,
         };
         let timer = metrics::ClaimTimer::start(&claim);
+        // A new leader offers its waiting tasks again, but not the starts that are passed on, so these must follow it.
+        let is_passed_on = !matched.task.started_request_id.is_empty();
+        let node = if is_passed_on { self.leader_of(&matched) } else { matched.node };
         // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
-        let mut outcome = self.ask(matched.node, Claim { ticket: matched.ticket, ..claim.clone() }).await;
+        let mut outcome = self.ask(node, Claim { ticket: matched.ticket, ..claim.clone() }).await;
         self.settle_ticket(&matched, outcome);
-        if outcome == Outcome::Unspecified {
+        if outcome == Outcome::Unspecified || (is_passed_on && outcome == Outcome::Retry) {
             // The task may have started for this poll, in which case no other poll can get it. Repeat the claim at the
             // shard's current leader until the outcome is known.
             let give_up = Instant::now() + CLAIM_TIMEOUT;
             while matches!(outcome, Outcome::Unspecified | Outcome::Retry) && Instant::now() < give_up {
                 tokio::time::sleep(CLAIM_PAUSE).await;
-                let group = self.inner.shards.group(matched.group_id);
-                let leader = group.and_then(|group| group.leadership().borrow().leader);
-                outcome = self.ask(leader.unwrap_or(matched.node), claim.clone()).await;
+                outcome = self.ask(self.leader_of(&matched), claim.clone()).await;
             }
             if outcome == Outcome::Unspecified {
                 outcome = Outcome::Retry;
@@ -575,6 +576,12 @@ impl Queues {
             self.claim_later(undecided);
         }
         self.claim_all(matches);
+    }
+
+    /// Returns the leader of a matched task's shard if this node knows it, or else the node that offered the task.
+    fn leader_of(&self, matched: &broker::Match) -> u64 {
+        let group = self.inner.shards.group(matched.group_id);
+        group.and_then(|group| group.leadership().borrow().leader).unwrap_or(matched.node)
     }
 
     /// Submits a claim to a shard on this node and returns the outcome.

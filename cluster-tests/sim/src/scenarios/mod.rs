@@ -51,7 +51,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 55] = [
+pub const ALL: [(&str, Option<Bug>); 56] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -75,6 +75,7 @@ pub const ALL: [(&str, Option<Bug>); 55] = [
     ("prefetch-handover", Some(Bug::PrefetchedStartDropped)),
     ("prefetch-urgent-task", Some(Bug::PrefetchIgnoresPriority)),
     ("prefetch-under-faults", None),
+    ("prefetch-after-transfer", None),
     ("prefetch-query-after-signal", None),
     ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
     ("sharded-archival-under-faults", Some(Bug::FailedUploadIgnored)),
@@ -141,6 +142,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "prefetch-handover" => prefetch::handover(&TestCluster::new(seed, 3).await?).await,
             "prefetch-urgent-task" => prefetch::urgent_task(&TestCluster::new(seed, 3).await?).await,
             "prefetch-query-after-signal" => prefetch::query_after_signal(&TestCluster::new(seed, 3).await?).await,
+            "prefetch-after-transfer" => prefetch::after_transfer(&TestCluster::new(seed, 1).await?).await,
             "prefetch-under-faults" => prefetch::under_faults(&TestCluster::new(seed, 3).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
             "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,

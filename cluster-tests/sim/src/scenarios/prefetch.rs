@@ -70,6 +70,20 @@ pub(super) async fn handover(cluster: &TestCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks that starts are still passed on if their shard gets a new leader while they wait for a poll.
+pub(super) async fn after_transfer(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (shard, [leader, node, next]) = cluster.roles().await?;
+    let (api, mut backlog) = (cluster.api(&node), Backlog::start(cluster, &leader, "transferred").await?);
+    backlog.take_some(&api).await?;
+    backlog.persist_starts(&api).await;
+    sleep(GIVE_BACK_TIME).await;
+    cluster.transfer(shard, &next).await?;
+    let left = backlog.finish(&api, HANDOVER_TIME).await?;
+    ensure!(left == 0, "violated: B-27: {left} prefetched tasks did not reach another worker after a transfer");
+    ensure!(backlog.passed_on > 0, "no task was prefetched");
+    Ok(())
+}
+
 /// Checks that a start which is passed on carries no query that must see a later signal.
 pub(super) async fn query_after_signal(cluster: &TestCluster) -> anyhow::Result<()> {
     let node = cluster.other(&[])?;
