@@ -5,8 +5,8 @@
 //! order of its tasks is that of their age: it has no rate limit, and all recent tasks have the same priority and
 //! fairness key. The offer or the setting that ends this revokes all grants at once.
 //!
-//! A node is granted a queue when its polls are matched in quick succession and tasks are left over. The grant is
-//! renewed while that continues, or while no other worker waits, from which spares would take tasks.
+//! A node is granted a queue when its polls are matched in quick succession and tasks are left over. Otherwise
+//! the grant lapses, because spares would only take tasks from the workers that are waiting.
 
 use std::time::Duration;
 
@@ -95,15 +95,11 @@ impl Queue {
     }
 
     fn earns_grant(&self, matched: &Match, now: Instant) -> bool {
-        let sent = self.grants.sent.iter().find(|(node, _)| *node == matched.poll.node_id);
-        let age = sent.map_or(Duration::MAX, |(_, at)| now.saturating_duration_since(*at));
-        let is_quick = self.grants.matched_at.is_some_and(|at| now.saturating_duration_since(at) < RATE_WINDOW);
-        let Some(pool) = self.pools.get(pool::of_poll(&matched.poll)).filter(|_| is_quick && age >= RENEW_INTERVAL)
-        else {
-            return false;
-        };
-        let is_alone = || pool.polls.first().is_none_or(|waiting| waiting.poll.identity == matched.poll.identity);
-        !pool.tasks.is_empty() || (age < GRANT_TIME && is_alone())
+        let is_within = |at: Instant, span: Duration| now.saturating_duration_since(at) < span;
+        let is_current = |(node, at): &(u64, Instant)| *node == matched.poll.node_id && is_within(*at, RENEW_INTERVAL);
+        self.grants.matched_at.is_some_and(|at| is_within(at, RATE_WINDOW))
+            && !self.grants.sent.iter().any(is_current)
+            && self.pools.get(pool::of_poll(&matched.poll)).is_some_and(|pool| !pool.tasks.is_empty())
     }
 }
 
@@ -135,6 +131,18 @@ mod tests {
             assert_eq!(revocations(&mut brokers), [true]);
             assert!(drain(&mut brokers, |id| poll(id + 10, 1_000), now + GRANT_TIME).is_empty());
         }
+    }
+
+    #[test]
+    fn a_grant_is_renewed_only_while_tasks_are_left_over() {
+        let (mut brokers, now) = (Brokers::default(), Instant::now());
+        assert_eq!(drain(&mut brokers, |id| poll(id, 1_000), now), [false]);
+        (4..=6).for_each(|id| drop(brokers.register(poll(id, 1_000), now + RENEW_INTERVAL, 0)));
+        assert_eq!(revocations(&mut brokers), [false]);
+        (7..=20).for_each(|id| drop(brokers.register(poll(id, 1_000), now + RENEW_INTERVAL, 0)));
+        let later = offer(vec![task("a", 3, 20), task("b", 3, 21)]);
+        assert_eq!(brokers.offer(1, later, now + 2 * RENEW_INTERVAL).0.len(), 2);
+        assert!(revocations(&mut brokers).is_empty());
     }
 
     #[test]
