@@ -105,8 +105,11 @@ impl Polls {
         Parked { queues, queue, id, poll, until, delivered }
     }
 
+    /// Returns the ids of the waiting polls, oldest first. A new broker must serve a worker's poll before its spares.
     pub(super) fn ids(&self) -> Vec<u64> {
-        self.waiting.lock().keys().copied().collect()
+        let mut ids: Vec<u64> = self.waiting.lock().keys().copied().collect();
+        ids.sort_unstable();
+        ids
     }
 
     /// Returns registrations for those of the given polls that are still waiting.
@@ -168,7 +171,10 @@ impl Polls {
 
     /// Forgets a delivery that did not reach the worker.
     fn not_served(&self, poll_id: u64) {
-        self.served.lock().retain(|(id, _)| *id != poll_id);
+        let mut served = self.served.lock();
+        if let Some(index) = served.iter().rposition(|(id, _)| *id == poll_id) {
+            served.remove(index);
+        }
     }
 
     /// Records that a worker instance has shut down, so that its later polls of `queue` get an empty response. The

@@ -41,9 +41,7 @@ impl Fixture {
     fn warm_up(&self, count: usize) -> Vec<u64> {
         self.grant(false);
         (0..count).for_each(|_| drop(self.poll("shop:1")));
-        let mut ids = self.queues.polls().ids();
-        ids.sort_unstable();
-        ids
+        self.queues.polls().ids()
     }
 
     fn deliver(&self, poll_id: u64) {
