@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::QueueKey;
+use prost::Message;
 use tokio::time::Instant;
 
 use super::{DEPTH_MAX, GRANT_TIME, HOLD_TIME, RATE_WINDOW};
@@ -20,6 +21,8 @@ pub(super) const WARM_UP_POLLS: usize = 16;
 const QUEUES_MAX: usize = 1_024;
 const LINES_MAX: usize = 1_024;
 const SPARES_MAX: usize = 4_096;
+/// Largest encoded poll that is copied. The copies are not charged to the memory budget.
+pub(super) const POLL_BYTES_MAX: usize = 2 << 10;
 /// Most retired spares that are remembered, for the tasks that are still on their way to them.
 const RETIRED_MAX: usize = 2 * SPARES_MAX;
 
@@ -102,7 +105,7 @@ impl Lines {
         let Some(granted) = self.queues.get_mut(queue) else { return Arrival::default() };
         let is_granted = now < granted.until;
         let Some(line) = granted.lines.get_mut(&poll.identity) else {
-            if is_granted && self.count < LINES_MAX {
+            if is_granted && self.count < LINES_MAX && poll.encoded_len() <= POLL_BYTES_MAX {
                 let line = Line { worker: worker_of(poll), arrivals: [now].into(), spares: VecDeque::new() };
                 granted.lines.insert(poll.identity.clone(), line);
                 self.count += 1;

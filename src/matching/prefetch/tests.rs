@@ -5,7 +5,7 @@ use bristlecone_proto::node::{WorkflowDelivery, notice};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::sleep;
 
-use super::lines::WARM_UP_POLLS;
+use super::lines::{POLL_BYTES_MAX, WARM_UP_POLLS};
 use super::*;
 use crate::matching::Undo;
 use crate::matching::tests::queues_with;
@@ -71,6 +71,9 @@ async fn only_a_quick_worker_with_a_grant_gets_spares() {
     let fixture = Fixture::new(1 << 30).await;
     (0..100).for_each(|_| drop(fixture.poll("shop:1")));
     assert_eq!(fixture.queues.polls().len(), 0, "without a grant");
+    fixture.grant(false);
+    (0..100).for_each(|_| drop(fixture.poll(&"x".repeat(POLL_BYTES_MAX))));
+    assert_eq!(fixture.queues.polls().len(), 0, "a large poll");
     for _ in 0..100 {
         sleep(RATE_WINDOW).await;
         assert!(fixture.warm_up(1).is_empty(), "a slow worker");
