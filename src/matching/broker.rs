@@ -216,12 +216,18 @@ pub struct Match {
     pub poller_delta: i32,
     /// The place that the task takes, if the queue has a concurrency limit.
     pub ticket: Option<Ticket>,
-    claims: u32,
+    /// Number of earlier claims that ended without a decision.
+    pub claims: u32,
     since: Instant,
     until: Instant,
 }
 
 impl Match {
+    /// Returns whether the task is already started, for a worker that never saw it (`matching/prefetch.rs`).
+    pub fn is_passed_on(&self) -> bool {
+        !self.task.started_request_id.is_empty()
+    }
+
     /// Returns the poll to send with the claim. For a start that is passed on, it has the request id of that start.
     pub fn claiming_poll(&self) -> Poll {
         match self.task.started_request_id.as_str() {
@@ -406,8 +412,7 @@ impl Brokers {
             (Outcome::Started | Outcome::Retry | Outcome::Misrouted, Some(reoffered)) => {
                 queue.hold(order, reoffered, now);
             }
-            // A start that is passed on gets only one claim, because this poll may have received it.
-            (Outcome::Retry, None) if claims < CLAIMS_MAX && task.started_request_id.is_empty() => {
+            (Outcome::Retry, None) if claims < CLAIMS_MAX => {
                 tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
                 // Until the retry, offers of this task are handled as if the claim were still in flight.
                 queue.claimed_tasks.insert(order.clone(), Some(Offered { node, group_id, task, claims }));

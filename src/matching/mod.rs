@@ -544,22 +544,21 @@ impl Queues {
             ticket: None,
         };
         let timer = metrics::ClaimTimer::start(&claim);
-        // A new leader offers its waiting tasks again, but not the starts that are passed on, so these must follow it.
-        let is_passed_on = !matched.task.started_request_id.is_empty();
-        let node = if is_passed_on { self.leader_of(&matched) } else { matched.node };
+        let node = if matched.is_passed_on() { self.likely_leader(&matched) } else { matched.node };
         // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
         let mut outcome = self.ask(node, Claim { ticket: matched.ticket, ..claim.clone() }).await;
         self.settle_ticket(&matched, outcome);
-        if outcome == Outcome::Unspecified || (is_passed_on && outcome == Outcome::Retry) {
+        if outcome == Outcome::Unspecified {
             // The task may have started for this poll, in which case no other poll can get it. Repeat the claim at the
             // shard's current leader until the outcome is known.
             let give_up = Instant::now() + CLAIM_TIMEOUT;
             while matches!(outcome, Outcome::Unspecified | Outcome::Retry) && Instant::now() < give_up {
                 tokio::time::sleep(CLAIM_PAUSE).await;
-                outcome = self.ask(self.leader_of(&matched), claim.clone()).await;
+                outcome = self.ask(self.leader_of(matched.group_id).unwrap_or(matched.node), claim.clone()).await;
             }
-            if outcome == Outcome::Unspecified {
-                outcome = Outcome::Retry;
+            if matches!(outcome, Outcome::Unspecified | Outcome::Retry) {
+                // This poll may have received a start that is passed on, so no other poll may claim it.
+                outcome = if matched.is_passed_on() { Outcome::Stale } else { Outcome::Retry };
             }
         }
         if let Some(timer) = timer {
@@ -578,10 +577,19 @@ impl Queues {
         self.claim_all(matches);
     }
 
-    /// Returns the leader of a matched task's shard if this node knows it, or else the node that offered the task.
-    fn leader_of(&self, matched: &broker::Match) -> u64 {
-        let group = self.inner.shards.group(matched.group_id);
-        group.and_then(|group| group.leadership().borrow().leader).unwrap_or(matched.node)
+    /// Returns the leader of a shard, if this node has a replica that knows it.
+    fn leader_of(&self, group_id: u64) -> Option<u64> {
+        self.inner.shards.group(group_id).and_then(|group| group.leadership().borrow().leader)
+    }
+
+    /// Returns the node at which to claim a start that is passed on. A new leader does not offer it again, so if the
+    /// leader is unknown, the retries go to each member in turn.
+    fn likely_leader(&self, matched: &broker::Match) -> u64 {
+        let next_member = || {
+            let retries = matched.claims.checked_sub(1)?;
+            self.inner.members.read().live.iter().copied().cycle().nth(retries as usize)
+        };
+        self.leader_of(matched.group_id).or_else(next_member).unwrap_or(matched.node)
     }
 
     /// Submits a claim to a shard on this node and returns the outcome.

@@ -20,7 +20,8 @@
 //! *passed on*: this node offers it to the broker, and the claim repeats the spare's request id, so that the shard
 //! sends the same start to another poll. Two workers must never hold one token, because the second completion would be
 //! taken for a retry of the first. So only a retired spare's start is passed on, which no worker can have seen. That
-//! happens once, and the broker claims it for only one poll. If the offer is lost, the task times out.
+//! happens once, and the broker drops the offer after any claim that may have succeeded. If the offer is lost, the task
+//! times out.
 
 mod lines;
 #[cfg(test)]

@@ -156,12 +156,13 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_is_passed_on_is_claimed_once_and_with_its_own_request_id() {
+    fn a_start_that_is_passed_on_is_claimed_with_its_own_request_id() {
         let (mut brokers, now) = (Brokers::default(), Instant::now());
         brokers.offer(1, offer(vec![OfferedTask { started_request_id: "first".into(), ..task("a", 0, 0) }]), now);
         let matched = brokers.register(poll(1, 1_000), now, 0).pop().expect("a match");
         assert_eq!(matched.claiming_poll().request_id, "first");
         assert!(brokers.settle(matched, Outcome::Retry, now).is_empty());
-        assert!(brokers.take_undecided().is_empty());
+        let undecided = brokers.take_undecided().pop().expect("a retry");
+        assert_eq!(brokers.retry(undecided, now).pop().expect("a match").claiming_poll().request_id, "first");
     }
 }
