@@ -107,7 +107,7 @@ async fn a_large_proposal_has_more_time() {
         cluster.node(node).vfs.set_sync_delay(Duration::from_secs(30));
     }
     let began = tokio::time::Instant::now();
-    assert_eq!(shard.put(1, "large", &vec![1; 800_000]).await, Err(ProposeError::Unknown));
+    assert_eq!(shard.put(1, "large", &vec![1; 400_000]).await, Err(ProposeError::Unknown));
     let extra = began.elapsed() - cluster.config.lease() * 2;
-    assert!((200..=202).contains(&extra.as_millis()), "{extra:?}");
+    assert!((100..=102).contains(&extra.as_millis()), "{extra:?}");
 }

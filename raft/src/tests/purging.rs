@@ -89,7 +89,7 @@ async fn retains_more_of_the_log_after_a_snapshot() {
         let cluster = Cluster::with_config(54, 3, RaftConfig { keep_log_for_slow_bytes: 1, ..config() }).await;
         cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
         let mut shard = cluster.lead(1).await;
-        cluster.converge(1).await;
+        let had = cluster.converge(1).await;
         let slow = (1..=3).find(|node| *node != shard.group.status().leader).expect("a follower");
         cluster.node(slow).vfs.set_sync_delay(Duration::from_secs(30));
         shard.group.inner.shared.allow_catch_up(allowance, tokio::time::Instant::now() + Duration::from_secs(60));
@@ -98,6 +98,7 @@ async fn retains_more_of_the_log_after_a_snapshot() {
             sleep(Duration::from_millis(100)).await;
         }
         let status = shard.group.status();
-        assert_eq!(status.purged_index > status.matched[&slow], is_purged, "{status:?}");
+        // Do not compare with the match index: a snapshot advances it once the log is purged.
+        assert_eq!(status.purged_index > had, is_purged, "{status:?}");
     }
 }
