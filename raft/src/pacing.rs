@@ -113,7 +113,7 @@ impl Pacer {
         self.pace.waker.register(cx.waker());
         let is_hurried = self.pace.hurried.swap(false, Ordering::AcqRel);
         let is_over = self.standby.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready());
-        if is_hurried || (is_over && !planted::has(Bug::StandbyNeverEnds)) {
+        if is_hurried || is_over {
             self.end_standby();
         }
         is_hurried
@@ -134,7 +134,8 @@ impl Pacer {
         if was_needed {
             self.end_standby();
         } else if self.standby.is_none() && bytes < STANDBY_REQUEST_BYTES && !self.standby_delay.is_zero() {
-            self.standby = Some(Box::pin(sleep(self.standby_delay)));
+            let factor = if planted::has(Bug::StandbyProlonged) { 25 } else { 1 };
+            self.standby = Some(Box::pin(sleep(self.standby_delay * factor)));
             self.pace.on_standby.send_replace(true);
         }
     }
@@ -144,7 +145,7 @@ impl Pacer {
         let now = Instant::now();
         self.unannounced_bytes += bytes;
         let is_due = now >= self.announce_at || self.unannounced_bytes >= UNANNOUNCED_BYTES_MAX;
-        if last <= committed && planted::has(Bug::LastCommitUnannounced) {
+        if planted::has(Bug::LastCommitUnannounced) && last <= committed && !self.announce_delay.is_zero() {
             return self.announced;
         }
         if is_due || last <= committed {

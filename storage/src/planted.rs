@@ -113,9 +113,9 @@ pub enum Bug {
     TermResumed,
     /// A follower on standby counts as having the entries that are meant for it.
     StandbyCounted,
-    /// A follower stays on standby although the other followers have stopped responding.
-    StandbyNeverEnds,
-    /// Followers are never told of the commits that were left out of earlier appends.
+    /// A follower stays on standby for half a second, even if the other followers have stopped responding.
+    StandbyProlonged,
+    /// Only a heartbeat tells followers of the commits that were left out of earlier appends.
     LastCommitUnannounced,
     /// Polls and tasks keep going to the queue's original broker.
     BrokerKept,
@@ -210,7 +210,7 @@ impl Bug {
         Self::ShortPages,
         Self::TermResumed,
         Self::StandbyCounted,
-        Self::StandbyNeverEnds,
+        Self::StandbyProlonged,
         Self::LastCommitUnannounced,
         Self::BrokerKept,
         Self::PrefetchKept,

@@ -14,7 +14,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::AckBeforeSync | Bug::SyncErrorIgnored => &["B-1", "B-2", "B-4", "B-5", "replay", "node: the log"],
         // These allow two leaders in one term. An assertion in openraft may catch that first.
         Bug::VoteNotKept | Bug::TermResumed => &["B-1", "B-2", "B-4", "B-5", "replay", "panic"],
-        Bug::StandbyCounted | Bug::StandbyNeverEnds | Bug::LastCommitUnannounced => &["B-29"],
+        Bug::StandbyCounted | Bug::StandbyProlonged | Bug::LastCommitUnannounced => &["B-29"],
         Bug::ReadWithoutBarrier => &["B-5"],
         Bug::DedupOff | Bug::DoubleCompletion | Bug::RetriedAsNew | Bug::ReceiptsLost => &["B-4"],
         Bug::DeadlinesForgotten | Bug::OutboxForgotten | Bug::OfferedOnce | Bug::BrokerKept => &["B-3"],

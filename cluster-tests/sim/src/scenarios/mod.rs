@@ -56,7 +56,7 @@ pub const ALL: [(&str, Option<Bug>); 56] = [
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
     ("follower-on-standby", Some(Bug::StandbyCounted)),
-    ("follower-on-standby", Some(Bug::StandbyNeverEnds)),
+    ("follower-on-standby", Some(Bug::StandbyProlonged)),
     ("follower-on-standby", Some(Bug::LastCommitUnannounced)),
     ("tasks-during-slow-commit", Some(Bug::SoftStartUnapplied)),
     ("tasks-during-slow-commit", Some(Bug::SoftStartWithoutLease)),

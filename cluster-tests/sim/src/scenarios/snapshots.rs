@@ -57,7 +57,7 @@ pub(super) async fn across_partition(seed: u64) -> anyhow::Result<()> {
         sender_files = staged(&leader, "cut", shard).iter().map(|(_, files)| files).sum::<usize>().max(sender_files);
         replica.applied() == group.applied()
     };
-    until("the replica to catch up", has_caught_up).await?;
+    until("the replica to catch up", has_caught_up).await.context("violated: B-33")?;
     ensure!(transfers.len() == 1, "violated: B-33: the transfer started over: {transfers:?}");
     ensure!(sender_files == 1, "violated: B-33: the sender stored {sender_files} files at once");
     b2_replicas::rows(world);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, interval, sleep};
 
 use super::metadata::register;
 use super::{TestCluster, internals};
@@ -17,6 +17,10 @@ use crate::tenants::Tenant;
 const DELAY_MAX: Duration = Duration::from_millis(150);
 /// Each round meets the standby at another moment.
 const ROUNDS: usize = 8;
+/// A heartbeat also announces commits, which could hide a missing notification. Writes at this interval meet the
+/// heartbeats at every phase.
+const IDLE_INTERVAL: Duration = Duration::from_millis(220);
+const IDLE_WRITES: usize = 12;
 
 /// A shard whose followers respond at different speeds.
 struct Shard<'a> {
@@ -42,6 +46,12 @@ pub(super) async fn follower_on_standby(cluster: &TestCluster) -> anyhow::Result
             shard.write(&format!("busy-{round}-{write}")).await?;
         }
         shard.write_without_fast_follower(&format!("takeover-{round}")).await?;
+        shard.check_followers_caught_up().await?;
+    }
+    let mut ticker = interval(IDLE_INTERVAL);
+    for write in 0..IDLE_WRITES {
+        ticker.tick().await;
+        shard.write(&format!("idle-{write}")).await?;
         shard.check_followers_caught_up().await?;
     }
     Ok(())
