@@ -1,7 +1,7 @@
 //! B-26: while a batch is in flight, a leader with a lease delivers the workflow tasks that do not depend on it, and
 //! nothing else.
 //!
-//! Every disk takes [`SYNC`] to sync, so a response that arrives sooner cannot have waited for the batch.
+//! Every disk takes [`SYNC`] to sync that batch, so a response that arrives sooner cannot have waited for the batch.
 
 use std::time::Duration;
 
@@ -25,11 +25,12 @@ use crate::script;
 use crate::tenants::{Tenant, execution, timed};
 use crate::wire::Service;
 
-const SYNC: Duration = Duration::from_millis(800);
+/// Shorter than an election timeout, because heartbeats wait behind a follower's sync.
+const SYNC: Duration = Duration::from_millis(500);
 /// Long enough for a call to reach the shard, and much shorter than the lease.
 const DELIVERY: Duration = Duration::from_millis(60);
 /// Longer than the lease, and shorter than a sync.
-const AFTER_LEASE: Duration = Duration::from_millis(500);
+const AFTER_LEASE: Duration = Duration::from_millis(440);
 
 /// Checks which of five waiting tasks are delivered while a signal is being committed.
 pub(super) async fn delivers_only_settled_tasks(cluster: &TestCluster) -> anyhow::Result<()> {
@@ -120,11 +121,19 @@ async fn connect(cluster: &TestCluster) -> anyhow::Result<(Service, Tenant)> {
     Ok((cluster.api(&follower), register(cluster, &follower).await?))
 }
 
-/// Makes all further syncs slow, and returns the current time.
+/// Slows down the syncs of the next batch, and returns the current time. Disks that stayed slow would make their nodes
+/// give up leadership.
 fn slow_down(cluster: &TestCluster) -> Instant {
-    for node in cluster.world.nodes() {
+    let nodes = cluster.world.nodes();
+    for node in &nodes {
         node.disk.set_sync_delay(SYNC);
     }
+    tokio::spawn(async move {
+        sleep(AFTER_LEASE).await;
+        for node in nodes {
+            node.disk.set_sync_delay(Duration::ZERO);
+        }
+    });
     Instant::now()
 }
 
