@@ -6,7 +6,8 @@
 //!
 //! A task stays on offer until its row is deleted or a soft start takes it. If the soft start is undone,
 //! [`Backlog::give_back`] makes the task available again. A task is offered only after all more urgent tasks of its
-//! queue that have the same key version and are on the same side of the ramp.
+//! queue that have the same key version and are on the same side of the ramp. A new leader keeps this order only among
+//! the tasks that it has found so far (`backlog/recover.rs`).
 //!
 //! Each offer names the deployment version that the task goes to. When the routing changes, [`Backlog::reroute`] offers
 //! the affected tasks again. No row is rewritten.

@@ -108,13 +108,17 @@ impl Backlog {
         }
     }
 
-    /// Returns the ids of the namespaces with evicted queues, once per round. They must be sent to all brokers.
+    /// Returns the ids of the namespaces with evicted queues, once per round. While a new leader finds many queues,
+    /// this periodically includes their namespaces too. The ids must be sent to all brokers.
     pub fn take_announcement(&mut self) -> Vec<String> {
-        let mut ids = self.take_recovered_namespaces();
-        if std::mem::take(&mut self.announces) {
-            ids.extend(self.evicted.namespaces.keys().cloned());
+        let (announces_all, mut ids) = (std::mem::take(&mut self.announces_all), BTreeSet::<&String>::new());
+        if std::mem::take(&mut self.announces) || announces_all {
+            ids.extend(self.evicted.namespaces.keys());
         }
-        ids.into_iter().collect()
+        if announces_all {
+            ids.extend(self.queues.keys().map(|key| &key.namespace_id));
+        }
+        ids.into_iter().cloned().collect()
     }
 
     /// Starts waiting reloads, up to the limit per namespace.

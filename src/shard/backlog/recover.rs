@@ -6,10 +6,14 @@
 //! row is skipped if it has changed since the page was requested, or if its task is held or taken.
 //!
 //! The first pages hold the oldest tasks of every queue and priority, which are offered at once. Until the scan ends,
-//! the reported counts are too low, a fairness key that has only recent tasks may be unknown, and the order by age is
-//! approximate. The broker could not have dispatched those tasks either if the shard had waited for the scan.
+//! the reported counts are too low, and a task that has been found can overtake one that has not, whatever their
+//! priorities, fairness keys and ages. Waiting for the scan would not prevent that: the broker would dispatch the tasks
+//! of the other shards meanwhile.
+//!
+//! If there are many queues, they are offered at the rate of a round. So that a queue with waiting polls need not wait
+//! for its turn, the namespaces are announced to the brokers every few pages, which then request such queues.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 use bristlecone_machine::entity::row::TaskKey;
@@ -28,6 +32,8 @@ use crate::shard::table_scan::TableScan;
 
 /// Rows per page. The actor takes a few milliseconds to add them.
 const PAGE_ROWS: usize = 4_096;
+/// Pages between announcements.
+const ANNOUNCE_PAGES: usize = 32;
 /// Changes from before the current page only keep rows from being counted twice. Beyond this many, they are dropped.
 const CHANGES_MAX: usize = 16_384;
 
@@ -39,6 +45,8 @@ pub(super) struct Recovery {
     /// The rows that this epoch has written or deleted.
     changed: HashMap<(QueueKey, LevelKey), HashSet<TaskPosition>>,
     changes: usize,
+    /// The number of pages that have been added.
+    pages: usize,
 }
 
 /// A request to read the next page of task rows. It also carries the results back.
@@ -58,8 +66,7 @@ struct Group {
 impl Backlog {
     /// Creates the backlog of a new epoch, which has yet to read the task rows of `slots` and stays within `share`.
     pub fn unread(slots: Range<Slot>, share: CacheShare) -> Self {
-        let scan = Some(TableScan::new(slots.map(keys::tasks), level_end, PAGE_ROWS));
-        Self { share, recovery: Some(Recovery { scan, changed: HashMap::new(), changes: 0 }), ..Self::default() }
+        Self::unread_in_pages(slots, share, PAGE_ROWS)
     }
 
     /// Returns whether the store may have tasks that the backlog has not found yet.
@@ -89,27 +96,25 @@ impl Backlog {
             self.add_found(level, tasks);
         }
         let has_many_queues = self.queues.len() > REOFFER_QUEUES;
+        recovery.pages += 1;
         if has_many_queues {
             self.leave_to_round(changed_before);
+            self.announces_all |= page.scan.is_finished() || recovery.pages.is_multiple_of(ANNOUNCE_PAGES);
         }
         if page.scan.is_finished() {
             self.queues.values_mut().flat_map(|queue| queue.levels.values_mut()).for_each(|level| level.keep_oldest());
             // Replace the provisional offers, and report the full counts.
             self.reoffer();
-            self.announces_all = has_many_queues;
         } else {
             recovery.scan = Some(page.scan);
             self.recovery = Some(recovery);
         }
     }
 
-    /// Returns the ids of all namespaces with tasks once a scan has found too many queues for one step of a round.
-    /// Announcing them makes brokers request the queues that have waiting polls, which then need not wait their turn.
-    pub(super) fn take_recovered_namespaces(&mut self) -> BTreeSet<String> {
-        if !std::mem::take(&mut self.announces_all) {
-            return BTreeSet::new();
-        }
-        self.queues.keys().map(|key| key.namespace_id.clone()).collect()
+    pub(super) fn unread_in_pages(slots: Range<Slot>, share: CacheShare, page_rows: usize) -> Self {
+        let scan = Some(TableScan::new(slots.map(keys::tasks), level_end, page_rows));
+        let recovery = Recovery { scan, changed: HashMap::new(), changes: 0, pages: 0 };
+        Self { share, recovery: Some(recovery), ..Self::default() }
     }
 
     fn add_found(&mut self, (key, level): (QueueKey, LevelKey), tasks: Vec<(TaskPosition, Task)>) {

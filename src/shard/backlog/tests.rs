@@ -326,6 +326,50 @@ async fn many_recovered_queues_are_offered_at_the_rate_of_a_round_and_announced(
     assert_eq!(shard.backlog.take_announcement(), ["n"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_polled_queue_waits_neither_for_a_round_nor_for_the_end_of_a_long_scan() {
+    let mut shard = Shard::new();
+    for number in 0..1_000 {
+        shard.write_in("n", TaskKey { queue: number.to_string(), ..key(3, number) }, Some(record::Task::default()));
+    }
+    // Slot 2 is read once the backlog has too many queues to offer at once.
+    shard.write_in("polled", key(3, 1_003), Some(record::Task::default()));
+    shard.backlog = Backlog::unread_in_pages(0..SLOTS, CacheShare::alone(shard.bytes_max), 60);
+    while !shard.backlog.take_announcement().iter().any(|id| id == "polled") {
+        let page = shard.read_page().unwrap();
+        shard.backlog.add_page(page);
+        assert!(!shard.numbers().contains(&1_003), "the round does not advance");
+    }
+    assert!(shard.backlog.is_recovering());
+    shard.backlog.reoffer_queue(&queue("polled", "q"));
+    assert_eq!(shard.numbers(), [1_003]);
+}
+
+#[test]
+fn a_queue_that_is_evicted_and_reloaded_during_a_scan_offers_each_task_once() {
+    let mut shard = Shard::new();
+    shard.fill(1, 0..700, "a");
+    shard.fill(2, 700..1_400, "b");
+    shard.backlog = Backlog::unread_in_pages(0..SLOTS, CacheShare::alone(0), 20);
+    let mut claimed = BTreeSet::new();
+    loop {
+        // The page is out of date by the time that it is added.
+        let page = shard.read_page();
+        shard.backlog.on_poll(&queue("n", "q"));
+        let tasks = shard.offers();
+        for task in &tasks {
+            assert!(claimed.insert(task.scheduled_event_id), "{} is offered again", task.scheduled_event_id);
+            shard.write(task.priority as u8, task.scheduled_event_id, None);
+        }
+        match page {
+            Some(page) => shard.backlog.add_page(page),
+            None if tasks.is_empty() => break,
+            None => {}
+        }
+    }
+    assert_eq!(claimed, BTreeSet::from_iter(0..1_400));
+}
+
 /// Writes, overwrites and deletes rows during refills and scans, with few fairness keys and with more keys than flows.
 #[test]
 fn offers_exactly_the_stored_rows() {
