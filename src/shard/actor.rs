@@ -126,6 +126,8 @@ pub struct Actor {
     is_held: bool,
     /// Wakes an idle actor when the metadata changes, which may lift the hold or change the routing of tasks.
     meta_changes: watch::Receiver<Arc<MetaView>>,
+    /// When the epoch began.
+    began: Instant,
     /// When timeouts are next checked.
     expire_at: Instant,
     /// Whether the message being decided has waited for a metadata read barrier.
@@ -388,10 +390,7 @@ impl Actor {
                 let found = found.map_err(|error| self.read_failed(&error))?;
                 self.deadlines.finish_scan(found);
             }
-            Event::Tasks(page) => {
-                let page = page.map_err(|error| self.read_failed(&error))?;
-                self.backlog.add_page(page);
-            }
+            Event::Tasks(page) => self.take_task_page(page.map_err(|error| self.read_failed(&error))?),
             Event::Outbox(page) => self.take_outbox_page(page.map_err(|error| self.read_failed(&error))?),
             Event::Places(read) => self.take_places(*read.map_err(|error| self.read_failed(&error))?),
             Event::Expired(found, took) => self.purge(found.map_err(|error| self.read_failed(&error))?, took),

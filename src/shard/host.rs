@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Group;
-use metrics::{counter, histogram};
+use metrics::counter;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::actor::{Actor, Channels};
 use super::due_calls::CallEpoch;
@@ -92,7 +91,6 @@ impl Host {
         if !self.has_fenced_metadata() {
             return;
         }
-        let started = Instant::now();
         let actor = Actor::recover(Arc::clone(&self.ctx), self.group.clone(), epoch, self.channels.clone());
         let Some(mut actor) = actor else { return };
         self.channels.monitor.epoch_began();
@@ -106,11 +104,9 @@ impl Host {
             group = self.group.id(),
             term = epoch.id().term,
             restart = epoch.id().restart,
-            ready_ms = started.elapsed().as_millis(),
             "shard leadership acquired"
         );
         counter!("sharditem_created_count", "service_name" => "history").increment(1);
-        histogram!("sharditem_acquisition_latency", "service_name" => "history").record(started.elapsed());
         let reason = actor.run().await;
         counter!("sharditem_removed_count", "service_name" => "history").increment(1);
         if reason != EpochEndReason::LeadershipTransfer {

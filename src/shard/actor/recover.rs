@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::Actor;
 use crate::memory::{CacheShare, Tenant};
 use crate::shard::background::{Background, Event};
-use crate::shard::backlog::Backlog;
+use crate::shard::backlog::{Backlog, TaskPage};
 use crate::shard::cache::EntityCache;
 use crate::shard::clock::ShardTime;
 use crate::shard::deadlines::Deadlines;
@@ -93,6 +93,7 @@ impl Actor {
             meters: super::Meters::new(),
             meta_changes: ctx.meta.clone(),
             is_held,
+            began: Instant::now(),
             expire_at: Instant::now(),
             passed_barrier: false,
             ctx,
@@ -115,6 +116,16 @@ impl Actor {
         }
         if let Some(page) = self.outbox.next_page() {
             self.background.read_rows(move |store| Event::Outbox(page.read(store)));
+        }
+    }
+
+    /// Adds the tasks of a page. After the last one, reports how long they took to read.
+    pub(super) fn take_task_page(&mut self, page: TaskPage) {
+        self.backlog.add_page(page);
+        if !self.backlog.is_recovering() {
+            let (group, elapsed) = (self.proposer.group().id(), self.began.elapsed());
+            tracing::info!(group, elapsed_ms = elapsed.as_millis(), "shard tasks recovered");
+            metrics::histogram!("sharditem_acquisition_latency", "service_name" => "history").record(elapsed);
         }
     }
 

@@ -58,7 +58,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("shard_closed_count", "Epochs that ended other than by a planned transfer of leadership.")
         .by(SERVICE)
         .zeroed(&[HISTORY]),
-    histogram("sharditem_acquisition_latency", Seconds, "Seconds to load a shard's timers and tasks for a new epoch.")
+    histogram("sharditem_acquisition_latency", Seconds, "Seconds until a new leader has read all tasks of its shard.")
         .by(SERVICE),
     counter("membership_changed_count", "Samples in which the set of reachable members had changed."),
     counter("restarts", "Starts of the node in this process. As in Temporal, it is 1 after a normal start."),
