@@ -66,7 +66,8 @@ impl TableScan {
                 self.read_heads(store, range, &mut visit)?;
             } else if let Some(tail) = self.tails.pop_front() {
                 let rest = self.read_range(store, &tail, TURN_ROWS, &mut visit)?;
-                self.tails.extend(rest);
+                // The group of a key that cannot be parsed ends at that key, but the tail goes on.
+                self.tails.extend(rest.map(|rest| KeyRange::new(rest.start, tail.end)));
             }
             self.budget = self.budget.saturating_sub(SEEK_COST);
         }
@@ -167,6 +168,22 @@ mod tests {
             let all = pages.concat();
             assert_eq!((all.len(), BTreeSet::from_iter(&all).len()), (3 * 178, 3 * 178), "pages of {page_rows}");
         }
+    }
+
+    #[test]
+    fn a_tail_continues_after_keys_that_cannot_be_parsed() {
+        let (store, mut batch) = (RocksStore::in_memory(RocksOptions::small()).unwrap(), BatchBuilder::new());
+        for owner in 100..300 {
+            let key = Key::Outbox { namespace: Id::new("n"), workflow: owner.to_string().into(), sequence: 0 };
+            batch.put(&key.encode(0), b"");
+        }
+        store.write(&[batch.finish().unwrap()]).unwrap();
+        let (mut scan, mut rows) = (TableScan::new(std::iter::empty(), |_| None, 10), 0);
+        scan.tails.push_back(keys::outbox(0));
+        while !scan.is_finished() {
+            scan.read_page(&store, |_, _| rows += 1).unwrap();
+        }
+        assert_eq!(rows, 200);
     }
 
     #[test]
