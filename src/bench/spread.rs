@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail};
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    PollWorkflowTaskQueueRequest, RegisterNamespaceRequest, RespondWorkflowTaskCompletedRequest,
+    DescribeWorkflowExecutionRequest, PollWorkflowTaskQueueRequest, RegisterNamespaceRequest,
+    RespondWorkflowTaskCompletedRequest,
 };
 use tonic::{Code, Request};
 
@@ -14,6 +16,8 @@ use super::plan::{Plan, Progress, Scenario};
 use super::worker::POLL_TIMEOUT;
 
 const RETENTION: Duration = Duration::from_secs(86_400);
+/// Polls for one workflow. A second is needed only if a node stops or stalls.
+const POLLS_MAX: usize = 3;
 
 /// Returns the namespace of a workflow.
 pub fn namespace(client: &Client, plan: &Plan, number: u64) -> String {
@@ -54,11 +58,22 @@ pub async fn register(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
     }
 }
 
-/// Polls the task queue of a workflow once, and completes the workflow.
+/// Polls the task queue of a workflow, and completes the workflow.
 ///
 /// # Errors
-/// Fails if the poll returns no task, or a call fails permanently.
+/// Fails if the workflow is still open after a few polls, or a call fails permanently.
 pub async fn complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()> {
+    for _ in 0..POLLS_MAX {
+        // A task that is not found has either timed out, or was completed by an attempt whose response was lost.
+        if try_complete(client, plan, number).await? || is_closed(client, plan, number).await? {
+            return Ok(());
+        }
+    }
+    bail!("{} is still open after {POLLS_MAX} polls", plan.workflow_id(number))
+}
+
+/// Polls once, and returns whether that yielded a task whose completion was accepted.
+async fn try_complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<bool> {
     let (namespace, workflow_id) = (namespace(client, plan, number), plan.workflow_id(number));
     let polled = client.call(|mut service| {
         let mut request = Request::new(PollWorkflowTaskQueueRequest {
@@ -70,7 +85,9 @@ pub async fn complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
         async move { service.poll_workflow_task_queue(request).await }
     });
     let task_token = polled.await.with_context(|| format!("polling for {workflow_id}"))?.task_token;
-    ensure!(!task_token.is_empty(), "the task of {workflow_id} was not dispatched");
+    if task_token.is_empty() {
+        return Ok(false);
+    }
     let commands = plan.decide(&workflow_id, &Progress::default()).commands;
     let request = RespondWorkflowTaskCompletedRequest { namespace, task_token, commands, ..Default::default() };
     let completed = client.call(|mut service| {
@@ -78,8 +95,21 @@ pub async fn complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
         async move { service.respond_workflow_task_completed(request).await }
     });
     match completed.await {
-        // An earlier attempt may have succeeded. The final check of the outcomes shows whether it did.
-        Err(status) if status.code() == Code::NotFound => Ok(()),
-        completed => completed.map(drop).with_context(|| format!("completing {workflow_id}")),
+        Err(status) if status.code() == Code::NotFound => Ok(false),
+        completed => completed.map(|_| true).with_context(|| format!("completing {workflow_id}")),
     }
+}
+
+async fn is_closed(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<bool> {
+    let workflow_id = plan.workflow_id(number);
+    let request = DescribeWorkflowExecutionRequest {
+        namespace: namespace(client, plan, number),
+        execution: Some(WorkflowExecution { workflow_id: workflow_id.clone(), run_id: String::new() }),
+    };
+    let described = client.call(|mut service| {
+        let request = request.clone();
+        async move { service.describe_workflow_execution(request).await }
+    });
+    let info = described.await.with_context(|| format!("describing {workflow_id}"))?.workflow_execution_info;
+    Ok(info.is_some_and(|info| info.close_time.is_some()))
 }
