@@ -420,3 +420,16 @@ wait_until() {
     sleep 0.2
   done
 }
+
+# ---------------------------------------------------------------- benchmarks
+
+# Prints a Python expression, in which `it` is the JSON document on standard input.
+from_json() { python3 -c "import json, sys; it = json.load(sys.stdin); print($1)"; }
+
+# Prints the highest peak resident size of the nodes.
+peak_mib() {
+  local n
+  for n in $(nodes); do
+    awk '/^VmHWM/ { print int($2 / 1024) }' "/proc/$(node_pid "$n")/status"
+  done | sort -n | tail -n 1
+}
