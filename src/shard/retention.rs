@@ -95,7 +95,7 @@ pub struct Sweeper {
     after: Option<Position>,
     /// When the last page began.
     began: Instant,
-    /// The time that this sweep has spent reading pages that it could not fill.
+    /// The time that this sweep has spent reading pages that reached [`PAGE_VISITS_MAX`].
     searched: Duration,
     /// The number of runs that this sweep must find before it may pause again.
     owed: usize,
@@ -186,7 +186,8 @@ impl Sweeper {
         } else {
             // Few runs have expired, so there is nothing to catch up with.
             self.owed = 0;
-            self.searched += took;
+            // A sweep over few namespaces is one short page, which is slow only if the node has stalled.
+            self.searched += if swept.next.is_some() { took } else { Duration::ZERO };
         }
         self.after = swept.next;
         swept.expired
@@ -445,6 +446,20 @@ mod tests {
         assert!(first.expired.is_empty() && first.next.is_some());
         let second = sweep(&store, policy, 10_000, first.next, 0);
         assert_eq!((second.expired.len(), second.next), (10, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_sweep_over_many_namespaces_lengthens_the_pause() {
+        let mut sweeper = Sweeper::after_failover(Arc::new(DynamicConfig::fixed(Default::default())));
+        let (interval, took) = (sweeper.interval(), Duration::from_secs(2));
+        let mut pause_after = |next| {
+            sweeper.page_read(Swept { expired: Vec::new(), next }, took);
+            sweeper.page_purged();
+            sweeper.next_at().unwrap() - Instant::now()
+        };
+        assert_eq!(pause_after(None), interval);
+        assert_eq!(pause_after(Some(Position { slot: 7, namespace_id: NAMESPACE.into(), key: None })), PAGE_PAUSE_MIN);
+        assert_eq!(pause_after(None), took * PAUSE_FACTOR);
     }
 
     #[tokio::test(start_paused = true)]
