@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
 use std::time::Duration;
 
 use bristlecone_proto::admin::CheckReplicasResponse;
@@ -41,17 +42,14 @@ async fn scrub(ctx: Arc<ReconcilerContext>) {
     loop {
         let store = Arc::clone(&ctx.shard_context.store);
         // End the scrub when this task is aborted, so that a repair or a shutdown need not wait for it.
-        let running = Arc::new(());
-        let task = Arc::downgrade(&running);
+        let (_running, task) = mpsc::channel::<()>();
         let groups = ctx.groups.clone();
         let verify = move || {
             let applied = || groups.list().iter().map(Group::applied).sum::<u64>();
             let throttle = ScrubThrottle::new(applied());
-            store.verify_while(&|| {
-                if let Some(pause) = throttle.pause(applied) {
-                    std::thread::sleep(pause);
-                }
-                task.strong_count() > 0
+            store.verify_while(&|| match throttle.pause(applied) {
+                Some(pause) => task.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected),
+                None => task.try_recv() != Err(TryRecvError::Disconnected),
             })
         };
         if let Err(error) = ctx.shard_context.tasks.blocking(verify).await {

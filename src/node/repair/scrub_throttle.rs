@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 const FIRST_SLICE: Duration = Duration::from_millis(250);
 const SLICE: Duration = Duration::from_millis(10);
-/// The node cannot stop during a pause.
 const PAUSE: Duration = Duration::from_millis(190);
 
 /// The throttle of one scrub.
