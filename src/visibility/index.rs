@@ -142,8 +142,16 @@ fn index_values(payload: &Payload) -> Vec<IndexValue<'static>> {
 const KINDS: [Kind; 6] = [Kind::Text, Kind::Keyword, Kind::Int, Kind::Double, Kind::Bool, Kind::Datetime];
 
 fn kind(name: &[u8]) -> Option<Kind> {
-    let known = KINDS.iter().chain(&[Kind::KeywordList]).find(|kind| format!("{kind:?}").as_bytes() == name);
-    known.copied()
+    match name {
+        b"Text" => Some(Kind::Text),
+        b"Keyword" => Some(Kind::Keyword),
+        b"KeywordList" => Some(Kind::KeywordList),
+        b"Int" => Some(Kind::Int),
+        b"Double" => Some(Kind::Double),
+        b"Bool" => Some(Kind::Bool),
+        b"Datetime" => Some(Kind::Datetime),
+        _ => None,
+    }
 }
 
 /// Returns the key of the counter that includes this run.
