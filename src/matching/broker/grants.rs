@@ -19,6 +19,10 @@ use crate::matching::prefetch::{GRANT_TIME, HOLD_TIME, RATE_WINDOW};
 
 /// A grant is renewed at most this often.
 const RENEW_INTERVAL: Duration = Duration::from_millis(100);
+/// How long after its last grant a node may still have spares.
+const SPARES_TIME: Duration = GRANT_TIME.saturating_add(HOLD_TIME).saturating_mul(2);
+/// How long a start that is passed on keeps its queue from being evicted. This is the default workflow task timeout.
+const PASSED_ON_TIME: Duration = Duration::from_secs(10);
 /// How long a queue counts as mixed. Shards repeat their offers within this time, for as long as the tasks wait.
 const MIXED_TIME: Duration = REPORT_RETENTION;
 
@@ -32,6 +36,8 @@ pub(super) struct Grants {
     /// When a task last differed from the one before it in priority or fairness key.
     mixed_at: Option<Instant>,
     matched_at: Option<Instant>,
+    /// When a start was last passed on.
+    passed_on_at: Option<Instant>,
 }
 
 impl Brokers {
@@ -42,8 +48,17 @@ impl Brokers {
 }
 
 impl Grants {
+    /// Returns whether evicting the queue could lose a revocation, or a start that no shard will offer again.
+    pub fn prevent_eviction(&self, now: Instant) -> bool {
+        self.sent.iter().any(|(_, at)| now.saturating_duration_since(*at) < SPARES_TIME)
+            || self.passed_on_at.is_some_and(|at| now.saturating_duration_since(at) < PASSED_ON_TIME)
+    }
+
     /// Records the priorities and fairness keys of an offer, and of the backlog behind it.
     pub fn note_offer(&mut self, offer: &Offer, now: Instant) {
+        if offer.tasks.iter().any(|task| !task.started_request_id.is_empty()) {
+            self.passed_on_at = Some(now);
+        }
         // Priority 0 is that of queries and of starts that are passed on, which any queue can have.
         for task in offer.tasks.iter().filter(|task| task.priority != 0) {
             let is_same = |(priority, key): &(u32, String)| *priority == task.priority && *key == task.fairness_key;
@@ -73,7 +88,7 @@ impl Queue {
             return;
         }
         let notice = |node, is_revoked| (node, PrefetchGrant { queue: Some(key.clone()), is_revoked });
-        self.grants.sent.retain(|(_, at)| now.saturating_duration_since(*at) < 2 * (GRANT_TIME + HOLD_TIME));
+        self.grants.sent.retain(|(_, at)| now.saturating_duration_since(*at) < SPARES_TIME);
         if !self.is_ordered_by_age(now) {
             return notices.extend(self.grants.sent.drain(..).map(|(node, _)| notice(node, true)));
         }
@@ -143,6 +158,15 @@ mod tests {
         let later = offer(vec![task("a", 3, 20), task("b", 3, 21)]);
         assert_eq!(brokers.offer(1, later, now + 2 * RENEW_INTERVAL).0.len(), 2);
         assert!(revocations(&mut brokers).is_empty());
+    }
+
+    #[test]
+    fn a_grant_or_a_start_that_is_passed_on_prevents_eviction_for_a_limited_time() {
+        let now = Instant::now();
+        let mut grants = Grants { sent: vec![(1, now)], ..Grants::default() };
+        assert!(grants.prevent_eviction(now + GRANT_TIME) && !grants.prevent_eviction(now + SPARES_TIME));
+        grants.note_offer(&offer(vec![OfferedTask { started_request_id: "first".into(), ..task("a", 0, 0) }]), now);
+        assert!(grants.prevent_eviction(now + SPARES_TIME) && !grants.prevent_eviction(now + PASSED_ON_TIME));
     }
 
     #[test]

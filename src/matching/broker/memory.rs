@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! When the brokers exceed their limit, the least recently used queues of the namespace that uses the most memory are
-//! evicted. A queue with a waiting poll or a claim in flight is not evicted, but keeps only its most urgent tasks. In
-//! both cases, the queue's next poll makes the broker request the dropped tasks from the shards again.
+//! evicted. A queue with a waiting poll, a claim in flight or prefetched tasks is not evicted, but keeps only its most
+//! urgent tasks. In both cases, its next poll makes the broker request the dropped tasks from the shards again.
 //!
 //! The ledger of a concurrency limit is never evicted. It counts toward its queue, so its own namespace makes room.
 //!
@@ -68,10 +68,10 @@ impl Brokers {
         if let Some(excess) = self.share.excess(bytes) {
             let entries = self.queues.iter().map(|(key, queue)| {
                 let bytes = queue.bytes(key) + self.ledgers.bytes_of(key);
-                (key.namespace_id.as_str(), (queue.is_in_use(), queue.used), bytes, key)
+                (key.namespace_id.as_str(), (queue.is_in_use(now), queue.used), bytes, key)
             });
             for key in victims(entries, excess) {
-                self.shrink(&key);
+                self.shrink(&key, now);
                 evictions += 1;
             }
             self.capacity.note_overflow(now);
@@ -87,8 +87,10 @@ impl Brokers {
     }
 
     /// Evicts a queue, or only truncates it if it is in use.
-    fn shrink(&mut self, key: &QueueKey) {
-        let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.is_in_use()) else { return self.remove(key) };
+    fn shrink(&mut self, key: &QueueKey, now: Instant) {
+        let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.is_in_use(now)) else {
+            return self.remove(key);
+        };
         for pool in queue.pools.values_mut() {
             queue.lacks_offers |= pool.tasks.truncate(TASKS_KEPT);
         }
@@ -98,8 +100,8 @@ impl Brokers {
 }
 
 impl Queue {
-    fn is_in_use(&self) -> bool {
-        self.has_polls() || !self.claimed_tasks.is_empty()
+    fn is_in_use(&self, now: Instant) -> bool {
+        self.has_polls() || !self.claimed_tasks.is_empty() || self.grants.prevent_eviction(now)
     }
 
     fn bytes(&self, key: &QueueKey) -> usize {
