@@ -87,7 +87,7 @@ pub(super) async fn after_transfer(cluster: &TestCluster) -> anyhow::Result<()> 
 /// Checks that a start which is passed on carries no query that must see a later signal.
 pub(super) async fn query_after_signal(cluster: &TestCluster) -> anyhow::Result<()> {
     let node = cluster.other(&[])?;
-    let (api, mut backlog) = (cluster.api(&node), Backlog::start(cluster, &node, "queried").await?);
+    let (api, backlog) = (cluster.api(&node), Backlog::start(cluster, &node, "queried").await?);
     // The tasks are not completed, because a query of a closed workflow would be dispatched first.
     for _ in 0..TAKEN {
         backlog.poll(&api, "quick").await?;
