@@ -1,10 +1,14 @@
-//! Resource limits and memory use of this process, as the operating system reports them.
+//! Resource limits, CPU pressure and memory use of this process, as the operating system reports them.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The shortest period over which [`cpu_pressure`] is measured.
+const PRESSURE_PERIOD: Duration = Duration::from_millis(100);
 
 /// The resources that this process uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +37,50 @@ pub fn start_time() -> Option<Duration> {
         Some(Duration::from_secs(boot) + usage()?.started_after_boot)
     });
     *STARTED
+}
+
+/// Returns how scarce CPU time has recently been for the calling thread, from 0 to 1. It is high if the thread is
+/// rarely idle, or if it waits long for a core. It is 0 on a system without Linux's scheduler statistics.
+pub fn cpu_pressure() -> f64 {
+    thread_local! {
+        static LAST: Cell<Option<(ThreadTimes, f64)>> = const { Cell::new(None) };
+    }
+    let (last, now) = (LAST.get(), Instant::now());
+    if let Some((_, pressure)) = last.filter(|(times, _)| now < times.at + PRESSURE_PERIOD) {
+        return pressure;
+    }
+    let times = ThreadTimes::parse(&std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default(), now);
+    let pressure = last.map_or(0.0, |(before, _)| times.pressure_since(&before));
+    LAST.set(Some((times, pressure)));
+    pressure
+}
+
+/// For how long a thread had run, and had waited for a core, at one instant.
+#[derive(Debug, Clone, Copy)]
+struct ThreadTimes {
+    at: Instant,
+    running: Duration,
+    waiting: Duration,
+}
+
+impl ThreadTimes {
+    fn parse(schedstat: &str, at: Instant) -> Self {
+        let mut fields = schedstat.split_ascii_whitespace().map_while(|field| field.parse().ok());
+        let mut next = || Duration::from_nanos(fields.next().unwrap_or(0));
+        Self { at, running: next(), waiting: next() }
+    }
+
+    fn pressure_since(&self, before: &Self) -> f64 {
+        let running = self.running.saturating_sub(before.running);
+        let waiting = self.waiting.saturating_sub(before.waiting);
+        if running.is_zero() {
+            return 0.0;
+        }
+        let scale = |value: f64, low: f64, high: f64| ((value - low) / (high - low)).clamp(0.0, 1.0);
+        let busy = (running + waiting).div_duration_f64(self.at.duration_since(before.at));
+        // Some waiting is normal even on an idle machine, because a thread is often woken on its waker's core.
+        scale(waiting.div_duration_f64(running), 0.5, 1.0).max(scale(busy, 0.7, 0.95))
+    }
 }
 
 /// Raises the soft limit on open files to the hard limit, and returns the resulting limit. The initial soft limit is
@@ -113,6 +161,20 @@ fn cgroup_limit(memberships: &str, read: impl Fn(&Path) -> Option<String>) -> Op
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cpu_pressure_is_high_if_a_thread_is_busy_or_waits_for_a_core() {
+        let start = Instant::now();
+        let after_a_second = |schedstat| {
+            let times = ThreadTimes::parse(schedstat, start + Duration::from_secs(1));
+            format!("{:.1}", times.pressure_since(&ThreadTimes::parse("0 0 0", start)))
+        };
+        assert_eq!(after_a_second("400000000 100000000 9\n"), "0.0");
+        assert_eq!(after_a_second("200000000 150000000 9\n"), "0.5");
+        assert_eq!(after_a_second("100000000 300000000 9\n"), "1.0");
+        assert_eq!(after_a_second("990000000 0 9\n"), "1.0");
+        assert_eq!(after_a_second(""), "0.0");
+    }
 
     fn limit(memberships: &str, files: &[(&str, &str)]) -> Option<u64> {
         cgroup_limit(memberships, |path| {

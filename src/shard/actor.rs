@@ -9,7 +9,6 @@ mod commit;
 mod concurrency;
 mod decide;
 mod erasure;
-mod gather;
 mod isolate;
 mod meters;
 mod purge;
@@ -44,6 +43,7 @@ use super::deadlines::Deadlines;
 use super::due_calls::DueCalls;
 use super::due_runs::DueRuns;
 use super::fetch::{Fetcher, Loaded};
+use super::group_commit::GroupCommit;
 use super::mailbox::{Body, Lane, Mailbox, QueryEvent, ReplyTo, ShardMessage, explicit_run, reject};
 use super::memory::CacheBudget;
 use super::outbox::Outbox;
@@ -99,6 +99,7 @@ pub struct Actor {
     cache_budget: CacheBudget,
     ready: ReadyQueue,
     pending: PendingBatch,
+    group_commit: GroupCommit,
     proposer: Proposer,
 
     // Mirrors of stored rows, rebuilt in every epoch.
@@ -144,7 +145,6 @@ impl Actor {
         }
         self.proposer.confirmed(began_at);
         self.refresh_places();
-        let mut is_busy = false;
         loop {
             self.monitor.iteration_began();
             if *self.stop.borrow() {
@@ -160,7 +160,7 @@ impl Actor {
                 self.offer_again();
             }
             self.take_messages();
-            self.gather(is_busy).await;
+            self.wait_for_more_messages().await;
             self.wake_due();
             self.expire();
             self.sweep_if_due();
@@ -168,7 +168,6 @@ impl Actor {
             self.decide_batch();
             self.start_fetching();
             let idle = self.pending.is_empty();
-            is_busy = !idle;
             if let Err(reason) = self.commit().await {
                 return reason;
             }

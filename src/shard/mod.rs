@@ -32,6 +32,7 @@ mod due_calls;
 mod due_runs;
 mod erase;
 pub(crate) mod freshness;
+mod group_commit;
 pub mod history;
 mod host;
 mod limits;
@@ -210,6 +211,19 @@ pub struct ShardContext {
 }
 
 impl ShardContext {
+    /// Returns how scarce CPU time is, from 0 to 1.
+    fn cpu_pressure(&self) -> f64 {
+        if self.test_clock.is_some() {
+            // A commit in memory costs too little to be worth delaying.
+            0.0
+        } else if self.tasks.has_threads() {
+            crate::process::cpu_pressure()
+        } else {
+            // A simulation must be deterministic, and cover both cases.
+            f64::from(u8::from((self.clocks.wall() / 1_000_000_000) % 2 == 0))
+        }
+    }
+
     /// Returns the time that shards follow: the wall clock, plus the time that a development server has skipped.
     pub fn time(&self) -> UnixNanos {
         self.test_clock.as_ref().map_or_else(|| self.clocks.wall(), |clock| clock.now())

@@ -63,6 +63,11 @@ impl ReadyQueue {
         self.shared.len()
     }
 
+    /// Returns the messages that [`ReadyQueue::len`] counts.
+    pub fn iter(&self) -> impl Iterator<Item = &ShardMessage> {
+        self.shared.iter()
+    }
+
     /// Returns whether there are no messages, deferred or not.
     pub fn is_empty(&self) -> bool {
         self.shared.is_empty() && self.deferred.is_empty()

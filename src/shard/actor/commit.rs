@@ -1,13 +1,15 @@
 //! Commits the pending batch, then sends the replies, offers and messages that waited for it.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use bristlecone_proto::entity::{PersistTaskStart, input};
 use bristlecone_storage::runtime::Clock;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::Actor;
 use crate::shard::delivery::finish_claim;
+use crate::shard::group_commit::can_wait;
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::pending::{Effects, PostCommit};
 use crate::shard::status::EpochEndReason;
@@ -18,6 +20,16 @@ use crate::shard::{CallError, outbox};
 const READY_MAX: usize = 4_096;
 
 impl Actor {
+    /// Lets a small batch wait for more messages, if `group_commit.rs` allows it. Soft starts are delivered meanwhile.
+    pub(super) async fn wait_for_more_messages(&mut self) {
+        let until = self.group_commit.pause_until(|| self.ctx.cpu_pressure(), Instant::now());
+        if let Some(until) = until.filter(|_| can_wait(&self.ready)) {
+            self.meters.commits_delayed.increment(1);
+            let mut pause = pin!(sleep_until(until));
+            while can_wait(&self.ready) && self.prefetch_once(pause.as_mut()).await.is_none() {}
+        }
+    }
+
     /// Commits the pending batch and performs its effects. While the commit is in flight, the actor keeps loading
     /// entities and delivering soft starts, but decides nothing that writes.
     pub(super) async fn commit(&mut self) -> Result<(), EpochEndReason> {
@@ -26,6 +38,7 @@ impl Actor {
         }
         let (rows, meta_index, effects) = self.pending.take();
         let began_at = self.ctx.clocks.wall();
+        self.group_commit.began(effects.touched.len(), Instant::now());
         let traced = effects.requests().any(|trace| trace.is_some()).then(|| (Instant::now(), rows.bytes_len()));
         let proposed_at = (!rows.is_empty()).then(Instant::now);
         let commit = self.proposer.commit(rows, meta_index, self.time.last());
@@ -46,25 +59,33 @@ impl Actor {
     }
 
     /// Awaits `future` while admitting messages and handling background results.
-    pub(super) async fn prefetch_during<T>(&mut self, future: impl Future<Output = T>) -> T {
-        tokio::pin!(future);
+    async fn prefetch_during<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
         loop {
-            tokio::select! {
-                biased;
-                done = &mut future => return done,
-                event = self.background.next_event() => {
-                    // The commit must finish, so a failed read does not end the epoch here. The node will exit anyway:
-                    // the failure has either poisoned the store or been reported as corruption.
-                    if let Some(event) = event
-                        && let Err(reason) = self.take_event(event)
-                    {
-                        tracing::warn!(%reason, "background read failed during a commit");
-                    }
-                }
-                () = self.mailbox.arrived(), if self.ready.len() < READY_MAX => self.take_messages(),
+            if let Some(done) = self.prefetch_once(future.as_mut()).await {
+                return done;
             }
-            self.start_fetching();
         }
+    }
+
+    /// Returns the output of `future`, or `None` if messages or a background result came first.
+    async fn prefetch_once<T>(&mut self, future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+        tokio::select! {
+            biased;
+            done = future => return Some(done),
+            event = self.background.next_event() => {
+                // A commit must finish, so a failed read does not end the epoch here. The node will exit anyway: the
+                // failure has either poisoned the store or been reported as corruption.
+                if let Some(event) = event
+                    && let Err(reason) = self.take_event(event)
+                {
+                    tracing::warn!(%reason, "background read failed during a commit");
+                }
+            }
+            () = self.mailbox.arrived(), if self.ready.len() < READY_MAX => self.take_messages(),
+        }
+        self.start_fetching();
+        None
     }
 
     fn perform(&mut self, Effects { actions, touched, delivered, due_changes, calls, metrics, runs }: Effects) {

@@ -9,6 +9,7 @@ use crate::telemetry::Operation;
 pub(super) struct Meters {
     pub cache_requests: Counter,
     pub cache_misses: Counter,
+    pub commits_delayed: Counter,
     pub tasks_without_barrier: Counter,
     pub wakes: Operation,
 }
@@ -20,6 +21,7 @@ impl Meters {
         Self {
             cache_requests: counter!("cache_requests", &cache),
             cache_misses: counter!("cache_miss", &cache),
+            commits_delayed: counter!("shard_commits_delayed"),
             tasks_without_barrier: counter!("shard_tasks_without_barrier"),
             wakes: Operation::task("TimerActiveTaskWake"),
         }

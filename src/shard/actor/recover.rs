@@ -78,6 +78,7 @@ impl Actor {
             fetcher: Default::default(),
             ready: Default::default(),
             pending: Default::default(),
+            group_commit: Default::default(),
             proposer: Proposer::new(group, epoch),
             deadlines,
             wakes: WakeThrottle::after_failover(),
