@@ -134,7 +134,7 @@ impl Pacer {
         if was_needed {
             self.end_standby();
         } else if self.standby.is_none() && bytes < STANDBY_REQUEST_BYTES && !self.standby_delay.is_zero() {
-            let factor = if planted::has(Bug::StandbyProlonged) { 25 } else { 1 };
+            let factor = if planted::has(Bug::StandbyProlonged) { 12 } else { 1 };
             self.standby = Some(Box::pin(sleep(self.standby_delay * factor)));
             self.pace.on_standby.send_replace(true);
         }
