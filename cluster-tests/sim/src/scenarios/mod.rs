@@ -131,7 +131,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "follower-on-standby" => standby::follower_on_standby(&TestCluster::new(seed, 1).await?).await,
             "tasks-during-slow-commit" => {
-                slow_commit::delivers_only_settled_tasks(&TestCluster::new(seed, 1).await?).await
+                // A task whose offer was dropped for lack of memory is offered again only between batches.
+                let options = Options { small_caches: false, shards: 1, ..Options::draw(seed) };
+                slow_commit::delivers_only_settled_tasks(&TestCluster::with_options(options).await?).await
             }
             "result-during-slow-commit" => slow_commit::withholds_result(&TestCluster::new(seed, 1).await?).await,
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
