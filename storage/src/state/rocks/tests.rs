@@ -629,6 +629,19 @@ fn a_buffer_counts_as_used_memory_until_its_last_view_ends() {
 }
 
 #[test]
+fn a_read_does_not_cause_new_files_to_be_rewritten() {
+    let subject = DiskSubject::new();
+    let store = subject.rocks();
+    for key in [b"a", b"b"] {
+        store.write(&[batch(|batch| batch.put(key, b"row"))]).unwrap();
+        store.flush().unwrap();
+    }
+    assert!(store.get(b"a").unwrap().is_some());
+    store.db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
+    assert_eq!(store.activity().unwrap().compacted_bytes, 0);
+}
+
+#[test]
 fn a_read_only_store_buffers_nothing() {
     let subject = DiskSubject::new();
     let store = RocksStore::open_read_only(&subject.state(), options()).unwrap();

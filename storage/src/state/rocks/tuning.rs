@@ -94,9 +94,11 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     // - Do not retry after a background error.
     // - Flush a memtable early if it has many range tombstones, because they slow down every read.
     // - Do not let a misused single delete stop compactions.
+    // - Do not rewrite a new file of the last level as soon as a snapshot is released, which every read does.
     let mut tuned = Options::default().get_options_from_string(
         "avoid_flush_during_shutdown=true;max_bgerror_resume_count=0;\
-         memtable_max_range_deletions=256;enforce_single_del_contracts=false",
+         memtable_max_range_deletions=256;enforce_single_del_contracts=false;\
+         bottommost_file_compaction_delay=600",
     )?;
     tuned.create_if_missing(true);
     set_merges(&mut tuned);
