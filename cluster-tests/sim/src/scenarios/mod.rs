@@ -131,9 +131,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "follower-on-standby" => standby::follower_on_standby(&TestCluster::new(seed, 1).await?).await,
             "tasks-during-slow-commit" => {
-                // A task whose offer was dropped for lack of memory is offered again only between batches.
-                let options = Options { small_caches: false, shards: 1, ..Options::draw(seed) };
-                slow_commit::delivers_only_settled_tasks(&TestCluster::with_options(options).await?).await
+                slow_commit::delivers_only_settled_tasks(&TestCluster::with_full_caches(seed, 1).await?).await
             }
             "result-during-slow-commit" => slow_commit::withholds_result(&TestCluster::new(seed, 1).await?).await,
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
@@ -141,10 +139,12 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "time-skipping" => time_skipping::beside_a_bystander(&TestCluster::new(seed, 1).await?).await,
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
             "version-rollout" => versions::rollout(&TestCluster::new(seed, 2).await?).await,
-            "prefetch-handover" => prefetch::handover(&TestCluster::new(seed, 3).await?).await,
-            "prefetch-urgent-task" => prefetch::urgent_task(&TestCluster::new(seed, 3).await?).await,
-            "prefetch-query-after-signal" => prefetch::query_after_signal(&TestCluster::new(seed, 3).await?).await,
-            "prefetch-after-transfer" => prefetch::after_transfer(&TestCluster::new(seed, 1).await?).await,
+            "prefetch-handover" => prefetch::handover(&TestCluster::with_full_caches(seed, 3).await?).await,
+            "prefetch-urgent-task" => prefetch::urgent_task(&TestCluster::with_full_caches(seed, 3).await?).await,
+            "prefetch-query-after-signal" => {
+                prefetch::query_after_signal(&TestCluster::with_full_caches(seed, 3).await?).await
+            }
+            "prefetch-after-transfer" => prefetch::after_transfer(&TestCluster::with_full_caches(seed, 1).await?).await,
             "prefetch-under-faults" => prefetch::under_faults(&TestCluster::new(seed, 3).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
             "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,
@@ -208,6 +208,11 @@ struct TestCluster {
 impl TestCluster {
     async fn new(seed: u64, shards: u32) -> anyhow::Result<Self> {
         Self::with_options(Options { shards, ..Options::draw(seed) }).await
+    }
+
+    /// For scenarios that depend on when a task is offered. With small caches, offers are dropped and repeated later.
+    async fn with_full_caches(seed: u64, shards: u32) -> anyhow::Result<Self> {
+        Self::with_options(Options { shards, small_caches: false, ..Options::draw(seed) }).await
     }
 
     async fn with_options(options: Options) -> anyhow::Result<Self> {
