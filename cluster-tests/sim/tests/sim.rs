@@ -7,7 +7,7 @@
 //! There is no list of regression seeds, because any change to the server changes what a seed does. A bug found by a
 //! seed is preserved as a deterministic test or as a planted bug.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -43,6 +43,7 @@ fn same_seed_produces_same_trace() {
 
 #[test]
 fn scenarios_pass_and_detect_their_planted_bugs() {
+    let mut passed_already = BTreeSet::new();
     for (name, bug) in scenarios::ALL {
         let run = |plant: &[&str]| {
             let output =
@@ -50,8 +51,10 @@ fn scenarios_pass_and_detect_their_planted_bugs() {
             let output = output.expect("the program runs");
             (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
         };
-        let (passed, errors) = run(&[]);
-        assert!(passed, "{name}: {errors}");
+        if passed_already.insert(name) {
+            let (passed, errors) = run(&[]);
+            assert!(passed, "{name}: {errors}");
+        }
         if let Some(bug) = bug {
             let (_, errors) = run(&["--plant", &bug.name()]);
             assert!(errors.contains("violated"), "{name} does not detect {bug:?}: {errors}");
@@ -82,16 +85,15 @@ fn planted_bugs_are_found() {
 /// Returns the seed that detected `bug` in the last full search.
 fn known_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::VoteNotKept | Bug::SyncErrorIgnored | Bug::IngestOverOld => 2,
-        Bug::CopyAdmitted | Bug::LostTailAccepted | Bug::SnapshotCutShort => 3,
+        Bug::VoteNotKept | Bug::SyncErrorIgnored | Bug::DedupOff => 2,
+        Bug::CopyAdmitted | Bug::LostTailAccepted | Bug::SnapshotCutShort | Bug::IngestOverOld => 3,
         Bug::RunOwnerUnchecked | Bug::StepNotMeasured => 4,
-        Bug::DedupOff => 5,
-        Bug::OutboxForgotten | Bug::StaleMetadataFinal => 6,
+        Bug::OutboxForgotten | Bug::HoleApplied => 6,
+        Bug::BrokerKept => 7,
         Bug::OfferedOnce => 8,
-        Bug::HoleApplied | Bug::BrokerKept => 9,
-        Bug::TermResumed => 10,
         Bug::PollsNotWithdrawn => 11,
-        Bug::RetriedAsNew => 12,
+        Bug::StaleMetadataFinal => 12,
+        Bug::TermResumed | Bug::RetriedAsNew => 15,
         Bug::ShortPages => 16,
         _ => 1,
     }

@@ -28,8 +28,8 @@ use crate::wire::Service;
 /// More tasks than a new leader reads of one queue and slot at first.
 const ACTIVITIES: usize = 100;
 /// Workflows whose undeliverable messages fill four pages of the outbox, and the number of those messages.
-const FILLERS: usize = 20;
-const FILLER_MESSAGES: usize = 220;
+const FILLERS: usize = 44;
+const FILLER_MESSAGES: usize = 100;
 
 /// Checks that a new leader dispatches every task of a long queue.
 pub(super) async fn long_queue(cluster: &TestCluster) -> anyhow::Result<()> {
@@ -96,8 +96,7 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     let commands = vec![script::signal("receiver", "second")];
     let completion = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
     api.respond_workflow_task_completed(completion).await?;
-    // Longer than the validity of the previous leader's attempts.
-    sleep(Duration::from_secs(12)).await;
+    // At once, because leadership soon moves back, and the next leader finds both messages in order.
     send_to_leader(cluster, shard, entity("receiver"), input::Kind::Release(Default::default())).await?;
     until("both signals", async || received(&api, &tenant).await.is_ok_and(|names| names.len() >= 2)).await?;
     let names = received(&api, &tenant).await?;
