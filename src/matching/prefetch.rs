@@ -16,12 +16,12 @@
 //! A prefetched task has an ordinary start, so losing it is no different from losing a poll response. A soft start is
 //! undone when its shard loses the connection to this node, and a persisted one times out.
 //!
-//! A signal or a read may persist a start while its task waits here, after which it cannot be undone. Such a start is
-//! *passed on*: this node offers it to the broker, and the claim repeats the spare's request id, so that the shard
-//! sends the same start to another poll. Two workers must never hold one token, because the second completion would be
-//! taken for a retry of the first. So only a retired spare's start is passed on, which no worker can have seen. That
-//! happens once, and the broker drops the offer after any claim that may have succeeded. If the offer is lost, the task
-//! times out.
+//! Before a signal or a read persists a start, its shard *recalls* the task (`shard/actor/recall.rs`). But a start can
+//! still be persisted while its task waits here, for example by a leadership transfer, and then cannot be undone. Such
+//! a start is *passed on*: this node offers it to the broker, and the claim repeats the spare's request id, so that the
+//! shard sends the same start to another poll. Two workers must never hold one token, because the second completion
+//! would be taken for a retry of the first. So only a retired spare's start is passed on, which no worker can have
+//! seen. That happens once, and the broker drops the offer after one claim.
 
 mod lines;
 #[cfg(test)]
@@ -30,7 +30,9 @@ mod tests;
 use std::time::Duration;
 
 use bristlecone_proto::entity::{Poll, input};
-use bristlecone_proto::node::{Deliver, Offer, OfferedTask, PrefetchGrant, QueueKey, TaskKind, Undelivered, deliver};
+use bristlecone_proto::node::{
+    Deliver, Offer, OfferedTask, PrefetchGrant, QueueKey, Request, TaskKind, Undelivered, deliver, request, response,
+};
 use bristlecone_storage::planted::{self, Bug};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -48,6 +50,8 @@ pub(super) const HOLD_TIME: Duration = Duration::from_millis(150);
 pub(super) const RATE_WINDOW: Duration = Duration::from_millis(50);
 /// Most spares of one worker on one queue.
 const DEPTH_MAX: usize = 32;
+/// How long a request to a workflow waits for the recall of its task.
+const RECALL_TIMEOUT: Duration = Duration::from_millis(250);
 /// How often overdue spares are retired.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// Allowance for the decoded form of a task, beyond its encoded size.
@@ -96,7 +100,8 @@ impl Queues {
         };
         if let Some((queue, worker)) = template {
             for _ in 0..arrival.wanted {
-                let poll = Poll { node_id: self.inner.me, request_id: new_request_id(), ..worker.clone() };
+                let poll =
+                    Poll { node_id: self.inner.me, request_id: new_request_id(), is_spare: true, ..worker.clone() };
                 // The poll that adopts the spare arrives later than this one, and so has a later deadline.
                 self.add_spare(&queue, poll, until + HOLD_TIME);
             }
@@ -118,6 +123,22 @@ impl Queues {
                 self.retire(|lines| lines.expire(Instant::now()));
             }
         }
+    }
+
+    /// Asks `node` to [recall](Queues::recall_spare) a spare. Returns `false` if it does not respond in time.
+    pub async fn recall(&self, node: u64, poll_id: u64) -> bool {
+        if node == self.inner.me {
+            return self.recall_spare(poll_id);
+        }
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::RecallSpare(poll_id)) };
+        let response = self.inner.peers.call(node, request, RECALL_TIMEOUT).await;
+        response.is_ok_and(|response| matches!(response.kind, Some(response::Kind::Recalled(true))))
+    }
+
+    /// Retires a spare unless a poll has adopted it. Returns `true` only if no worker can ever receive its task.
+    pub fn recall_spare(&self, poll_id: u64) -> bool {
+        self.retire(|lines| lines.retire_spare(poll_id).into_iter().collect());
+        self.inner.prefetch.lines.lock().is_retired(poll_id) || planted::has(Bug::AdoptedTaskRecalled)
     }
 
     /// Handles a broker's grant, or its revocation.

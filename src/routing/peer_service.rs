@@ -243,6 +243,7 @@ impl PeerService {
                 let outcome = self.queues.decide(claim).await;
                 response::Kind::Claimed(ClaimResult { outcome: outcome.into(), ..ClaimResult::default() })
             }
+            request::Kind::RecallSpare(poll_id) => response::Kind::Recalled(self.queues.recall_spare(poll_id)),
             request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
             request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
             request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,

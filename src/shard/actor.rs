@@ -12,6 +12,7 @@ mod erasure;
 mod isolate;
 mod meters;
 mod purge;
+mod recall;
 mod recover;
 
 use std::collections::VecDeque;
@@ -399,6 +400,7 @@ impl Actor {
                 read.map_err(|error| self.read_failed(&error))?;
             }
             Event::Barrier(key, passed) => self.barrier_ended(&key, passed),
+            Event::Recalled(key, undo) => self.recall_ended(&key, undo),
             Event::SweepBarrier(true) => self.sweep(),
             Event::SweepBarrier(false) => self.sweeper.postpone(),
             Event::ErasurePlan(key, erasure) => self.erasure_planned(&key, erasure)?,

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bristlecone_machine::{Entity, Run};
-use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::entity::{EntityId, UndoWorkflowTaskStart};
 use bytes::Bytes;
 
 use super::fetch::Loaded;
@@ -64,6 +64,30 @@ pub struct CachedEntity {
     pub passed_barrier: bool,
     /// The entity's charge against the memory budget.
     pub weight: Weight,
+    /// The latest workflow task start, if it may still be recalled.
+    pub prefetched: Option<Box<PrefetchedStart>>,
+    /// The recalls of the latest workflow task.
+    pub recalls: Recalls,
+}
+
+/// How often a workflow task has been recalled.
+#[derive(Debug, Default)]
+pub struct Recalls {
+    /// Identifies the task.
+    pub scheduled_event_id: i64,
+    /// The number of recalls that succeeded.
+    pub count: u32,
+}
+
+/// A workflow task that was started for a spare poll (`matching::prefetch`).
+#[derive(Debug)]
+pub struct PrefetchedStart {
+    /// The node that holds the poll.
+    pub node_id: u64,
+    /// The poll's id on that node.
+    pub poll_id: u64,
+    /// The input that undoes the start.
+    pub undo: UndoWorkflowTaskStart,
 }
 
 impl CachedEntity {
@@ -82,6 +106,8 @@ impl CachedEntity {
             faults: Faults::default(),
             passed_barrier: false,
             weight: Weight::default(),
+            prefetched: None,
+            recalls: Recalls::default(),
         }
     }
 

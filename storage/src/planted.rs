@@ -125,6 +125,10 @@ pub enum Bug {
     PrefetchedStartDropped,
     /// A broker lets nodes prefetch from a queue whose tasks have different priorities.
     PrefetchIgnoresPriority,
+    /// A signal persists the start of a prefetched task that no worker has received.
+    PrefetchNotRecalled,
+    /// A prefetched task is recalled although a worker has received it.
+    AdoptedTaskRecalled,
     /// A shard routes a pinned workflow's tasks as if the workflow were not pinned.
     PinIgnored,
     /// A new shard leader does not load the running attempts that count towards concurrency limits.
@@ -216,6 +220,8 @@ impl Bug {
         Self::PrefetchKept,
         Self::PrefetchedStartDropped,
         Self::PrefetchIgnoresPriority,
+        Self::PrefetchNotRecalled,
+        Self::AdoptedTaskRecalled,
         Self::PinIgnored,
         Self::PlacesForgotten,
         Self::SilentShardUncounted,

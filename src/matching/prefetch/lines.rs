@@ -35,8 +35,8 @@ pub(super) struct Lines {
     count: usize,
     /// The poll id of every spare in a line, with the memory of its task once that has arrived.
     spares: HashMap<u64, Option<Charge>>,
-    /// The deployment version of each retired spare's worker, by poll id.
-    retired: BTreeMap<u64, String>,
+    /// The retired spares by poll id, with their workers' deployment versions until their tasks are given back.
+    retired: BTreeMap<u64, Option<String>>,
 }
 
 /// One worker's spares on one queue.
@@ -165,9 +165,26 @@ impl Lines {
         self.retire(selected)
     }
 
-    /// Forgets a retired spare, and returns its worker's deployment version.
+    /// Retires one spare, if it is in a line.
+    pub fn retire_spare(&mut self, poll_id: u64) -> Option<Parked> {
+        self.spares.remove(&poll_id)?;
+        let mut lines = self.queues.values_mut().flat_map(|granted| granted.lines.values_mut());
+        let (_, spare) = lines.find_map(|line| {
+            let index = line.spares.iter().position(|(_, spare)| spare.id() == poll_id)?;
+            line.spares.remove(index)
+        })?;
+        self.note_retired(&spare);
+        Some(spare)
+    }
+
+    /// Returns whether a poll is known to be a retired spare.
+    pub fn is_retired(&self, poll_id: u64) -> bool {
+        self.retired.contains_key(&poll_id)
+    }
+
+    /// Returns the deployment version of a retired spare's worker, but only once.
     pub fn take_retired(&mut self, poll_id: u64) -> Option<String> {
-        self.retired.remove(&poll_id)
+        self.retired.get_mut(&poll_id)?.take()
     }
 
     fn retire(&mut self, lines: impl IntoIterator<Item = Line>) -> Vec<Parked> {
@@ -176,14 +193,18 @@ impl Lines {
             self.count -= 1;
             for (_, spare) in line.spares {
                 self.spares.remove(&spare.id());
-                self.retired.insert(spare.id(), line.worker.worker_version.clone());
+                self.note_retired(&spare);
                 retired.push(spare);
             }
         }
-        while self.retired.len() > RETIRED_MAX {
+        retired
+    }
+
+    fn note_retired(&mut self, spare: &Parked) {
+        self.retired.insert(spare.id(), Some(spare.poll().worker_version.clone()));
+        if self.retired.len() > RETIRED_MAX {
             self.retired.pop_first();
         }
-        retired
     }
 }
 
@@ -222,5 +243,5 @@ impl Line {
 
 /// Returns a poll without the fields that differ between the polls of one worker.
 pub(super) fn worker_of(poll: &Poll) -> Poll {
-    Poll { node_id: 0, poll_id: 0, request_id: String::new(), trace: None, ..poll.clone() }
+    Poll { node_id: 0, poll_id: 0, request_id: String::new(), trace: None, is_spare: false, ..poll.clone() }
 }

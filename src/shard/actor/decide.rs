@@ -79,6 +79,7 @@ impl Actor {
         if !self.passed_barrier && !self.namespace_accepts(&message) {
             return self.await_barrier(&key, message);
         }
+        let Some(message) = self.recall_before(&key, message) else { return };
         let Some(ShardMessage { entity, body, deadline }) = self.screen(&key, message) else { return };
         let trace = body.trace().cloned().inspect(RequestTrace::begin_step);
         match body {
@@ -197,7 +198,11 @@ impl Actor {
             }
         }
         if let Some(input::Kind::UndoWorkflowTaskStart(undo)) = &input.kind {
-            self.backlog.give_back(&undo.run_id, undo.scheduled_event_id);
+            // An undo can arrive twice, and the task may have been started for another poll in between.
+            let run = self.entities.loaded(key).and_then(|cached| cached.entity.runs.get(&undo.run_id));
+            if run.is_none_or(|run| run.soft_start.is_none()) {
+                self.backlog.give_back(&undo.run_id, undo.scheduled_event_id);
+            }
         }
         let ReplyTo::Caller(respond) = respond else { return };
         let config = &self.ctx.dynamic;

@@ -5,20 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::{EntityId, input};
 use bristlecone_proto::temporal::api::common::v1::Priority;
+use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    DescribeWorkflowExecutionRequest, GetWorkflowExecutionHistoryRequest, PollWorkflowTaskQueueRequest,
-    PollWorkflowTaskQueueResponse, QueryWorkflowRequest, RespondWorkflowTaskCompletedRequest,
-    SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
+    DescribeWorkflowExecutionRequest, PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse,
+    QueryWorkflowRequest, RespondWorkflowTaskCompletedRequest, SignalWorkflowExecutionRequest,
+    StartWorkflowExecutionRequest,
 };
+use bristlecone_storage::state::keys::slot_of;
 use bytes::Bytes;
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::concurrency::send_to_leader;
 use super::{TestCluster, WAIT_TIMEOUT, internals, until};
 use crate::node::SimNode;
 use crate::rng::Rng;
@@ -58,7 +63,7 @@ pub(super) async fn handover(cluster: &TestCluster) -> anyhow::Result<()> {
         let mut backlog = Backlog::start(cluster, &node, name).await?;
         backlog.take_some(&api).await?;
         if persists {
-            backlog.persist_starts(&other_api).await;
+            backlog.persist_starts(cluster).await?;
         }
         if shuts_down {
             node.request_shutdown();
@@ -75,7 +80,7 @@ pub(super) async fn after_transfer(cluster: &TestCluster) -> anyhow::Result<()> 
     let (shard, [leader, node, next]) = cluster.roles().await?;
     let (api, mut backlog) = (cluster.api(&node), Backlog::start(cluster, &leader, "transferred").await?);
     backlog.take_some(&api).await?;
-    backlog.persist_starts(&api).await;
+    backlog.persist_starts(cluster).await?;
     sleep(GIVE_BACK_TIME).await;
     cluster.transfer(shard, &next).await?;
     let left = backlog.finish(&api, HANDOVER_TIME).await?;
@@ -92,12 +97,35 @@ pub(super) async fn query_after_signal(cluster: &TestCluster) -> anyhow::Result<
     for _ in 0..TAKEN {
         backlog.poll(&api, "quick").await?;
     }
+    backlog.persist_starts(cluster).await?;
     let open = backlog.open.lock().clone();
     try_join_all(open.iter().map(|id| signal_and_query(api.clone(), id))).await?;
     sleep(GIVE_BACK_TIME).await;
     let task = backlog.poll(&api, "second").await?;
     ensure!(started_for(&task) == Some("quick"), "no task was prefetched");
     ensure!(task.queries.is_empty(), "violated: B-27: a query was sent with a task that lacks an earlier signal");
+    Ok(())
+}
+
+/// Checks that a signal takes back a prefetched task so that it includes the signal, but not a task that a worker has.
+pub(super) async fn recall(cluster: &TestCluster) -> anyhow::Result<()> {
+    let node = cluster.other(&[])?;
+    let (api, backlog) = (cluster.api(&node), Backlog::start(cluster, &node, "recalled").await?);
+    let all = backlog.open.lock().clone();
+    let mut waiting = all.clone();
+    for _ in 0..TAKEN {
+        waiting.remove(&backlog.poll(&api, "quick").await?.workflow_execution.context("no task")?.workflow_id);
+    }
+    try_join_all(all.iter().map(|id| signal(api.clone(), id))).await?;
+    sleep(GIVE_BACK_TIME).await;
+    while !waiting.is_empty() {
+        let task = backlog.poll(&api, "second").await?;
+        let id = &task.workflow_execution.as_ref().context("no task")?.workflow_id;
+        ensure!(waiting.remove(id), "violated: B-27: the task of {id} was taken from its worker");
+        let mut events = task.history.iter().flat_map(|history| &history.events);
+        let has_signal = events.any(|event| event.event_type() == EventType::WorkflowExecutionSignaled);
+        ensure!(has_signal, "violated: B-27: the task of {id} lacks a signal that came before its poll");
+    }
     Ok(())
 }
 
@@ -127,7 +155,7 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
         let mut backlog = Backlog::start(cluster, node, &format!("round{round}")).await?;
         let (api, other_api) = (cluster.api(node), cluster.api(&cluster.other(&[victim])?));
         backlog.take_some(&api).await?;
-        backlog.persist_starts(&api).await;
+        backlog.persist_starts(cluster).await?;
         let (delay, crashes) = (rng.millis(0..=200), round % 2 == 0);
         let fault = async {
             sleep(delay).await;
@@ -184,15 +212,16 @@ impl Backlog {
         Ok(())
     }
 
-    /// Reads the history of each open workflow, which persists its soft start.
-    async fn persist_starts(&self, api: &Service) {
-        let read = async |id: String| {
-            let (namespace, execution) = (NAMESPACE.into(), execution(&id, ""));
-            let request = GetWorkflowExecutionHistoryRequest { namespace, execution, ..Default::default() };
-            drop(api.clone().get_workflow_execution_history(timed(request)).await);
+    /// Persists the soft start of each open workflow, as a leader does before a transfer.
+    async fn persist_starts(&self, cluster: &TestCluster) -> anyhow::Result<()> {
+        let view = internals(&*cluster.other(&[])?)?.meta.view();
+        let persist = async |id: String| {
+            let shard = view.shard_of(slot_of(&self.tenant.id, &id)).context("no shard")?.group_id;
+            let entity = EntityId::new(&self.tenant.id, NAMESPACE, EntityKind::Workflow, &id);
+            send_to_leader(cluster, shard, entity, input::Kind::PersistTaskStart(Default::default())).await
         };
         let open = self.open.lock().clone();
-        join_all(open.into_iter().map(read)).await;
+        try_join_all(open.into_iter().map(persist)).await.map(drop)
     }
 
     /// Polls as a second worker for at most `time`, and returns the number of workflows that are still open.
@@ -234,21 +263,26 @@ impl Backlog {
     }
 }
 
-/// Signals a workflow, and then queries it in the background.
-async fn signal_and_query(mut api: Service, workflow_id: &str) -> anyhow::Result<()> {
+async fn signal(mut api: Service, workflow_id: &str) -> anyhow::Result<()> {
     let signal = SignalWorkflowExecutionRequest {
         namespace: NAMESPACE.into(),
         workflow_execution: execution(workflow_id, ""),
         signal_name: "earlier".into(),
         ..Default::default()
     };
+    api.signal_workflow_execution(timed(signal)).await?;
+    Ok(())
+}
+
+/// Signals a workflow, and then queries it in the background.
+async fn signal_and_query(mut api: Service, workflow_id: &str) -> anyhow::Result<()> {
     let query = QueryWorkflowRequest {
         namespace: NAMESPACE.into(),
         execution: execution(workflow_id, ""),
         query: Some(WorkflowQuery { query_type: "state".into(), ..Default::default() }),
         ..Default::default()
     };
-    api.signal_workflow_execution(timed(signal)).await?;
+    signal(api.clone(), workflow_id).await?;
     tokio::spawn(async move { drop(api.query_workflow(timed(query)).await) });
     Ok(())
 }
