@@ -6,6 +6,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"flag"
 	"fmt"
 	"io"
@@ -56,7 +57,13 @@ func deploy() (harness.Execute, error) {
 		return nil, err
 	}
 	return func(ctx context.Context, id string, job harness.Job) (string, error) {
-		return ingress.Workflow[harness.Job, string](c, "Bench", id, "run").Request(ctx, job)
+		result, err := ingress.Workflow[harness.Job, string](c, "Bench", id, "run").Request(ctx, job)
+		// The ingress repeats a request when a partition's leader changes, and may find that it has already started.
+		var rejected interface{ Code() restate.Code }
+		if errors.As(err, &rejected) && rejected.Code() == http.StatusConflict {
+			return ingress.WorkflowHandle[string](c, "Bench", id).Attach(ctx)
+		}
+		return result, err
 	}, nil
 }
 
