@@ -145,7 +145,9 @@ async fn a_task_that_exceeds_the_memory_budget_is_given_back() {
 async fn only_a_spare_that_no_poll_has_adopted_is_recalled() {
     let mut fixture = Fixture::new(1 << 30).await;
     let spares = fixture.warm_up(100);
-    spares.iter().for_each(|id| fixture.deliver(*id));
+    for id in &spares {
+        fixture.deliver(*id);
+    }
     let adopted = fixture.poll("shop:1");
     assert!(!fixture.queues.recall_spare(adopted.id()) && !fixture.queues.recall_spare(u64::MAX));
     assert!(fixture.queues.recall_spare(spares[1]) && fixture.queues.recall_spare(spares[1]));
