@@ -6,7 +6,8 @@
 //! # Contract
 //! A batch waits only if both of these hold, so an idle node and a single caller get no added latency:
 //! - CPU time is scarce (`process::cpu_pressure`). The pause grows with the pressure, which it lowers in turn.
-//! - A recent batch had several changes, which shows that there are other requests to wait for.
+//! - Recent batches had several changes. The pause grows with their size too, because a few callers that each wait for
+//!   their reply have nothing to add to a batch.
 //!
 //! The pause counts from the start of the previous commit, so a disk that is slower than [`INTERVAL_MAX`] causes none.
 //! It only delays decisions, and is no different from a slow commit.
@@ -22,8 +23,10 @@ use super::ready::ReadyQueue;
 const INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// The timer cannot measure a shorter pause.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// For how long a batch of several changes counts as recent.
-const SHARED_RECENTLY: Duration = Duration::from_millis(100);
+/// The mean number of changes in a batch from which on the pause has its full length.
+const CHANGES_FULL: f64 = 3.0;
+/// The weight of the latest batch in that mean.
+const LATEST_WEIGHT: f64 = 0.125;
 /// With this many messages, the fixed cost of a commit hardly matters.
 const MESSAGES_ENOUGH: usize = 64;
 
@@ -31,23 +34,24 @@ const MESSAGES_ENOUGH: usize = 64;
 #[derive(Debug, Default)]
 pub struct GroupCommit {
     began_at: Option<Instant>,
-    /// When a commit of several changes last began.
-    shared_at: Option<Instant>,
+    /// The moving average of the number of changes that a batch had beyond its first.
+    shared: f64,
 }
 
 impl GroupCommit {
     /// Notes the start of a commit with `changes` steps that write.
     pub fn began(&mut self, changes: usize, now: Instant) {
         self.began_at = Some(now);
-        if changes > 1 {
-            self.shared_at = Some(now);
-        }
+        // The limit keeps one burst from delaying a single caller for long.
+        let shared = (changes.saturating_sub(1) as f64).min(2.0 * CHANGES_FULL);
+        self.shared += (shared - self.shared) * LATEST_WEIGHT;
     }
 
     /// Returns until when the next batch may wait, or `None` if it must not. `pressure` returns a number from 0 to 1.
     pub fn pause_until(&self, pressure: impl FnOnce() -> f64, now: Instant) -> Option<Instant> {
-        self.shared_at.filter(|at| now < *at + SHARED_RECENTLY)?;
-        Some(self.began_at? + INTERVAL_MAX.mul_f64(pressure())).filter(|until| *until >= now + PAUSE_MIN)
+        let interval = INTERVAL_MAX.mul_f64((self.shared / (CHANGES_FULL - 1.0)).min(1.0));
+        let began_at = self.began_at.filter(|at| *at + interval >= now + PAUSE_MIN)?;
+        Some(began_at + interval.mul_f64(pressure())).filter(|until| *until >= now + PAUSE_MIN)
     }
 }
 
@@ -66,22 +70,27 @@ mod tests {
     use super::super::mailbox::ShardMessage;
     use super::*;
 
+    /// Returns the pause in whole milliseconds, `elapsed` after the last of many batches with these sizes began.
+    fn pause(sizes: &[usize], pressure: f64, elapsed: u64) -> Option<u128> {
+        let (mut commits, began) = (GroupCommit::default(), Instant::now());
+        for changes in sizes.iter().cycle().take(100) {
+            commits.began(*changes, began);
+        }
+        let now = began + Duration::from_millis(elapsed);
+        commits.pause_until(|| pressure, now).map(|until| (until - now).as_millis())
+    }
+
     #[test]
-    fn a_batch_waits_only_under_pressure_and_after_a_shared_commit() {
-        let (mut commits, start) = (GroupCommit::default(), Instant::now());
-        let at = |millis| start + Duration::from_millis(millis);
-        assert_eq!(commits.pause_until(|| 1.0, start), None, "the first commit");
-        commits.began(1, start);
-        assert_eq!(commits.pause_until(|| 1.0, at(1)), None, "a single caller");
-        commits.began(2, at(2));
-        assert_eq!(commits.pause_until(|| 0.0, at(3)), None, "spare CPU time");
-        assert_eq!(commits.pause_until(|| 0.5, at(3)), Some(at(7)));
-        assert_eq!(commits.pause_until(|| 1.0, at(3)), Some(at(12)));
-        assert_eq!(commits.pause_until(|| 1.0, at(12)), None, "a slow disk");
-        commits.began(1, at(50));
-        assert_eq!(commits.pause_until(|| 1.0, at(51)), Some(at(60)));
-        commits.began(1, at(110));
-        assert_eq!(commits.pause_until(|| 1.0, at(111)), None, "the other callers have left");
+    fn the_pause_grows_with_the_pressure_and_the_size_of_batches() {
+        assert_eq!(pause(&[], 1.0, 0), None, "the first commit");
+        assert_eq!(pause(&[1], 1.0, 0), None, "a single caller");
+        assert_eq!(pause(&[1, 2, 1, 1], 1.0, 1), None, "callers that rarely meet");
+        assert_eq!(pause(&[2], 1.0, 1), Some(3));
+        assert_eq!(pause(&[20], 0.0, 1), None, "spare CPU time");
+        assert_eq!(pause(&[20], 0.5, 1), Some(4));
+        assert_eq!(pause(&[20], 1.0, 1), Some(9));
+        assert_eq!(pause(&[20], 1.0, 10), None, "a slow disk");
+        assert_eq!(pause(&[[1_000; 70].as_slice(), &[1; 30]].concat(), 1.0, 0), None, "the other callers have left");
     }
 
     #[test]
