@@ -33,6 +33,7 @@ use bristlecone_proto::node::{
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueueConfig};
 use bristlecone_storage::runtime::UnixNanos;
+use indexmap::IndexMap;
 use tokio::time::Instant;
 
 use super::OFFERED_PER_QUEUE_MAX;
@@ -66,6 +67,8 @@ const POLLERS_MAX: usize = 200;
 const STICKY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long inactive pollers are still listed and idle queues are kept.
 const IDLE_RETENTION: Duration = Duration::from_secs(300);
+/// Most queues that one call of [`Brokers::expire_some`] visits.
+const EXPIRE_BATCH: usize = 1_024;
 /// How long a shard's offers and backlog report are kept if it does not repeat them.
 const REPORT_RETENTION: Duration = super::REFRESH_INTERVAL.saturating_mul(3);
 /// How many claims of one task may end without a decision. After that, the broker drops the task until its shard offers
@@ -81,7 +84,8 @@ const NO_POLLER_TIME: Duration = Duration::from_secs(120);
 /// The brokers of all task queues that are assigned to this node.
 #[derive(Debug, Default)]
 pub struct Brokers {
-    queues: HashMap<QueueKey, Queue>,
+    /// Indexed, so that [`Brokers::expire_some`] can continue where it stopped.
+    queues: IndexMap<QueueKey, Queue>,
     /// Timers that the caller must start, with their delays. A timer fires when a rate-limited task may be dispatched,
     /// or when a recall is due.
     timers: Vec<(QueueKey, Duration)>,
@@ -156,6 +160,8 @@ struct Queue {
     leaving: bool,
     /// Whether shards may have offered tasks that this broker has dropped.
     lacks_offers: bool,
+    /// Its estimated size in bytes, unless it may have grown since that was measured.
+    weight: Option<usize>,
 }
 
 /// The key version and the priority that statistics are kept by.
@@ -306,6 +312,7 @@ impl Brokers {
     pub fn retry(&mut self, undecided: Undecided, now: Instant) -> Vec<Match> {
         let Undecided { queue: key, order } = undecided;
         let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
+        queue.weight = None;
         if let Some(offered) = queue.claimed_tasks.remove(&order).flatten() {
             queue.hold(order, offered, now);
         }
@@ -357,6 +364,10 @@ impl Brokers {
     /// Adds a shard's offer. Returns the new matches, and any offered sticky tasks whose worker is gone.
     pub fn offer(&mut self, node: u64, mut offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
         let Some(key) = offer.queue.take() else { return (Vec::new(), Vec::new()) };
+        if is_repeated(&offer) && self.would_displace_others(&key) {
+            self.capacity.drop_offer(now);
+            return (Vec::new(), Vec::new());
+        }
         self.reserve(memory::offer_bytes(&key, &offer), now);
         let Some(queue) = self.queue(&key, now) else {
             self.capacity.drop_offer(now);
@@ -452,23 +463,43 @@ impl Brokers {
         tasks.map(|offered| (offered.node, offered.group_id, offered.task)).collect()
     }
 
-    /// Removes expired polls, stale backlog reports and idle queues.
-    pub fn expire(&mut self, now: Instant) {
-        let mut unused = Vec::new();
-        for (key, queue) in &mut self.queues {
+    /// Removes expired polls, stale backlog reports and idle queues, from a batch of the first `left` queues. Returns
+    /// how many are left. Start with `usize::MAX`, and let other work use the brokers between the calls.
+    pub fn expire_some(&mut self, left: usize, now: Instant) -> usize {
+        let end = left.min(self.queues.len());
+        let start = end.saturating_sub(EXPIRE_BATCH);
+        // Backwards, because a removal moves the last queue into the gap.
+        for index in (start..end).rev() {
+            let Some((key, queue)) = self.queues.get_index_mut(index) else { continue };
             queue.backlogs.retain(|_, backlog| now.duration_since(backlog.reported_at) < REPORT_RETENTION);
             queue.expire_pools(now);
+            queue.weight = Some(queue.bytes(key));
             let idle = !queue.has_polls() && !queue.has_tasks() && queue.claimed_tasks.is_empty();
             if idle && now.duration_since(queue.used) >= IDLE_RETENTION {
-                unused.push(key.clone());
+                let key = key.clone();
+                self.remove_expired(&key);
             }
         }
-        for key in unused {
-            self.remove_expired(&key);
+        if start == 0 {
+            self.trim(now);
+            metrics::gauge!("task_queues").set(self.queues.len() as f64);
         }
-        self.trim(now);
-        metrics::gauge!("task_queues").set(self.queues.len() as f64);
+        start
     }
+
+    #[cfg(test)]
+    fn expire(&mut self, now: Instant) {
+        let mut left = usize::MAX;
+        while left > 0 {
+            left = self.expire_some(left, now);
+        }
+    }
+}
+
+/// Returns whether an offer reports a backlog to which no task was added, as the periodic ones do.
+fn is_repeated(offer: &Offer) -> bool {
+    let pinned = offer.version_backlogs.iter().filter_map(|level| level.backlog.as_ref());
+    offer.backlog.values().chain(pinned).map(|level| level.added).max() == Some(0)
 }
 
 impl Queue {
@@ -496,6 +527,7 @@ impl Queue {
             abandoned: false,
             leaving: false,
             lacks_offers: false,
+            weight: None,
         }
     }
 

@@ -193,9 +193,21 @@ impl Queues {
                     continue;
                 }
             }
-            self.inner.brokers.lock().expire(Instant::now());
+            self.expire().await;
             self.register_all();
             self.reoffer();
+        }
+    }
+
+    /// Expires the brokers' queues in batches, because every poll and offer waits for the same lock.
+    async fn expire(&self) {
+        let mut left = usize::MAX;
+        loop {
+            left = self.inner.brokers.lock().expire_some(left, Instant::now());
+            if left == 0 {
+                return;
+            }
+            tokio::task::yield_now().await;
         }
     }
 

@@ -97,6 +97,8 @@ struct Queue {
     awaits_reload: bool,
     /// The value of [`Backlog::uses`] when the queue was last used.
     used: u64,
+    /// Its estimated size in bytes, unless it has changed since that was measured.
+    weight: Option<usize>,
 }
 
 /// Identifies a level within its queue. The levels of a key version are adjacent, with the most urgent first.
@@ -328,7 +330,7 @@ impl Backlog {
             Queue { is_partial: self.evicted.may_contain(key), ..Queue::default() }
         });
         self.uses += 1;
-        (queue.is_changed, queue.used) = (true, self.uses);
+        (queue.is_changed, queue.used, queue.weight) = (true, self.uses, None);
         queue
     }
 }

@@ -80,7 +80,7 @@ impl Capacity {
 }
 
 impl Brokers {
-    /// Returns the queue, creating it if needed. Returns `None` if there is no capacity for it.
+    /// Returns the queue for modification, creating it if needed. Returns `None` if there is no capacity for it.
     pub(super) fn queue(&mut self, key: &QueueKey, now: Instant) -> Option<&mut Queue> {
         if !self.queues.contains_key(key) {
             if !self.has_capacity(&key.namespace_id) {
@@ -98,7 +98,9 @@ impl Brokers {
             self.queues.insert(key.clone(), queue);
             self.capacity.namespaces.entry(key.namespace_id.clone()).or_default().queues += 1;
         }
-        self.queues.get_mut(key)
+        let queue = self.queues.get_mut(key)?;
+        queue.weight = None;
+        Some(queue)
     }
 
     /// Evicts the least recently used queues without polls, if there is no capacity for the queue `key`. They are taken
@@ -139,7 +141,7 @@ impl Brokers {
 
     /// Removes a queue, and updates the queue count of its namespace.
     pub(super) fn remove(&mut self, key: &QueueKey) {
-        if self.queues.remove(key).is_some()
+        if self.queues.swap_remove(key).is_some()
             && let Some(usage) = self.capacity.namespaces.get_mut(&key.namespace_id)
         {
             usage.queues -= 1;
@@ -147,6 +149,16 @@ impl Brokers {
                 self.capacity.namespaces.remove(&key.namespace_id);
             }
         }
+    }
+
+    /// Returns whether the queue is not held, memory is nearly used up, and its namespace has its part of the queues.
+    pub(super) fn would_displace_others(&self, key: &QueueKey) -> bool {
+        let queues = self.capacity.queues_of(&key.namespace_id);
+        queues >= self.capacity.namespace_reserve
+            && queues * self.capacity.namespaces.len() >= self.queues.len()
+            // This is less than what an eviction leaves.
+            && self.share.bytes() > self.share.limit() / 3 * 2
+            && !self.queues.contains_key(key)
     }
 
     fn has_capacity(&self, namespace_id: &str) -> bool {

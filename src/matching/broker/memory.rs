@@ -5,6 +5,9 @@
 //! evicted. A queue with a waiting poll, a claim in flight or prefetched tasks is not evicted, but keeps only its most
 //! urgent tasks. In both cases, its next poll makes the broker request the dropped tasks from the shards again.
 //!
+//! Once memory is nearly used up, an offer without new tasks does not bring back a queue of a large namespace. Shards
+//! repeat all their offers, so queues that do not fit would otherwise evict each other forever.
+//!
 //! The ledger of a concurrency limit is never evicted. It counts toward its queue, so its own namespace makes room.
 //!
 //! Waiting polls are not counted here, because they are charged on the node that their worker called.
@@ -67,7 +70,7 @@ impl Brokers {
         let (mut bytes, mut evictions) = (self.bytes(), 0);
         if let Some(excess) = self.share.excess(bytes) {
             let entries = self.queues.iter().map(|(key, queue)| {
-                let bytes = queue.bytes(key) + self.ledgers.bytes_of(key);
+                let bytes = queue.weight.unwrap_or_default() + self.ledgers.bytes_of(key);
                 (key.namespace_id.as_str(), (queue.is_in_use(now), queue.used), bytes, key)
             });
             for key in victims(entries, excess) {
@@ -81,9 +84,13 @@ impl Brokers {
         self.share.settle(bytes, evictions);
     }
 
-    /// Returns the estimated memory use of all queues, in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        self.ledgers.bytes() + self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum::<usize>()
+    /// Returns the estimated memory use of all queues, in bytes. Only those that have changed are measured.
+    pub(super) fn bytes(&mut self) -> usize {
+        let weigh = |(key, queue): (&QueueKey, &mut Queue)| {
+            let bytes = queue.weight.unwrap_or_else(|| queue.bytes(key));
+            *queue.weight.insert(bytes)
+        };
+        self.ledgers.bytes() + self.queues.iter_mut().map(weigh).sum::<usize>()
     }
 
     /// Evicts a queue, or only truncates it if it is in use.
@@ -96,6 +103,7 @@ impl Brokers {
         }
         // Live pollers are listed again by their next registration.
         queue.pollers = Default::default();
+        queue.weight = None;
     }
 }
 
@@ -104,7 +112,7 @@ impl Queue {
         self.has_polls() || !self.claimed_tasks.is_empty() || self.grants.prevent_eviction(now)
     }
 
-    fn bytes(&self, key: &QueueKey) -> usize {
+    pub(super) fn bytes(&self, key: &QueueKey) -> usize {
         queue_bytes(key)
             + self.pools.iter().map(|(version, pool)| pool_bytes(version, pool)).sum::<usize>()
             + self.pollers.values().map(|(_, poll)| poller_bytes(poll)).sum::<usize>()

@@ -520,6 +520,47 @@ fn queues_and_fairness_keys_stay_within_the_memory_share_at_the_cost_of_their_ow
 }
 
 #[test]
+fn repeated_offers_of_queues_that_do_not_fit_evict_nothing() {
+    let (now, mut brokers) = (Instant::now(), Brokers::new(CacheShare::alone(2 << 20)));
+    let offer_to = |brokers: &mut Brokers, queue, added| {
+        let backlog = [(3, LevelBacklog { count: 1, oldest: 1, added })].into();
+        brokers.offer(1, Offer { queue: Some(queue), backlog, ..offer(vec![task("a", 3, 1)]) }, now);
+    };
+    let held = |brokers: &Brokers| brokers.queues.keys().cloned().collect::<HashSet<_>>();
+    for number in 0..2_000 {
+        offer_to(&mut brokers, key_in("many", number), 1);
+    }
+    brokers.expire(now);
+    let before = held(&brokers);
+    for number in 0..2_000 {
+        offer_to(&mut brokers, key_in("many", number), 0);
+    }
+    assert!(before.len() < 2_000 && held(&brokers) == before);
+
+    offer_to(&mut brokers, key_in("many", 2_000), 1);
+    offer_to(&mut brokers, key_in("few", 0), 0);
+    assert!(held(&brokers).is_superset(&[key_in("many", 2_000), key_in("few", 0)].into()));
+    let dropped = (0..).map(|number| key_in("many", number)).find(|key| !before.contains(key));
+    brokers.register(PollRegister { queue: dropped.clone(), ..poll(1, 1_000) }, now, 0);
+    assert_eq!(brokers.take_followup(), dropped.map(Followup::RequestOffers));
+}
+
+#[test]
+fn expiry_visits_every_queue_in_batches_while_others_are_removed() {
+    let (now, mut brokers) = (Instant::now(), Brokers::default());
+    for number in 0..3 * EXPIRE_BATCH as u64 {
+        brokers.register(PollRegister { queue: Some(key_in("ns", number)), ..poll(number, 1_000) }, now, 0);
+    }
+    let (mut left, mut calls) = (usize::MAX, 0);
+    while left > 0 {
+        left = brokers.expire_some(left, now + IDLE_RETENTION);
+        brokers.remove(&key_in("ns", calls));
+        calls += 1;
+    }
+    assert_eq!((calls, brokers.queues.len()), (3, 0));
+}
+
+#[test]
 fn queues_that_a_shard_has_evicted_are_requested_when_they_are_polled() {
     let (now, mut brokers) = (Instant::now(), Brokers::default());
     brokers.register(poll(1, 60_000), now, 0);

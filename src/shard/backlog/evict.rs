@@ -154,7 +154,8 @@ impl Backlog {
         for _ in 0..2 {
             let Some(excess) = self.share.excess(bytes) else { break };
             let entries = self.queues.iter().map(|(key, queue)| {
-                (key.namespace_id.as_str(), (!queue.is_worth_narrowing(), queue.used), queue.bytes(key), key)
+                let bytes = queue.weight.unwrap_or_default();
+                (key.namespace_id.as_str(), (!queue.is_worth_narrowing(), queue.used), bytes, key)
             });
             for key in victims(entries, excess) {
                 evictions += u64::from(self.shrink(&key));
@@ -176,15 +177,20 @@ impl Backlog {
         }
     }
 
-    /// Returns the estimated memory use of the backlog, in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        self.evicted.bytes() + self.queues.iter().map(|(key, queue)| queue.bytes(key)).sum::<usize>()
+    /// Returns the estimated memory use of the backlog, in bytes. Only the queues that have changed are measured.
+    pub(super) fn bytes(&mut self) -> usize {
+        let weigh = |(key, queue): (&QueueKey, &mut Queue)| {
+            let bytes = queue.weight.unwrap_or_else(|| queue.bytes(key));
+            *queue.weight.insert(bytes)
+        };
+        self.evicted.bytes() + self.queues.iter_mut().map(weigh).sum::<usize>()
     }
 
     /// Narrows or evicts a queue. Returns `false` if it cannot be shrunk now.
     fn shrink(&mut self, key: &QueueKey) -> bool {
         // Rows that are being read have to be offered first, or a polled queue might never make progress.
         let Some(queue) = self.queues.get_mut(key).filter(|queue| !queue.is_reading()) else { return false };
+        queue.weight = None;
         // Never evict the internal task queue. The server's own workers poll it only after an offer, so no poll would
         // trigger its reload.
         if queue.is_worth_narrowing() || key.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE {

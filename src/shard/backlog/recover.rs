@@ -102,7 +102,10 @@ impl Backlog {
             self.announces_all |= page.scan.is_finished() || recovery.pages.is_multiple_of(ANNOUNCE_PAGES);
         }
         if page.scan.is_finished() {
-            self.queues.values_mut().flat_map(|queue| queue.levels.values_mut()).for_each(|level| level.keep_oldest());
+            for queue in self.queues.values_mut() {
+                queue.levels.values_mut().for_each(|level| level.keep_oldest());
+                queue.weight = None;
+            }
             // Replace the provisional offers, and report the full counts.
             self.reoffer();
         } else {
