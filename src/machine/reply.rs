@@ -62,6 +62,11 @@ pub fn not_understood(what: &str) -> Rejection {
     plain(code::UNAVAILABLE, format!("this version does not understand the {what}; retry"))
 }
 
+/// Returns whether a rejection may be due to an election or overload, so that the same request can succeed later.
+pub fn is_transient(rejection: &Rejection) -> bool {
+    matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
+}
+
 /// Returns a rejection without a typed detail.
 pub fn plain(code: i32, message: impl Into<String>) -> Rejection {
     Rejection { code, message: message.into(), detail: None }

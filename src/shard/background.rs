@@ -64,21 +64,14 @@ impl Background {
 
     /// Runs `read` on a *reader task*, which may block on disk.
     pub fn read_rows(&self, read: impl FnOnce(&dyn StateStore) -> Event + Send + 'static) {
-        let (store, events, tasks) = (Arc::clone(&self.ctx.store), self.sender.clone(), self.ctx.tasks.clone());
-        self.ctx.tasks.spawn(async move {
-            let event = tasks.blocking(move || read(&*store)).await;
-            drop(events.send(event));
-        });
+        let (store, tasks) = (Arc::clone(&self.ctx.store), self.ctx.tasks.clone());
+        self.spawn(async move { tasks.blocking(move || read(&*store)).await });
     }
 
     /// Starts a metadata read barrier; `event` reports whether it passed.
     pub fn after_barrier(&self, event: impl FnOnce(bool) -> Event + Send + 'static) {
-        let (ctx, events) = (Arc::clone(&self.ctx), self.sender.clone());
-        self.ctx.tasks.spawn(async move {
-            let passed = ctx.metadata.catch_up().await.is_ok();
-
-            drop(events.send(event(passed)));
-        });
+        let ctx = Arc::clone(&self.ctx);
+        self.spawn(async move { event(ctx.metadata.catch_up().await.is_ok()) });
     }
 
     /// Runs `work` on its own task.

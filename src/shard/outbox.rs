@@ -36,6 +36,8 @@ use crate::memory::{Budget, Charge, Tenant, weigh};
 use crate::telemetry::Operation;
 pub use recover::OutboxPage;
 use recover::Recovery;
+#[cfg(test)]
+pub use recover::namespace_end;
 
 /// Timeout and validity period of one delivery attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);

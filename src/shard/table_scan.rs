@@ -135,11 +135,7 @@ mod tests {
     use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 
     use super::*;
-
-    fn namespace_end(key: &[u8]) -> Option<Bytes> {
-        let Ok((slot, Key::Outbox { namespace, .. })) = Key::parse(key) else { return None };
-        Some(keys::outbox_of_namespace(slot, &namespace.to_string()).end)
-    }
+    use crate::shard::outbox::namespace_end;
 
     /// Stores three rows for each of `owners` entities in each (slot, namespace), and returns the keys of each page.
     fn pages(groups: &[(u16, &str, usize)], page_rows: usize) -> Vec<Vec<Vec<u8>>> {

@@ -659,6 +659,6 @@ pub fn accepted() -> Option<update::v1::WaitPolicy> {
     Some(update::v1::WaitPolicy { lifecycle_stage: UpdateWorkflowExecutionLifecycleStage::Accepted.into() })
 }
 
-fn hour() -> Option<prost_types::Duration> {
+pub fn hour() -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds: 3_600, nanos: 0 })
 }

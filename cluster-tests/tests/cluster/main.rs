@@ -33,6 +33,7 @@ mod nexus_failover;
 mod node_tls;
 mod object_stores;
 mod operations;
+mod prefetch;
 mod quarantine;
 mod redundancy;
 mod rejections;

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use bristlecone_machine::reply::code;
+use bristlecone_machine::reply::{code, is_transient};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -223,10 +223,6 @@ impl Run<'_> {
             }
         }
     }
-}
-
-fn is_transient(rejection: &Rejection) -> bool {
-    matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
 }
 
 /// Classifies a failed search. An invalid query is permanent, and anything else can be retried.

@@ -1,4 +1,4 @@
-//! Throttles the scrubber while the node has other work, so that a restart costs the same whatever the store's size.
+//! Throttles the scrubber while the node has other work, so that verifying a large store does not slow down requests.
 //!
 //! # Contract
 //! The scrubber works in short slices. After a slice it pauses, unless no entry was applied since the previous one. So

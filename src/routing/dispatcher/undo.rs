@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::reply::code;
+use bristlecone_machine::reply::{code, is_transient};
 use bristlecone_proto::entity::Input;
 use bristlecone_proto::node::Undelivered;
 use tokio::sync::mpsc;
@@ -39,10 +39,7 @@ impl TaskDispatcher {
         let deadline = Instant::now() + UNDO_TIMEOUT;
         loop {
             let outcome = self.router.send(entity, undo.clone(), deadline).await;
-            let is_transient = outcome.as_ref().is_err_and(|rejection| {
-                matches!(rejection.code, code::UNAVAILABLE | code::RESOURCE_EXHAUSTED | code::DEADLINE_EXCEEDED)
-            });
-            if !is_transient {
+            if !outcome.as_ref().is_err_and(is_transient) {
                 return outcome;
             }
             if Instant::now() + RETRY_PAUSE >= deadline {

@@ -138,7 +138,7 @@ impl OutboxPage {
 }
 
 /// Returns the first key after the rows that have the same slot and namespace as `key`.
-fn namespace_end(key: &[u8]) -> Option<Bytes> {
+pub fn namespace_end(key: &[u8]) -> Option<Bytes> {
     let Ok((slot, Key::Outbox { namespace, .. })) = Key::parse(key) else { return None };
     Some(keys::outbox_of_namespace(slot, &namespace.to_string()).end)
 }

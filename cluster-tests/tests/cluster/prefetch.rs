@@ -1,0 +1,74 @@
+//! The tasks that a node has prefetched for a worker go to another worker when the first one stops polling.
+
+use std::collections::BTreeSet;
+
+use bristlecone_cluster_tests::api::{Api, NAMESPACE};
+use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::{Cluster, scrape};
+use bristlecone_proto::temporal::api::common::v1::WorkflowType;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollWorkflowTaskQueueRequest, StartWorkflowExecutionRequest,
+};
+use futures::future::join_all;
+
+use super::isolation::{call, hour, patient, queue};
+
+const WORKFLOWS: usize = 100;
+/// On a busy machine the worker may not be quick enough for prefetching, so the test tries this often.
+const ROUNDS_MAX: usize = 50;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prefetched_tasks_go_to_another_worker() {
+    let (mut cluster, metrics_port) = (Cluster::unstarted("prefetch", 1), free_port());
+    cluster.node(1).flags.push(format!("--metrics-port={metrics_port}"));
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = patient(&Api::new(&cluster.addresses()));
+    let is_counted = async |name| scrape::metric(metrics_port, name).await.is_some_and(|count| count > 0.0);
+
+    for round in 0..ROUNDS_MAX {
+        let mut waiting: BTreeSet<String> = (0..WORKFLOWS).map(|number| format!("{round}-{number}")).collect();
+        join_all(waiting.iter().map(|id| start(&api, id))).await;
+        for _ in 0..WORKFLOWS / 2 {
+            assert!(waiting.remove(&take(&api, "quick").await), "a task was delivered twice");
+        }
+        // A signal recalls a prefetched task. The others are given back after a timeout.
+        for signaled in join_all(waiting.iter().step_by(2).map(|id| api.signal(id, "s", &(), id))).await {
+            signaled.expect("signaled");
+        }
+        while !waiting.is_empty() {
+            assert!(waiting.remove(&take(&api, "second").await), "a task was delivered twice");
+        }
+        if is_counted("task_prefetches_used").await && is_counted("task_prefetches_returned").await {
+            return;
+        }
+    }
+    panic!("no task was prefetched and given back");
+}
+
+/// Starts a workflow whose task cannot be recovered by its timeout before a poll ends.
+async fn start(api: &Api, workflow_id: &str) {
+    call!(
+        api,
+        start_workflow_execution,
+        StartWorkflowExecutionRequest {
+            namespace: NAMESPACE.into(),
+            workflow_id: workflow_id.into(),
+            request_id: workflow_id.into(),
+            workflow_type: Some(WorkflowType { name: "W".into() }),
+            task_queue: queue("q"),
+            workflow_task_timeout: hour(),
+        }
+    )
+    .expect("started");
+}
+
+/// Polls for a task, and returns its workflow id.
+async fn take(api: &Api, identity: &str) -> String {
+    let task = call!(
+        api,
+        poll_workflow_task_queue,
+        PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue("q"), identity: identity.into() }
+    );
+    task.expect("polled").workflow_execution.expect("a prefetched task was lost").workflow_id
+}
