@@ -36,6 +36,7 @@ use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{Offer, OfferedTask, QueueKey, VersionBacklog};
 use bristlecone_proto::record;
 use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::runtime::compute;
 use tokio::time::Instant;
 
 use super::rows::task_kind;
@@ -55,6 +56,8 @@ const _: () = assert!(OFFERED_PER_QUEUE_MAX == 16 * level::OFFERED_MAX);
 const REOFFER_QUEUES: usize = 256;
 const REOFFER_TASKS: usize = 4_096;
 const REOFFER_PAUSE: Duration = Duration::from_millis(50);
+/// Visiting more queues than this takes several milliseconds.
+const SHORT_WALK_QUEUES: usize = 8_192;
 
 /// The waiting tasks of one shard.
 #[derive(Debug, Default)]
@@ -229,7 +232,7 @@ impl Backlog {
             return;
         }
         if self.round.is_empty() && std::mem::take(&mut self.another_round) {
-            self.round = self.keys_round_robin();
+            self.round = self.walk(|backlog| backlog.keys_round_robin());
             self.announces = true;
             // Other shards may have grown, or this one may have drained.
             self.share.invalidate();
@@ -243,6 +246,11 @@ impl Backlog {
             tasks += self.reoffer_queue(&key);
         }
         self.round_at = (self.another_round || !self.round.is_empty()).then(|| Instant::now() + REOFFER_PAUSE);
+    }
+
+    /// Runs `work`, which visits every queue. If that takes long, Raft and this thread's other tasks move elsewhere.
+    fn walk<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        if self.queues.len() > SHORT_WALK_QUEUES { compute(|| work(self)) } else { work(self) }
     }
 
     /// Returns all queues, ordered so that popping yields the first queue of every namespace, then the second, etc.
@@ -290,7 +298,9 @@ impl Backlog {
             }
         }
         self.reads += refills.len();
-        self.trim();
+        if self.share.is_due() {
+            self.walk(Self::trim);
+        }
         (offers, refills)
     }
 

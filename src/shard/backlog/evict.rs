@@ -144,11 +144,8 @@ impl Backlog {
         }
     }
 
-    /// Weighs the backlog if that is due, and shrinks it if it exceeds its share.
+    /// Weighs the backlog, and shrinks it if it exceeds its share.
     pub(super) fn trim(&mut self) {
-        if !self.share.is_due() {
-            return;
-        }
         let (mut bytes, mut evictions) = (self.bytes(), 0);
         // The second pass evicts queues that the first has only narrowed.
         for _ in 0..2 {
