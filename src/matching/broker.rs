@@ -364,7 +364,7 @@ impl Brokers {
     /// Adds a shard's offer. Returns the new matches, and any offered sticky tasks whose worker is gone.
     pub fn offer(&mut self, node: u64, mut offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
         let Some(key) = offer.queue.take() else { return (Vec::new(), Vec::new()) };
-        if is_repeated(&offer) && self.would_displace_others(&key) {
+        if is_repeated(&offer) && self.would_displace_others(&key, now) {
             self.capacity.drop_offer(now);
             return (Vec::new(), Vec::new());
         }
@@ -496,10 +496,12 @@ impl Brokers {
     }
 }
 
-/// Returns whether an offer reports a backlog to which no task was added, as the periodic ones do.
+/// Returns whether an offer reports a backlog to which no task was added, as the periodic ones do. An offer of
+/// sticky tasks never counts, because only the broker can find out that their worker is gone.
 fn is_repeated(offer: &Offer) -> bool {
     let pinned = offer.version_backlogs.iter().filter_map(|level| level.backlog.as_ref());
     offer.backlog.values().chain(pinned).map(|level| level.added).max() == Some(0)
+        && !offer.tasks.iter().any(|task| task.sticky)
 }
 
 impl Queue {

@@ -188,7 +188,10 @@ impl Backlog {
             for (level_key, level) in &mut queue.levels {
                 is_rerouted |= level.reroute(route(meta, key, level_key));
             }
-            rerouted.extend(is_rerouted.then(|| key.clone()));
+            if is_rerouted {
+                queue.weight = None;
+                rerouted.push(key.clone());
+            }
         }
         if self.round.len() + rerouted.len() > 2 * self.queues.len() {
             // Changes arrive faster than the round advances.
@@ -364,6 +367,7 @@ impl Queue {
                     if !(is_limited && level.separate_crowding_key(is_ramped)) {
                         break;
                     }
+                    self.weight = None;
                 }
                 blocked = (!is_limited && !level.is_all_offered(is_ramped)).then_some(&level_key.version);
             }

@@ -27,6 +27,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 const CHANGES_FULL: f64 = 3.0;
 /// The weight of the latest batch in that mean.
 const LATEST_WEIGHT: f64 = 0.125;
+/// After this time without a commit, the sizes of earlier batches no longer count.
+const IDLE_TIME: Duration = Duration::from_millis(100);
 /// With this many messages, the fixed cost of a commit hardly matters.
 const MESSAGES_ENOUGH: usize = 64;
 
@@ -41,7 +43,9 @@ pub struct GroupCommit {
 impl GroupCommit {
     /// Notes the start of a commit with `changes` steps that write.
     pub fn began(&mut self, changes: usize, now: Instant) {
-        self.began_at = Some(now);
+        if self.began_at.replace(now).is_some_and(|at| now > at + IDLE_TIME) {
+            self.shared = 0.0;
+        }
         // The limit keeps one burst from delaying a single caller for long.
         let shared = (changes.saturating_sub(1) as f64).min(2.0 * CHANGES_FULL);
         self.shared += (shared - self.shared) * LATEST_WEIGHT;
@@ -91,6 +95,15 @@ mod tests {
         assert_eq!(pause(&[20], 1.0, 1), Some(9));
         assert_eq!(pause(&[20], 1.0, 10), None, "a slow disk");
         assert_eq!(pause(&[[1_000; 70].as_slice(), &[1; 30]].concat(), 1.0, 0), None, "the other callers have left");
+    }
+
+    #[test]
+    fn an_idle_shard_forgets_its_last_burst() {
+        let (mut commits, burst) = (GroupCommit::default(), Instant::now());
+        commits.began(100, burst);
+        let later = burst + 2 * IDLE_TIME;
+        commits.began(1, later);
+        assert_eq!(commits.pause_until(|| 1.0, later), None);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, StartWorkflowExecutionRequest,
 };
+use bytes::Bytes;
 use futures::future::join_all;
 
 use super::isolation::{call, hour, patient, queue};
@@ -26,18 +27,19 @@ async fn prefetched_tasks_go_to_another_worker() {
     let api = patient(&Api::new(&cluster.addresses()));
     let is_counted = async |name| scrape::metric(metrics_port, name).await.is_some_and(|count| count > 0.0);
 
+    let mut tokens = BTreeSet::new();
     for round in 0..ROUNDS_MAX {
         let mut waiting: BTreeSet<String> = (0..WORKFLOWS).map(|number| format!("{round}-{number}")).collect();
         join_all(waiting.iter().map(|id| start(&api, id))).await;
         for _ in 0..WORKFLOWS / 2 {
-            assert!(waiting.remove(&take(&api, "quick").await), "a task was delivered twice");
+            waiting.remove(&take(&api, "quick", &mut tokens).await);
         }
         // A signal recalls a prefetched task. The others are given back after a timeout.
         for signaled in join_all(waiting.iter().step_by(2).map(|id| api.signal(id, "s", &(), id))).await {
             signaled.expect("signaled");
         }
         while !waiting.is_empty() {
-            assert!(waiting.remove(&take(&api, "second").await), "a task was delivered twice");
+            waiting.remove(&take(&api, "second", &mut tokens).await);
         }
         if is_counted("task_prefetches_used").await && is_counted("task_prefetches_returned").await {
             return;
@@ -63,12 +65,14 @@ async fn start(api: &Api, workflow_id: &str) {
     .expect("started");
 }
 
-/// Polls for a task, and returns its workflow id.
-async fn take(api: &Api, identity: &str) -> String {
+/// Polls for a task whose token is not among `tokens`, and returns its workflow id.
+async fn take(api: &Api, identity: &str, tokens: &mut BTreeSet<Bytes>) -> String {
     let task = call!(
         api,
         poll_workflow_task_queue,
         PollWorkflowTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue("q"), identity: identity.into() }
-    );
-    task.expect("polled").workflow_execution.expect("a prefetched task was lost").workflow_id
+    )
+    .expect("polled");
+    assert!(tokens.insert(task.task_token), "two polls got the same token");
+    task.workflow_execution.expect("a prefetched task was lost").workflow_id
 }

@@ -23,6 +23,8 @@ use super::{Brokers, IDLE_RETENTION, Queue, config_of};
 const EVICTION_BATCH: usize = 2_048;
 /// Pause before a namespace is scanned again after an eviction that found less than a full batch.
 const EVICTION_PAUSE: Duration = Duration::from_millis(250);
+/// For how long after losing a queue to the memory limit a namespace gets none back by repeated offers.
+const DISPLACED_TIME: Duration = Duration::from_secs(60);
 /// Most expired queues that are remembered.
 const EXPIRED_MAX: usize = 100_000;
 
@@ -47,6 +49,8 @@ pub(super) struct Capacity {
 struct Usage {
     queues: usize,
     evict_after: Option<Instant>,
+    /// When one of its queues was last removed for lack of memory.
+    displaced_at: Option<Instant>,
 }
 
 impl Default for Capacity {
@@ -151,14 +155,21 @@ impl Brokers {
         }
     }
 
-    /// Returns whether the queue is not held, memory is nearly used up, and its namespace has its part of the queues.
-    pub(super) fn would_displace_others(&self, key: &QueueKey) -> bool {
-        let queues = self.capacity.queues_of(&key.namespace_id);
-        queues >= self.capacity.namespace_reserve
-            && queues * self.capacity.namespaces.len() >= self.queues.len()
+    /// Returns whether the queue is not held, and its namespace has recently lost queues to memory that is still short.
+    pub(super) fn would_displace_others(&self, key: &QueueKey, now: Instant) -> bool {
+        let displaced_at = self.capacity.namespaces.get(&key.namespace_id).and_then(|usage| usage.displaced_at);
+        displaced_at.is_some_and(|at| now.saturating_duration_since(at) < DISPLACED_TIME)
             // This is less than what an eviction leaves.
             && self.share.bytes() > self.share.limit() / 3 * 2
             && !self.queues.contains_key(key)
+    }
+
+    /// Removes a queue for lack of memory.
+    pub(super) fn displace(&mut self, key: &QueueKey, now: Instant) {
+        if let Some(usage) = self.capacity.namespaces.get_mut(&key.namespace_id) {
+            usage.displaced_at = Some(now);
+        }
+        self.remove(key);
     }
 
     fn has_capacity(&self, namespace_id: &str) -> bool {

@@ -5,8 +5,8 @@
 //! evicted. A queue with a waiting poll, a claim in flight or prefetched tasks is not evicted, but keeps only its most
 //! urgent tasks. In both cases, its next poll makes the broker request the dropped tasks from the shards again.
 //!
-//! Once memory is nearly used up, an offer without new tasks does not bring back a queue of a large namespace. Shards
-//! repeat all their offers, so queues that do not fit would otherwise evict each other forever.
+//! For a while after a namespace has lost queues in this way, an offer without new tasks brings none of them back.
+//! Shards repeat all their offers, so queues that do not fit would otherwise evict each other all the time.
 //!
 //! The ledger of a concurrency limit is never evicted. It counts toward its queue, so its own namespace makes room.
 //!
@@ -96,7 +96,7 @@ impl Brokers {
     /// Evicts a queue, or only truncates it if it is in use.
     fn shrink(&mut self, key: &QueueKey, now: Instant) {
         let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.is_in_use(now)) else {
-            return self.remove(key);
+            return self.displace(key, now);
         };
         for pool in queue.pools.values_mut() {
             queue.lacks_offers |= pool.tasks.truncate(TASKS_KEPT);

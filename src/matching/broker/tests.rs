@@ -540,6 +540,10 @@ fn repeated_offers_of_queues_that_do_not_fit_evict_nothing() {
     offer_to(&mut brokers, key_in("many", 2_000), 1);
     offer_to(&mut brokers, key_in("few", 0), 0);
     assert!(held(&brokers).is_superset(&[key_in("many", 2_000), key_in("few", 0)].into()));
+    let sticky = vec![OfferedTask { sticky: true, ..task("a", 3, 1) }];
+    let backlog = [(3, LevelBacklog::default())].into();
+    brokers.offer(1, Offer { queue: Some(key_in("many", 2_001)), backlog, ..offer(sticky) }, now);
+    assert!(held(&brokers).contains(&key_in("many", 2_001)));
     let dropped = (0..).map(|number| key_in("many", number)).find(|key| !before.contains(key));
     brokers.register(PollRegister { queue: dropped.clone(), ..poll(1, 1_000) }, now, 0);
     assert_eq!(brokers.take_followup(), dropped.map(Followup::RequestOffers));
