@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use bristlecone_proto::node::{Done, StopPhase, request};
+use bristlecone_proto::raft::GroupStatus;
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -137,9 +138,8 @@ impl Queues {
         if !self.is_member_departing() {
             return false;
         }
-        let voters = self.inner.shards.group(group_id).map(|group| group.status().voters).unwrap_or_default();
-        let members = self.inner.members.read();
-        voters.iter().filter(|voter| members.brokers.contains(voter)).count() <= voters.len() / 2
+        let status = self.inner.shards.group(group_id).map(|group| group.status()).unwrap_or_default();
+        !has_quorum_among(&status, self.inner.me, &self.inner.members.read().brokers)
     }
 
     /// Returns the deadline for a new poll, which is shortened once this node has withdrawn.
@@ -162,5 +162,32 @@ impl Queues {
             }
         });
         join_all(others).await;
+    }
+}
+
+/// Returns whether the group that `leader` describes can commit with only the `staying` nodes. A replica that needs a
+/// snapshot acknowledges nothing until it has installed one.
+fn has_quorum_among(status: &GroupStatus, leader: u64, staying: &[u64]) -> bool {
+    let follows = |voter: u64| status.matched.get(&voter).is_some_and(|index| *index >= status.purged_index);
+    let counts = |voter: &&u64| staying.contains(voter) && (**voter == leader || follows(**voter));
+    status.voters.iter().filter(counts).count() > status.voters.len() / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_needs_a_snapshot_does_not_count_towards_the_quorum() {
+        let status = |third| GroupStatus {
+            voters: vec![1, 2, 3],
+            purged_index: 50,
+            matched: [(2, 60), (3, third)].into(),
+            ..GroupStatus::default()
+        };
+        assert!(has_quorum_among(&status(50), 1, &[1, 3]));
+        assert!(!has_quorum_among(&status(49), 1, &[1, 3]));
+        assert!(has_quorum_among(&status(49), 1, &[1, 2]));
+        assert!(!has_quorum_among(&status(60), 1, &[1]));
     }
 }
