@@ -85,16 +85,18 @@ fn planted_bugs_are_found() {
 /// Returns the seed that detected `bug` in the last full search.
 fn known_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::VoteNotKept | Bug::SyncErrorIgnored | Bug::DedupOff => 2,
+        Bug::VoteNotKept | Bug::DedupOff => 2,
         Bug::CopyAdmitted | Bug::LostTailAccepted | Bug::SnapshotCutShort | Bug::IngestOverOld => 3,
         Bug::RunOwnerUnchecked | Bug::StepNotMeasured => 4,
-        Bug::OutboxForgotten | Bug::HoleApplied => 6,
+        Bug::OutboxForgotten | Bug::RetriedAsNew => 6,
         Bug::BrokerKept => 7,
         Bug::OfferedOnce => 8,
+        Bug::SyncErrorIgnored => 10,
         Bug::PollsNotWithdrawn => 11,
-        Bug::StaleMetadataFinal => 12,
-        Bug::TermResumed | Bug::RetriedAsNew => 15,
-        Bug::ShortPages => 16,
+        Bug::HoleApplied => 12,
+        Bug::ShortPages => 15,
+        Bug::TermResumed => 20,
+        Bug::StaleMetadataFinal => 21,
         _ => 1,
     }
 }
