@@ -12,6 +12,9 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::raft::GroupStatus;
 use tokio::sync::watch;
 
+/// A replica that lacks more entries is far behind. A busy shard commits about this many per second.
+const LAG_ENTRIES_MAX: u64 = 1_000;
+
 /// The voters of one group, split by whether they can take part in a quorum now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Redundancy {
@@ -105,6 +108,11 @@ impl LostQuorums {
             let _ = changes.changed().await;
         }
     }
+}
+
+/// Returns whether a replica whose log ends at index `held` lacks many of the `leader`'s entries, or needs a snapshot.
+pub fn is_far_behind(leader: &GroupStatus, held: u64) -> bool {
+    leader.last_index.saturating_sub(held) > LAG_ENTRIES_MAX || held < leader.purged_index
 }
 
 /// Returns each set of voters that needs a majority. There are two during a membership change.

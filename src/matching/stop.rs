@@ -20,6 +20,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::{CLAIM_TIMEOUT, Queues};
+use crate::health::quorum::{Redundancy, is_far_behind};
 use crate::in_flight::wait_until;
 
 /// How long a poll waits if it arrives after the withdrawal. SDKs poll again immediately after an empty response, so
@@ -165,29 +166,51 @@ impl Queues {
     }
 }
 
-/// Returns whether the group that `leader` describes can commit with only the `staying` nodes. A replica that needs a
-/// snapshot acknowledges nothing until it has installed one.
+/// Returns whether a group can commit promptly with only the `staying` nodes. `status` is that of its `leader`. A
+/// replica that is far behind acknowledges no new entry until it has caught up.
 fn has_quorum_among(status: &GroupStatus, leader: u64, staying: &[u64]) -> bool {
-    let follows = |voter: u64| status.matched.get(&voter).is_some_and(|index| *index >= status.purged_index);
-    let counts = |voter: &&u64| staying.contains(voter) && (**voter == leader || follows(**voter));
-    status.voters.iter().filter(counts).count() > status.voters.len() / 2
+    let follows = |voter| status.matched.get(&voter).is_some_and(|held| !is_far_behind(status, *held));
+    Redundancy::of_group(status, |voter| staying.contains(&voter) && (voter == leader || follows(voter))).has_quorum()
 }
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::raft::membership::Config;
+
     use super::*;
 
-    #[test]
-    fn a_replica_that_needs_a_snapshot_does_not_count_towards_the_quorum() {
-        let status = |third| GroupStatus {
+    /// Returns the status of leader 1, whose followers 2 and 3 have all of its entries.
+    fn in_sync() -> GroupStatus {
+        GroupStatus {
             voters: vec![1, 2, 3],
-            purged_index: 50,
-            matched: [(2, 60), (3, third)].into(),
+            last_index: 5_000,
+            matched: [(2, 5_000), (3, 5_000)].into(),
             ..GroupStatus::default()
-        };
-        assert!(has_quorum_among(&status(50), 1, &[1, 3]));
-        assert!(!has_quorum_among(&status(49), 1, &[1, 3]));
-        assert!(has_quorum_among(&status(49), 1, &[1, 2]));
-        assert!(!has_quorum_among(&status(60), 1, &[1]));
+        }
+    }
+
+    #[test]
+    fn a_replica_that_is_far_behind_does_not_count_towards_the_quorum() {
+        for (purged_index, held, counts) in
+            [(4_990, 4_990, true), (4_990, 4_989, false), (0, 4_000, true), (0, 3_999, false)]
+        {
+            let status = GroupStatus { purged_index, matched: [(2, 5_000), (3, held)].into(), ..in_sync() };
+            assert_eq!(has_quorum_among(&status, 1, &[1, 3]), counts, "purged to {purged_index}, holds {held}");
+            assert!(has_quorum_among(&status, 1, &[1, 2]));
+        }
+        assert!(!has_quorum_among(&in_sync(), 1, &[1]));
+    }
+
+    #[test]
+    fn a_quarantined_replica_does_not_count_towards_the_quorum() {
+        assert!(!has_quorum_among(&GroupStatus { quarantined: vec![3], ..in_sync() }, 1, &[1, 3]));
+    }
+
+    #[test]
+    fn a_membership_change_needs_a_quorum_of_both_configurations() {
+        let joint_configs = [vec![1, 2], vec![1, 2, 3]].map(|voters| Config { voters }).into();
+        let status = GroupStatus { joint_configs, ..in_sync() };
+        assert!(has_quorum_among(&status, 1, &[1, 2]));
+        assert!(!has_quorum_among(&status, 1, &[1, 3]));
     }
 }

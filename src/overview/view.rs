@@ -14,11 +14,8 @@ use serde::{Serialize, Serializer};
 use serde_json::json;
 
 use super::{Criteria, checks, kinds, severity_name, warnings};
-use crate::health::quorum::Redundancy;
+use crate::health::quorum::{Redundancy, is_far_behind};
 use crate::metadata::{META_GROUP, voters_wanted};
-
-/// A replica that lags by more entries is reported as a problem. A busy shard commits about this many per second.
-const LAG_ENTRIES_MAX: u64 = 1_000;
 
 /// The cluster status. This is the JSON output of `cluster status`.
 #[derive(Debug, Serialize)]
@@ -401,12 +398,11 @@ fn lag(leader: &GroupStatus, node: u64, own: Option<&GroupStatus>) -> Option<u64
     Some(leader.last_index.saturating_sub(matched.max(own.map(|own| own.applied_index))?))
 }
 
-/// Returns a voter's lag in entries, if it exceeds `LAG_ENTRIES_MAX` or the voter needs a snapshot.
+/// Returns a voter's lag in entries, if it is far behind.
 fn large_lag(leader: &GroupStatus, node: u64, own: &GroupStatus) -> Option<u64> {
     let lag = lag(leader, node, Some(own))?;
-    let held = leader.last_index - lag;
     let is_follower = node != leader.leader && leader.voters.contains(&node) && !leader.quarantined.contains(&node);
-    (is_follower && (lag > LAG_ENTRIES_MAX || held < leader.purged_index)).then_some(lag)
+    (is_follower && is_far_behind(leader, leader.last_index - lag)).then_some(lag)
 }
 
 /// Returns a node's report on a shard that it leads.

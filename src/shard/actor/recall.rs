@@ -24,10 +24,8 @@ impl Actor {
     /// Records the poll for which a workflow task was just started, if it is a spare.
     pub(super) fn note_prefetched(&mut self, key: &EntityKey, claim: &Claim) {
         let Some(cached) = self.entities.loaded(key) else { return };
-        if cached.recalls.scheduled_event_id != claim.task.scheduled_event_id {
-            cached.recalls = Recalls { scheduled_event_id: claim.task.scheduled_event_id, count: 0 };
-        }
-        if !claim.poll.is_spare || cached.recalls.count >= RECALLS_MAX || planted::has(Bug::PrefetchNotRecalled) {
+        let may_recall = cached.recalls.note_start(claim.task.scheduled_event_id);
+        if !claim.poll.is_spare || !may_recall || planted::has(Bug::PrefetchNotRecalled) {
             cached.prefetched = None;
             return;
         }
@@ -68,6 +66,16 @@ impl Actor {
     }
 }
 
+impl Recalls {
+    /// Records that a workflow task was started, and returns whether it may still be recalled.
+    fn note_start(&mut self, scheduled_event_id: i64) -> bool {
+        if self.scheduled_event_id != scheduled_event_id {
+            *self = Self { scheduled_event_id, count: 0 };
+        }
+        self.count < RECALLS_MAX
+    }
+}
+
 /// Takes an entity's prefetched start, and returns it if it is still soft.
 fn take_prefetched(cached: &mut CachedEntity) -> Option<Box<PrefetchedStart>> {
     let start = cached.prefetched.take()?;
@@ -92,5 +100,22 @@ fn may_persist_start(body: &Body) -> bool {
         ),
         Body::AwaitHistory { head, .. } => head.head.as_ref().is_some_and(|head| head.with_start),
         Body::Query { .. } | Body::AnswerQuery { .. } | Body::QueryEvent { .. } | Body::Repair { .. } => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_task_is_recalled_at_most_four_times() {
+        let mut recalls = Recalls::default();
+        for scheduled_event_id in [2, 7] {
+            for _ in 0..4 {
+                assert!(recalls.note_start(scheduled_event_id));
+                recalls.count += 1;
+            }
+            assert!(!recalls.note_start(scheduled_event_id));
+        }
     }
 }

@@ -435,6 +435,20 @@ async fn reoffers_are_rate_limited_and_fair_between_namespaces() {
     assert_eq!(offered, [256, 256, 256, 235]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn other_tasks_run_during_a_walk_of_many_queues() {
+    let mut backlog = Backlog::default();
+    for number in 0..=SHORT_WALK_QUEUES {
+        backlog.queue(queue("n", &number.to_string()));
+    }
+    let walk = tokio::spawn(async move {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        tokio::spawn(async move { sender.send(()) });
+        backlog.walk(|_| receiver.recv_timeout(Duration::from_secs(60)))
+    });
+    walk.await.unwrap().expect("the walk blocked the only runtime thread");
+}
+
 fn queue(namespace: &str, name: &str) -> QueueKey {
     QueueKey { namespace_id: namespace.into(), name: name.into(), kind: task_kind(TaskKind::Workflow).into() }
 }
