@@ -79,8 +79,9 @@ pub trait NamespaceLookup: core::fmt::Debug {
         true
     }
 
-    /// Returns whether an activity task queue has a concurrency limit. Only its broker may then start attempts.
-    fn has_concurrency_limit(&self, _namespace_id: &str, _task_queue: &str) -> bool {
+    /// Returns whether an activity task queue has a concurrency limit, or a rate limit that an operator has set. Only
+    /// its broker may then start attempts.
+    fn has_dispatch_limit(&self, _namespace_id: &str, _task_queue: &str) -> bool {
         false
     }
 

@@ -15,7 +15,7 @@ use std::cell::Cell;
 
 use bristlecone_machine::context::{Namespace, NamespaceLookup};
 use bristlecone_machine::versioning::Route;
-use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::node::{QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
 use bristlecone_raft::Group;
@@ -87,8 +87,14 @@ impl NamespaceLookup for Lookup<'_> {
         proto_json::from_slice(json)
     }
 
-    fn has_concurrency_limit(&self, namespace_id: &str, task_queue: &str) -> bool {
-        self.view.concurrency_limits().get(namespace_id, task_queue).is_some()
+    fn has_dispatch_limit(&self, namespace_id: &str, task_queue: &str) -> bool {
+        let kind = TaskKind::Activity.into();
+        let queue = QueueKey { namespace_id: namespace_id.into(), name: task_queue.into(), kind };
+        let has_rate_limit = self.view.queue_config(&queue).is_some_and(|config| {
+            let mut limits = config.queue_rate_limit.iter().chain(&config.fairness_keys_rate_limit_default);
+            limits.any(|limit| limit.rate_limit.is_some())
+        });
+        has_rate_limit || self.view.concurrency_limits().get(namespace_id, task_queue).is_some()
     }
 
     fn note_missing(&self) {

@@ -95,7 +95,7 @@ fn stale() -> Rejection {
 }
 
 /// Eagerly starts an activity that was scheduled in this step, on the worker that scheduled it. Returns `None` if the
-/// activity is no longer pending, is paused, or has a concurrency limit. The transition must have begun.
+/// activity is no longer pending, is paused, or is on a limited queue. The transition must have begun.
 ///
 /// `request_id` is the request id of the workflow task's start, which [`started_eagerly`] uses to find the activity.
 pub(crate) fn start_eagerly(
@@ -110,7 +110,7 @@ pub(crate) fn start_eagerly(
     if !run.is_running() || run.is_paused() || is_started(activity) {
         return None;
     }
-    if draft.ctx().namespaces.has_concurrency_limit(&draft.id().namespace_id, &activity.task_queue) {
+    if draft.ctx().namespaces.has_dispatch_limit(&draft.id().namespace_id, &activity.task_queue) {
         return None;
     }
     let scheduled = match draft.new_event(run_id, scheduled_event_id)?.attributes.as_ref()? {

@@ -33,7 +33,7 @@ impl NamespaceLookup for Lookup {
         (name == "payments").then(|| "endpoint-id".to_string())
     }
 
-    fn has_concurrency_limit(&self, _: &str, task_queue: &str) -> bool {
+    fn has_dispatch_limit(&self, _: &str, task_queue: &str) -> bool {
         task_queue == "limited"
     }
 
