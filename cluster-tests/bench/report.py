@@ -245,7 +245,7 @@ def sizes(results):
             written = per_node("written_kib", rate, activities) / 1024
             rows.append([f"{rate:,}", activities, number(cores), f"{number(written)} MiB/s"])
     workflow, activity = map(number, unit_costs("server_cpu_ms"))
-    heading = ["Workflows per second", "Activities in each", "Busy cores per node", "Log writes per node"]
+    heading = ["Workflows per second", "Activities in each", "Busy cores per node", "Disk writes per node"]
     return (
         f"With 20 workflows in flight, a workflow costs {workflow} ms of CPU time, and each activity {activity} ms "
         f"more. Multiplied by the rate and divided among three nodes:\n\n{table(heading, rows)}"
