@@ -31,7 +31,7 @@ use prost::Message;
 use crate::NodeId;
 use crate::config::RaftConfig;
 use crate::frame::{self, AppendHead, AppendResponse, Kind, Quarantine, Status, TransferRequest, TransferResponse};
-use crate::pacing::Pace;
+use crate::pacing::{LastStall, Pace};
 use crate::pipeline::Pipeline;
 use crate::shared::Shared;
 use crate::snapshot::{SnapshotData, Snapshots};
@@ -49,6 +49,7 @@ pub(crate) struct Link {
     pub transport: Arc<dyn Transport>,
     pub snapshots: Arc<Snapshots>,
     pub config: RaftConfig,
+    pub last_stall: LastStall,
     log: Log,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
 }
@@ -109,7 +110,16 @@ impl Link {
         config: RaftConfig,
         log: Log,
     ) -> Self {
-        Self { me, shared, transport, snapshots, config, log, peers: Mutex::new(BTreeMap::new()) }
+        Self {
+            me,
+            shared,
+            transport,
+            snapshots,
+            config,
+            last_stall: LastStall::default(),
+            log,
+            peers: Mutex::default(),
+        }
     }
 
     /// Returns the replicas that lost entries they had acknowledged to this node.

@@ -12,6 +12,8 @@
 //!   look like a slow network. Only a replica's own response counts towards a commit or a read barrier.
 //! - A standby ends on a timer that nothing extends. So if a replica that serves the commits fails or stalls, a commit
 //!   or barrier waits at most one `standby_delay` longer, and the replica on standby takes over.
+//! - For [`STALL_MEMORY`] after a replica has stalled, no other one goes on standby. A replica that is starved of CPU
+//!   time wins some races between its stalls, and would otherwise delay a commit with each of them.
 //! - A commit index is understated only in a request whose own commit will cause another request.
 //! - [`RaftConfig::prompt_group`] has no standby, and its commit index is never understated.
 
@@ -23,12 +25,13 @@ use std::time::Duration;
 
 use bristlecone_storage::planted::{self, Bug};
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::GroupId;
 use crate::config::RaftConfig;
 use crate::types::LogId;
+use crate::{GroupId, NodeId};
 
 /// How long a commit notification of the prompt group waits for an append that can carry it.
 const PROMPT_COMMIT_DELAY: Duration = Duration::from_millis(2);
@@ -37,6 +40,10 @@ const PROMPT_COMMIT_DELAY: Duration = Duration::from_millis(2);
 const STANDBY_REQUEST_BYTES: usize = 256 << 10;
 /// The commit index is announced after this many bytes at the latest, which keeps a replica's writes short.
 const UNANNOUNCED_BYTES_MAX: usize = 128 << 10;
+/// A replica has stalled if its response to a small request takes this long.
+const STALL_TIME: Duration = Duration::from_millis(20);
+/// For how long the commits do not rely on a replica that has stalled.
+const STALL_MEMORY: Duration = Duration::from_secs(2);
 
 /// The part of a replica's pacing that other tasks can observe and influence.
 #[derive(Debug, Default)]
@@ -46,6 +53,10 @@ pub(crate) struct Pace {
     /// Wakes the replication task.
     waker: AtomicWaker,
 }
+
+/// The replica of a group that stalled last, and when.
+#[derive(Debug, Default)]
+pub(crate) struct LastStall(Mutex<Option<(NodeId, Instant)>>);
 
 /// Paces one stream of requests to a replica.
 pub(crate) struct Pacer {
@@ -77,6 +88,21 @@ impl Pace {
             // `self` owns the sender, so the channel cannot close.
             drop(on_standby.changed().await);
         }
+    }
+}
+
+impl LastStall {
+    /// Notes that `replica` has just acknowledged a request of `bytes` that was sent at `sent_at`.
+    pub fn note_response(&self, replica: NodeId, bytes: usize, sent_at: Instant) {
+        let now = Instant::now();
+        if bytes < STANDBY_REQUEST_BYTES && now >= sent_at + STALL_TIME {
+            *self.0.lock() = Some((replica, now));
+        }
+    }
+
+    /// Returns whether `replica` must be ready to serve the commits, because another one has recently stalled.
+    pub fn needs_cover_from(&self, replica: NodeId) -> bool {
+        self.0.lock().is_some_and(|(stalled, at)| stalled != replica && at.elapsed() < STALL_MEMORY)
     }
 }
 
@@ -128,10 +154,10 @@ impl Pacer {
         self.hold_delay
     }
 
-    /// Notes that the replica acknowledged a request of `bytes` with entries. `was_needed` says whether the last of
-    /// them was still uncommitted.
-    pub fn acknowledged(&mut self, bytes: usize, was_needed: bool) {
-        if was_needed {
+    /// Notes that the replica acknowledged a request of `bytes` with entries. `is_needed` says whether the last of
+    /// them was still uncommitted, or the replica covers for one that stalls.
+    pub fn acknowledged(&mut self, bytes: usize, is_needed: bool) {
+        if is_needed {
             self.end_standby();
         } else if self.standby.is_none() && bytes < STANDBY_REQUEST_BYTES && !self.standby_delay.is_zero() {
             let factor = if planted::has(Bug::StandbyProlonged) { 12 } else { 1 };

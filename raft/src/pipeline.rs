@@ -63,6 +63,7 @@ struct InFlight {
     /// Whether openraft has since created another request that ends at `last`.
     is_shadowed: bool,
     bytes: usize,
+    sent_at: Instant,
     timeout: Duration,
 }
 
@@ -186,6 +187,7 @@ where
             previous_acknowledged: previous.is_some() && previous <= self.peer.acknowledged(),
             is_shadowed: false,
             bytes,
+            sent_at: Instant::now(),
             timeout,
         });
     }
@@ -205,7 +207,8 @@ where
         let has_entries = sent.last != sent.previous;
         if has_entries {
             let was_needed = sent.last.is_some_and(|last| last.index > self.link.shared.committed());
-            self.pacer.acknowledged(sent.bytes, was_needed);
+            self.link.last_stall.note_response(self.to, sent.bytes, sent.sent_at);
+            self.pacer.acknowledged(sent.bytes, was_needed || self.link.last_stall.needs_cover_from(self.to));
         }
         match (sent.is_shadowed, has_entries) {
             (false, _) => Some(Ok(Ok(matched))),

@@ -66,6 +66,30 @@ async fn the_follower_on_standby_takes_over_from_one_that_fails_or_slows_down() 
     }
 }
 
+/// As a process with a CPU quota does, the follower alternates between fast responses and stalls.
+#[tokio::test(start_paused = true)]
+async fn only_the_first_of_repeated_stalls_delays_a_commit() {
+    let cluster = Cluster::of_three(77).await;
+    let (mut shard, [fast, slow]) = lead(&cluster).await;
+    for stall in 0..20 {
+        write(&mut shard, 30 + stall).await;
+        cluster.network.delay_responses(fast, 90 * MILLI);
+        let began = Instant::now();
+        write(&mut shard, 1).await;
+        shard.group.read_barrier().await.expect("a barrier");
+        assert!(stall == 0 || began.elapsed() < 15 * MILLI, "stall {stall}: {:?}", began.elapsed());
+        write(&mut shard, 20).await;
+        cluster.network.delay_responses(fast, MILLI);
+    }
+
+    // Once the stalls have ended, the slower follower is on standby again.
+    sleep(Duration::from_secs(3)).await;
+    let before = cluster.log(slow).stats().syncs;
+    write(&mut shard, WRITES).await;
+    let syncs = cluster.log(slow).stats().syncs - before;
+    assert!(syncs < WRITES / 3, "{syncs}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_transfer_does_not_wait_for_the_end_of_a_standby() {
     let cluster = cluster_with(RaftConfig { standby_delay: 150 * MILLI, ..RaftConfig::default() }).await;
