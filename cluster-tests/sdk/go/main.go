@@ -4,14 +4,13 @@ package main
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"fmt"
 	"log"
 	"os"
 	"time"
 
 	"go.temporal.io/sdk/client"
+	"go.temporal.io/sdk/contrib/envconfig"
 	"go.temporal.io/sdk/worker"
 	"go.temporal.io/sdk/workflow"
 )
@@ -27,32 +26,12 @@ func Greeting(ctx workflow.Context, name string) (string, error) {
 	return greeting, err
 }
 
-func clientOptions() (client.Options, error) {
-	options := client.Options{HostPort: os.Getenv("BRISTLECONE_ADDRESS")}
-	caPath := os.Getenv("TEMPORAL_TLS_SERVER_CA_CERT_PATH")
-	if caPath == "" {
-		return options, nil
-	}
-	ca, err := os.ReadFile(caPath)
-	if err != nil {
-		return options, err
-	}
-	options.ConnectionOptions.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
-	options.ConnectionOptions.TLS.RootCAs.AppendCertsFromPEM(ca)
-	if key := os.Getenv("TEMPORAL_API_KEY"); key != "" {
-		options.Credentials = client.NewAPIKeyStaticCredentials(key)
-		return options, nil
-	}
-	pair, err := tls.LoadX509KeyPair(os.Getenv("TEMPORAL_TLS_CLIENT_CERT_PATH"), os.Getenv("TEMPORAL_TLS_CLIENT_KEY_PATH"))
-	options.Credentials = client.NewMTLSCredentials(pair)
-	return options, err
-}
-
 func run() error {
-	options, err := clientOptions()
+	options, err := envconfig.LoadClientOptions(envconfig.LoadClientOptionsRequest{DisableFile: true})
 	if err != nil {
 		return err
 	}
+	options.HostPort = os.Getenv("BRISTLECONE_ADDRESS")
 	connection, err := client.Dial(options)
 	if err != nil {
 		return err

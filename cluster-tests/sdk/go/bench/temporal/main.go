@@ -1,10 +1,11 @@
 // Measures any server that has the Temporal API, with the Go SDK in its default configuration.
 //
 // Every step is an activity. A local activity would be cheaper, but its result is not durable until the workflow task
-// completes.
+// completes. TLS and credentials come from the same TEMPORAL_* variables as for the temporal CLI.
 package main
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"flag"
@@ -13,6 +14,7 @@ import (
 	"time"
 
 	"go.temporal.io/sdk/client"
+	"go.temporal.io/sdk/contrib/envconfig"
 	sdklog "go.temporal.io/sdk/log"
 	"go.temporal.io/sdk/worker"
 	"go.temporal.io/sdk/workflow"
@@ -21,8 +23,8 @@ import (
 )
 
 var (
-	address   = flag.String("address", client.DefaultHostPort, "gRPC address of the server, without TLS")
-	namespace = flag.String("namespace", client.DefaultNamespace, "namespace to run the workflows in")
+	address   = flag.String("address", "", "gRPC address of the server (default: TEMPORAL_ADDRESS, or localhost:7233)")
+	namespace = flag.String("namespace", "", "namespace of the workflows (default: TEMPORAL_NAMESPACE, or default)")
 	gzip      = flag.Bool("gzip", true, "compress requests, as the SDK does by default")
 )
 
@@ -33,7 +35,12 @@ func main() {
 // open uses a new connection and task queue, so that no poll of an earlier measurement receives a task.
 func open(pollers int) (harness.Execute, func(), error) {
 	logger := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError}))
-	options := client.Options{HostPort: *address, Namespace: *namespace, Logger: sdklog.NewStructuredLogger(logger)}
+	options, err := envconfig.LoadClientOptions(envconfig.LoadClientOptionsRequest{DisableFile: true})
+	if err != nil {
+		return nil, nil, err
+	}
+	options.HostPort, options.Namespace = cmp.Or(*address, options.HostPort), cmp.Or(*namespace, options.Namespace)
+	options.Logger = sdklog.NewStructuredLogger(logger)
 	if !*gzip {
 		options.ConnectionOptions.GrpcCompression = &client.GrpcCompressionNone{}
 	}
