@@ -49,6 +49,7 @@ pub use ledger::{LimitedQueue, RUNNING_MAX, rank};
 pub use local_shards::LocalShards;
 pub use nexus::{NexusTask, PendingNexusTask};
 pub use polls::{Delivered, Parked};
+pub use prefetch::RecallOutcome;
 
 use crate::in_flight::{InFlight, Operation};
 use crate::memory::{Account, CacheShare};

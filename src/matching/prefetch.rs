@@ -14,7 +14,7 @@
 //!
 //! # Safety
 //! A prefetched task has an ordinary start, so losing it is no different from losing a poll response. A soft start is
-//! undone when its shard loses the connection to this node, and a persisted one times out.
+//! undone when its shard loses contact with this node, and a persisted one times out.
 //!
 //! Before a signal or a read persists a start, its shard *recalls* the task (`shard/actor/recall.rs`). But a start can
 //! still be persisted while its task waits here, for example by a leadership transfer, and then cannot be undone. Such
@@ -40,6 +40,7 @@ use tokio::time::Instant;
 
 use super::{Parked, Queues};
 use crate::memory::{Account, Priority, Tenant};
+use crate::transport::PeerError;
 use lines::Lines;
 
 /// How long a grant lasts unless the broker renews it.
@@ -50,12 +51,23 @@ pub(super) const HOLD_TIME: Duration = Duration::from_millis(150);
 pub(super) const RATE_WINDOW: Duration = Duration::from_millis(50);
 /// Most spares of one worker on one queue.
 const DEPTH_MAX: usize = 32;
-/// How long a request to a workflow waits for the recall of its task.
-const RECALL_TIMEOUT: Duration = Duration::from_millis(250);
 /// How often overdue spares are retired.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 /// Allowance for the decoded form of a task, beyond its encoded size.
 const TASK_EXTRA_BYTES: usize = 8 << 10;
+
+/// The result of a recall.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecallOutcome {
+    /// No worker has the task, and none will receive it.
+    Recalled,
+    /// A worker may have the task.
+    Kept,
+    /// The node did not respond in time.
+    TimedOut,
+    /// The connection to the node has failed.
+    Disconnected,
+}
 
 /// A node's spares.
 #[derive(Debug)]
@@ -125,14 +137,21 @@ impl Queues {
         }
     }
 
-    /// Asks `node` to [recall](Queues::recall_spare) a spare. Returns `false` if it does not respond in time.
-    pub async fn recall(&self, node: u64, poll_id: u64) -> bool {
+    /// Asks `node` to [recall](Queues::recall_spare) a spare. Waits for at most `timeout`.
+    pub async fn recall(&self, node: u64, poll_id: u64, timeout: Duration) -> RecallOutcome {
         if node == self.inner.me {
-            return self.recall_spare(poll_id);
+            return if self.recall_spare(poll_id) { RecallOutcome::Recalled } else { RecallOutcome::Kept };
         }
         let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::RecallSpare(poll_id)) };
-        let response = self.inner.peers.call(node, request, RECALL_TIMEOUT).await;
-        response.is_ok_and(|response| matches!(response.kind, Some(response::Kind::Recalled(true))))
+        match self.inner.peers.call(node, request, timeout).await.map(|response| response.kind) {
+            Ok(Some(response::Kind::Recalled(true))) => RecallOutcome::Recalled,
+            Err(PeerError::TimedOut { .. }) => RecallOutcome::TimedOut,
+            Err(PeerError::Unreachable(_) | PeerError::NotSent(_) | PeerError::Lost(_)) => RecallOutcome::Disconnected,
+            Ok(_)
+            | Err(PeerError::Busy(_) | PeerError::Refused(_) | PeerError::TooLarge { .. } | PeerError::Failed(_)) => {
+                RecallOutcome::Kept
+            }
+        }
     }
 
     /// Retires a spare unless a poll has adopted it. Returns `true` only if no worker can ever receive its task.

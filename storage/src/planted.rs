@@ -127,6 +127,8 @@ pub enum Bug {
     PrefetchIgnoresPriority,
     /// A signal persists the start of a prefetched task that no worker has received.
     PrefetchNotRecalled,
+    /// The start of a task that was prefetched by an unresponsive node is persisted.
+    SilentPrefetchKept,
     /// A prefetched task is recalled although a worker has received it.
     AdoptedTaskRecalled,
     /// A shard routes a pinned workflow's tasks as if the workflow were not pinned.
@@ -221,6 +223,7 @@ impl Bug {
         Self::PrefetchedStartDropped,
         Self::PrefetchIgnoresPriority,
         Self::PrefetchNotRecalled,
+        Self::SilentPrefetchKept,
         Self::AdoptedTaskRecalled,
         Self::PinIgnored,
         Self::PlacesForgotten,

@@ -33,9 +33,11 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::StepNotMeasured => &["B-10"],
         Bug::CopyAdmitted => &["B-11"],
         Bug::RoutingNotFenced | Bug::DrainedAtFirstCount => &["B-20"],
-        Bug::PrefetchKept | Bug::PrefetchedStartDropped | Bug::PrefetchNotRecalled | Bug::AdoptedTaskRecalled => {
-            &["B-27"]
-        }
+        Bug::PrefetchKept
+        | Bug::PrefetchedStartDropped
+        | Bug::PrefetchNotRecalled
+        | Bug::SilentPrefetchKept
+        | Bug::AdoptedTaskRecalled => &["B-27"],
         Bug::PrefetchIgnoresPriority => &["B-28"],
         Bug::PinIgnored => &["B-21"],
         Bug::StaleKeyAccepted | Bug::StaleKeyDenied | Bug::RevokedKeyRecreated => &["B-15"],

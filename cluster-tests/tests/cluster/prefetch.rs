@@ -1,4 +1,5 @@
-//! The tasks that a node has prefetched for a worker go to another worker when the first one stops polling.
+//! The tasks that a node has prefetched for a worker go to another worker when the first one stops polling, or
+//! when that node hangs.
 
 use std::collections::BTreeSet;
 
@@ -46,6 +47,31 @@ async fn prefetched_tasks_go_to_another_worker() {
         }
     }
     panic!("no task was prefetched and given back");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tasks_of_a_hung_node_go_to_another_worker() {
+    let (mut cluster, metrics_port) = (Cluster::unstarted("prefetch-hung", 3), free_port());
+    cluster.node(3).flags.push(format!("--metrics-port={metrics_port}"));
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let [other_api, api] = [1, 3].map(|number| patient(&Api::new(&[cluster.address(number)])));
+
+    let (mut tokens, mut waiting) = (BTreeSet::new(), BTreeSet::new());
+    let mut rounds = 0..ROUNDS_MAX;
+    while scrape::metric(metrics_port, "task_prefetches_used").await.is_none_or(|count| count == 0.0) {
+        let round = rounds.next().expect("no task was prefetched");
+        let ids: Vec<String> = (0..WORKFLOWS).map(|number| format!("{round}-{number}")).collect();
+        join_all(ids.iter().map(|id| start(&api, id))).await;
+        waiting.extend(ids);
+        for _ in 0..WORKFLOWS / 2 {
+            waiting.remove(&take(&api, "quick", &mut tokens).await);
+        }
+    }
+    cluster.node(3).pause();
+    while !waiting.is_empty() {
+        waiting.remove(&take(&other_api, "second", &mut tokens).await);
+    }
 }
 
 /// Starts a workflow whose task cannot be recovered by its timeout before a poll ends.

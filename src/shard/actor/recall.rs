@@ -6,19 +6,30 @@
 //!
 //! # Contract
 //! Such a request blocks its entity while the shard asks that node. If no worker has the task, the node ensures that
-//! none ever will, and the start is undone before the request is decided. Otherwise, or without a response, the start
-//! counts as an ordinary one. A task is recalled at most [`RECALLS_MAX`] times, so requests cannot starve it.
+//! none ever will, and the start is undone before the request is decided. Otherwise the start counts as an ordinary one.
+//! A task is recalled at most [`RECALLS_MAX`] times, so requests cannot starve it.
+//!
+//! A persisted start on a node that hangs or is cut off would wait for its timeout. So the start is also undone if the
+//! connection fails, or if the node does not respond when the start is due to be persisted. A worker may have that
+//! task after all. As after a failover, its completion is accepted unless the run has changed since.
+
+use std::time::Duration;
 
 use bristlecone_proto::entity::{UndoWorkflowTaskStart, input};
 use bristlecone_storage::planted::{self, Bug};
 
 use super::Actor;
+use crate::matching::RecallOutcome;
 use crate::shard::EntityKey;
 use crate::shard::background::Event;
 use crate::shard::cache::{CachedEntity, PrefetchedStart, Recalls};
-use crate::shard::mailbox::{Body, Claim, ShardMessage};
+use crate::shard::mailbox::{Body, Claim, ShardMessage, is_wake};
 
 const RECALLS_MAX: u32 = 4;
+/// How long a request waits for a recall. That is too short to give up on the node, so the start stays.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a wake waits for a recall. A node that is silent for this long is presumed down.
+const WAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Actor {
     /// Records the poll for which a workflow task was just started, if it is a spare.
@@ -43,11 +54,23 @@ impl Actor {
         let cached = self.entities.loaded(key).filter(|_| may_persist_start(&message.body));
         let Some(start) = cached.and_then(take_prefetched) else { return Some(message) };
         let Some(waiting) = self.entities.block(key) else { return Some(message) };
+        let for_wake = is_wake(&message.body);
         waiting.push_back(message);
+        if for_wake {
+            // The wakes that wait for one node must not hold back the timers of other entities.
+            self.wakes.finished();
+        }
         let (queues, key) = (self.ctx.queues.clone(), key.clone());
         self.background.spawn(async move {
-            let is_recalled = queues.recall(start.node_id, start.poll_id).await;
-            Event::Recalled(key, is_recalled.then_some(start.undo))
+            let timeout = if for_wake { WAKE_TIMEOUT } else { REQUEST_TIMEOUT };
+            let is_undone = match queues.recall(start.node_id, start.poll_id, timeout).await {
+                RecallOutcome::Recalled => true,
+                RecallOutcome::Kept => false,
+                RecallOutcome::TimedOut | RecallOutcome::Disconnected if planted::has(Bug::SilentPrefetchKept) => false,
+                RecallOutcome::TimedOut => for_wake,
+                RecallOutcome::Disconnected => true,
+            };
+            Event::Recalled(key, is_undone.then_some(start.undo))
         });
         None
     }
@@ -55,6 +78,9 @@ impl Actor {
     /// Unblocks an entity after a recall. `undo` is set if the task was taken back.
     pub(super) fn recall_ended(&mut self, key: &EntityKey, undo: Option<UndoWorkflowTaskStart>) {
         let Some(mut waiting) = self.entities.unblock(key) else { return };
+        if waiting.front().is_some_and(|message| is_wake(&message.body)) {
+            self.wakes.queued();
+        }
         if let Some(cached) = self.entities.loaded(key) {
             cached.has_ready_message = true;
             if let Some(undo) = undo {

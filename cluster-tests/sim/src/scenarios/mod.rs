@@ -51,7 +51,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 58] = [
+pub const ALL: [(&str, Option<Bug>); 59] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -76,6 +76,7 @@ pub const ALL: [(&str, Option<Bug>); 58] = [
     ("prefetch-urgent-task", Some(Bug::PrefetchIgnoresPriority)),
     ("prefetch-recall", Some(Bug::PrefetchNotRecalled)),
     ("prefetch-recall", Some(Bug::AdoptedTaskRecalled)),
+    ("prefetch-hung-node", Some(Bug::SilentPrefetchKept)),
     ("prefetch-under-faults", None),
     ("prefetch-after-transfer", None),
     ("prefetch-query-after-signal", None),
@@ -148,6 +149,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "prefetch-after-transfer" => prefetch::after_transfer(&TestCluster::with_full_caches(seed, 1).await?).await,
             "prefetch-recall" => prefetch::recall(&TestCluster::with_full_caches(seed, 3).await?).await,
+            "prefetch-hung-node" => prefetch::hung_node(&TestCluster::with_full_caches(seed, 1).await?).await,
             "prefetch-under-faults" => prefetch::under_faults(&TestCluster::new(seed, 3).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
             "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,

@@ -89,6 +89,30 @@ pub(super) async fn after_transfer(cluster: &TestCluster) -> anyhow::Result<()> 
     Ok(())
 }
 
+/// Checks that the tasks which a node has prefetched reach another worker before their timeout if that node hangs,
+/// whether it resumes before its peers give up on it, shortly after, or much later.
+pub(super) async fn hung_node(cluster: &TestCluster) -> anyhow::Result<()> {
+    for hang_ms in [1_200, 2_500, 4_000, 12_000] {
+        let (_, [leader, _, node]) = cluster.roles().await?;
+        let mut backlog = Backlog::start(cluster, &leader, &format!("hung{hang_ms}")).await?;
+        for _ in 0..TAKEN {
+            backlog.take_and_complete_on(&cluster.api(&node), &cluster.api(&leader), "quick").await?;
+        }
+        ensure!(node.pause(), "the node is not running");
+        let resume = async {
+            sleep(Duration::from_millis(hang_ms)).await;
+            node.resume();
+        };
+        let api = cluster.api(&leader);
+        let (left, ()) = tokio::join!(backlog.finish(&api, HANDOVER_TIME), resume);
+        let left = left?;
+        ensure!(left == 0, "violated: B-27: {left} prefetched tasks waited for a node that hung for {hang_ms} ms");
+        until("the recovered node", async || is_formed(&cluster.world)).await?;
+        sleep(Duration::from_secs(15)).await;
+    }
+    Ok(())
+}
+
 /// Checks that a start which is passed on carries no query that must see a later signal.
 pub(super) async fn query_after_signal(cluster: &TestCluster) -> anyhow::Result<()> {
     let node = cluster.other(&[])?;
@@ -239,6 +263,16 @@ impl Backlog {
 
     /// Polls once, completes the task in the background, and returns its workflow id.
     async fn take(&mut self, api: &Service, identity: &str) -> anyhow::Result<Option<String>> {
+        self.take_and_complete_on(api, api, identity).await
+    }
+
+    /// Like [`Backlog::take`], but sends the completion to another node.
+    async fn take_and_complete_on(
+        &mut self,
+        api: &Service,
+        other: &Service,
+        identity: &str,
+    ) -> anyhow::Result<Option<String>> {
         let Ok(task) = self.poll(api, identity).await else {
             sleep(Duration::from_millis(100)).await;
             return Ok(None);
@@ -248,7 +282,7 @@ impl Backlog {
         };
         ensure!(self.tokens.insert(task.task_token.clone()), "violated: B-27: two polls got the same token for {id}");
         self.passed_on += usize::from(started_for(&task).is_some_and(|worker| worker != identity));
-        tokio::spawn(complete(api.clone(), task.task_token, id.clone(), Arc::clone(&self.open)));
+        tokio::spawn(complete(other.clone(), task.task_token, id.clone(), Arc::clone(&self.open)));
         Ok(Some(id))
     }
 
