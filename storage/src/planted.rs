@@ -129,6 +129,8 @@ pub enum Bug {
     PrefetchNotRecalled,
     /// The start of a task that was prefetched by an unresponsive node is persisted.
     SilentPrefetchKept,
+    /// Wakes that wait for the recall of a prefetched task count towards the limit on wakes in flight.
+    RecallDelaysTimers,
     /// A prefetched task is recalled although a worker has received it.
     AdoptedTaskRecalled,
     /// A shard routes a pinned workflow's tasks as if the workflow were not pinned.
@@ -224,6 +226,7 @@ impl Bug {
         Self::PrefetchIgnoresPriority,
         Self::PrefetchNotRecalled,
         Self::SilentPrefetchKept,
+        Self::RecallDelaysTimers,
         Self::AdoptedTaskRecalled,
         Self::PinIgnored,
         Self::PlacesForgotten,

@@ -37,6 +37,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         | Bug::PrefetchedStartDropped
         | Bug::PrefetchNotRecalled
         | Bug::SilentPrefetchKept
+        | Bug::RecallDelaysTimers
         | Bug::AdoptedTaskRecalled => &["B-27"],
         Bug::PrefetchIgnoresPriority => &["B-28"],
         Bug::PinIgnored => &["B-21"],

@@ -24,12 +24,13 @@ use crate::shard::EntityKey;
 use crate::shard::background::Event;
 use crate::shard::cache::{CachedEntity, PrefetchedStart, Recalls};
 use crate::shard::mailbox::{Body, Claim, ShardMessage, is_wake};
+use crate::transport::DOWN_AFTER;
 
 const RECALLS_MAX: u32 = 4;
 /// How long a request waits for a recall. That is too short to give up on the node, so the start stays.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a wake waits for a recall. A node that is silent for this long is presumed down.
-const WAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a wake waits for a recall: until the node is presumed down.
+const WAKE_TIMEOUT: Duration = DOWN_AFTER;
 
 impl Actor {
     /// Records the poll for which a workflow task was just started, if it is a spare.
@@ -56,7 +57,7 @@ impl Actor {
         let Some(waiting) = self.entities.block(key) else { return Some(message) };
         let for_wake = is_wake(&message.body);
         waiting.push_back(message);
-        if for_wake {
+        if for_wake && !planted::has(Bug::RecallDelaysTimers) {
             // The wakes that wait for one node must not hold back the timers of other entities.
             self.wakes.finished();
         }
@@ -78,7 +79,7 @@ impl Actor {
     /// Unblocks an entity after a recall. `undo` is set if the task was taken back.
     pub(super) fn recall_ended(&mut self, key: &EntityKey, undo: Option<UndoWorkflowTaskStart>) {
         let Some(mut waiting) = self.entities.unblock(key) else { return };
-        if waiting.front().is_some_and(|message| is_wake(&message.body)) {
+        if waiting.front().is_some_and(|message| is_wake(&message.body)) && !planted::has(Bug::RecallDelaysTimers) {
             self.wakes.queued();
         }
         if let Some(cached) = self.entities.loaded(key) {

@@ -42,6 +42,7 @@ use bristlecone_storage::planted::Bug;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::prefetch::silent;
 use super::node::{NodeEvent, SimNode};
 use super::options::Options;
 use super::run::is_formed;
@@ -51,7 +52,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 59] = [
+pub const ALL: [(&str, Option<Bug>); 61] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -76,7 +77,9 @@ pub const ALL: [(&str, Option<Bug>); 59] = [
     ("prefetch-urgent-task", Some(Bug::PrefetchIgnoresPriority)),
     ("prefetch-recall", Some(Bug::PrefetchNotRecalled)),
     ("prefetch-recall", Some(Bug::AdoptedTaskRecalled)),
-    ("prefetch-hung-node", Some(Bug::SilentPrefetchKept)),
+    ("prefetch-silent-node", Some(Bug::SilentPrefetchKept)),
+    ("prefetch-held-tasks", None),
+    ("prefetch-beside-timers", Some(Bug::RecallDelaysTimers)),
     ("prefetch-under-faults", None),
     ("prefetch-after-transfer", None),
     ("prefetch-query-after-signal", None),
@@ -149,7 +152,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "prefetch-after-transfer" => prefetch::after_transfer(&TestCluster::with_full_caches(seed, 1).await?).await,
             "prefetch-recall" => prefetch::recall(&TestCluster::with_full_caches(seed, 3).await?).await,
-            "prefetch-hung-node" => prefetch::hung_node(&TestCluster::with_full_caches(seed, 1).await?).await,
+            "prefetch-silent-node" => silent::handover(&TestCluster::with_full_caches(seed, 1).await?).await,
+            "prefetch-held-tasks" => silent::held_tasks(&TestCluster::with_full_caches(seed, 1).await?).await,
+            "prefetch-beside-timers" => silent::beside_timers(&TestCluster::with_full_caches(seed, 1).await?).await,
             "prefetch-under-faults" => prefetch::under_faults(&TestCluster::new(seed, 3).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
             "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,
@@ -265,6 +270,20 @@ impl TestCluster {
         from.control.transfer_local_leader(group, id).await.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
         until("the new leader", async || leads(to, group)).await
     }
+
+    /// Waits until all nodes are in contact after a fault, and each shard is back with its preferred leader.
+    async fn recovered(&self) -> anyhow::Result<()> {
+        let nodes = self.world.nodes();
+        let has_recovered = |node: &Arc<SimNode>| {
+            let (Some(id), Ok(internals)) = (node.id(), internals(node)) else { return false };
+            let mut others = nodes.iter().filter_map(|other| other.id()).filter(|other| *other != id);
+            let view = internals.meta.view();
+            let mut preferred = view.shards().filter(|shard| shard.preferred_leader == id);
+            others.all(|other| internals.peers.heard_lately(other))
+                && preferred.all(|shard| leads(node, shard.group_id))
+        };
+        until("the recovered cluster", async || is_formed(&self.world) && nodes.iter().all(has_recovered)).await
+    }
 }
 
 fn internals(node: &SimNode) -> anyhow::Result<Internals> {
@@ -324,8 +343,7 @@ async fn task_dies(mut cluster: TestCluster) -> anyhow::Result<()> {
         cluster.world.crash(&leader, false);
         until("another leader", async || cluster.leader(shard).is_ok()).await?;
         cluster.world.start(&leader);
-        until("the restarted node", async || is_formed(&cluster.world)).await?;
-        sleep(Duration::from_secs(15)).await;
+        cluster.recovered().await?;
     }
     Ok(())
 }

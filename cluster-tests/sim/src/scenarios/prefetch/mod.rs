@@ -1,5 +1,7 @@
 //! Scenarios: prefetched workflow tasks are neither stranded nor duplicated (B-27), and yield to urgent ones (B-28).
 
+pub(super) mod silent;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +29,6 @@ use super::concurrency::send_to_leader;
 use super::{TestCluster, WAIT_TIMEOUT, internals, until};
 use crate::node::SimNode;
 use crate::rng::Rng;
-use crate::run::is_formed;
 use crate::script;
 use crate::tenants::{Tenant, execution, timed};
 use crate::wire::Service;
@@ -86,30 +87,6 @@ pub(super) async fn after_transfer(cluster: &TestCluster) -> anyhow::Result<()> 
     let left = backlog.finish(&api, HANDOVER_TIME).await?;
     ensure!(left == 0, "violated: B-27: {left} prefetched tasks did not reach another worker after a transfer");
     ensure!(backlog.passed_on > 0, "no task was prefetched");
-    Ok(())
-}
-
-/// Checks that the tasks which a node has prefetched reach another worker before their timeout if that node hangs,
-/// whether it resumes before its peers give up on it, shortly after, or much later.
-pub(super) async fn hung_node(cluster: &TestCluster) -> anyhow::Result<()> {
-    for hang_ms in [1_200, 2_500, 4_000, 12_000] {
-        let (_, [leader, _, node]) = cluster.roles().await?;
-        let mut backlog = Backlog::start(cluster, &leader, &format!("hung{hang_ms}")).await?;
-        for _ in 0..TAKEN {
-            backlog.take_and_complete_on(&cluster.api(&node), &cluster.api(&leader), "quick").await?;
-        }
-        ensure!(node.pause(), "the node is not running");
-        let resume = async {
-            sleep(Duration::from_millis(hang_ms)).await;
-            node.resume();
-        };
-        let api = cluster.api(&leader);
-        let (left, ()) = tokio::join!(backlog.finish(&api, HANDOVER_TIME), resume);
-        let left = left?;
-        ensure!(left == 0, "violated: B-27: {left} prefetched tasks waited for a node that hung for {hang_ms} ms");
-        until("the recovered node", async || is_formed(&cluster.world)).await?;
-        sleep(Duration::from_secs(15)).await;
-    }
     Ok(())
 }
 
@@ -193,8 +170,7 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
         };
         let (left, ()) = tokio::join!(backlog.finish(&other_api, WAIT_TIMEOUT), fault);
         ensure!(left? == 0, "violated: B-27: prefetched tasks were lost with node {}", victim.number);
-        until("the recovered node", async || is_formed(&cluster.world)).await?;
-        sleep(Duration::from_secs(15)).await;
+        cluster.recovered().await?;
     }
     Ok(())
 }
@@ -202,12 +178,16 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
 impl Backlog {
     /// Starts the workflows on a new task queue, in a cluster whose network is fast enough for a worker to be quick.
     async fn start(cluster: &TestCluster, node: &Arc<SimNode>, name: &str) -> anyhow::Result<Self> {
+        Self::with_size(cluster, node, name, WORKFLOWS).await
+    }
+
+    async fn with_size(cluster: &TestCluster, node: &Arc<SimNode>, name: &str, size: usize) -> anyhow::Result<Self> {
         let nodes = cluster.world.nodes();
         for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (from, to))) {
             cluster.world.network.set_latency(&from.host, &to.host, Duration::ZERO..=Duration::from_millis(1));
         }
         let id = internals(node)?.meta.view().namespace(NAMESPACE).context("no namespace")?.record.id.clone();
-        let ids: BTreeSet<String> = (0..WORKFLOWS).map(|number| format!("{name}-{number}")).collect();
+        let ids: BTreeSet<String> = (0..size).map(|number| format!("{name}-{number}")).collect();
         let backlog = Self {
             tenant: Tenant { name: NAMESPACE.into(), id },
             queue: TaskQueue { name: name.into(), ..script::queue() },
