@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use crate::disk::Disk;
 use crate::network::Network;
-use crate::node::{Location, Node, StartMode, server_binary};
+use crate::node::{Location, Node, StartMode, free_port, server_binary};
 use crate::secure::{self, Certs, TlsClient};
 use crate::wait::until;
 
@@ -50,6 +50,15 @@ impl Cluster {
         cluster.start_all();
         cluster.wait_healthy().await;
         cluster
+    }
+
+    /// Like [`Cluster::start`], but node `number` serves metrics on the returned port.
+    pub async fn start_with_metrics(name: &str, count: usize, number: usize) -> (Self, u16) {
+        let (mut cluster, port) = (Self::unstarted(name, count), free_port());
+        cluster.node(number).flags.push(format!("--metrics-port={port}"));
+        cluster.start_all();
+        cluster.wait_healthy().await;
+        (cluster, port)
     }
 
     /// Creates `count` local nodes with API TLS, node TLS and authorization, without starting them. The harness calls

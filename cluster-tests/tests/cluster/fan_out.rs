@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, payloads};
-use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
 use bristlecone_proto::temporal::api::command::v1::{Command, command};
 use bristlecone_proto::temporal::api::common::v1::Payloads;
@@ -19,10 +18,7 @@ const POLLERS: usize = 50;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn activities_share_one_read_of_their_batch() {
-    let (mut cluster, metrics_port) = (Cluster::unstarted("fan-out", 1), free_port());
-    cluster.node(1).flags.push(format!("--metrics-port={metrics_port}"));
-    cluster.start_all();
-    cluster.wait_healthy().await;
+    let (cluster, metrics_port) = Cluster::start_with_metrics("fan-out", 1, 1).await;
     let api = Api::new(&cluster.addresses());
     api.start("wide", "W", "q", &(), "wide").await.expect("started");
     let task = poll_workflow(&api, NAMESPACE, "q").await;

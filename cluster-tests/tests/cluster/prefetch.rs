@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
-use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::{Cluster, scrape};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -21,10 +20,7 @@ const ROUNDS_MAX: usize = 50;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prefetched_tasks_go_to_another_worker() {
-    let (mut cluster, metrics_port) = (Cluster::unstarted("prefetch", 1), free_port());
-    cluster.node(1).flags.push(format!("--metrics-port={metrics_port}"));
-    cluster.start_all();
-    cluster.wait_healthy().await;
+    let (cluster, metrics_port) = Cluster::start_with_metrics("prefetch", 1, 1).await;
     let api = patient(&Api::new(&cluster.addresses()));
     let is_counted = async |name| scrape::metric(metrics_port, name).await.is_some_and(|count| count > 0.0);
 
@@ -51,10 +47,7 @@ async fn prefetched_tasks_go_to_another_worker() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tasks_of_a_hung_node_go_to_another_worker() {
-    let (mut cluster, metrics_port) = (Cluster::unstarted("prefetch-hung", 3), free_port());
-    cluster.node(3).flags.push(format!("--metrics-port={metrics_port}"));
-    cluster.start_all();
-    cluster.wait_healthy().await;
+    let (mut cluster, metrics_port) = Cluster::start_with_metrics("prefetch-hung", 3, 3).await;
     let [other_api, api] = [1, 3].map(|number| patient(&Api::new(&[cluster.address(number)])));
 
     let (mut tokens, mut waiting) = (BTreeSet::new(), BTreeSet::new());

@@ -11,7 +11,6 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::cluster::{leader_of, shard_of};
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::{Cluster, until, wait, within};
 use bristlecone_proto::temporal::api::command::v1::{Command, StartTimerCommandAttributes, command};
@@ -69,10 +68,7 @@ async fn expensive_and_waiting_requests_do_not_stall_others() {
 async fn queues_beyond_the_limit_are_served() {
     const WORKFLOWS: usize = 26;
     const ACTIVITIES: usize = 2_000;
-    let (mut cluster, metrics_port) = (Cluster::unstarted("many-queues", 1), free_port());
-    cluster.node(1).flags.push(format!("--metrics-port={metrics_port}"));
-    cluster.start_all();
-    cluster.wait_healthy().await;
+    let (cluster, metrics_port) = Cluster::start_with_metrics("many-queues", 1, 1).await;
     let api = Api::new(&cluster.addresses()).with_timeouts(Duration::from_secs(30), TIMEOUT);
     for workflow in 0..WORKFLOWS {
         let names = (0..ACTIVITIES).map(|number| format!("{workflow}-{number}"));

@@ -1,7 +1,6 @@
 //! Scenario: a rollout and a rollback, while the queue's broker and a shard's leader crash (B-21).
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_proto::node::{QueueKey, TaskKind};
@@ -11,10 +10,9 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, PollWorkflowTaskQueueRequest, RespondWorkflowTaskCompletedRequest,
     SetWorkerDeploymentCurrentVersionRequest, SignalWorkflowExecutionRequest,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::{TestCluster, WAIT_TIMEOUT, internals, until};
-use crate::run::is_formed;
+use super::{TestCluster, WAIT_TIMEOUT, internals};
 use crate::script;
 use crate::tenants::{Tenant, execution, timed};
 use crate::wire::Service;
@@ -141,9 +139,7 @@ async fn crash_broker_and_leader(cluster: &TestCluster, queue: &QueueKey) -> any
     for node in [broker, cluster.leader(shard)?] {
         cluster.world.crash(&node, false);
         cluster.world.start(&node);
-        until("the restarted node", async || is_formed(&cluster.world)).await?;
-        // Let leadership move back to the preferred nodes.
-        sleep(Duration::from_secs(15)).await;
+        cluster.recovered().await?;
     }
     Ok(())
 }

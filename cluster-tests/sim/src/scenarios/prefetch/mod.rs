@@ -95,9 +95,7 @@ pub(super) async fn query_after_signal(cluster: &TestCluster) -> anyhow::Result<
     let node = cluster.other(&[])?;
     let (api, backlog) = (cluster.api(&node), Backlog::start(cluster, &node, "queried").await?);
     // The tasks are not completed, because a query of a closed workflow would be dispatched first.
-    for _ in 0..TAKEN {
-        backlog.poll(&api, "quick").await?;
-    }
+    backlog.hold(&api, "quick").await?;
     backlog.persist_starts(cluster).await?;
     let open = backlog.open.lock().clone();
     try_join_all(open.iter().map(|id| signal_and_query(api.clone(), id))).await?;
@@ -114,8 +112,8 @@ pub(super) async fn recall(cluster: &TestCluster) -> anyhow::Result<()> {
     let (api, backlog) = (cluster.api(&node), Backlog::start(cluster, &node, "recalled").await?);
     let all = backlog.open.lock().clone();
     let mut waiting = all.clone();
-    for _ in 0..TAKEN {
-        waiting.remove(&backlog.poll(&api, "quick").await?.workflow_execution.context("no task")?.workflow_id);
+    for task in backlog.hold(&api, "quick").await? {
+        waiting.remove(&task.workflow_execution.context("no task")?.workflow_id);
     }
     try_join_all(all.iter().map(|id| signal(api.clone(), id))).await?;
     sleep(GIVE_BACK_TIME).await;
@@ -214,6 +212,15 @@ impl Backlog {
             self.take(api, "quick").await?;
         }
         Ok(())
+    }
+
+    /// Polls for long enough that the node prefetches, and returns the tasks without completing them.
+    async fn hold(&self, api: &Service, identity: &str) -> anyhow::Result<Vec<PollWorkflowTaskQueueResponse>> {
+        let mut tasks = Vec::new();
+        for _ in 0..TAKEN {
+            tasks.push(self.poll(api, identity).await?);
+        }
+        Ok(tasks)
     }
 
     /// Persists the soft start of each open workflow, as a leader does before a transfer.

@@ -65,7 +65,7 @@ pub(in crate::scenarios) async fn held_tasks(cluster: &TestCluster) -> anyhow::R
     for (round, outage) in LONG_OUTAGES.into_iter().enumerate() {
         let (_, [leader, _, node]) = cluster.roles().await?;
         let (api, backlog) = (cluster.api(&leader), Backlog::start(cluster, &leader, &format!("q{round}")).await?);
-        let held = hold(&backlog, &cluster.api(&node), "quick").await?;
+        let held = backlog.hold(&cluster.api(&node), "quick").await?;
         let second_worker = async {
             let (mut tasks, end) = (held, Instant::now() + HANDOVER_TIME);
             while let Ok(polled) = timeout_at(end, backlog.poll(&api, "second")).await {
@@ -101,7 +101,7 @@ pub(in crate::scenarios) async fn beside_timers(cluster: &TestCluster) -> anyhow
     let (_, [leader, _, node]) = cluster.roles().await?;
     let (mut api, silent_api) = (cluster.api(&leader), cluster.api(&node));
     let backlog = Backlog::with_size(cluster, &leader, "many", WORKERS * TAKEN).await?;
-    try_join_all((0..WORKERS).map(async |worker| hold(&backlog, &silent_api, &format!("quick{worker}")).await)).await?;
+    try_join_all((0..WORKERS).map(async |worker| backlog.hold(&silent_api, &format!("quick{worker}")).await)).await?;
     let bystander = async {
         let request = StartWorkflowExecutionRequest {
             task_queue: Some(TaskQueue { name: "unpolled".into(), ..script::queue() }),
@@ -159,15 +159,6 @@ impl Outage {
         }
         cluster.recovered().await
     }
-}
-
-/// Polls for long enough that the node prefetches, and returns the tasks without completing them.
-async fn hold(backlog: &Backlog, api: &Service, identity: &str) -> anyhow::Result<Vec<PollWorkflowTaskQueueResponse>> {
-    let mut tasks = Vec::new();
-    for _ in 0..TAKEN {
-        tasks.push(backlog.poll(api, identity).await?);
-    }
-    Ok(tasks)
 }
 
 /// Drops the responses of empty polls.
