@@ -174,7 +174,7 @@ build_bristlecone() {
 }
 
 # The version from which the rolling upgrade test starts. It must have a lower feature level than this one.
-previous_commit=52776727f504cfc4ced990fe6113e82c8607af63
+previous_commit=c6adf80da7b1038f0910e75a807d7a0204eaf583
 
 # Builds the previous version, once, and exports its path as BRISTLECONE_PREVIOUS_BIN, unless that is set already. In a
 # clone that lacks the commit the variable stays unset, and the test reports itself as skipped.

@@ -5,7 +5,7 @@ use std::fmt;
 /// The lowest feature level at which this binary can run.
 pub const FEATURE_LEVEL_MIN: u32 = 0;
 /// The highest feature level that this binary understands. A new cluster starts at this level.
-pub const FEATURE_LEVEL_MAX: u32 = 1;
+pub const FEATURE_LEVEL_MAX: u32 = 2;
 
 /// A format change that older binaries do not understand. It may be used only once the cluster has reached its level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +34,14 @@ pub enum Feature {
     ConcurrencyLimits,
     /// Workflow task completions in several pages, principals in inputs, and batch jobs on standalone activities.
     NewerRequests,
+    /// The actual voters of each shard, and its move in progress, in the metadata.
+    ReplicaMoves,
+    /// Scheduled verification of backups, and full backups at an interval.
+    BackupVerification,
+    /// A hold on a running cluster, and the permission for a clone to make outbound calls.
+    OperatorHold,
+    /// Archiving runs again after their archive was lost or moved.
+    ArchiveRepair,
 }
 
 impl Feature {
@@ -52,6 +60,7 @@ impl Feature {
             | Self::Callbacks
             | Self::TimeSkipping
             | Self::ConcurrencyLimits => 1,
+            Self::ReplicaMoves | Self::BackupVerification | Self::OperatorHold | Self::ArchiveRepair => 2,
         }
     }
 }
