@@ -27,6 +27,7 @@ pub mod node;
 pub mod object_store;
 pub mod preload;
 pub mod probe;
+pub mod program;
 pub mod raw;
 pub mod relay;
 mod replicas;
@@ -34,7 +35,6 @@ pub mod restore;
 pub mod scrape;
 pub mod secure;
 pub mod wait;
-pub mod work;
 pub mod worker;
 
 pub use cluster::Cluster;

@@ -1,6 +1,7 @@
 //! Selects the short or full form of the tests, and skips tests that the host cannot run.
 
 use std::fmt::Display;
+use std::path::PathBuf;
 
 /// Returns whether the full form was requested (`scripts/test --full`).
 pub fn is_full() -> bool {
@@ -14,4 +15,10 @@ pub fn is_full() -> bool {
 pub fn skip(reason: impl Display) -> ! {
     println!("SKIPPED: {reason:#}");
     std::panic::resume_unwind(Box::new("skipped"))
+}
+
+/// Returns the path that `scripts/test` has put in an environment variable, or skips the test.
+pub fn tool(variable: &str) -> PathBuf {
+    let path = std::env::var_os(variable);
+    path.unwrap_or_else(|| skip(format!("{variable} is not set: run the test with scripts/test"))).into()
 }

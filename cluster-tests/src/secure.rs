@@ -152,19 +152,6 @@ impl TlsClient {
         Ok((head.split(' ').nth(1).context("no status")?.parse()?, body.to_owned()))
     }
 
-    /// Returns the TLS options of the Rust SDK.
-    pub(crate) fn sdk_options(&self) -> anyhow::Result<temporalio_client::TlsOptions> {
-        let mut options = temporalio_client::TlsOptions::default();
-        options.server_root_ca_cert = Some(fs::read(&self.ca)?);
-        options.domain = Some(SERVER_NAME.to_string());
-        if let Some((cert, key)) = &self.identity {
-            let identity = temporalio_client::ClientTlsOptions::builder();
-            options.client_tls_options =
-                Some(identity.client_cert(fs::read(cert)?).client_private_key(fs::read(key)?).build());
-        }
-        Ok(options)
-    }
-
     fn endpoint(&self, address: &str) -> anyhow::Result<Endpoint> {
         let ca = Certificate::from_pem(fs::read(&self.ca)?);
         let mut config = ClientTlsConfig::new().ca_certificate(ca).domain_name(SERVER_NAME);

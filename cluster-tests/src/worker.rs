@@ -1,115 +1,29 @@
-//! Runs workers and clients of the published Rust SDK, and workers of the published Python SDK.
+//! Runs SDK workers for the workflow `Doubles`, which receives numbers by signal and doubles each in an activity.
 
-use std::fs::File;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::str::FromStr;
-use std::thread::JoinHandle;
-use std::time::Duration;
+use crate::program::Program;
 
-use anyhow::Context;
-use temporalio_client::{Client, ClientOptions, Connection, ConnectionOptions, Url};
-use temporalio_sdk::{Runtime, Worker as SdkWorker};
-use tokio::sync::oneshot;
-
-use crate::secure::TlsClient;
-use crate::wait::{until, within};
-use crate::work;
-
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Connects an SDK client to one node, retrying for up to 30 seconds.
-pub async fn client(address: &str) -> Client {
-    until("a client connection", START_TIMEOUT, || try_client(address)).await
-}
-
-async fn try_client(address: &str) -> anyhow::Result<Client> {
-    let tls = TlsClient::of(address).map(|client| client.sdk_options()).transpose()?;
-    let scheme = if tls.is_some() { "https" } else { "http" };
-    let options =
-        ConnectionOptions::new(Url::from_str(&format!("{scheme}://{address}"))?).maybe_tls_options(tls).build();
-    Ok(Client::new(Connection::connect(options).await?, ClientOptions::new("default").build())?)
-}
-
-/// A Rust SDK worker on a dedicated thread, with all workflows and activities of [`work`] registered.
+/// A worker process. Killed on drop.
 #[derive(Debug)]
-pub struct Worker {
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<anyhow::Result<()>>>,
-}
+pub struct Worker(Program);
 
 impl Worker {
-    /// Starts a worker for one node and waits until it has connected.
+    /// Starts a Go SDK worker for one node, and waits until it has connected.
     pub async fn start(address: &str, queue: &str) -> Self {
-        Self::with(address, queue, 1_000).await
+        Self::connected(Program::go("load", address, &[queue])).await
     }
 
-    /// Like [`Worker::start`], but caches at most `cached` workflows.
-    pub async fn with(address: &str, queue: &str, cached: usize) -> Self {
-        let (stop, stopped) = oneshot::channel();
-        let (ready, started) = oneshot::channel();
-        let (address, queue) = (address.to_string(), queue.to_string());
-        let thread = std::thread::spawn(move || run(&address, &queue, cached, ready, stopped));
-        let worker = Self { stop: Some(stop), thread: Some(thread) };
-        within("worker startup", START_TIMEOUT, started).await.expect("the worker starts");
-        worker
+    /// Like [`Worker::start`], with the Python SDK.
+    pub async fn python(address: &str, queue: &str) -> Self {
+        Self::connected(Program::python("load_worker", address, &[queue])).await
     }
 
-    /// Shuts the worker down gracefully, letting its current tasks finish.
-    pub async fn stop(mut self) {
-        drop(self.stop.take());
-        let thread = self.thread.take().expect("worker is running");
-        let ended = tokio::task::spawn_blocking(move || thread.join());
-        let outcome = within("worker shutdown", STOP_TIMEOUT, ended).await.expect("join the worker thread");
-        outcome.expect("the worker does not panic").expect("the worker exits without error");
+    async fn connected(mut program: Program) -> Self {
+        program.reply().await;
+        Self(program)
     }
-}
 
-/// A Python SDK worker process that runs the `Doubles` workflow. Killed on drop.
-#[derive(Debug)]
-pub struct PythonWorker(Child);
-
-impl PythonWorker {
-    /// Starts a worker for one node. Returns `None` unless `BRISTLECONE_PYTHON` names an interpreter with the SDK.
-    pub fn start(address: &str, queue: &str, log: &Path) -> Option<Self> {
-        let mut command = Command::new(std::env::var_os("BRISTLECONE_PYTHON")?);
-        command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/sdk/python/load_worker.py"), address, queue]);
-        let log = File::create(log).expect("write to the temporary directory");
-        command.stdin(Stdio::piped()).stdout(log.try_clone().expect("clone the log handle")).stderr(log);
-        Some(Self(command.spawn().expect("start Python")))
+    /// Shuts the worker down. Panics if it has failed.
+    pub async fn stop(self) {
+        self.0.finish().await;
     }
-}
-
-impl Drop for PythonWorker {
-    fn drop(&mut self) {
-        // The process may have exited already. In that case, the load reports the worker's workflows as stuck.
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
-}
-
-fn run(
-    address: &str,
-    queue: &str,
-    cached: usize,
-    ready: oneshot::Sender<()>,
-    stopped: oneshot::Receiver<()>,
-) -> anyhow::Result<()> {
-    let tokio = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    tokio.block_on(async {
-        let runtime = Runtime::from_current_tokio(Default::default())?;
-        let options = work::options(queue, cached)?;
-        let mut worker =
-            SdkWorker::new(&runtime, client(address).await, options).context("cannot create the worker")?;
-        let shut_down = worker.shutdown_handle();
-        tokio::spawn(async move {
-            // Also resolves when the `Worker` is dropped.
-            drop(stopped.await);
-            shut_down();
-        });
-        // The caller may have timed out.
-        let _ = ready.send(());
-        Ok(worker.run().await?)
-    })
 }

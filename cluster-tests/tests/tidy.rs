@@ -307,7 +307,7 @@ fn tests_wait_for_conditions_instead_of_sleeping() {
         if name.starts_with("cluster-tests/")
             && sleeps
             && !allowed.contains(&name.as_str())
-            && !name.starts_with("cluster-tests/src/work/")
+            && !name.starts_with("cluster-tests/tests/rust_sdk/work/")
         {
             found.push(format!("{name} sleeps"));
         }

@@ -1,6 +1,7 @@
 """Worker for the fault tests' load: load_worker.py ADDRESS QUEUE. Exits when its standard input is closed."""
 
 import asyncio
+import os
 import sys
 from datetime import timedelta
 
@@ -16,7 +17,7 @@ async def double(number: int) -> int:
 
 @workflow.defn
 class Doubles:
-    """Equivalent to the Rust workflow of the same name."""
+    """Equivalent to the Go workflow of the same name."""
 
     def __init__(self) -> None:
         self.inbox: list[int] = []
@@ -46,7 +47,9 @@ async def main(address: str, queue: str) -> None:
         # A replay mismatch must fail the workflow, and thereby the test.
         workflow_failure_exception_types=[workflow.NondeterminismError],
     ):
+        print("reply: ready", flush=True)
         await asyncio.to_thread(sys.stdin.read)
+        os._exit(0)
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ use bristlecone_cluster_tests::node::{Node, server_binary};
 use bristlecone_cluster_tests::probe::Probes;
 use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::worker::{PythonWorker, Worker};
+use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use tokio::time::Instant;
 
@@ -59,14 +59,13 @@ struct Harness {
     /// Latency and throughput targets, and whether each was met.
     targets: Vec<(String, bool)>,
     workers: Vec<Worker>,
-    python: Option<PythonWorker>,
     load: Load,
     probes: Probes,
     cluster: Cluster,
 }
 
 impl Harness {
-    /// Starts three nodes, with Rust SDK workers on nodes 1 and 2 and a Python SDK worker on node 2.
+    /// Starts three nodes, with Go SDK workers on nodes 1 and 2 and a Python SDK worker on node 2.
     async fn start(name: &str) -> Self {
         Self::start_with(name, three_nodes(name)).await
     }
@@ -101,29 +100,16 @@ impl Harness {
         for address in workers {
             started.push(Worker::start(address, QUEUE).await);
         }
-        let python = PythonWorker::start(
-            workers.last().expect("the list is not empty"),
-            PYTHON_QUEUE,
-            &cluster.node(2).dir.join("python.log"),
-        );
-        let load =
-            Load::start(name, clients, &[QUEUE, QUEUE, QUEUE, if python.is_some() { PYTHON_QUEUE } else { QUEUE }]);
+        started.push(Worker::python(workers.last().expect("the list is not empty"), PYTHON_QUEUE).await);
+        let load = Load::start(name, clients, &[QUEUE, QUEUE, QUEUE, PYTHON_QUEUE]);
         let status = until("the status", SETTLE_TIMEOUT, || cluster.status()).await;
         let probes = Probes::start(name, clients, &status).await;
-        if python.is_some() {
-            // The Python worker exits if its node is down while it connects. Wait until it has completed a workflow
-            // before any fault is injected.
-            let first = Load::start(&format!("{name}-python"), clients, &[PYTHON_QUEUE]);
-            first.wait_for(1).await;
-            first.finish(clients).await;
-        }
         load.wait_for(PROGRESS).await;
         Self {
             times: Timings::default(),
             remarks: Vec::new(),
             targets: Vec::new(),
             workers: started,
-            python,
             load,
             probes,
             cluster,
@@ -217,9 +203,8 @@ impl Harness {
             worker.stop().await;
         }
         self.cluster.assert_equal_replicas().await;
-        let sdks = if self.python.is_some() { "Rust and Python" } else { "Rust only" };
         println!(
-            "{title}: {rounds} rounds; acknowledged {workflows} workflows ({sdks}), {signals} further signals, {reads} \
+            "{title}: {rounds} rounds; acknowledged {workflows} workflows, {signals} further signals, {reads} \
              reads; lost 0, duplicated 0, stuck 0, stale 0"
         );
         for (what, times) in &self.times.0 {

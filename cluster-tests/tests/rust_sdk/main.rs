@@ -1,14 +1,12 @@
 //! Rust SDK features on a three-node cluster, with the worker and the client connected to different nodes.
 
+mod work;
+mod worker;
+
 use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, check_history};
-use bristlecone_cluster_tests::work::{
-    AwaitsAsyncCompletion, CancelsActivity, CancelsOther, CleansUp, CountsDown, Fails, FailsOnce, Greeting, Inbox,
-    LeavesChildren, LocalActivities, Parent, Retries, Sleeper, Timeouts, Timers, WAITING, hang_outcome,
-};
-use bristlecone_cluster_tests::worker::{Worker, client};
 use bristlecone_cluster_tests::{Cluster, until, within};
 use futures::TryStreamExt;
 use temporalio_client::errors::WorkflowGetResultError;
@@ -18,6 +16,12 @@ use temporalio_client::{
     WorkflowTerminateOptions,
 };
 use temporalio_common::{HasWorkflowDefinition, RetryPolicy};
+
+use crate::work::{
+    AwaitsAsyncCompletion, CancelsActivity, CancelsOther, CleansUp, CountsDown, Fails, FailsOnce, Greeting, Inbox,
+    LeavesChildren, LocalActivities, Parent, Retries, Sleeper, Timeouts, Timers, WAITING, hang_outcome,
+};
+use crate::worker::{Worker, client};
 
 /// The time limit for each workflow.
 const TIMEOUT: Duration = Duration::from_secs(60);

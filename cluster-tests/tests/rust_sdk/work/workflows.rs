@@ -31,35 +31,6 @@ fn plain() -> ActivityOptions {
     ActivityOptions::start_to_close_timeout(LONG)
 }
 
-/// The workflow that the fault tests run as load. Receives `expected` numbers by signal and doubles each in an
-/// activity.
-#[workflow]
-#[derive(Default)]
-pub struct Doubles {
-    inbox: Vec<u32>,
-}
-
-#[workflow_methods]
-impl Doubles {
-    #[run]
-    pub async fn run(ctx: &mut WorkflowContext<Self>, expected: u32) -> WorkflowResult<Vec<u32>> {
-        let mut doubled = Vec::new();
-        for next in 0..expected as usize {
-            ctx.wait_condition(move |state| state.inbox.len() > next).await?;
-            let number = ctx.state(|state| state.inbox[next]);
-            let options = ActivityOptions::start_to_close_timeout(Duration::from_secs(5));
-            doubled.push(ctx.execute_activity(Activities::double, number, options).await?);
-            ctx.timer(Duration::from_millis(20)).await;
-        }
-        Ok(doubled)
-    }
-
-    #[signal]
-    pub fn add(&mut self, _ctx: &mut SyncWorkflowContext<Self>, number: u32) {
-        self.inbox.push(number);
-    }
-}
-
 /// Runs a single activity.
 #[workflow]
 #[derive(Default)]

@@ -27,12 +27,6 @@ pub struct Activities;
 
 #[activities]
 impl Activities {
-    /// Returns twice `number`.
-    #[activity]
-    pub async fn double(_ctx: ActivityContext, number: u32) -> Result<u32, ActivityError> {
-        Ok(number * 2)
-    }
-
     /// Returns a greeting for `name`.
     #[activity]
     pub async fn greet(_ctx: ActivityContext, name: String) -> Result<String, ActivityError> {

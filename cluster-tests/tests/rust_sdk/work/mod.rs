@@ -1,8 +1,5 @@
 //! Workflows and activities for the Rust SDK's test workers.
 
-#![allow(clippy::missing_errors_doc, reason = "only the SDK calls these functions, and it reports their errors")]
-#![allow(missing_docs, reason = "the SDK's macros generate undocumented public items")]
-
 mod activities;
 mod parents;
 mod workflows;
@@ -14,8 +11,8 @@ use temporalio_sdk::WorkerOptions;
 pub use activities::{Activities, WAITING, hang_outcome};
 pub use parents::{CancelsOther, LeavesChildren, Parent};
 pub use workflows::{
-    AwaitsAsyncCompletion, CancelsActivity, CleansUp, CountsDown, Doubles, Fails, FailsOnce, Greeting, Inbox,
-    LocalActivities, Retries, Sleeper, Timeouts, Timers,
+    AwaitsAsyncCompletion, CancelsActivity, CleansUp, CountsDown, Fails, FailsOnce, Greeting, Inbox, LocalActivities,
+    Retries, Sleeper, Timeouts, Timers,
 };
 
 /// Returns worker options that register all test workflows and activities and cache up to `cached` workflows.
@@ -28,7 +25,6 @@ pub fn options(queue: &str, cached: usize) -> anyhow::Result<WorkerOptions> {
         // Cancellation arrives in heartbeat responses. By default, heartbeats are sent at 80% of their timeout.
         .max_heartbeat_throttle_interval(Duration::from_millis(200))
         .register_activities(Activities)
-        .register_workflow::<Doubles>()?
         .register_workflow::<Greeting>()?
         .register_workflow::<Retries>()?
         .register_workflow::<Timeouts>()?
