@@ -1,15 +1,16 @@
 """Fixtures for the tests of scripts/deploy. Run them with `scripts/test deploy`."""
 
 import itertools
+import json
 import os
 
 import pytest
 
 from containers import Image, Network
 from control_plane import ControlPlane, Namespace
-from kubelet import Kubelet
+from nodes import Nodes
 from release import Release
-from support import DEPLOY, run
+from support import DEPLOY, PROGRAM, run
 
 namespace_numbers = itertools.count(1)
 
@@ -26,8 +27,12 @@ def pytest_runtest_makereport(item):
     """Adds the end of each container's log to a failure."""
     report = yield
     if report.failed and (directory := item.funcargs.get("tmp_path")):
-        for log in sorted(directory.glob("*.log")):
-            report.sections.append((log.name, "\n".join(log.read_text().splitlines()[-30:])))
+        logs = sorted(directory.glob("*.log"))
+        if nodes := item.funcargs.get("nodes"):
+            logs += nodes.logs(item.funcargs["namespace"])
+            report.sections.append(("events", run("kubectl", "get", "events,pods")))
+        for log in logs:
+            report.sections.append((str(log), "\n".join(log.read_text().splitlines()[-30:])))
     return report
 
 
@@ -43,7 +48,9 @@ def control_plane(tmp_path_factory):
 
 @pytest.fixture
 def namespace(control_plane):
-    return Namespace(control_plane, f"test-{next(namespace_numbers)}")
+    namespace = Namespace(control_plane, f"test-{next(namespace_numbers)}")
+    yield namespace
+    namespace.delete()
 
 
 @pytest.fixture(scope="session")
@@ -69,16 +76,21 @@ def archive(release_files, tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def image(archive, tmp_path_factory):
-    return Image.build(archive, tmp_path_factory.mktemp("image"))
+    return Image(tmp_path_factory.mktemp("image"), ["install", "rm", "sleep"], context=archive)
+
+
+@pytest.fixture(scope="session")
+def nodes(control_plane, network, image, tmp_path_factory, request):
+    nodes = Nodes(control_plane, tmp_path_factory.mktemp("nodes"))
+    request.addfinalizer(nodes.stop)
+    nodes.start(Image(tmp_path_factory.mktemp("pause"), ["sleep"], ["sleep", "infinity"]))
+    version = json.loads(run(PROGRAM, "version", "--output=json"))["version"]
+    nodes.add_image(image, f"bristlecone:{version}", "bristlecone:next")
+    return nodes
 
 
 @pytest.fixture
-def kubelet(namespace, network, image, tmp_path):
-    kubelet = Kubelet(namespace, network, {"bristlecone": image}, tmp_path)
-    yield kubelet
-    kubelet.stop()
-
-
-@pytest.fixture
-def release(kubelet):
-    return Release(kubelet)
+def release(nodes, namespace, tmp_path):
+    release = Release(namespace, tmp_path)
+    yield release
+    release.close()

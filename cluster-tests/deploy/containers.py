@@ -2,7 +2,6 @@
 
 import itertools
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -14,6 +13,7 @@ from support import run, until
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # This process's address on the bridge.
 GATEWAY = "10.77.0.1"
+SUBNET = "10.77.0.0/16"
 
 
 class Network:
@@ -26,8 +26,8 @@ class Network:
         self.publish({})
         run("mount", "--bind", self.hosts, "/etc/hosts")
         run("ip", "link", "add", "bridge0", "address", "02:00:00:00:00:01", "type", "bridge")
-        run("ip", "address", "add", f"{GATEWAY}/24", "dev", "bridge0")
-        run("ip", "link", "set", "bridge0", "up")
+        run("ip", "address", "add", f"{GATEWAY}/16", "dev", "bridge0")
+        run("ip", "link", "set", "bridge0", "up", "promisc", "on")
         Path("/run/netns").mkdir(exist_ok=True)
         run("mount", "-t", "tmpfs", "tmpfs", "/run/netns")
 
@@ -36,13 +36,10 @@ class Network:
         number = next(self.numbers)
         address = f"10.77.0.{number}"
         outside = f"netns add {address}\nlink add veth{number} up master bridge0 type veth peer eth0 netns {address}\n"
-        inside = f"address add {address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n"
+        inside = f"address add {address}/16 dev eth0\nlink set eth0 up\nlink set lo up\n"
         run("ip", "-batch", "-", input=outside)
         run("ip", "-netns", address, "-batch", "-", input=f"{inside}route add default via {GATEWAY}\n")
         return address
-
-    def detach(self, address):
-        run("ip", "netns", "delete", address)
 
     def publish(self, addresses):
         """Replaces all names, given as a map from name to address."""
@@ -52,47 +49,43 @@ class Network:
             file.write(("\n".join(lines) + "\n").ljust(8000, "\n"))
 
 
-@dataclass
 class Image:
-    """An unpacked container image."""
+    """A container image that buildah keeps in `directory`. Its files are in `root`."""
 
-    root: Path
-    user: str
-    entrypoint: list
+    def __init__(self, directory, programs, entrypoint=(), files=None, context=None):
+        """Copies `programs` of this machine and the directory `files`, then builds the container file in `context`."""
+        self.directory = directory
+        base = self.buildah("from", "scratch")
+        root = Path(self.buildah("mount", base))
+        fill_base(root, programs, [context / "bristlecone"] if context else [])
+        if files:
+            shutil.copytree(files, root, dirs_exist_ok=True)
+        self.buildah("config", "--env", f"PATH={PATH}", "--entrypoint", json.dumps(entrypoint), base)
+        self.buildah("commit", "--rm", base, "image")
+        if context:
+            flags = ["--isolation=chroot", "--pull-never", "--build-arg=BASE_IMAGE=image", "--tag=image"]
+            self.buildah("bud", *flags, context)
+        config = json.loads(self.buildah("inspect", "--type=image", "image"))["OCIv1"]["config"]
+        self.user, self.entrypoint = config.get("User"), config["Entrypoint"]
+        self.root = Path(self.buildah("mount", self.buildah("from", "--pull-never", "image")))
 
-    @staticmethod
-    def build(context, directory):
-        """Builds the container file in `context` with buildah, on a base that is made of this machine's files."""
-        buildah = [
-            "buildah",
-            "--root",
-            directory / "storage",
-            "--runroot",
-            directory / "run",
-            "--storage-driver",
-            "vfs",
-        ]
-        base = run(*buildah, "from", "scratch").strip()
-        fill_base(Path(run(*buildah, "mount", base).strip()), context / "bristlecone")
-        run(*buildah, "config", "--env", f"PATH={PATH}", base)
-        run(*buildah, "commit", "--rm", base, "base")
-        run(
-            *buildah, "bud", "--isolation=chroot", "--pull-never", "--build-arg=BASE_IMAGE=base", "--tag=built", context
-        )
-        config = json.loads(run(*buildah, "inspect", "--type=image", "built"))["OCIv1"]["config"]
-        root = run(*buildah, "mount", run(*buildah, "from", "--pull-never", "built").strip()).strip()
-        return Image(Path(root), config["User"], config["Entrypoint"])
+    def export(self, path, name):
+        self.buildah("push", "image", f"docker-archive:{path}:{name}")
+
+    def buildah(self, *arguments):
+        storage = ["--root", self.directory / "storage", "--runroot", self.directory / "run", "--storage-driver=vfs"]
+        return run("buildah", *storage, *arguments).strip()
 
 
-def fill_base(root, server):
-    """Copies what Debian's image would provide: a few programs, and the libraries that they and `server` need."""
-    programs = [shutil.which(name, path="/usr/bin:/bin") for name in ["install", "rm", "sleep"]] + ["/bin/sh"]
-    libraries = re.findall(r"(/\S+) \(0x", run("ldd", server, *programs))
+def fill_base(root, names, others):
+    """Copies what Debian's image would provide: programs, and the libraries that they and `others` need."""
+    programs = [shutil.which(name, path="/usr/bin:/bin") for name in names] + ["/bin/sh"]
+    libraries = re.findall(r"(/\S+) \(0x", run("ldd", *others, *programs))
     for path in {*programs, *libraries, "/etc/ssl/certs/ca-certificates.crt"}:
         copy = root / path.lstrip("/")
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, copy)
-    (root / "etc/nsswitch.conf").write_text("hosts: files\n")
+    (root / "etc/nsswitch.conf").write_text("hosts: files dns\n")
     (root / "etc/hosts").touch()
 
 
@@ -131,23 +124,11 @@ class Container:
         chroot = ["chroot", f"--userspec={self.user}", "--groups=", str(self.image.root)]
         return ["setpriv", "--no-new-privs", "env", "-i", f"PATH={PATH}", *variables, *chroot, *command]
 
-    def exec_prefix(self):
-        """Returns the words that run the command after them in this container."""
-        return ["nsenter", f"--target={self.process.pid}", "--net", "--mount", *self.confined([])]
-
     def exec(self, *command):
-        return run(*self.exec_prefix(), *command)
+        return run("nsenter", f"--target={self.process.pid}", "--net", "--mount", *self.confined(command))
 
     def is_running(self):
         return self.process is not None and self.process.poll() is None
-
-    def signal(self, number):
-        """Signals the command, which is the only child of `unshare`."""
-        pid = self.process.pid
-        children = Path(f"/proc/{pid}/task/{pid}/children")
-        until("the container has started", lambda: not self.is_running() or children.read_text())
-        if self.is_running():
-            os.kill(int(children.read_text()), number)
 
     def wait(self):
         """Returns the exit code."""

@@ -13,7 +13,7 @@ from support import CHART, run, until
 
 SERVER = "https://127.0.0.1:6443"
 ETCD = "http://127.0.0.1:2379"
-CONTROLLERS = "statefulset,job,deployment,replicaset,serviceaccount,disruption,garbagecollector,pvc-protection"
+SERVICE_SUBNET = "10.78.0.0/24"
 GROUPS = {
     "statefulsets": "apis/apps/v1",
     "networkpolicies": "apis/networking.k8s.io/v1",
@@ -45,10 +45,11 @@ class ControlPlane:
             "--service-account-key-file=accounts.key",
             "--service-account-signing-key-file=accounts.key",
             "--service-account-issuer=https://test",
-            "--service-cluster-ip-range=10.78.0.0/24",
+            f"--service-cluster-ip-range={SERVICE_SUBNET}",
+            "--kubelet-preferred-address-types=InternalIP",
         )
         until("the API server is ready", lambda: self.send("GET", "readyz"))
-        flags = ["--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0", f"--controllers={CONTROLLERS}"]
+        flags = ["--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0", "--flex-volume-plugin-dir=flex"]
         self.spawn("kube-controller-manager", *flags)
 
     def write_credentials(self):
@@ -107,6 +108,9 @@ class Namespace:
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         control_plane.send("POST", "api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
         until("pods can be created", lambda: self.get("serviceaccounts/default"))
+
+    def delete(self):
+        self.control_plane.send("DELETE", f"api/v1/namespaces/{self.name}")
 
     def send(self, method, path, body=None):
         group = GROUPS.get(path.split("/")[0], "api/v1")

@@ -1,21 +1,16 @@
 """A Python SDK client and worker that run workflows in the background."""
 
 import asyncio
+import socket
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 from temporalio import activity, workflow
 from temporalio.client import Client, TLSConfig
-from temporalio.common import WorkflowIDReusePolicy
-from temporalio.exceptions import WorkflowAlreadyStartedError
-from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from support import TIMEOUT, until
-
-# What an application would retry after the SDK has given up.
-TRANSIENT = {RPCStatusCode.UNAVAILABLE, RPCStatusCode.DEADLINE_EXCEEDED, RPCStatusCode.CANCELLED}
 
 
 @activity.defn
@@ -33,16 +28,18 @@ class Greeting:
 class Load:
     """Runs one workflow after another during a `with` block, and then checks that none is lost.
 
-    `ca` is the PEM text of the CA to trust, or None for no TLS.
+    Any error that the SDK does not retry fails the test. `ca` is the PEM text of the CA to trust, or None for no TLS.
     """
 
     def __init__(self, address, ca=None, api_key=None):
         self.address, self.api_key = address, api_key
         self.tls = TLSConfig(server_root_ca_cert=ca.encode()) if ca else False
         self.completed = []
-        self.is_stopping = False
 
     def __enter__(self):
+        self.is_stopping = False
+        # A Service gets its backends a moment after the pods become ready.
+        until("the port is open", lambda: socket.create_connection(tuple(self.address.split(":")), 5)).close()
         self.loop = ThreadPoolExecutor(1).submit(asyncio.run, self.run())
         self.wait_for_progress()
         return self
@@ -67,32 +64,13 @@ class Load:
         ):
             while not self.is_stopping:
                 name = str(uuid.uuid4())
-                await retry(start, client, name)
-                await retry(check_result, client, name)
+                await client.start_workflow(Greeting.run, name, id=name, task_queue="deploy")
+                await check_result(client, name)
                 self.completed.append(name)
                 await asyncio.sleep(0.2)
         for name in self.completed:
-            await retry(check_result, client, name)
-
-
-async def start(client, name):
-    policy = WorkflowIDReusePolicy.REJECT_DUPLICATE
-    try:
-        await client.start_workflow(Greeting.run, name, id=name, task_queue="deploy", id_reuse_policy=policy)
-    except WorkflowAlreadyStartedError:
-        pass
+            await check_result(client, name)
 
 
 async def check_result(client, name):
     assert await client.get_workflow_handle(name).result() == f"Hello, {name}"
-
-
-async def retry(call, *arguments):
-    async with asyncio.timeout(TIMEOUT):
-        while True:
-            try:
-                return await call(*arguments)
-            except RPCError as error:
-                if error.status not in TRANSIENT:
-                    raise
-            await asyncio.sleep(0.2)

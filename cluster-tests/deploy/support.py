@@ -11,7 +11,7 @@ CHART = DEPLOY / "helm" / "bristlecone"
 PROGRAM = Path(os.environ["BRISTLECONE_BIN"])
 
 # Seconds for any one command or condition. Only a failure takes this long.
-TIMEOUT = 180
+TIMEOUT = 300
 
 
 class CommandFailed(Exception):

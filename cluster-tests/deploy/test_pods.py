@@ -12,78 +12,98 @@ import pytest
 from control_plane import http_client
 from load import Load
 from release import QUICK
-from support import PROGRAM, CommandFailed, documented_commands, run
+from support import PROGRAM, CommandFailed, documented_commands, run, until
 
 
 def procedure(heading):
     return documented_commands("kubernetes.md", heading)
 
 
-def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release, kubelet):
+def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release):
     notes = release.deploy({"extraArgs": ["--feature-level-max=0"]}).split("NOTES:")[1]
     release.wait_until_healthy(3)
     # The Service gets its backends a moment after the pods become ready.
     anonymous = [PROGRAM, "cluster", "status", "--address", release.address, f"--tls-ca-data={release.ca()}"]
     denial = re.compile("(?i)unauthenticated|unauthorized|credentials")
-    kubelet.wait_until("an anonymous call is denied", lambda: denial.search(output_of(anonymous)))
+    until("an anonymous call is denied", lambda: denial.search(output_of(anonymous)))
     cluster_id = release.cli("cluster", "status")["cluster_id"]
 
     assert "default" in release.get("/api/v1/namespaces")
     assert '"signedIn":true' in release.get("/console/session", "bristlecone-console", 8233)
     with Load(release.address, release.ca(), release.admin_key()) as load:
         upgrade, finalize = procedure("Upgrade")
-        # Without the flag, the same binary acts as a newer version.
-        kubelet.shell("VERSION=next\n" + upgrade.replace("--set ", "--set-json 'extraArgs=[]' --set "))
-        stopped = [(pod.name, pod.container.wait()) for pod in kubelet.deleted]
-        assert stopped == [("bristlecone-2", 0), ("bristlecone-1", 0), ("bristlecone-0", 0)]
-        release.wait_until_healthy(3)
+        with release.keeping_a_quorum():
+            # Without the flag, the same binary acts as a newer version.
+            release.shell("VERSION=next\n" + upgrade.replace("--set ", "--set-json 'extraArgs=[]' --set "))
+            release.wait_until_healthy(3)
+        assert release.exits() == [("bristlecone-2", 0), ("bristlecone-1", 0), ("bristlecone-0", 0)]
         assert release.cli("cluster", "upgrade", "status")["state"] == "ready"
-        kubelet.shell(finalize)
-        kubelet.shell("\n".join(line for line in notes.splitlines() if line.startswith("  ")))
+        release.shell(finalize)
+        release.shell("\n".join(line for line in notes.splitlines() if line.startswith("  ")))
         load.wait_for_progress()
 
-        kubelet.shell(*procedure("Replace a volume"))
+        release.shell(*procedure("Replace a volume"))
         status = release.wait_until_healthy(3)
         assert status["cluster_id"] == cluster_id
         assert [node["name"] for node in status["nodes"] if node["state"] == "removed"] == ["bristlecone-0"]
-    assert not any(pod.restarts for pod in [*kubelet.deleted, *kubelet.pods.values()])
+    assert release.restarts() == 0
 
 
 @pytest.mark.full
-def test_scales_and_is_reinstalled(release, kubelet, namespace):
+def test_an_idle_cluster_keeps_its_quorum_through_restarts_and_evictions(release):
+    # Readiness alone must be enough.
+    release.deploy({"minReadySeconds": 0})
+    release.wait_until_healthy(3)
+    with release.keeping_a_quorum():
+        release.shell("kubectl rollout restart statefulset/bristlecone; kubectl rollout status statefulset/bristlecone")
+        release.wait_until_healthy(3)
+        first, second, _ = {pod["spec"]["nodeName"] for pod in release.pods.values()}
+        try:
+            run("kubectl", "drain", first)
+            assert "disruption budget" in output_of(["kubectl", "drain", second, "--timeout=5s"])
+        finally:
+            run("kubectl", "uncordon", first, second)
+        release.wait_until_healthy(3)
+    assert len(release.deleted) == 4 and release.restarts() == 0
+
+
+@pytest.mark.full
+def test_scales_and_is_reinstalled(release, namespace):
     release.deploy({})
     release.wait_until_healthy(3)
-    worker_key = kubelet.shell(*procedure("Connect")).strip()
-    with Load(release.address, release.ca(), worker_key):
+    worker_key = release.shell(*procedure("Connect")).strip()
+    with Load(release.address, release.ca(), worker_key) as load:
         # Twice, because the second new pod has the name of a removed member.
         for _ in range(2):
-            kubelet.shell(*procedure("Scale up"))
+            release.shell(*procedure("Scale up"))
             release.wait_until_healthy(4)
-            kubelet.shell(*procedure("Scale down"))
+            release.shell(*procedure("Scale down"))
             release.wait_until_healthy(3)
-        kubelet.shell(*procedure("Enlarge the volumes"))
-        kubelet.shell("kubectl rollout status statefulset/bristlecone")
-        assert [pod.name for pod in kubelet.deleted] == ["bristlecone-3"] * 2
+        release.shell(*procedure("Enlarge the volumes"))
+        release.shell("kubectl rollout status statefulset/bristlecone")
+        assert [pod["metadata"]["name"] for pod in release.deleted] == ["bristlecone-3"] * 2
 
-        uninstall, delete_data = procedure("Uninstall")
-        for stop in ['helm upgrade bristlecone "$CHART" --reset-then-reuse-values --set replicas=0', uninstall]:
-            kubelet.shell(stop)
-            kubelet.wait_until("all pods are gone", lambda: not namespace.objects("pods"))
-            release.deploy({"persistence": {"size": "50Gi"}})
-            release.wait_until_healthy(3)
-    kubelet.shell(uninstall + delete_data)
+    uninstall, delete_data = procedure("Uninstall")
+    for stop in ['helm upgrade bristlecone "$CHART" --reset-then-reuse-values --set replicas=0', uninstall]:
+        release.shell(stop)
+        until("all pods are gone", lambda: not release.pods)
+        release.deploy({"persistence": {"size": "50Gi"}})
+        release.wait_until_healthy(3)
+        with load:
+            pass
+    release.shell(uninstall + delete_data)
     assert not namespace.objects("secrets") and not namespace.objects("persistentvolumeclaims")
 
 
 @pytest.mark.full
-def test_settings_and_secrets_change_without_a_restart(release, kubelet, namespace, tmp_path):
+def test_settings_and_secrets_change_without_a_restart(release, namespace, tmp_path):
     run(PROGRAM, "cert", "init", "--dir", tmp_path / "clients")
     namespace.create_secret("clients", {"ca.crt": (tmp_path / "clients/client-ca.crt").read_text()})
     values = {"tls": {"clientCASecret": "clients"}, "ipv6": True}
     release.deploy(values)
     release.wait_until_healthy(3)
     ca, old_key = release.ca(), release.admin_key()
-    hosts = [f"{name}.bristlecone-headless.{namespace.name}.svc.cluster.local" for name in kubelet.pods]
+    hosts = [f"{name}.bristlecone-headless.{namespace.name}.svc.cluster.local" for name in release.pods]
 
     def accepts(host, *credentials):
         try:
@@ -92,19 +112,19 @@ def test_settings_and_secrets_change_without_a_restart(release, kubelet, namespa
             return False
 
     def wait_on_all_pods(what, condition):
-        kubelet.wait_until(what, lambda: all(condition(host) for host in hosts))
+        until(what, lambda: all(condition(host) for host in hosts))
 
-    with Load(release.address, ca, kubelet.shell(*procedure("Connect")).strip()):
+    with Load(release.address, ca, release.shell(*procedure("Connect")).strip()):
         add_key, remove_key, reissue, new_token = procedure("Rotate secrets")
-        kubelet.shell(add_key)
+        release.shell(add_key)
         new_key = namespace.secret("bristlecone-admin-key")["key"].split()[1]
         wait_on_all_pods(
             "both keys work", lambda host: all(accepts(host, "--api-key", key) for key in [old_key, new_key])
         )
-        kubelet.shell(remove_key)
+        release.shell(remove_key)
         wait_on_all_pods("the old key is rejected", lambda host: not accepts(host, "--api-key", old_key))
 
-        kubelet.shell(reissue)
+        release.shell(reissue)
         certificate = ssl.PEM_cert_to_DER_cert(namespace.secret("bristlecone-tls")["tls.crt"])
         wait_on_all_pods("the new certificate is served", lambda host: served_certificate(host, ca) == certificate)
 
@@ -118,51 +138,51 @@ def test_settings_and_secrets_change_without_a_restart(release, kubelet, namespa
         wait_on_all_pods("the client certificate has a role", lambda host: accepts(host, *identity))
         start = ["temporal", "workflow", "start", "--type=T", "--task-queue=q", f"--workflow-id={'x' * 101}"]
         start += ["--address", release.address, "--tls-ca-data", ca, "--api-key", new_key]
-        kubelet.wait_until("the limit applies", lambda: "length exceeds limit" in output_of(start))
+        until("the limit applies", lambda: "length exceeds limit" in output_of(start))
 
         old_token = namespace.secret("bristlecone-join-token")
-        kubelet.shell(new_token + procedure("Scale up")[0])
+        release.shell(new_token + procedure("Scale up")[0])
         assert namespace.secret("bristlecone-join-token") != old_token
         release.wait_until_healthy(4)
 
-        kubelet.shell(*procedure("Metrics"))
+        release.shell(*procedure("Metrics"))
         assert all("raft_term" in scrape(namespace, host) for host in hosts)
-    assert not kubelet.deleted and not any(pod.restarts for pod in kubelet.pods.values())
+    assert not release.deleted and release.restarts() == 0
 
 
 @pytest.mark.full
-def test_backs_up_on_a_schedule_and_restores_into_a_new_release(release, kubelet, namespace):
+def test_backs_up_on_a_schedule_and_restores_into_a_new_release(release, namespace):
     claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
     namespace.send("POST", "persistentvolumeclaims", {"metadata": {"name": "shared"}, "spec": claim})
     storage = {"objectStorage": {"existingClaim": "shared"}, "archival": {"uri": "file:///mnt/bristlecone/archive"}}
     environment = f"PATH=$PATH:{PROGRAM.parent} BACKUPS=file:///mnt/bristlecone/backups\n"
     release.deploy(storage)
     release.wait_until_healthy(3)
-    kubelet.shell(environment + procedure("Back up")[0])
-    kubelet.shell("kubectl rollout status statefulset/bristlecone")
+    release.shell(environment + procedure("Back up")[0])
+    release.shell("kubectl rollout status statefulset/bristlecone")
     release.wait_until_healthy(3)
 
     def temporal(*arguments):
         connection = ["--address", release.address, "--tls-ca-data", release.ca(), "--api-key", release.admin_key()]
-        return kubelet.wait_until(arguments, lambda: run("temporal", *arguments, *connection))
+        return until(arguments, lambda: run("temporal", *arguments, *connection))
 
     temporal("operator", "namespace", "update", "--namespace=default", "--history-archival-state=enabled")
     temporal("workflow", "start", "--type=T", "--task-queue=q", "--workflow-id=survivor")
     release.cli("backup", "run")
     time = datetime.now(timezone.utc).isoformat()
-    kubelet.shell("helm uninstall bristlecone --cascade foreground --wait")
-    kubelet.shell("kubectl delete pvc --selector app.kubernetes.io/name=bristlecone")
+    release.shell("helm uninstall bristlecone --cascade foreground --wait")
+    release.shell("kubectl delete pvc --selector app.kubernetes.io/name=bristlecone")
 
     # The fourth pod is not a first member, so it restores nothing.
     install, resume = procedure("Restore")
     values = QUICK | storage | {"replicas": 4, "backup": {"existingKeySecret": "bristlecone-backup-key"}}
-    (kubelet.directory / "values.yaml").write_text(json.dumps(values))
-    kubelet.shell(f"{environment}TIME={time}\n{install}")
+    (release.directory / "values.yaml").write_text(json.dumps(values))
+    release.shell(f"{environment}TIME={time}\n{install}")
     assert "survivor" in temporal("workflow", "describe", "--workflow-id=survivor")
     # A pod that restarts keeps its data.
-    kubelet.shell("kubectl delete pod bristlecone-1; kubectl rollout status statefulset/bristlecone")
-    kubelet.shell(environment + resume)
-    kubelet.shell("kubectl rollout status statefulset/bristlecone")
+    release.shell("kubectl delete pod bristlecone-1; kubectl rollout status statefulset/bristlecone")
+    release.shell(environment + resume)
+    release.shell("kubectl rollout status statefulset/bristlecone")
     release.wait_until_healthy(4)
     temporal("workflow", "terminate", "--workflow-id=survivor")
     release.cli("backup", "run")
@@ -231,24 +251,24 @@ def node_certificate(directory):
 
 
 @pytest.mark.full
-def test_a_single_insecure_node_grows_and_is_secured(release, kubelet):
+def test_a_single_insecure_node_grows_and_is_secured(release):
     release.deploy({"insecure": True, "replicas": 1, "bootstrap": {"expect": 1}})
-    kubelet.shell("kubectl rollout status statefulset/bristlecone")
-    kubelet.wait_until("the node serves", lambda: run(PROGRAM, "cluster", "members", "--address", release.address))
+    release.shell("kubectl rollout status statefulset/bristlecone")
+    until("the node serves", lambda: run(PROGRAM, "cluster", "members", "--address", release.address))
     with Load(release.address):
         release.deploy({"insecure": True})
-        kubelet.shell("kubectl rollout status statefulset/bristlecone")
+        release.shell("kubectl rollout status statefulset/bristlecone")
         release.wait_until_healthy(3)
 
     cluster_id = release.cli("cluster", "status")["cluster_id"]
     release.deploy({"insecure": True, "replicas": 0})
-    kubelet.wait_until("all pods are gone", lambda: not kubelet.pods)
+    until("all pods are gone", lambda: not release.pods)
     release.deploy({})
     assert release.wait_until_healthy(3)["cluster_id"] == cluster_id
 
     old_ca = release.ca()
-    kubelet.shell("kubectl delete secret bristlecone-ca")
+    release.shell("kubectl delete secret bristlecone-ca")
     release.deploy({})
     assert release.ca() != old_ca
     members = [PROGRAM, "cluster", "members", "--address", release.address, "--api-key", release.admin_key()]
-    kubelet.wait_until("the new CA is in use", lambda: run(*members, f"--tls-ca-data={release.ca()}"))
+    until("the new CA is in use", lambda: run(*members, f"--tls-ca-data={release.ca()}"))

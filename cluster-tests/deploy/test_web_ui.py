@@ -5,19 +5,17 @@ import functools
 import http.server
 import json
 import os
-import shutil
 import subprocess
 import threading
 import time
 import urllib.error
 import urllib.request
-from pathlib import Path
 
 import pytest
 
 from containers import GATEWAY, Image
 from control_plane import http_client
-from support import run
+from support import run, until
 
 pytestmark = pytest.mark.full
 
@@ -25,13 +23,12 @@ ISSUER = f"http://{GATEWAY}:8000"
 SINGLE_NODE = {"replicas": 1, "bootstrap": {"expect": 1, "replicationFactor": 1}}
 
 
-@pytest.fixture(autouse=True)
-def ui_image(kubelet, tmp_path):
+@pytest.fixture(autouse=True, scope="module")
+def ui_image(nodes, tmp_path_factory):
     """The official image's program and configuration template, which scripts/test has built."""
-    root = Path(shutil.copytree(os.environ["BRISTLECONE_WEB_UI"], tmp_path / "ui"))
-    (root / "etc").mkdir()
-    (root / "etc/hosts").touch()
-    kubelet.images["temporalio/ui"] = Image(root, "1000:1000", ["/server", "--env", "docker", "start"])
+    files = os.environ["BRISTLECONE_WEB_UI"]
+    image = Image(tmp_path_factory.mktemp("ui"), [], ["/server", "--env", "docker", "start"], files)
+    nodes.add_image(image, f"temporalio/ui:{files.rsplit('-v')[-1]}")
 
 
 @pytest.fixture
@@ -82,18 +79,18 @@ def start_workflow(namespace, token=None):
     return call_ui(namespace, f"workflows/{time.time_ns()}", token, body)
 
 
-def test_visitors_have_the_permissions_of_their_token(release, kubelet, namespace, issue_token):
+def test_visitors_have_the_permissions_of_their_token(release, namespace, issue_token):
     namespace.create_secret("oidc", {"client-secret": "unused"})
     oidc = {"providerUrl": ISSUER, "clientId": "ui", "existingSecret": "oidc", "callbackUrl": "https://ui.test/cb"}
     jwt = {"issuer": ISSUER, "audience": "ui", "allow-http": True}
     release.deploy({**SINGLE_NODE, "ui": {"enabled": True, "oidc": oidc}, "auth": {"jwt": [jwt]}})
     reader, writer = issue_token(["default:read"]), issue_token(["default:write"])
-    kubelet.wait_until("a reader can list", lambda: call_ui(namespace, "workflows", reader) == 200)
+    until("a reader can list", lambda: call_ui(namespace, "workflows", reader) == 200)
     assert call_ui(namespace, "workflows") == 401
     assert [start_workflow(namespace, token) for token in [None, reader, writer]] == [401, 403, 200]
 
 
-def test_is_read_only_without_a_sign_in(release, kubelet, namespace):
+def test_is_read_only_without_a_sign_in(release, namespace):
     release.deploy({**SINGLE_NODE, "insecure": True, "ui": {"enabled": True}})
-    kubelet.wait_until("a visitor can list", lambda: call_ui(namespace, "workflows") == 200)
+    until("a visitor can list", lambda: call_ui(namespace, "workflows") == 200)
     assert start_workflow(namespace) == 405
