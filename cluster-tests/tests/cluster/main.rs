@@ -43,6 +43,7 @@ mod restore;
 mod shutdown;
 mod stalls;
 mod stored_backups;
+mod syncs;
 mod tls;
 mod upgrades;
 mod visibility;

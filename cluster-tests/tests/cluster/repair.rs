@@ -207,7 +207,7 @@ async fn nothing_is_repaired_without_a_majority_or_another_replica() {
 }
 
 /// Corrupts the manifest of a stopped node. Returns the files of its store, and the manifest's path.
-fn flip_manifest(node: &Node) -> (Vec<PathBuf>, PathBuf) {
+pub fn flip_manifest(node: &Node) -> (Vec<PathBuf>, PathBuf) {
     let files = files(&node.data_dir().join("state"));
     let manifest = files.iter().rfind(|path| path.to_string_lossy().contains("MANIFEST-")).expect("a manifest").clone();
     flip(&manifest, FLIPPED_BYTE);
@@ -236,7 +236,7 @@ async fn keep_starting(api: Api, stop: Arc<AtomicBool>) -> Vec<String> {
 }
 
 /// Waits until a node has completed `count` repairs in all, and the cluster is healthy.
-async fn wait_repaired(cluster: &mut Cluster, number: usize, count: usize) {
+pub async fn wait_repaired(cluster: &mut Cluster, number: usize, count: usize) {
     let node = &*cluster.node(number);
     until("the repair", RECOVERY_TIMEOUT, || async {
         let repairs = node.log().matches(REPAIRED).count();

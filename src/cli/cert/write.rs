@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use bristlecone_storage::vfs::{RealVfs, Vfs};
 
 /// A file to write.
 pub(super) struct NewFile {
@@ -49,7 +50,7 @@ impl NewFile {
     }
 
     fn stage(&self, temporary: &Path) -> io::Result<()> {
-        fs::create_dir_all(self.dir())?;
+        RealVfs.create_dir_all(self.dir())?;
         let mut file = File::options().write(true).create_new(true).mode(self.mode).open(temporary)?;
         file.write_all(self.text.as_bytes())?;
         file.sync_all()
@@ -57,7 +58,7 @@ impl NewFile {
 
     fn commit(&self, temporary: &Path) -> io::Result<()> {
         fs::rename(temporary, &self.path)?;
-        File::open(self.dir())?.sync_all()
+        RealVfs.sync_dir(self.dir())
     }
 
     fn dir(&self) -> &Path {

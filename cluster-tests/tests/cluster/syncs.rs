@@ -1,0 +1,180 @@
+//! Traces system calls, to check that changes to files are synced.
+//!
+//! The power failure tests cannot show that: on ext4, any sync also commits earlier changes to other files. And the
+//! simulation replaces the code that calls the operating system.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::backup::Backups;
+use bristlecone_cluster_tests::mode::skip;
+use bristlecone_cluster_tests::node::server_binary;
+use bristlecone_cluster_tests::restore::restore_command;
+use bristlecone_cluster_tests::{Cluster, archival};
+
+use crate::assert_success;
+use crate::repair::{flip_manifest, wait_repaired};
+
+const CALLS: &str = "trace=/^(openat|p?writev?(64)?|f(data)?sync|(rename|unlink|mkdir)(at2?)?)$";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_and_commands_sync_what_they_write() {
+    let mut cluster = Cluster::unstarted("syncs", 3);
+    let trace = Trace::new(cluster.node(1).dir.with_file_name(""));
+    let uri = format!("file://{}", trace.root.join("backups").display());
+    let backups = Backups { uri, key_file: None, environment: Vec::new() };
+    let archive = archival::shared_directory(&mut cluster);
+    archival::configure(&mut cluster, &archive);
+    for number in cluster.numbers() {
+        trace.start(&mut cluster, number);
+    }
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    archival::enable(&api, "", archival::SHORT_RETENTION).await;
+    archival::close_run(&api, "archived", &()).await;
+    archival::wait_archived(&cluster, 1).await;
+    backups.run(&cluster, &[]).await;
+
+    cluster.node(3).stop().await;
+    flip_manifest(cluster.node(3));
+    trace.start(&mut cluster, 3);
+    wait_repaired(&mut cluster, 3, 1).await;
+    futures::future::join_all(cluster.running_nodes().map(|node| node.stop())).await;
+
+    trace.run(&restore_command(&trace.root.join("restored"), &["--from", &backups.uri]));
+    trace.run(Command::new(server_binary()).args(["cert", "init", "--dir"]).arg(trace.root.join("certs")));
+    trace.run(Command::new(server_binary()).args(["backup", "generate-key"]).arg(trace.root.join("backup.key")));
+
+    let threads = trace.threads();
+    let missing: BTreeSet<String> = threads.iter().flat_map(|calls| missing_syncs(calls)).collect();
+    assert!(missing.is_empty(), "{missing:#?}");
+    for part in ["/data/log/", "/snapshots/in-", "/archive/", "/backups/", "/restored/", "/certs/", "/backup.key"] {
+        let is_written = |call: &Call| call.kind == Kind::Write && call.path.contains(part);
+        assert!(threads.iter().flatten().any(is_written), "the trace has no write to {part}");
+    }
+}
+
+/// Returns the changes that a thread did not sync before it went on to something else.
+fn missing_syncs(calls: &[Call]) -> Vec<String> {
+    let is_synced = |call: &Call, earlier: &[Call], later: &[Call]| match call.kind {
+        // This mark must never be ahead of the manifest.
+        Kind::Write if call.path.ends_with("/manifest.mark") => {
+            earlier.iter().rev().take(2).any(|before| before.kind == Kind::Sync && before.path.contains("/MANIFEST-"))
+        }
+        _ if call.is_exempt() => true,
+        Kind::Sync => true,
+        // A temporary file gets its durable name from a rename.
+        Kind::Create => later.iter().any(|next| next.syncs(call.target()) || next.kind == Kind::Rename),
+        Kind::Write | Kind::Rename | Kind::Delete | Kind::MakeDirectory => {
+            let next = later.iter().find(|next| (next.kind, next.target()) != (call.kind, call.target()));
+            next.is_some_and(|next| next.syncs(call.target()))
+        }
+    };
+    let missing = calls.iter().enumerate().filter(|(at, call)| !is_synced(call, &calls[..*at], &calls[at + 1..]));
+    missing.map(|(at, call)| format!("{call:?}, followed by {:?}", calls.get(at + 1))).collect()
+}
+
+/// A successful system call.
+#[derive(Debug)]
+struct Call {
+    kind: Kind,
+    /// For a rename, the new path.
+    path: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Kind {
+    Create,
+    Write,
+    Rename,
+    Delete,
+    MakeDirectory,
+    Sync,
+}
+
+impl Call {
+    /// Parses a line such as `renameat(3</from>, "a", 4</to>, "b") = 0`.
+    fn parse(line: &str) -> Option<Self> {
+        let (name, arguments) = line.rsplit_once(" = ")?.0.split_once('(')?;
+        let kind = match name {
+            "openat" if arguments.contains("O_EXCL") => Kind::Create,
+            "unlink" | "unlinkat" if !arguments.contains("AT_REMOVEDIR") => Kind::Delete,
+            "mkdir" | "mkdirat" => Kind::MakeDirectory,
+            "fsync" | "fdatasync" => Kind::Sync,
+            _ if name.contains("rename") => Kind::Rename,
+            _ if name.contains("write") => Kind::Write,
+            _ => return None,
+        };
+        // An absolute part replaces the parts before it.
+        let parts = arguments.split(['<', '>', '"']).skip(1).step_by(2).filter(|part| !part.is_empty());
+        Some(Self { kind, path: parts.collect::<PathBuf>().display().to_string() })
+    }
+
+    /// Returns the file or directory whose sync makes this call durable.
+    fn target(&self) -> &str {
+        match self.kind {
+            Kind::Write | Kind::Sync => &self.path,
+            _ => self.path.rsplit_once('/').map_or("", |(parent, _)| parent),
+        }
+    }
+
+    fn syncs(&self, path: &str) -> bool {
+        self.kind == Kind::Sync && self.path == path
+    }
+
+    fn is_exempt(&self) -> bool {
+        let (kind, path) = (self.kind, &self.path);
+        // RocksDB has its own order of writes and syncs. A repair renames its files.
+        (path.contains("/state/") && kind != Kind::Rename)
+            // A restart discards snapshots. Received chunks are synced only so that they do not delay the log's syncs.
+            || (path.contains("/snapshots/") && !(path.contains("/in-") && kind == Kind::Write))
+            // The log's mark may lag. Spare segments and ingested files may come back.
+            || (path.ends_with("/log.mark") && kind == Kind::Write)
+            || ((path.contains("/log/") || path.ends_with(".sst")) && kind == Kind::Delete)
+    }
+}
+
+/// The system calls of processes on the files below a directory.
+struct Trace {
+    root: PathBuf,
+}
+
+impl Trace {
+    fn new(root: PathBuf) -> Self {
+        if !Command::new("strace").arg("true").output().is_ok_and(|output| output.status.success()) {
+            skip("strace is missing or not permitted");
+        }
+        fs::create_dir(root.join("trace")).expect("write to the temporary directory");
+        Self { root }
+    }
+
+    fn start(&self, cluster: &mut Cluster, number: usize) {
+        let node = cluster.node(number);
+        node.start_command(self.traced(&node.command()), |_| {}).expect("start the node");
+    }
+
+    fn run(&self, command: &Command) {
+        assert_success(&self.traced(command).output().expect("run the CLI"));
+    }
+
+    fn traced(&self, command: &Command) -> Command {
+        let mut strace = Command::new("strace");
+        strace.args(["--daemonize", "--follow-forks", "--output-separately", "--seccomp-bpf", "--successful-only"]);
+        strace.args(["--decode-fds=path", "--string-limit=0", "-e", CALLS, "-o"]).arg(self.root.join("trace/thread"));
+        strace.arg(command.get_program()).args(command.get_args());
+        strace
+    }
+
+    /// Returns the calls of each thread, without the diagnostic output of the node and RocksDB.
+    fn threads(&self) -> Vec<Vec<Call>> {
+        let is_output =
+            |call: &Call| call.path.contains("/LOG") || (call.kind == Kind::Write && call.path.ends_with("/log"));
+        let is_relevant = |call: &Call| Path::new(&call.path).starts_with(&self.root) && !is_output(call);
+        let files = fs::read_dir(self.root.join("trace")).expect("list the trace").flatten();
+        let texts = files.map(|file| fs::read_to_string(file.path()).expect("read the trace"));
+        texts.map(|text| text.lines().filter_map(Call::parse).filter(is_relevant).collect()).collect()
+    }
+}
