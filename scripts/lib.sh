@@ -160,6 +160,24 @@ need_python_sdk() {
   export PYTHONPYCACHEPREFIX=$tools/pycache BRISTLECONE_PYTHON=$venv/bin/python
 }
 
+# Builds the programs in cluster-tests/sdk/go, and exports their directory as BRISTLECONE_GO_PROGRAMS.
+need_go_programs() {
+  export BRISTLECONE_GO_PROGRAMS=$tools/go
+  local source=$root/cluster-tests/sdk/go main
+  for main in "$source"/*/main.go "$source/bench/temporal/main.go"; do
+    go build -C "${main%/*}" -buildvcs=false -ldflags='-s -w' -o "$tools/go/"
+  done
+}
+
+# Installs the SDKs that the Rust tests run. A test whose SDK is missing reports itself as skipped.
+need_sdk_programs() {
+  if has python3; then need_python_sdk; fi
+  if has go; then need_go_programs; fi
+}
+
+# A test that lacks it reports itself as skipped.
+need_haproxy() { has haproxy || install_packages haproxy || true; }
+
 # Builds the release server and sets $bristlecone to its path. BRISTLECONE_BIN selects an existing binary instead.
 build_bristlecone() {
   if [ -n "${BRISTLECONE_BIN:-}" ]; then
@@ -199,12 +217,13 @@ build_previous_bristlecone() {
 test_programs=$target/test-programs
 
 # Builds all tests, and the optimized binaries that they run. Always builds the whole workspace, because selecting
-# packages changes the features of dependencies and recompiles them.
+# packages changes the features of dependencies and recompiles them. Arguments are passed to cargo.
+# shellcheck disable=SC2120 # only scripts/test passes any
 build_tests() {
   (
     cd "$root" || exit
     export BRISTLECONE_RUSTC_WRAPPER=${RUSTC_WRAPPER:-} RUSTC_WRAPPER=$root/scripts/rustc-wrapper
-    cargo build --workspace --bins --tests --message-format json-render-diagnostics
+    cargo build --workspace --bins --tests --message-format json-render-diagnostics "$@"
   ) | sed -nE 's|.*"profile":\{[^}]*"test":true.*"executable":"([^"]*/([^/"]*)-[0-9a-f]+)".*|\2 \1|p' >"$test_programs.new"
   mv "$test_programs.new" "$test_programs"
 }
@@ -229,7 +248,7 @@ without_network() {
 # Installs the tools that the fault tests use. A test whose tool is missing reports itself as skipped.
 need_fault_tools() {
   { has ip && has tc && has mkfs.ext4; } || install_packages iproute2 e2fsprogs || true
-  if has python3; then need_python_sdk; fi
+  need_sdk_programs
 }
 
 # Puts the object store servers on the PATH. A test whose server is missing reports itself as skipped.
@@ -252,7 +271,10 @@ need_release_tools() { need_conda_program helm kubernetes-helm && need_conda_pro
 need_deploy_tools() {
   need_release_tools &&
     need_conda_program etcd etcd &&
-    need_conda_program kube-apiserver kubernetes-server &&
+    need_conda_program kube-apiserver kubernetes-server=1.34 &&
+    need_conda_program coredns coredns &&
+    { has containerd || install_packages --no-install-recommends containerd runc; } &&
+    { { has nft && [ -d /usr/lib/cni ]; } || install_packages nftables containernetworking-plugins; } &&
     need_conda_program kubectl kubernetes-client &&
     need_conda_program docker-compose docker-compose &&
     need_conda_program temporal "$temporal_cli" &&

@@ -131,7 +131,11 @@ impl Api {
         self.start_with(StartWorkflowExecutionRequest { workflow_run_timeout: Some(time), ..request }).await
     }
 
-    async fn start_with(&self, request: StartWorkflowExecutionRequest) -> Result<String, Status> {
+    /// Sends a start request, and returns the run id.
+    ///
+    /// # Errors
+    /// See [`Api::call`].
+    pub async fn start_with(&self, request: StartWorkflowExecutionRequest) -> Result<String, Status> {
         let start = |mut client: WorkflowServiceClient<Channel>, request| async move {
             client.start_workflow_execution(request).await
         };
@@ -255,7 +259,8 @@ impl Api {
     }
 }
 
-fn start_request(
+/// Returns a request that starts a workflow in [`NAMESPACE`].
+pub fn start_request(
     workflow_id: &str,
     workflow_type: &str,
     queue: &str,

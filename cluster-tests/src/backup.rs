@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::cluster::RECOVERY_TIMEOUT;
 use crate::node::server_binary;
 use crate::object_store::ObjectStore;
-use crate::{Cluster, until};
+use crate::{Cluster, Node, until};
 
 /// Node flags for frequent restore points.
 pub const FAST_FLAGS: [&str; 2] = ["--set", "bristlecone.backupPointInterval=300ms"];
@@ -47,9 +47,14 @@ impl Backups {
         for number in cluster.numbers() {
             let node = cluster.node(number);
             node.flags.extend(FAST_FLAGS.map(String::from));
-            node.environment.extend(self.environment.iter().cloned());
-            node.environment.extend(self.key_file.clone().map(|file| (KEY_FILE_VARIABLE.to_string(), file)));
+            self.configure(node);
         }
+    }
+
+    /// Gives a node the key and the store's variables, from its next start on.
+    pub fn configure(&self, node: &mut Node) {
+        node.environment.extend(self.environment.iter().cloned());
+        node.environment.extend(self.key_file.clone().map(|file| (KEY_FILE_VARIABLE.to_string(), file)));
     }
 
     /// Runs `backup run` with further `flags` until it succeeds. Returns its `id`, `time`, `base`, `full` and

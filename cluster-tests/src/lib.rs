@@ -15,6 +15,7 @@
 pub mod api;
 pub mod archival;
 pub mod backup;
+pub mod balancer;
 pub mod cluster;
 pub mod disk;
 pub mod flood;

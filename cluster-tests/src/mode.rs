@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 /// Returns whether the full form was requested (`scripts/test --full`).
 pub fn is_full() -> bool {
@@ -21,4 +22,10 @@ pub fn skip(reason: impl Display) -> ! {
 pub fn tool(variable: &str) -> PathBuf {
     let path = std::env::var_os(variable);
     path.unwrap_or_else(|| skip(format!("{variable} is not set: run the test with scripts/test"))).into()
+}
+
+/// Returns the value of an environment variable, or `default` if it is not set. Panics if it is invalid.
+pub fn setting<T: FromStr>(variable: &str, default: T) -> T {
+    let parse = |text: String| text.parse().ok().unwrap_or_else(|| panic!("{variable} is invalid"));
+    std::env::var(variable).map_or(default, parse)
 }

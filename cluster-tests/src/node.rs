@@ -295,7 +295,9 @@ impl Node {
     /// Deletes the data directory, as if the disk had been replaced. The node must be stopped.
     pub fn wipe(&mut self) {
         assert!(self.process.is_none(), "{} is still running", self.name);
-        fs::remove_dir_all(self.data_dir()).expect("delete the data directory");
+        if self.data_dir.exists() {
+            fs::remove_dir_all(&self.data_dir).expect("delete the data directory");
+        }
     }
 }
 

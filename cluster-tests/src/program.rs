@@ -76,7 +76,12 @@ impl Program {
 
     /// Closes the program's standard input, and panics unless it then exits successfully.
     pub async fn finish(mut self) {
-        let status = within(&self.name, TIMEOUT, self.process.wait()).await.expect("wait for the program");
+        drop(self.process.stdin.take());
+        let exit = async {
+            while let Ok(Some(_)) = self.replies.next_line().await {}
+            self.process.wait().await.expect("wait for the program")
+        };
+        let status = within(&self.name, TIMEOUT, exit).await;
         assert!(status.success(), "{} exited with {status}", self.name);
     }
 }

@@ -1,8 +1,7 @@
 //! Checks that the simulation's invariants hold, and that they detect the planted bugs.
 //!
-//! `BRISTLECONE_SIM_SEEDS` sets the number of seeds to run, starting at 1. If `BRISTLECONE_SIM_BUG_SEEDS` is set, the
-//! tests try up to that many seeds for each planted bug, starting at 1. Otherwise they first try the seed that last
-//! detected the bug.
+//! `BRISTLECONE_SIM_SEEDS` sets the number of seeds to run, starting at 1. `BRISTLECONE_SIM_BUG_SEEDS` sets how many to
+//! try for each planted bug that no scenario detects.
 //!
 //! There is no list of regression seeds, because any change to the server changes what a seed does. A bug found by a
 //! seed is preserved as a deterministic test or as a planted bug.
@@ -64,41 +63,16 @@ fn scenarios_pass_and_detect_their_planted_bugs() {
 
 #[test]
 fn planted_bugs_are_found() {
-    let from_one = std::env::var_os("BRISTLECONE_SIM_BUG_SEEDS").is_some();
     let seeds = seeds("BRISTLECONE_SIM_BUG_SEEDS", 100);
     let mut missed = Vec::new();
     for &bug in Bug::ALL.iter().filter(|bug| scenarios::ALL.iter().all(|(_, detected)| *detected != Some(**bug))) {
-        let search = |first, seeds| {
-            let campaign = Campaign { plant: Some(bug.name()), twice_every: 0, quiet: true, ..campaign(first, seeds) };
-            campaign.run().expect("runs").found
-        };
-        // A change to the server can invalidate the known seed. If so, search again from seed 1.
-        let usual = if from_one { None } else { search(known_seed(bug), 1) };
-        match usual.or_else(|| search(1, seeds)) {
+        let search = Campaign { plant: Some(bug.name()), twice_every: 0, quiet: true, ..campaign(1, seeds) };
+        match search.run().expect("runs").found {
             Some((seed, what)) => println!("{bug:?}: found by seed {seed}: {what}"),
             None => missed.push(bug),
         }
     }
     assert!(missed.is_empty(), "not found within {seeds} seeds: {missed:?}");
-}
-
-/// Returns the seed that detected `bug` in the last full search.
-fn known_seed(bug: Bug) -> u64 {
-    match bug {
-        Bug::VoteNotKept | Bug::DedupOff => 2,
-        Bug::CopyAdmitted | Bug::LostTailAccepted | Bug::SnapshotCutShort | Bug::IngestOverOld => 3,
-        Bug::RunOwnerUnchecked | Bug::StepNotMeasured => 4,
-        Bug::OutboxForgotten | Bug::RetriedAsNew => 6,
-        Bug::BrokerKept => 7,
-        Bug::OfferedOnce => 8,
-        Bug::SyncErrorIgnored => 10,
-        Bug::PollsNotWithdrawn => 11,
-        Bug::HoleApplied => 12,
-        Bug::ShortPages => 15,
-        Bug::TermResumed => 20,
-        Bug::StaleMetadataFinal => 21,
-        _ => 1,
-    }
 }
 
 // Tests of the linearizability checker.

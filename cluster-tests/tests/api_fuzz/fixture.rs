@@ -379,5 +379,5 @@ fn exists(outcome: Result<(), Status>) -> Result<(), Status> {
 }
 
 fn unique() -> String {
-    uuid::Uuid::new_v4().to_string()
+    uuid::Uuid::from_u128(rand::random()).to_string()
 }

@@ -22,14 +22,13 @@ mod generate;
 mod value;
 
 use std::collections::BTreeSet;
-use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
-use bristlecone_cluster_tests::mode::is_full;
+use bristlecone_cluster_tests::mode::{is_full, setting};
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::API_DESCRIPTORS;
@@ -125,11 +124,6 @@ async fn no_request_harms_the_cluster() {
         })
         .await;
     }
-}
-
-fn setting<T: FromStr>(variable: &str, default: T) -> T {
-    let parse = |text: String| text.parse().ok().unwrap_or_else(|| panic!("{variable} is invalid"));
-    std::env::var(variable).map_or(default, parse)
 }
 
 async fn start_cluster() -> Cluster {

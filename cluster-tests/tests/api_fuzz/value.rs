@@ -67,7 +67,7 @@ impl Value {
             }
             Self::Text(text, times) => delimited(number, &text.repeat(*times), out),
             Self::Named(name) => delimited(number, &names.get(name).cloned().unwrap_or_default(), out),
-            Self::Unique => delimited(number, uuid::Uuid::new_v4().to_string().as_bytes(), out),
+            Self::Unique => delimited(number, uuid::Uuid::from_u128(rand::random()).to_string().as_bytes(), out),
             Self::Message(fields) => delimited(number, &fields.encode(names), out),
             Self::Repeated(element, count) => {
                 for _ in 0..*count {

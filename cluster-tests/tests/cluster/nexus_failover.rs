@@ -1,13 +1,12 @@
 //! A Go workflow calls a Python Nexus handler in another namespace while nodes are killed.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, check_history, result};
-use bristlecone_cluster_tests::mode::{is_full, skip};
+use bristlecone_cluster_tests::mode::{is_full, tool};
 use bristlecone_cluster_tests::{Cluster, until, within};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -21,7 +20,7 @@ const ORDERS_PER_BATCH: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_operation_has_one_outcome_while_nodes_are_killed() {
-    let (caller, python) = (tool("BRISTLECONE_GO_NEXUS"), tool("BRISTLECONE_PYTHON"));
+    let (caller, python) = (tool("BRISTLECONE_GO_PROGRAMS").join("nexus"), tool("BRISTLECONE_PYTHON"));
     let mut cluster = Cluster::unstarted("nexus-failover", 3);
     for number in cluster.numbers() {
         // Shorter timeouts, so that the test does not wait long for tasks that were lost with their node.
@@ -68,10 +67,6 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
         Ok(())
     })
     .await;
-}
-
-fn tool(variable: &str) -> OsString {
-    std::env::var_os(variable).unwrap_or_else(|| skip(format!("{variable} is not set: run the test with scripts/test")))
 }
 
 /// Starts a worker program, and waits until it reports that it is ready.

@@ -17,9 +17,9 @@ mod overload;
 mod power;
 mod requests;
 mod restarts;
+mod sequence;
 mod slow;
 mod snapshots;
-mod soak;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,7 +30,7 @@ use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::load::Load;
-use bristlecone_cluster_tests::mode::{is_full, skip};
+use bristlecone_cluster_tests::mode::{is_full, setting, skip};
 use bristlecone_cluster_tests::node::{Node, server_binary};
 use bristlecone_cluster_tests::probe::Probes;
 use bristlecone_cluster_tests::until;
@@ -125,7 +125,7 @@ impl Harness {
 
     /// Records whether a latency or throughput target was met. In the full form of the tests, a missed target fails the
     /// test. The short form only prints the result, because it has too few samples, an unoptimized server and a shared
-    /// machine.
+    /// machine. Counts, such as those of elections and failed calls, are never targets: assert them.
     fn target(&mut self, target: &str, is_met: bool) {
         self.targets.push((target.to_owned(), is_met));
     }
@@ -322,7 +322,7 @@ impl fmt::Display for Throughput {
 
 /// Returns how often to inject the fault: `BRISTLECONE_ROUNDS` if set, otherwise `usual`.
 fn rounds(usual: usize) -> usize {
-    std::env::var("BRISTLECONE_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(usual)
+    setting("BRISTLECONE_ROUNDS", usual)
 }
 
 /// Returns the given percentile of a sorted list, or zero if it is empty.

@@ -106,7 +106,7 @@ impl Clients {
 async fn call(api: Api, stop: Arc<AtomicBool>, answered: Arc<AtomicU32>) -> Vec<String> {
     let mut failures = Vec::new();
     while !stop.load(Ordering::Relaxed) {
-        let id = uuid::Uuid::new_v4().to_string();
+        let id = uuid::Uuid::from_u128(rand::random()).to_string();
         let outcome = async {
             api.start(&id, "W", "unpolled", &(), &id).await?;
             api.signal(&id, "s", &1, &id).await?;

@@ -119,7 +119,7 @@ async fn f5_leader_cannot_send() {
         changes = changes.max(most(&before, &muted));
     }
     harness.remarks.push(format!("a group advanced at most {changes} terms while a node was muted"));
-    harness.target("at most two leader changes per group and round", changes <= LEADER_CHANGES_MAX);
+    assert!(changes <= LEADER_CHANGES_MAX, "a group advanced {changes} terms in one round");
     harness.target_outage(FAILOVER_TARGET);
     harness.finish("F-5 a leader can receive but not send", rounds).await;
 }
@@ -200,7 +200,7 @@ async fn f14_packet_loss_duplication_and_delay() {
     harness.remarks.push(format!("before: {before}"));
     harness.remarks.push(format!("during: {during}, {elections} elections; {passed}"));
     harness.remarks.push(format_open_loop(offered_before, offered));
-    harness.target("at most one election", elections <= 1);
+    assert!(elections <= 1, "{elections} elections");
     harness.target("at least half of the baseline throughput", offered * 2.0 >= offered_before);
     harness.finish("F-14 5 % packet loss, 1 % duplication, up to 20 ms delay", rounds).await;
 }

@@ -42,7 +42,7 @@ const FAULTS: [Fault; 10] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn f25_random_fault_sequence() {
-    let mut harness = Harness::on_machines("soak").await;
+    let mut harness = Harness::on_machines("sequence").await;
     let rounds = rounds(4);
     let mut drawn = [0; FAULTS.len()];
     let first = harness.memory();
