@@ -43,9 +43,9 @@ async fn rolling_upgrade_behind_haproxy() {
             deployment.wait_progress().await;
             // Node 2 runs the new version in both cases. In the second, node 1 has reported that version before.
             if binary == &new && number == 2 {
-                wait_finalize(&deployment.cluster, "(n3) supports only feature level").await;
+                wait_finalize(&deployment.cluster, "(n3) supports feature levels").await;
             } else if binary == &old && number == 1 {
-                wait_finalize(&deployment.cluster, "(n1) supports only feature level").await;
+                wait_finalize(&deployment.cluster, "(n1) supports feature levels").await;
             }
         }
     }
@@ -67,7 +67,7 @@ async fn rolling_upgrade_behind_haproxy() {
 
     cluster.start_all();
     cluster.replace(3);
-    assert_refused(&mut cluster, 3, &old, "the joining node supports only feature level").await;
+    assert_refused(&mut cluster, 3, &old, "the joining node supports feature levels").await;
 }
 
 /// Three nodes behind HAProxy, under load.
