@@ -23,7 +23,7 @@ pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long leaders can stay unbalanced on a busy machine: after a second stall, a node does not lead for this long.
 const STALL_COOLDOWN: Duration = Duration::from_secs(120);
 /// Maximum number of nodes in a cluster created by [`Cluster::on_machines`].
-const MACHINES_MAX: usize = 5;
+const MACHINES_MAX: usize = 6;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -285,6 +285,7 @@ impl Cluster {
             for shard in &status.shards {
                 let (leader, group) = leader_of(&status, shard.group_id)
                     .ok_or_else(|| anyhow!("shard {} has no leader", shard.group_id))?;
+                ensure!(shard.current_move.is_none() && group.voters == shard.replicas, "{shard:?} is moving");
                 let live = group.voters.iter().filter(|voter| status.nodes.contains_key(voter)).count();
                 ensure!(live >= wanted, "shard {} has {live} of {wanted} replicas", shard.group_id);
                 ensure!(group.voters.len() == live, "shard {} has an unreachable voter", shard.group_id);
@@ -298,7 +299,7 @@ impl Cluster {
             let (_, meta) =
                 leader_of(&status, META_GROUP).ok_or_else(|| anyhow!("the metadata group has no leader"))?;
             let live = meta.voters.iter().filter(|voter| status.nodes.contains_key(voter)).count();
-            ensure!(live >= wanted, "the metadata group has {live} of {wanted} voters");
+            ensure!(live >= if wanted == 4 { 3 } else { wanted }, "the metadata group has {live} of {wanted} voters");
             let is_member = |voter: &u64| {
                 status.members.iter().any(|member| member.node_id == *voter && member.state() != State::Removed)
             };

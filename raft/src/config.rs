@@ -23,6 +23,10 @@ pub struct RaftConfig {
     pub election_min: Duration,
     /// Upper bound of the election timeout. It is also the leader lease.
     pub election_max: Duration,
+    /// How much longer a follower waits for a silent leader while [starved](crate::Groups::set_starved).
+    pub starved_election_delay: Duration,
+    /// How much longer a proposal or read barrier may take while [starved](crate::Groups::set_starved).
+    pub starved_commit_delay: Duration,
     /// Maximum number of append requests in flight per follower and group.
     pub append_window: usize,
     /// No further append request is sent to a follower while this many bytes are in flight to it.
@@ -60,6 +64,8 @@ pub struct RaftConfig {
     pub snapshot_file_bytes_min: u64,
     /// Size of one snapshot chunk.
     pub snapshot_chunk_bytes: usize,
+    /// A pause after each KiB of a snapshot, with which a simulated store takes as long to copy as a large one.
+    pub snapshot_pause_per_kib: Duration,
     /// How long the sender waits for a snapshot chunk to be acknowledged.
     pub snapshot_chunk_timeout: Duration,
     /// How long the sender waits for a snapshot to be installed. It is extended by one second for each 8 MiB.
@@ -79,6 +85,8 @@ impl Default for RaftConfig {
             heartbeat: Duration::from_millis(200),
             election_min: Duration::from_millis(300),
             election_max: Duration::from_millis(600),
+            starved_election_delay: Duration::from_secs(4),
+            starved_commit_delay: Duration::from_secs(10),
             append_window: 16,
             append_window_bytes: 32 << 20,
             append_entries_max: 512,
@@ -96,6 +104,7 @@ impl Default for RaftConfig {
             keep_log_for_slow_bytes: 1 << 30,
             snapshot_file_bytes_min: 8 << 20,
             snapshot_chunk_bytes: 1 << 20,
+            snapshot_pause_per_kib: Duration::ZERO,
             snapshot_chunk_timeout: Duration::from_secs(10),
             snapshot_install_timeout: Duration::from_secs(120),
             snapshots_max: 2,

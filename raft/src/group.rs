@@ -19,9 +19,9 @@ use bristlecone_storage::log::Log;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::Batch;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::impls::OneshotResponder;
-use openraft::{Raft, ReadPolicy, ServerState};
+use openraft::{LinearizerOption, Raft, ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -65,6 +65,8 @@ pub(crate) struct Inner {
     pub kept_for_backup: AtomicU64,
     /// Set when a leader reports that this replica lost acknowledged entries. The replica must then not vote.
     pub quarantined: AtomicBool,
+    /// See [`crate::Groups::set_starved`].
+    pub is_starved: Arc<AtomicBool>,
     /// Closed once the state machine has stopped writing rows.
     pub machine_ended: watch::Receiver<()>,
 }
@@ -188,7 +190,7 @@ impl Group {
     }
 
     /// Replicates `decision` and waits until a quorum has synced it and this node has applied it, for at most
-    /// [`RaftConfig::proposal_timeout`]. A [hold](Group::hold) can delay the start.
+    /// [`RaftConfig::proposal_timeout`], or longer while starved. A [hold](Group::hold) can delay the start.
     ///
     /// # Errors
     /// - [`ProposeError::NotLeader`]: not appended. The epoch has ended; retry on the leader.
@@ -222,11 +224,14 @@ impl Group {
     ///
     /// # Errors
     /// - [`ReadError::NotLeader`]: this node is not the leader.
-    /// - [`ReadError::NoQuorum`]: no quorum responded, or the barrier took more than twice the lease.
+    /// - [`ReadError::NoQuorum`]: the barrier took more than twice the lease. The limit is higher while starved.
     /// - [`ReadError::Stopped`]: the group has stopped.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
-        let (wait, began) = (self.inner.config.lease() * 2, Instant::now());
-        let confirmed = timeout(wait, self.inner.core.ensure_linearizable(ReadPolicy::ReadIndex)).await;
+        let (lease, began) = (self.inner.config.lease(), Instant::now());
+        // The barrier may have to wait for the heartbeat in flight, and then for its own.
+        let wait = lease * 2 + self.if_starved(self.inner.config.starved_commit_delay);
+        let barrier = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(wait);
+        let confirmed = timeout(wait, self.inner.core.ensure_linearizable(barrier)).await;
         self.inner.shared.meters.read_barrier_ended(began.elapsed(), matches!(confirmed, Ok(Ok(_))));
         match confirmed {
             Err(_) => Err(ReadError::NoQuorum),
@@ -300,6 +305,7 @@ impl Group {
             quarantined,
             joint_configs,
             feature_level: applied.cursor.feature_level,
+            snapshots: self.inner.link.sending.lock().clone(),
         }
     }
 
@@ -358,21 +364,36 @@ impl Group {
         if bytes > max {
             return Err(ProposeError::TooLarge { bytes, max });
         }
-        let proposal = Proposal::new(envelope);
-        let (responder, response) = OneshotResponder::new_pair();
+        let config = &self.inner.config;
+        let delay = self.if_starved(config.starved_commit_delay);
+        let renewed_by = Instant::now() + config.lease() + delay;
         let written = async {
             // This wait is inside the timeout, so that a hung disk cannot keep an epoch open.
             self.inner.log.wait_for_capacity().await;
-            self.inner.core.write(proposal).with_leader(leader).responder(responder).await.ok()?;
-            response.await.ok()
+            loop {
+                let (responder, response) = OneshotResponder::new_pair();
+                self.inner.core.write(Proposal::new(envelope)).with_leader(leader).responder(responder).await.ok()?;
+                match response.await.ok()? {
+                    // Nothing was appended, and the next heartbeat may renew the lease.
+                    Err(ClientWriteError::ForwardToLeader(forward))
+                        if forward.reason == ForwardReason::LeaseExpired && Instant::now() < renewed_by => {}
+                    outcome => return Some(outcome),
+                }
+                tokio::time::sleep(config.heartbeat / 10).await;
+            }
         };
-        match timeout(self.inner.config.proposal_timeout(bytes), written).await {
+        match timeout(config.proposal_timeout(bytes) + delay, written).await {
             Ok(Some(Ok(done))) => Ok((done.data, done.log_id.index)),
             Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => {
                 Err(ProposeError::NotLeader { hint: self.hint(&forward) })
             }
             Ok(Some(Err(_)) | None) | Err(_) => Err(ProposeError::Unknown),
         }
+    }
+
+    /// Returns `delay` while the node is starved, and otherwise zero.
+    pub(crate) fn if_starved(&self, delay: Duration) -> Duration {
+        if self.inner.is_starved.load(Ordering::Relaxed) { delay } else { Duration::ZERO }
     }
 
     /// Returns the leader to which openraft redirects the caller, unless it is unknown or is this node.

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Log, LogError};
@@ -86,6 +86,7 @@ pub(crate) struct Node {
     settings: Arc<Config>,
     pub snapshots: Arc<Snapshots>,
     growth: Arc<LogGrowth>,
+    is_starved: Arc<AtomicBool>,
     groups: RwLock<BTreeMap<GroupId, Group>>,
     /// Held while a group is created, opened or removed.
     changing: tokio::sync::Mutex<()>,
@@ -115,6 +116,7 @@ impl Groups {
             settings,
             snapshots: Arc::new(snapshots),
             growth,
+            is_starved: Arc::default(),
             groups: RwLock::new(BTreeMap::new()),
             changing: tokio::sync::Mutex::new(()),
             background_tasks: Mutex::default(),
@@ -192,6 +194,12 @@ impl Groups {
     pub async fn create_empty(&self, id: GroupId) -> Result<Group, Error> {
         let nothing = AppliedState::new(Some(EMPTY_LOG_ID), StoredMembership::default(), Default::default(), None);
         self.create_replica(id, nothing).await
+    }
+
+    /// Says whether a lack of CPU or disk time explains late messages. If so, elections begin and commits time out
+    /// later, because a new leader or epoch would only add to the load.
+    pub fn set_starved(&self, is_starved: bool) {
+        self.node.is_starved.store(is_starved, Ordering::Relaxed);
     }
 
     /// Returns the log that all groups share.
@@ -344,6 +352,7 @@ impl Node {
             gate: Gate::default(),
             kept_for_backup: AtomicU64::new(u64::MAX),
             quarantined: AtomicBool::new(false),
+            is_starved: Arc::clone(&self.is_starved),
             machine_ended,
         };
         let group = Group { inner: Arc::new(inner) };

@@ -9,7 +9,7 @@
 //! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`].
 //! - A follower's timer is always running before an election can become due. The timer starts within two heartbeat
 //!   intervals of the last contact with the leader. An election is not due until the lease has expired, and the lease
-//!   lasts at least three intervals.
+//!   lasts at least three intervals. On a starved node the timer starts later, which postpones the election.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use crate::NodeId;
 use crate::group::Group;
 use crate::groups::Groups;
 
@@ -82,20 +83,22 @@ impl Group {
             return leadership.leader.is_some() && self.inner.leader_contact.silence() < within;
         }
         let voters = self.status().voters;
+        voters.iter().filter(|node| self.has_contact_with(**node, within)).count() > voters.len() / 2
+    }
+
+    /// Returns whether `node` is this node, or has acknowledged it as the leader in the last `within`.
+    pub fn has_contact_with(&self, node: NodeId, within: Duration) -> bool {
         let metrics = self.inner.core.data_metrics();
-        let metrics = metrics.borrow_watched();
-        let is_recent = |node: &u64| {
-            let at = metrics.heartbeat.as_ref().and_then(|acks| acks.get(node).copied().flatten());
-            *node == self.inner.me || at.is_some_and(|at| at.elapsed() < within)
-        };
-        voters.iter().filter(|node| is_recent(node)).count() > voters.len() / 2
+        let at = metrics.borrow_watched().heartbeat.as_ref().and_then(|acks| acks.get(&node).copied().flatten());
+        node == self.inner.me || at.is_some_and(|at| at.elapsed() < within)
     }
 
     /// Runs openraft's timer only if an election may become due. Returns whether this node is the leader.
     fn update_election_timer(&self, heartbeat: Duration) -> bool {
         let leadership = *self.inner.leadership.borrow();
-        let needed = !leadership.is_local
-            && (leadership.leader.is_none() || self.inner.leader_contact.silence() >= heartbeat * 3 / 2);
+        let silence_max = heartbeat * 3 / 2 + self.if_starved(self.inner.config.starved_election_delay);
+        let needed =
+            !leadership.is_local && (leadership.leader.is_none() || self.inner.leader_contact.silence() >= silence_max);
         if self.inner.leader_contact.timer_enabled.swap(needed, Ordering::Relaxed) != needed {
             self.inner.core.runtime_config().tick(needed);
         }

@@ -109,7 +109,7 @@ impl Group {
     /// The caller must not propose during the transfer, and must treat its epoch as ended whatever the result.
     ///
     /// # Errors
-    /// - [`Error::Rejected`]: `to` is this node, or is not a member.
+    /// - [`Error::Rejected`]: `to` is this node, or is not a voter.
     /// - [`Error::NotLeader`]: this node is not the leader, or a node other than `to` was elected.
     /// - [`Error::Timeout`]: `to` did not catch up within one lease, or no leader was elected within three.
     /// - [`Error::Stopped`]: the group has stopped.
@@ -120,6 +120,9 @@ impl Group {
         let wait = self.inner.config.lease();
         let all = |matched: Option<LogId>, last: u64| matched.is_some_and(|id| id.index >= last);
         self.wait_matched(to, wait, all).await?;
+        if !self.status().voters.contains(&to) {
+            return Err(Error::Rejected(format!("node {to} is not a voter")));
+        }
         self.inner.core.trigger().transfer_leader(to).await.map_err(|_| Error::Stopped)?;
         let mut leadership = self.leadership();
         match timeout(wait * 3, leadership.wait_for(|now| !now.is_local && now.leader.is_some())).await {

@@ -50,6 +50,8 @@ pub(crate) struct Link {
     pub snapshots: Arc<Snapshots>,
     pub config: RaftConfig,
     pub last_stall: LastStall,
+    /// The snapshots that are being sent, by receiver.
+    pub sending: Mutex<BTreeMap<NodeId, record::SnapshotProgress>>,
     log: Log,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
 }
@@ -117,6 +119,7 @@ impl Link {
             snapshots,
             config,
             last_stall: LastStall::default(),
+            sending: Mutex::default(),
             log,
             peers: Mutex::default(),
         }
@@ -237,7 +240,13 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 Role::Heartbeat => {
                     // The replicas that serve the commits also confirm the read barriers.
                     peer.pace.standby_ended().await;
-                    Pipeline::heartbeat(self.link.clone(), self.to, peer, input, option.hard_ttl())
+                    Pipeline::heartbeat(
+                        self.link.clone(),
+                        self.to,
+                        peer,
+                        input,
+                        option.hard_ttl().max(self.link.config.lease()),
+                    )
                 }
                 Role::Main | Role::Snapshot => Pipeline::replication(self.link.clone(), self.to, peer, input),
             };
@@ -313,7 +322,8 @@ impl Client {
             transfer: rpc.leadership_transfer,
         };
         let request = frame::request(kind, self.link.shared.group, &message);
-        let response: frame::VoteResponse = self.link.call(self.to, Lane::Control, request, option.hard_ttl()).await?;
+        let wait = option.hard_ttl().max(self.link.config.lease());
+        let response: frame::VoteResponse = self.link.call(self.to, Lane::Control, request, wait).await?;
         let vote = response.vote.as_ref().ok_or_else(|| status_error(self.to, Status::Malformed))?;
         Ok(VoteResponse::new(types::vote_from(vote), response.last.as_ref().map(types::log_id_from), response.granted))
     }

@@ -201,7 +201,7 @@ impl Snapshots {
     }
 
     /// Estimates the size of the group's rows on disk.
-    fn estimate_bytes(&self, shared: &Shared) -> Result<u64, Error> {
+    pub fn estimate_bytes(&self, shared: &Shared) -> Result<u64, Error> {
         let slots = |extent: &record::Extent| u64::from(extent.end_slot.saturating_sub(extent.first_slot));
         let own = shared.with_applied(|applied| applied.extent.as_ref().map_or(0, slots));
         let all: u64 = self.extents.lock().values().map(slots).sum();

@@ -4,7 +4,7 @@
 //! - All files and the applied state come from one view of the store, which stays open until the export is dropped.
 //!   They are therefore the rows at one log id, however long the transfer takes.
 //! - A file is deleted when the next one is requested.
-//! - Removing a replica deletes its table files regardless of open views. So a file counts only if the replica still
+//! - Open views need not keep the rows of a removed replica. So a file counts only if the replica still
 //!   exists after the file was written.
 //! - The view and the retained log use more disk space over time. The export fails before the disk is full, which
 //!   releases both.

@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_raft_proto::record::SnapshotProgress;
 use bristlecone_storage::log::Log;
 use bristlecone_storage::state::SnapshotFile;
 use bristlecone_storage::vfs::{VfsFile, read_exact_at};
@@ -133,6 +134,8 @@ struct Transfer<'l> {
 
 impl<'l> Transfer<'l> {
     fn new(link: &'l Link, to: NodeId, id: u64) -> Self {
+        let estimated_bytes = link.snapshots.estimate_bytes(&link.shared).unwrap_or(0);
+        link.sending.lock().insert(to, SnapshotProgress { sent_bytes: 0, estimated_bytes });
         Self { link, to, id, throttle: Throttle::new(link), files: 0, bytes: 0 }
     }
 
@@ -186,7 +189,11 @@ impl<'l> Transfer<'l> {
             let (_, took) = self.step(request, link.config.snapshot_chunk_timeout).await?;
             link.shared.meters.snapshot_sent_bytes.increment(len);
             offset += len;
+            link.sending.lock().entry(self.to).or_default().sent_bytes = self.bytes + offset;
             self.throttle.pause(took).await;
+            if !link.config.snapshot_pause_per_kib.is_zero() {
+                sleep(link.config.snapshot_pause_per_kib.mul_f64(len as f64 / 1024.0)).await;
+            }
         }
         self.files += 1;
         self.bytes += file.bytes;
@@ -212,6 +219,12 @@ impl<'l> Transfer<'l> {
                 outcome => return Ok((accepted(self.to, outcome)?, began.elapsed())),
             }
         }
+    }
+}
+
+impl Drop for Transfer<'_> {
+    fn drop(&mut self) {
+        self.link.sending.lock().remove(&self.to);
     }
 }
 

@@ -50,7 +50,7 @@ impl<'l> Throttle<'l> {
 
     /// Keeps the entries that were appended during a successful transfer. If they were purged because there are many,
     /// the receiver would need another snapshot, and would never catch up.
-    pub fn finish(self) {
+    pub fn finish(&self) {
         let shared = &self.link.shared;
         let until = Instant::now() + self.began.elapsed() * CATCH_UP_FACTOR;
         shared.allow_catch_up(shared.appended_bytes() - self.appended_first, until);

@@ -24,7 +24,7 @@ use bristlecone_storage::runtime::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::stall::StallDetector;
+use super::stall::{DELAY_MIN, StallDetector};
 
 /// Interval between clock broadcasts, which also serve as liveness heartbeats.
 pub const BROADCAST_INTERVAL: Duration = Duration::from_millis(500);
@@ -137,17 +137,27 @@ impl Clocks {
     pub fn reading(&self, declines_leadership: bool) -> ClockReading {
         // Reading the clock twice a second keeps slow drift from being mistaken for a step.
         self.wall();
-        let scheduling_delay_us = u32::try_from(self.stall_detector.median_delay().as_micros()).unwrap_or(u32::MAX);
+        let scheduling_delay_us = u32::try_from(self.stall_detector.peak_delay().as_micros()).unwrap_or(u32::MAX);
         ClockReading { wall: self.clock.wall(), declines_leadership, scheduling_delay_us, ..ClockReading::default() }
     }
 
     /// Returns whether this node is, or recently was, starved of CPU or disk time while its peers were not.
     pub fn is_stalled(&self) -> bool {
+        self.stall_detector.is_stalled(self.peer_delays())
+    }
+
+    /// Returns whether this node, or most of its peers, recently lacked CPU or disk time. Late messages are then no
+    /// sign of a failure.
+    pub fn is_starved(&self) -> bool {
+        let others = self.peer_delays();
+        let starved = others.iter().filter(|delay| **delay >= DELAY_MIN).count();
+        self.stall_detector.peak_delay() >= DELAY_MIN || starved > others.len() / 2
+    }
+
+    fn peer_delays(&self) -> Vec<Duration> {
         let readings = self.readings.lock();
         let last = readings.values().filter_map(VecDeque::back).filter(|reading| reading.at.elapsed() < READING_TTL);
-        let others = last.map(|reading| reading.late).collect();
-        drop(readings);
-        self.stall_detector.is_stalled(others)
+        last.map(|reading| reading.late).collect()
     }
 
     /// Returns whether the peer declined leadership in its latest reading.
@@ -217,7 +227,9 @@ impl Clocks {
 
     /// Returns how far the median clock is ahead of ours, in nanoseconds, if the skew exceeds the limit.
     pub fn excessive_skew(&self) -> Option<i64> {
-        self.median_offset().filter(|median| median.abs() > CLOCK_SKEW_NANOS_MAX)
+        // On a starved cluster all readings can be late. Every node would then seem to be ahead, and none would lead.
+        let is_delay = |median: &i64| (-nanos(READING_TTL)..0).contains(median) && self.is_starved();
+        self.median_offset().filter(|median| median.abs() > CLOCK_SKEW_NANOS_MAX && !is_delay(median))
     }
 
     /// Returns how far the median clock is ahead of ours, in nanoseconds, or `None` if no peer has a recent reading.
@@ -313,6 +325,23 @@ mod tests {
         }
         assert!(clocks.is_trusted());
         assert_eq!(clocks.excessive_skew(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_that_are_starved_in_turns_are_neither_stalled_nor_skewed() {
+        let [own, peer] = [SECOND, 0].map(|wall| Clocks::new(Arc::new(Fixed(wall))));
+        let run = |clocks: &Clocks, samples, ms| {
+            (0..samples).for_each(|_| clocks.stall_detector.record_delay(Duration::from_millis(ms)));
+            (2..=3).for_each(|node| own.record_reading(node, peer.reading(false)));
+        };
+        run(&peer, 20, 60);
+        run(&peer, 40, 1);
+        run(&own, 20, 60);
+        assert_eq!((own.is_starved(), own.is_stalled(), own.excessive_skew()), (true, false, None));
+        run(&own, 140, 1);
+        assert!(own.is_starved(), "its peers still are");
+        run(&peer, 140, 1);
+        assert_eq!((own.is_starved(), own.excessive_skew()), (false, Some(-SECOND)));
     }
 
     #[derive(Debug, Default)]

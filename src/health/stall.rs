@@ -6,7 +6,7 @@
 //! container limit, a noisy neighbour or a failing disk. A stalled node gives up leadership, because a slow leader
 //! delays every request, whereas a slow follower delays none. If all nodes are late, the cause is load, and leadership
 //! stays where it is. Nodes compare their median delays, so a single long pause, such as a suspended process, has no
-//! effect.
+//! effect. Overloaded nodes are late in turns, so each reports its recent peak to the others.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,8 +19,14 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of samples in the sliding window, which covers five seconds.
 const WINDOW_SAMPLES: usize = 20;
 /// A node is stalled if its median delay is at least `DELAY_MIN` and at least `PEER_FACTOR` times that of its peers.
-const DELAY_MIN: Duration = Duration::from_millis(30);
+pub const DELAY_MIN: Duration = Duration::from_millis(30);
 const PEER_FACTOR: u32 = 4;
+/// The factor if the peers are starved too. They would be just as late if they took over this node's load.
+const STARVED_PEER_FACTOR: u32 = 20;
+/// For how many samples a node must stand out. When load rises, its peers are late too a moment later.
+const CONFIRMATION_SAMPLES: usize = 10;
+/// Number of samples over which the peak of the median delay is taken, which cover 30 seconds.
+const PEAK_SAMPLES: usize = 120;
 /// How long a stalled node declines leadership. A follower has less load, so a node that looks healthy as a follower
 /// may not have recovered. If it stalls again within `RELAPSE_WINDOW` after a cooldown, the next cooldown is twice as
 /// long, up to `LEADERSHIP_COOLDOWN_MAX`.
@@ -38,6 +44,8 @@ pub struct StallDetector {
 struct State {
     /// The most recent delays, oldest first.
     late: VecDeque<Duration>,
+    /// The median delay after each recent sample, oldest first.
+    medians: VecDeque<Duration>,
     /// The end and the length of the latest cooldown.
     cooldown: Option<(Instant, Duration)>,
 }
@@ -50,19 +58,31 @@ impl StallDetector {
             state.late.pop_front();
         }
         state.late.push_back(late);
+        if state.medians.len() == PEAK_SAMPLES {
+            state.medians.pop_front();
+        }
+        if state.late.len() == WINDOW_SAMPLES {
+            let current = median(state.late.iter().copied().collect());
+            state.medians.push_back(current);
+        }
     }
 
     /// Returns the median of the recent delays, or zero until the window is full.
     pub fn median_delay(&self) -> Duration {
-        let state = self.state.lock();
-        if state.late.len() < WINDOW_SAMPLES { Duration::ZERO } else { median(state.late.iter().copied().collect()) }
+        self.state.lock().medians.back().copied().unwrap_or_default()
     }
 
-    /// Returns whether this node is stalled or still in its cooldown. `others` holds the median delay of each peer.
+    /// Returns the highest median delay of the last 30 seconds.
+    pub fn peak_delay(&self) -> Duration {
+        self.state.lock().medians.iter().max().copied().unwrap_or_default()
+    }
+
+    /// Returns whether this node is stalled or still in its cooldown. `others` holds the peak delay of each peer.
     pub fn is_stalled(&self, others: Vec<Duration>) -> bool {
-        let own = self.median_delay();
-        let is_outlier = !others.is_empty() && own >= median(others) * PEER_FACTOR;
         let (mut state, now) = (self.state.lock(), Instant::now());
+        let own = state.medians.iter().rev().take(CONFIRMATION_SAMPLES).min().copied().unwrap_or_default();
+        let (has_peers, usual) = (!others.is_empty(), median(others));
+        let is_outlier = has_peers && own >= usual * if usual < DELAY_MIN { PEER_FACTOR } else { STARVED_PEER_FACTOR };
         if own >= DELAY_MIN && is_outlier {
             let cooldown = match state.cooldown {
                 Some((until, cooldown)) if now < until => cooldown,
@@ -116,6 +136,9 @@ mod tests {
         assert!(!with_delays([40 * MS; WINDOW_SAMPLES]).is_stalled(vec![30 * MS, 50 * MS]), "all nodes are late");
         assert!(!with_delays([40 * MS; WINDOW_SAMPLES]).is_stalled(vec![]), "no peers to compare with");
         assert!(!with_delays([40 * MS; WINDOW_SAMPLES - 1]).is_stalled(vec![MS, MS]), "too few samples");
+        assert!(!with_delays([450 * MS; WINDOW_SAMPLES]).is_stalled(vec![50 * MS; 2]), "it has most of the load");
+        let first = with_delays([MS; WINDOW_SAMPLES].into_iter().chain([40 * MS; 15]));
+        assert!(first.median_delay() == 40 * MS && !first.is_stalled(vec![MS, MS]), "the load has only just risen");
         let stopped = with_delays((0..WINDOW_SAMPLES).map(|wake| if wake % 4 == 0 { 20_000 * MS } else { MS }));
         assert!(!stopped.is_stalled(vec![MS, MS]), "the process was suspended a few times");
     }

@@ -77,11 +77,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
             }
             reply.namespace = Some(put_namespace(view, &mut rows, namespace)?);
         }
-        meta_call::Kind::PutShard(shard) => {
-            if view.shard(shard.group_id).is_none_or(|known| **known != shard) {
-                rows.put_row(META_SLOT, &Key::Shard { group: shard.group_id }, &shard);
-            }
-        }
+        meta_call::Kind::PutShard(shard) => super::placement::put(view, &mut rows, shard)?,
     }
     size::check(view, &reply)?;
     Ok((rows, reply))

@@ -128,6 +128,16 @@ impl MetaView {
         self.members.get(&node_id)
     }
 
+    /// Returns the state of a member, or `Unspecified` if the node is unknown.
+    pub fn state_of(&self, node_id: u64) -> record::member::State {
+        self.member(node_id).map(|member| member.state()).unwrap_or_default()
+    }
+
+    /// Returns whether a node is a member that is not leaving.
+    pub fn keeps_replicas(&self, node_id: u64) -> bool {
+        matches!(self.state_of(node_id), record::member::State::Active | record::member::State::Draining)
+    }
+
     /// Returns all members, including removed ones.
     pub fn members(&self) -> impl Iterator<Item = &Arc<record::Member>> {
         self.members.values()

@@ -108,6 +108,7 @@ fn shard_map(settings: BootstrapSettings, nodes: &[u64]) -> Vec<Shard> {
             end_slot,
             replicas,
             preferred_leader,
+            ..Shard::default()
         }
     };
     (0..shards).map(shard).collect()

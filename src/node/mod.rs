@@ -498,6 +498,8 @@ pub struct Internals {
     pub queues: Queues,
     /// The node's health.
     pub health: Arc<Health>,
+    /// What the node knows of its own and its peers' clocks and delays.
+    pub clocks: Arc<Clocks>,
     /// Status reports and leadership transfer.
     pub control: Arc<ClusterControl>,
     /// Scans for the data of a namespace.
@@ -529,6 +531,7 @@ impl Node {
             peers: ctx.peers.clone(),
             queues: ctx.queues.clone(),
             health: Arc::clone(&ctx.health),
+            clocks: Arc::clone(&ctx.clocks),
             control: Arc::clone(&ctx.control),
             namespace_data: Arc::clone(self.service.frontend().namespace_data()),
         }

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::health::Health;
-use crate::metadata::{META_GROUP, META_VOTERS_MAX, Meta, MetaView, group_name};
+use crate::metadata::{META_GROUP, Meta, MetaView, group_name};
 use crate::routing::ClusterControl;
 use crate::shard::Shards;
 
@@ -111,8 +111,8 @@ async fn lag(ctx: &ReadinessContext) -> Option<String> {
     for shard in view.shards() {
         if shard.replicas.contains(&ctx.me) {
             groups.push(shard.group_id);
-        } else if must_vote && shard.replicas.iter().filter(|node| stays(&view, **node)).count() < factor {
-            // Placement is about to assign the missing replica, to this node or another.
+        } else if must_vote && view.members().filter(|member| stays(&view, member.node_id)).count() <= factor {
+            // With so few members, each one needs a replica of every shard.
             return Some(format!("{} lacks a replica", group_name(shard.group_id)));
         }
     }
@@ -138,7 +138,8 @@ async fn replica_lag(ctx: &ReadinessContext, group_id: u64, must_vote: bool) -> 
     if group.wait_applied(position, LAG_MAX).await.is_err() {
         return Some(format!("its replica of {name} is catching up: at entry {} of {position}", group.applied()));
     }
-    let has_room = group_id != META_GROUP || led.voters.len() < META_VOTERS_MAX;
+    // Beyond three, the meta group gains voters only in pairs.
+    let has_room = group_id != META_GROUP || led.voters.len() < 3;
     (must_vote && has_room && !led.voters.contains(&ctx.me)).then(|| format!("its replica of {name} does not vote yet"))
 }
 

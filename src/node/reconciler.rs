@@ -5,18 +5,23 @@
 //! The loops are level-triggered: each pass compares the actual state with the desired one, and takes one step per
 //! group. Safety does not depend on them, and the next pass resumes whatever a crash interrupted.
 
+mod groups;
+mod membership;
+mod moves;
+mod replicas;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::node::{
-    MetaCall, Notice, Refusal, Request, StatusRequest, StopPhase, meta_call, notice, request, response,
-};
+use bristlecone_proto::node::{MetaCall, Notice, Refusal, Request, StatusReply, StopPhase, meta_call, notice, request};
 use bristlecone_proto::raft::GroupStatus;
+use bristlecone_proto::record::Member;
 use bristlecone_proto::record::member::State;
-use bristlecone_proto::record::{Member, Shard};
 use bristlecone_raft::{Group, Groups};
+use futures::future::join_all;
 use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep_until, timeout};
 
 use super::env::Env;
@@ -24,9 +29,8 @@ use super::identity::removed_message;
 use super::readiness::{self, ReadinessContext};
 use crate::health::{Clocks, Disk, Health, clocks, stall};
 use crate::matching::Queues;
-use crate::metadata::{META_GROUP, META_VOTERS_MAX, Meta, MetaView, placement};
+use crate::metadata::{Meta, MetaView, placement};
 use crate::routing::ClusterControl;
-use crate::shard::freshness::is_behind_fence;
 use crate::shard::{ShardContext, Shards};
 use crate::transport::{Peers, ProbeResult};
 
@@ -34,22 +38,16 @@ use crate::transport::{Peers, ProbeResult};
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of one reconciliation step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many entries a replica may lag and still be promoted to voter or preferred leader.
-const LAG_MAX: u64 = 100;
-/// How long a replica must be both unassigned in the metadata and dropped by its leader before it is removed.
-const REPLICA_REMOVAL_GRACE: Duration = Duration::from_secs(5);
+/// Interval between passes right after a change.
+const PASS_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// How long a node may take to report its status.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node checks whether it has been removed from the cluster.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval between warnings that this node leads groups although it is ineligible.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a node may need, once its metadata is current, to compare clocks with its peers.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// How long placement expects a silent member to return.
-const RETURN_GRACE: Duration = Duration::from_secs(30);
-/// A leader keeps a group for at least this long, unless it is ineligible. A node that was down may become a group's
-/// leader before it receives the metadata that makes it the preferred leader. Without this minimum, it would transfer
-/// the leadership straight back.
-const TENURE_MIN: Duration = Duration::from_secs(3);
 /// The disk is checked once in this many passes.
 const DISK_CHECK_PASSES: u32 = 4;
 
@@ -85,9 +83,10 @@ pub(super) fn spawn(
     tasks.spawn_service("membership", track_members(ctx.clone()));
     tasks.spawn_service("quorum monitor", super::quorum::watch(ctx.clone()));
     tasks.spawn_service("readiness", readiness::watch(readiness));
-    tasks.spawn_service("replica reconciler", reconcile_replicas(ctx.clone()));
-    tasks.spawn_service("group reconciler", reconcile_groups(ctx.clone()));
-    tasks.spawn_service("placement", reconcile_placement(ctx.clone()));
+    tasks.spawn_service("replica reconciler", replicas::run(ctx.clone()));
+    tasks.spawn_service("group reconciler", groups::run(ctx.clone()));
+    tasks.spawn_service("eligibility monitor", warn_if_ineligible(ctx.clone()));
+    tasks.spawn_service("placement", moves::run(ctx.clone()));
     tasks.spawn(register(ctx.clone(), me, seeds));
     tasks.spawn(exit_if_removed(ctx.clone(), fatal.clone()));
 }
@@ -103,7 +102,8 @@ async fn broadcast_clock_periodically(ctx: Arc<ReconcilerContext>) {
 
 /// Sends every member this node's clock, whether it declines leadership, and its shutdown phase.
 pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
-    let declines_leadership = ctx.health.is_stopping() || ineligibility(ctx, view).is_some();
+    let declines_leadership =
+        ctx.health.is_stopping() || !ctx.clocks.is_trusted() || ineligibility(ctx, view).is_some();
     for member in view.present_members().filter(|member| member.node_id != ctx.me) {
         let mut reading = ctx.clocks.reading(declines_leadership);
         reading.set_stop_phase(ctx.health.stop_phase());
@@ -119,6 +119,7 @@ async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
         let due = Instant::now() + stall::SAMPLE_INTERVAL;
         sleep_until(due).await;
         ctx.clocks.stall_detector.record_delay(due.elapsed().max(ctx.groups.log().busy_for()));
+        ctx.groups.set_starved(ctx.clocks.is_starved());
     }
 }
 
@@ -192,260 +193,90 @@ fn brokers(ctx: &ReconcilerContext, view: &MetaView) -> Vec<u64> {
     alive(ctx, view).into_iter().filter(|node| !is_gone(node)).collect()
 }
 
-/// Creates the replicas that are assigned to this node, opens their shards, and removes the others.
-async fn reconcile_replicas(ctx: Arc<ReconcilerContext>) {
-    let mut ticker = interval(PASS_INTERVAL);
-    let mut unwanted: BTreeMap<u64, Instant> = BTreeMap::new();
-    loop {
-        ticker.tick().await;
-        // The shutdown is about to close the groups. Skip the pass, which would mistake them for missing replicas.
-        if ctx.health.stop_phase() == StopPhase::Drained {
-            continue;
-        }
-        let view = ctx.meta.view();
-        for shard in view.shards().filter(|shard| shard.replicas.contains(&ctx.me)) {
-            unwanted.remove(&shard.group_id);
-            if ctx.groups.group(shard.group_id).is_none()
-                && let Err(error) = ctx.groups.create_empty(shard.group_id).await
-            {
-                tracing::warn!(group = shard.group_id, %error, "failed to create replica");
-            }
-        }
-        for group in ctx.groups.list().into_iter().filter(|group| group.id() != META_GROUP) {
-            if ctx.shards.get(group.id()).is_none() {
-                ctx.shards.open(group.clone(), &ctx.shard_context);
-            }
-            let wanted = view.shard(group.id()).is_none_or(|shard| shard.replicas.contains(&ctx.me));
-            if wanted || is_still_member(&ctx, &view, &group).await {
-                unwanted.remove(&group.id());
-                continue;
-            }
-            if unwanted.entry(group.id()).or_insert_with(Instant::now).elapsed() >= REPLICA_REMOVAL_GRACE {
-                ctx.shards.close(group.id());
-                match ctx.groups.remove(group.id()).await {
-                    Ok(()) => tracing::info!(group = group.id(), "local replica removed"),
-                    Err(error) => tracing::warn!(group = group.id(), %error, "failed to remove replica"),
-                }
-            }
-        }
+/// Paces a loop. A move takes several steps on different nodes, so passes follow each other quickly after a change.
+struct Pace {
+    view: watch::Receiver<Arc<MetaView>>,
+    interval: Duration,
+}
+
+impl Pace {
+    fn new(ctx: &ReconcilerContext) -> Self {
+        Self { view: ctx.meta.watch(), interval: PASS_INTERVAL }
+    }
+
+    /// Waits for the next pass, which a change of the metadata brings forward.
+    async fn wait(&mut self, has_changed: bool) {
+        self.interval = if has_changed { PASS_INTERVAL_MIN } else { (self.interval * 5 / 4).min(PASS_INTERVAL) };
+        let earliest = Instant::now() + PASS_INTERVAL_MIN;
+        drop(timeout(self.interval, self.view.changed()).await);
+        sleep_until(earliest).await;
     }
 }
 
-/// Returns whether the group's leader still lists this node as a member. Returns `true` if no leader responds.
-async fn is_still_member(ctx: &ReconcilerContext, view: &MetaView, group: &Group) -> bool {
-    let Some(shard) = view.shard(group.id()) else { return true };
-    for node in shard.replicas.iter().filter(|node| **node != ctx.me) {
-        let request =
-            Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(StatusRequest::default())) };
-        let Ok(response) = ctx.peers.call(*node, request, Duration::from_secs(1)).await else { continue };
-        let Some(response::Kind::Status(status)) = response.kind else { continue };
-        let leads = |status: &&GroupStatus| status.group_id == group.id() && status.leader == *node;
-        if let Some(status) = status.groups.iter().find(leads) {
-            return status.voters.contains(&ctx.me) || status.learners.contains(&ctx.me);
-        }
-    }
-    true
+/// The status of each member that responded.
+struct Reports {
+    /// By node id, without the groups.
+    nodes: BTreeMap<u64, StatusReply>,
+    /// By group id and node id.
+    groups: BTreeMap<(u64, u64), GroupStatus>,
 }
 
-/// Reconciles the membership and the leader of each group that this node leads.
-async fn reconcile_groups(ctx: Arc<ReconcilerContext>) {
+impl Reports {
+    async fn collect(ctx: &ReconcilerContext) -> Self {
+        let ask = |node| async move { Some((node, ctx.control.status_of(node, REPORT_TIMEOUT).await?)) };
+        Self::new(join_all(alive(ctx, &ctx.meta.view()).into_iter().map(ask)).await.into_iter().flatten().collect())
+    }
+
+    fn new(mut nodes: BTreeMap<u64, StatusReply>) -> Self {
+        let mut groups = BTreeMap::new();
+        for (node, reply) in &mut nodes {
+            groups.extend(reply.groups.drain(..).map(|replica| ((replica.group_id, *node), replica)));
+        }
+        Self { nodes, groups }
+    }
+
+    /// Returns the node id and status of each replica of a group.
+    fn replicas(&self, group: u64) -> impl Iterator<Item = (u64, &GroupStatus)> {
+        self.groups.range((group, 0)..=(group, u64::MAX)).map(|((_, node), status)| (*node, status))
+    }
+
+    /// Returns the report of the latest leader that any replica knows, if that node responded and still leads.
+    fn of_leader(&self, group: u64) -> Option<&GroupStatus> {
+        let known = self.replicas(group).map(|(_, status)| (status.term, status.leader));
+        let (_, leader) = known.filter(|(_, leader)| *leader != 0).max()?;
+        self.groups.get(&(group, leader)).filter(|status| status.leader == leader)
+    }
+}
+
+/// Warns while this node is ineligible for a reason that no operator asked for.
+async fn warn_if_ineligible(ctx: Arc<ReconcilerContext>) {
     let mut ticker = interval(PASS_INTERVAL);
-    let mut warned: Option<Instant> = None;
-    let mut caught_up_at: Option<Instant> = None;
-    let mut led_since: BTreeMap<u64, Instant> = BTreeMap::new();
+    let (mut warned, mut caught_up_at): (Option<Instant>, Option<Instant>) = (None, None);
+    let mut led = false;
     loop {
         ticker.tick().await;
-        let view = ctx.meta.view();
         let is_settled =
             ctx.health.is_caught_up() && caught_up_at.get_or_insert_with(Instant::now).elapsed() >= SETTLE_TIME;
-        let live = alive(&ctx, &view);
-        for group in ctx.groups.list() {
-            // A stopping node transfers its leaderships itself.
-            if !group.leadership().borrow().is_local || ctx.health.stop_phase() >= StopPhase::TransferringLeadership {
-                led_since.remove(&group.id());
-                continue;
+        // The groups may have been handed over since the previous pass.
+        let leads = ctx.groups.list().iter().any(|group| group.leadership().borrow().is_local);
+        let matters = (std::mem::replace(&mut led, leads) || leads) && !ctx.health.is_stopping();
+        match ineligibility(&ctx, &ctx.meta.view()) {
+            None => warned = None,
+            Some(Ineligible::NotActive) => {}
+            // This is normal during startup, when the clock offset is not measured yet.
+            Some(Ineligible::ClockUnconfirmed) if !is_settled => {}
+            Some(reason) if matters && warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) => {
+                tracing::warn!(%reason, "node is ineligible for leadership");
+                warned = Some(Instant::now());
             }
-            let tenure = led_since.entry(group.id()).or_insert_with(Instant::now).elapsed();
-            match ineligibility(&ctx, &view) {
-                // Do not warn: an operator asked this node to drain or leave.
-                Some(_)
-                    if view.member(ctx.me).is_some_and(|me| matches!(me.state(), State::Draining | State::Leaving)) => {
-                }
-                Some(_) if ctx.health.is_stopping() => {}
-                // Do not warn. This is normal during startup, when the clock offset is not measured yet or the metadata
-                // is stale.
-                Some(Ineligible::ClockUnconfirmed | Ineligible::NotActive) if !is_settled => {}
-                Some(reason) if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) => {
-                    tracing::warn!(%reason, "node is ineligible for leadership");
-                    warned = Some(Instant::now());
-                }
-                Some(_) => {}
-                None => warned = None,
-            }
-            let step = async {
-                match view.shard(group.id()) {
-                    Some(shard) => reconcile_shard(&ctx, &view, &group, shard, &live, tenure).await,
-                    None if group.id() == META_GROUP => reconcile_meta_group(&ctx, &view, &group, &live).await,
-                    None => Ok(()),
-                }
-            };
-            match timeout(STEP_TIMEOUT, step).await {
-                Ok(Ok(())) => {}
-                Ok(Err(reason)) => {
-                    tracing::info!(group = group.id(), reason, "group reconciliation failed; will retry");
-                }
-                Err(_) => tracing::info!(group = group.id(), "group reconciliation timed out; will retry"),
-            }
+            Some(_) => {}
         }
     }
 }
 
-async fn reconcile_shard(
-    ctx: &ReconcilerContext,
-    view: &MetaView,
-    group: &Group,
-    shard: &Shard,
-    live: &BTreeSet<u64>,
-    tenure: Duration,
-) -> Result<(), String> {
-    let wanted: BTreeSet<u64> = shard.replicas.iter().copied().collect();
-    if reconcile_members(ctx, view, group, &wanted, &wanted, live).await? {
-        return Ok(());
-    }
-    let status = group.status();
-    let is_eligible = |node: &u64| status.voters.contains(node) && accepts_leadership(ctx, live, *node);
-    let must_transfer = must_not_lead(ctx, view) || !wanted.contains(&ctx.me) || is_behind_fence(group, &ctx.meta);
-    let preferred = Some(shard.preferred_leader).filter(|node| is_eligible(node));
-    let target = match preferred {
-        Some(preferred) if is_caught_up(&status, preferred) && (must_transfer || tenure >= TENURE_MIN) => {
-            Some(preferred)
-        }
-        _ if must_transfer => next_leader(&status, is_eligible),
-        _ => None,
-    };
-    match target {
-        Some(to) => ctx.control.transfer_local_leader(group.id(), to).await.map_err(|rejection| rejection.message),
-        None => Ok(()),
-    }
-}
-
-async fn reconcile_meta_group(
-    ctx: &ReconcilerContext,
-    view: &MetaView,
-    group: &Group,
-    live: &BTreeSet<u64>,
-) -> Result<(), String> {
-    let members: BTreeSet<u64> = view.present_members().map(|member| member.node_id).collect();
-    let stays =
-        |node: &u64| view.member(*node).is_some_and(|member| matches!(member.state(), State::Active | State::Draining));
-    let current = group.status();
-    // Prefer the current voters, because every change costs two log entries.
-    let mut candidates: Vec<u64> = members.iter().copied().filter(stays).collect();
-    candidates.sort_by_key(|node| (!current.voters.contains(node), *node));
-    let voters: BTreeSet<u64> = candidates.into_iter().take(META_VOTERS_MAX).collect();
-    if voters.is_empty() || reconcile_members(ctx, view, group, &members, &voters, live).await? {
-        return Ok(());
-    }
-    if must_not_lead(ctx, view) || !voters.contains(&ctx.me) {
-        let is_eligible = |node: &u64| accepts_leadership(ctx, live, *node);
-        let target = next_leader(&group.status(), is_eligible);
-        if let Some(to) = target {
-            return ctx.control.transfer_local_leader(group.id(), to).await.map_err(|rejection| rejection.message);
-        }
-    }
-    Ok(())
-}
-
-/// Takes one step towards a membership that consists of the `wanted` nodes, with `voters` as its voters. Returns
-/// whether a step was needed and possible.
-async fn reconcile_members(
-    ctx: &ReconcilerContext,
-    view: &MetaView,
-    group: &Group,
-    wanted: &BTreeSet<u64>,
-    voters: &BTreeSet<u64>,
-    live: &BTreeSet<u64>,
-) -> Result<bool, String> {
-    if let Some(voters) = group.unfinished_voters() {
-        tracing::info!(group = group.id(), ?voters, "completing an interrupted voter change");
-        group.change_voters(voters).await.map_err(|error| error.to_string())?;
-        return Ok(true);
-    }
-    let members = group.members();
-    let status = group.status();
-    let current: BTreeSet<u64> = status.voters.iter().copied().collect();
-    if let Some(missing) = wanted.iter().find(|node| !members.contains_key(node) && live.contains(node)) {
-        let address = view.member(*missing).map(|member| member.internal_address.clone()).unwrap_or_default();
-        tracing::info!(group = group.id(), peer = missing, "adding a replica as learner");
-        group.add_learner(*missing, address).await.map_err(|error| error.to_string())?;
-        return Ok(true);
-    }
-    let ready = |node: &&u64| live.contains(*node) && is_caught_up(&status, **node);
-    let promotable = voters.iter().filter(|node| !current.contains(node) && members.contains_key(node)).find(ready);
-    if let Some(promoted) = promotable {
-        let is_replaced = |node: &u64| !live.contains(node) && (!wanted.contains(node) || is_removed(view, *node));
-        let next = voters_after_promotion(&current, *promoted, is_replaced);
-        tracing::info!(group = group.id(), peer = promoted, voters = ?next, "promoting a learner to voter");
-        group.change_voters(next).await.map_err(|error| error.to_string())?;
-        return Ok(true);
-    }
-    // Remove a member only after all desired voters are in place, unless it was removed from the cluster.
-    let complete = voters.iter().all(|node| current.contains(node));
-    // The remaining voters need a live majority, or the group could not even commit a reversal of the change.
-    let has_live_quorum = |left: &BTreeSet<u64>| left.intersection(live).count() > left.len() / 2;
-    let surplus = members.keys().find(|node| {
-        let gone = is_removed(view, **node);
-        let left: BTreeSet<u64> = current.iter().copied().filter(|voter| voter != *node).collect();
-        !wanted.contains(node) && **node != ctx.me && (complete || gone) && has_live_quorum(&left)
-    });
-    if let Some(surplus) = surplus {
-        tracing::info!(group = group.id(), peer = surplus, "removing a replica");
-        group.remove_member(*surplus).await.map_err(|error| error.to_string())?;
-        return Ok(true);
-    }
-    let demoted: BTreeSet<u64> = current.iter().copied().filter(|n| voters.contains(n) || *n == ctx.me).collect();
-    if complete && demoted != current && has_live_quorum(&demoted) {
-        group.change_voters(demoted).await.map_err(|error| error.to_string())?;
-        return Ok(true);
-    }
-    Ok(false)
-}
-
-/// Returns `current` with `promoted` added, and without the first voter that it replaces.
-///
-/// Both happen in one joint change. If the dead voter stayed until a later change, a group of three would have four
-/// voters with one of them down in between, and the next failure would cost it its quorum.
-fn voters_after_promotion(current: &BTreeSet<u64>, promoted: u64, is_replaced: impl Fn(&u64) -> bool) -> BTreeSet<u64> {
-    let replaced = current.iter().copied().find(is_replaced);
-    current.iter().copied().filter(|voter| Some(*voter) != replaced).chain([promoted]).collect()
-}
-
-fn is_removed(view: &MetaView, node: u64) -> bool {
-    view.member(node).is_none_or(|member| member.state() == State::Removed)
-}
-
-/// Returns the eligible voter with the most up-to-date log.
-fn next_leader(status: &GroupStatus, is_eligible: impl Fn(&u64) -> bool) -> Option<u64> {
-    status.voters.iter().copied().filter(is_eligible).max_by_key(|node| matched(status, *node))
-}
-
-fn matched(status: &GroupStatus, node: u64) -> u64 {
-    status.matched.get(&node).copied().unwrap_or(0)
-}
-
-fn is_caught_up(status: &GroupStatus, node: u64) -> bool {
-    // An empty replica never counts as caught up, however short the log is.
-    matched(status, node) > 0 && matched(status, node) + LAG_MAX >= status.last_index
-}
-
-/// Returns whether `node` is another live node that accepts leadership.
-fn accepts_leadership(ctx: &ReconcilerContext, live: &BTreeSet<u64>, node: u64) -> bool {
-    node != ctx.me && live.contains(&node) && !ctx.clocks.declines_leadership(node)
-}
-
-/// Returns whether this node must transfer its leaderships away.
-fn must_not_lead(ctx: &ReconcilerContext, view: &MetaView) -> bool {
-    ineligibility(ctx, view).is_some()
+/// Returns whether `node` is another node that accepts leadership.
+fn accepts_leadership(ctx: &ReconcilerContext, view: &MetaView, node: u64) -> bool {
+    node != ctx.me && view.state_of(node) == State::Active && !ctx.clocks.declines_leadership(node)
 }
 
 /// Why a node should not lead any group.
@@ -479,26 +310,6 @@ fn ineligibility(ctx: &ReconcilerContext, view: &MetaView) -> Option<Ineligible>
     }
     let active = view.member(ctx.me).is_some_and(|member| member.state() == State::Active);
     (!active).then_some(Ineligible::NotActive)
-}
-
-/// Decides the placement of replicas and leaders, while this node leads the meta group.
-async fn reconcile_placement(ctx: Arc<ReconcilerContext>) {
-    let mut ticker = interval(PASS_INTERVAL);
-    loop {
-        ticker.tick().await;
-        if !ctx.meta.group().leadership().borrow().is_local || ctx.meta.lost_quorums().contains(META_GROUP) {
-            continue;
-        }
-        let view = ctx.meta.view();
-        let members = view.present_members().map(|member| member.node_id);
-        let expected = members.filter(|node| ctx.peers.heard_within(*node, RETURN_GRACE)).collect();
-        if let Some(shard) = placement::next_change(&view, &alive(&ctx, &view), &expected) {
-            let deadline = Instant::now() + STEP_TIMEOUT;
-            if let Err(rejection) = ctx.meta.call(meta_call::Kind::PutShard(shard), deadline).await {
-                tracing::info!(reason = rejection.message, "failed to update the shard map; will retry");
-            }
-        }
-    }
 }
 
 /// Registers this node's addresses and version, once per start. The node counts as caught up when its metadata
@@ -585,26 +396,7 @@ pub(super) fn successor(ctx: &ReconcilerContext, view: &MetaView, group: &Group)
     let stays =
         |node: &u64| *node != ctx.me && live.contains(node) && ctx.peers.stop_phase(*node) == StopPhase::Running;
     // Fall back to a node that declines leadership: that is better than leaving the group without a leader.
-    let keeps = next_leader(&status, |node| stays(node) && accepts_leadership(ctx, &live, *node));
-    keeps.or_else(|| next_leader(&status, stays))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::health::quorum::Redundancy;
-
-    #[test]
-    fn a_group_survives_the_loss_of_a_replacement_while_promoting_it() {
-        let next = voters_after_promotion(&[1, 2, 3].into(), 4, |node| *node == 2);
-        assert_eq!(next, [1, 3, 4].into());
-        let joint = Redundancy::of_voters(&[&[1, 2, 3], &Vec::from_iter(next)], |node| [1, 3].contains(&node));
-        assert!(joint.has_quorum());
-    }
-
-    #[test]
-    fn a_promotion_replaces_at_most_one_voter() {
-        assert_eq!(voters_after_promotion(&[1, 2, 3].into(), 4, |_| false), [1, 2, 3, 4].into());
-        assert_eq!(voters_after_promotion(&[1, 2, 3, 4, 5].into(), 6, |node| *node > 3), [1, 2, 3, 5, 6].into());
-    }
+    let planned = view.shard(group.id()).map(|shard| placement::planned_voters(shard)).unwrap_or_default();
+    let rank = |node: &u64| (accepts_leadership(ctx, view, *node), status.matched.get(node), planned.contains(node));
+    status.voters.iter().copied().filter(stays).max_by_key(rank)
 }

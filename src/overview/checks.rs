@@ -11,7 +11,18 @@ pub(super) fn faults(view: &ClusterView, criteria: Criteria) -> Vec<Finding> {
     let lost = view.groups.iter().filter(|group| group.quorum_lost).map(|group| lost_quorum(view, group));
     let nodes = view.current_members().filter_map(|node| node_fault(view, node));
     let groups = view.groups.iter().flat_map(|group| [leadership_faults(view, group), replica_faults(view, group)]);
-    lost.chain(nodes).chain(under_replication(view, criteria)).chain(groups.flatten()).collect()
+    lost.chain(nodes)
+        .chain(under_replication(view, criteria))
+        .chain(groups.flatten())
+        .chain(stuck_moves(view))
+        .collect()
+}
+
+fn stuck_moves(view: &ClusterView) -> impl Iterator<Item = Finding> {
+    view.moves.iter().filter(|current| current.stuck).map(|current| {
+        let summary = format!("{}: no progress for {} s in {current}", group_name(current.group), current.idle_seconds);
+        kinds::MOVE_STUCK.found(summary).command("doctor")
+    })
 }
 
 fn lost_quorum(view: &ClusterView, group: &GroupView) -> Finding {
@@ -62,7 +73,7 @@ fn under_replication(view: &ClusterView, criteria: Criteria) -> Vec<Finding> {
     }
     for group in short() {
         let (live, wanted) = (group.live_voters.len(), voters_wanted(group.id, factor));
-        if live < wanted.min(nodes) {
+        if live < wanted.min(voters_wanted(group.id, u32::try_from(nodes).unwrap_or(factor))) {
             let summary = format!("under-replicated: {} has {live} of {wanted} replicas", group_name(group.id));
             found.push(kinds::UNDER_REPLICATED.found(summary));
         }

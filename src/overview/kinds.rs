@@ -77,6 +77,9 @@ kinds! {
          writes. See docs/durability.md.";
     REPLICA_LAG: "replica-lag", Error, Some("{} replicas are far behind their leaders"),
         "A replica catches up by itself after a restart. If the lag grows, check the node's disk, CPU and network.";
+    MOVE_STUCK: "move-stuck", Error, Some("{} moves of replicas are making no progress"),
+        "Read the log of the shard's leader, and check the disks of that node and of the target, and the network \
+         between them. The move continues by itself. To abandon it, stop the target. See docs/cluster.md.";
     HELD: "held", Warning, None,
         "Make sure that the cluster that was backed up is stopped, and then resume this one. That cannot be undone. \
          See docs/restore.md.";

@@ -6,6 +6,7 @@
 mod archival;
 mod checks;
 mod kinds;
+mod moves;
 mod summary;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -15,6 +16,7 @@ mod warnings;
 use bristlecone_proto::admin::problem::Severity;
 use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 
+pub use moves::MoveView;
 pub use summary::summarize;
 pub use view::{ClusterView, GroupView, NodeView, ReplicaView, RestoreView, shard_status};
 

@@ -24,14 +24,14 @@ pub fn summarize(view: &ClusterView, status: &ClusterStatusResponse, is_archivin
         quorum_lost: view.quorum_lost,
         failures_tolerated: count(view.failures_tolerated),
         nodes: nodes.collect(),
-        groups: view.groups.iter().map(group).collect(),
+        groups: view.groups.iter().map(|of| group(view, of)).collect(),
         archive_backlog: backlogs.clone().map(|backlog| backlog.runs).sum(),
         archive_oldest_age_ms: backlogs.map(|backlog| backlog.oldest_age_ms).max().unwrap_or(0),
         is_archiving,
     }
 }
 
-fn group(group: &GroupView) -> Group {
+fn group(view: &ClusterView, group: &GroupView) -> Group {
     let nodes: BTreeSet<&u64> = group.live_voters.iter().chain(&group.missing_voters).chain(&group.learners).collect();
     let replicas = nodes.into_iter().map(|node| Replica {
         node_id: *node,
@@ -48,6 +48,7 @@ fn group(group: &GroupView) -> Group {
         term: group.term,
         quorum_lost: group.quorum_lost,
         replicas: replicas.collect(),
+        current_move: view.moves.iter().find(|of| of.group == group.id).map(ToString::to_string).unwrap_or_default(),
     }
 }
 

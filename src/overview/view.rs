@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::{Criteria, checks, kinds, severity_name, warnings};
 use crate::health::quorum::{Redundancy, is_far_behind};
-use crate::metadata::{META_GROUP, voters_wanted};
+use crate::metadata::{META_GROUP, placement, voters_wanted};
 
 /// The cluster status. This is the JSON output of `cluster status`.
 #[derive(Debug, Serialize)]
@@ -55,6 +55,8 @@ pub struct ClusterView {
     pub nodes: Vec<NodeView>,
     /// The meta group, and then the shards.
     pub groups: Vec<GroupView>,
+    /// The moves of replicas that are in progress.
+    pub moves: Vec<super::MoveView>,
 }
 
 /// The restore point that the cluster was created from.
@@ -157,7 +159,7 @@ pub struct GroupView {
     pub failures_tolerated: usize,
     /// The replicas that do not vote.
     pub learners: Vec<u64>,
-    /// The nodes that the shard map assigns replicas to.
+    /// The voters that the shard will have after its move.
     pub wanted: Vec<u64>,
     /// Replicas that lost entries which they had acknowledged.
     pub quarantined: Vec<u64>,
@@ -219,6 +221,7 @@ impl ClusterView {
             }),
             backup_warnings: status.backup_warnings.clone(),
             archival_warnings: super::archival::warnings(status),
+            moves: super::moves::in_progress(status, &groups),
             nodes,
             groups,
         };
@@ -297,13 +300,13 @@ impl NodeView {
 }
 
 impl GroupView {
-    /// Returns how many entries the slowest replica is behind the leader. That is unknown if there is no leader or a
+    /// Returns how many entries the slowest voter is behind the leader. That is unknown if there is no leader or a
     /// voter did not respond.
     pub fn behind(&self) -> Option<u64> {
         if self.leader.is_none() || !self.voters.iter().all(|voter| self.replicas.contains_key(voter)) {
             return None;
         }
-        let slowest = self.replicas.values().map(|replica| replica.applied_index).min()?;
+        let slowest = self.voters.iter().filter_map(|voter| Some(self.replicas.get(voter)?.applied_index)).min()?;
         Some(self.last_index.saturating_sub(slowest))
     }
 
@@ -350,7 +353,7 @@ impl GroupView {
             live_voters: redundancy.live,
             missing_voters: redundancy.down,
             learners: best.learners,
-            wanted: shard.map(|shard| shard.replicas.clone()).unwrap_or_default(),
+            wanted: shard.into_iter().flat_map(placement::planned_voters).collect(),
             quarantined: best.quarantined,
             disputed: status
                 .nodes

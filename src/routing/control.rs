@@ -10,10 +10,12 @@ use bristlecone_machine::reply;
 use bristlecone_machine::time::duration;
 use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{
-    Done, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response, shard_control,
+    Done, MoveStatus, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response,
+    shard_control,
 };
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_raft::{Group, Groups};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::errors::{peer_failure, unavailable};
@@ -78,6 +80,7 @@ pub struct ClusterControl {
     health: Arc<Health>,
     sensors: Sensors,
     archives: Arc<ArchiveLocations>,
+    moves: Mutex<Vec<MoveStatus>>,
 }
 
 impl ClusterControl {
@@ -91,7 +94,12 @@ impl ClusterControl {
         sensors: Sensors,
         archives: Arc<ArchiveLocations>,
     ) -> Self {
-        Self { info, router, groups, queues, health, sensors, archives }
+        Self { info, router, groups, queues, health, sensors, archives, moves: Mutex::default() }
+    }
+
+    /// Sets the moves that this node's status reports.
+    pub fn set_moves(&self, moves: Vec<MoveStatus>) {
+        *self.moves.lock() = moves;
     }
 
     /// Returns the identity and addresses of this node.
@@ -182,6 +190,7 @@ impl ClusterControl {
             repair: Some(self.health.repair.status()),
             peer_tls: self.router.peers().tls_status(),
             samples: None,
+            moves: self.moves.lock().clone(),
         }
     }
 
@@ -205,8 +214,11 @@ impl ClusterControl {
     /// [`ClusterControl::transfer_local_leader`] on the leader.
     pub async fn transfer_leader(&self, group_id: u64, to: u64, deadline: Instant) -> Result<()> {
         self.router.metadata().lost_quorums().check(group_id)?;
-        let known = self.groups.group(group_id).and_then(|group| group.leadership().borrow().leader);
-        let leader = known.or_else(|| self.router.meta().shard(group_id).map(|shard| shard.preferred_leader));
+        // Ask the target, because this node may have no replica.
+        let report = self.status_of(to, deadline.saturating_duration_since(Instant::now())).await;
+        let report = report.ok_or_else(|| unavailable(&format!("node {to} does not respond")))?;
+        let replica = report.groups.iter().find(|replica| replica.group_id == group_id);
+        let leader = replica.map(|replica| replica.leader).filter(|leader| *leader != 0);
         let Some(leader) = leader else { return Err(unavailable(&format!("group {group_id} has no leader; retry"))) };
         if leader == self.info.node_id {
             return self.transfer_local_leader(group_id, to).await;
@@ -226,8 +238,8 @@ impl ClusterControl {
     /// target catches up, and then the target is elected.
     ///
     /// # Errors
-    /// `NOT_FOUND` if this node has no replica of the group, `FAILED_PRECONDITION` if it does not lead the group, or
-    /// `UNAVAILABLE` if the target does not catch up or is not elected.
+    /// `NOT_FOUND` if this node has no replica of the group, `FAILED_PRECONDITION` if it does not lead the group or
+    /// the target is not a voter, or `UNAVAILABLE` if the target does not catch up or is not elected.
     pub async fn transfer_local_leader(&self, group_id: u64, to: u64) -> Result<()> {
         let me = self.info.node_id;
         let Some(group) = self.groups.group(group_id) else {
@@ -243,6 +255,9 @@ impl ClusterControl {
         }
         if to == me {
             return Ok(());
+        }
+        if !group.status().voters.contains(&to) {
+            return Err(reply::failed_precondition(format!("node {to} is not a voter of group {group_id}")));
         }
         let transfer = async {
             // Keep serving until the target is reachable.

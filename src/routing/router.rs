@@ -410,6 +410,8 @@ impl Router {
     /// Returns this node's best guess at the leader of a shard.
     pub(super) fn leader_of(&self, shard: &record::Shard) -> Option<u64> {
         let local = self.inner.shards.get(shard.group_id);
+        // A replica that is being added knows no leader at first, and one that was dropped hears of no new leader.
+        let local = local.filter(|local| shard.replicas.contains(&self.inner.me) && local.group.extent().is_some());
         let known = local.map(|local| local.group.leadership().borrow().leader);
         match known {
             Some(leader) => leader,

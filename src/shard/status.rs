@@ -19,7 +19,7 @@ use crate::metadata::MetaView;
 
 /// How long a leader may be without an actor. Matches how long calls wait for a leader.
 const NO_ACTOR_MAX: Duration = Duration::from_secs(2);
-/// How long one iteration of the actor's loop may take. A commit times out well before this.
+/// How long one iteration of the actor's loop may take. A commit times out well before this, except on a starved node.
 const ITERATION_MAX: Duration = Duration::from_secs(5);
 /// This many failed epochs within [`FAILURE_WINDOW`] make the shard unhealthy.
 const FAILURES_MAX: usize = 3;

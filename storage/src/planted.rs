@@ -67,6 +67,8 @@ pub enum Bug {
     SnapshotCutShort,
     /// Each file of a snapshot is exported from the current rows, instead of those at the snapshot's log index.
     SnapshotViewReopened,
+    /// A leader that is to lose its replica hands over at once, even to a voter that will do the same.
+    OutgoingLeadersAlternate,
     /// Shards follow wall clock jumps immediately.
     WallClock,
     /// A run that skips time advances the clock of its whole shard.
@@ -195,6 +197,7 @@ impl Bug {
         Self::DoubleCompletion,
         Self::SnapshotCutShort,
         Self::SnapshotViewReopened,
+        Self::OutgoingLeadersAlternate,
         Self::WallClock,
         Self::SkipMovesShardTime,
         Self::LostMemoryApplied,

@@ -15,7 +15,7 @@ use bristlecone_storage::state::ModelStore;
 use bristlecone_storage::vfs::corruption::{CorruptionKind, Image};
 use tokio::time::{Instant, sleep};
 
-use super::nemesis::{MACHINES_MAX, destroy_and_replace, is_fully_replicated};
+use super::nemesis::{destroy_and_replace, has_spare_machines, is_fully_replicated};
 use super::node::{DATA, SimNode};
 use super::rng::Rng;
 use super::world::World;
@@ -31,7 +31,7 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng, victim: &Arc<SimNode>, la
     while !is_fully_replicated(world) && since.elapsed() < CATCH_UP_TIMEOUT {
         sleep(Duration::from_millis(50)).await;
     }
-    if world.machines() >= MACHINES_MAX || !is_fully_replicated(world) {
+    if !has_spare_machines(world) || !is_fully_replicated(world) {
         return false;
     }
     let rng = Rng::of(rng.next(), "damage");

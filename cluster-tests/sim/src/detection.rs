@@ -20,6 +20,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::DeadlinesForgotten | Bug::OutboxForgotten | Bug::OfferedOnce | Bug::BrokerKept => &["B-3"],
         // Half of the slots lose their rows.
         Bug::SnapshotCutShort | Bug::IngestOverOld => &["B-1", "B-2", "B-3 of rows"],
+        Bug::OutgoingLeadersAlternate => &["moves"],
         Bug::SnapshotViewReopened => &["B-33", "B-2"],
         Bug::RunOwnerUnchecked
         | Bug::StaleMetadataFinal

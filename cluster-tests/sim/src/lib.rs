@@ -32,6 +32,7 @@ pub mod linear;
 mod nemesis;
 mod node;
 pub mod options;
+mod resize;
 pub mod rng;
 pub mod run;
 pub mod scenarios;

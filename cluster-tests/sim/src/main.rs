@@ -117,7 +117,7 @@ fn scenario(flags: Flags) -> anyhow::Result<ExitCode> {
 fn run_seed(flags: &Flags) -> anyhow::Result<ExitCode> {
     prepare(flags)?;
     notice_panics();
-    let options = Options::draw(flags.seed);
+    let options = Options::draw(flags.seed).with_growth();
     if !flags.json {
         println!("{options}");
     }

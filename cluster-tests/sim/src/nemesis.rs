@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
-use bristlecone_proto::admin::{LeaveNodeRequest, RemoveNodeRequest, TransferLeaderRequest};
+use bristlecone_proto::admin::{RemoveNodeRequest, TransferLeaderRequest};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_storage::state::keys::slot_of;
 use tokio::sync::mpsc;
@@ -24,7 +24,7 @@ use super::wire::Wire;
 use super::world::World;
 
 /// Maximum number of machines in a run, including those that were removed.
-pub const MACHINES_MAX: u64 = 8;
+pub const MACHINES_MAX: u64 = 20;
 /// Points that random power cuts rarely hit: process startup, changes to log files, snapshot creation and snapshot
 /// receipt. Each entry is a path fragment and a count. The power is cut at most that many disk changes after the node
 /// creates or removes a matching path.
@@ -322,11 +322,12 @@ async fn inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimN
         }
         Fault::Transfer => return transfer(world, rng, node, &other).await,
         Fault::Join => {
-            if world.machines() >= MACHINES_MAX || others.len() >= 5 {
+            if !has_spare_machines(world) || others.len() >= 5 {
                 return false;
             }
             arm_power_cut(world, &world.add_node());
         }
+        Fault::Resize => return super::resize::inject(world, rng).await,
         Fault::BitFlip => return flip_bit(world, rng, node, &other).await,
         Fault::CorruptionAtRest => return super::corruption::inject(world, rng, node, &other).await,
         Fault::Leave | Fault::Replace => return replace(world, fault, node, &other).await,
@@ -359,7 +360,7 @@ async fn transfer(world: &World, rng: &mut Rng, node: &Arc<SimNode>, other: &Sim
 /// may detect the corruption, or the bit may be unused. In every case, no wrong data may be served.
 async fn flip_bit(world: &Arc<World>, rng: &mut Rng, node: &Arc<SimNode>, other: &Arc<SimNode>) -> bool {
     let up = world.nodes().iter().all(|node| node.up().is_some());
-    if !up || world.machines() >= MACHINES_MAX || !is_fully_replicated(world) {
+    if !up || !has_spare_machines(world) || !is_fully_replicated(world) {
         return false;
     }
     node.corrupted.store(true, Ordering::Relaxed);
@@ -388,39 +389,21 @@ async fn flip_bit(world: &Arc<World>, rng: &mut Rng, node: &Arc<SimNode>, other:
 async fn replace(world: &Arc<World>, fault: Fault, node: &Arc<SimNode>, other: &Arc<SimNode>) -> bool {
     let all = world.nodes();
     let all_up = all.iter().all(|node| node.up().is_some());
-    let (Some(up), Some(_)) = (node.up(), other.up()) else { return false };
-    let spare = world.machines() < MACHINES_MAX;
+    let spare = has_spare_machines(world);
     if !all_up || !spare || !is_fully_replicated(world) {
         return false;
     }
-    let node_id = up.internals.control.node().node_id;
-    drop(up);
     let (world, node, other) = (Arc::clone(world), Arc::clone(node), Arc::clone(other));
     // Spawned so that it completes even if the fault phase ends first.
     let replaced = match fault {
-        Fault::Leave => tokio::spawn(async move { leave(&world, &node, &other, node_id).await }),
+        Fault::Leave => tokio::spawn(async move {
+            arm_power_cut(&world, &world.add_node());
+            super::resize::leave(world, node).await;
+            true
+        }),
         _ => tokio::spawn(async move { destroy_and_replace(&world, &node, &other).await }),
     };
     replaced.await.unwrap_or(false)
-}
-
-/// Adds a machine and asks a member to leave, retrying until it has left.
-async fn leave(world: &Arc<World>, node: &Arc<SimNode>, other: &Arc<SimNode>, node_id: u64) -> bool {
-    arm_power_cut(world, &world.add_node());
-    let mut client = admin(world, other);
-    let mut left = false;
-    for _ in 0..20 {
-        let result = timeout(Duration::from_secs(20), client.leave_node(LeaveNodeRequest { node_id })).await;
-        left |= matches!(&result, Ok(Ok(_)));
-        let has_left = matches!(result, Ok(Ok(response)) if response.get_ref().replicas_left == 0);
-        if has_left || world.node(node.number).is_none() {
-            return true;
-        }
-        sleep(Duration::from_secs(1)).await;
-        let Some(another) = world.nodes().into_iter().find(|node| node.up().is_some()) else { continue };
-        client = admin(world, &another);
-    }
-    left
 }
 
 /// Destroys a machine, adds a new one, and forcibly removes the old member.
@@ -443,6 +426,11 @@ pub async fn destroy_and_replace(world: &Arc<World>, node: &Arc<SimNode>, other:
     true
 }
 
+/// Returns whether a fault may add machines.
+pub fn has_spare_machines(world: &World) -> bool {
+    world.machines() < (world.options.nodes + 3).max(8)
+}
+
 /// Returns whether every group has at least three voters and all replicas are caught up. Only then is it safe to
 /// destroy a machine.
 pub fn is_fully_replicated(world: &World) -> bool {
@@ -457,8 +445,8 @@ pub fn replication_gap(world: &World) -> Option<String> {
         for group in up.internals.groups.list() {
             let status = group.status();
             let GroupStatus { group_id, voters, learners, matched, last_index, .. } = &status;
-            // Every member has a replica of the meta group, but only five are voters.
-            let members = (learners.is_empty() || voters.len() >= 5) && voters.len() >= 3;
+            // Every member has a replica of the meta group, but not all are voters.
+            let members = (learners.is_empty() || *group_id == bristlecone::metadata::META_GROUP) && voters.len() >= 3;
             let mut replicas = voters.iter().chain(learners);
             // A joint configuration needs a quorum of both voter sets.
             let members = members && group.unfinished_voters().is_none();

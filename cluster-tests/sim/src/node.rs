@@ -444,6 +444,7 @@ fn tuning(options: &Options) -> Tuning {
             keep_log_for_slow_bytes: options.keep_log_kib << 12,
             snapshot_file_bytes_min: 24 << 10,
             snapshot_chunk_bytes: 16 << 10,
+            snapshot_pause_per_kib: options.snapshot_pause_per_kib,
             ..RaftConfig::default()
         },
     }

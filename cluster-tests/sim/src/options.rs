@@ -52,6 +52,8 @@ pub enum Fault {
     Leave,
     /// A machine is permanently lost, and a new one joins.
     Replace,
+    /// Several nodes join, drain or leave at once; see `resize.rs`.
+    Resize,
     /// A process is suspended for a while.
     Pause,
     /// A bit flips on a stopped machine's disk.
@@ -100,6 +102,8 @@ pub struct Options {
     pub nodes: u64,
     /// Number of shards.
     pub shards: u32,
+    /// How long each KiB of a snapshot takes.
+    pub snapshot_pause_per_kib: Duration,
     /// Duration of the fault phase.
     pub fault_phase: Duration,
     /// The enabled fault kinds.
@@ -173,6 +177,7 @@ impl Options {
             seed,
             nodes,
             shards: u32::try_from(rng.between(1..=3)).unwrap_or(1),
+            snapshot_pause_per_kib: Duration::ZERO,
             fault_phase: Duration::from_secs(rng.between(25..=45)),
             faults,
             fault_pause_ms: rng.between(800..=6_000),
@@ -201,6 +206,22 @@ impl Options {
             flush_log_kib: rng.between(16..=256),
             keep_log_kib: if rng.per_mille(500) { 0 } else { rng.between(16..=512) },
         }
+    }
+
+    /// Gives one seed in eight slow snapshots and an operator who resizes the cluster, and one in 32 a large cluster.
+    /// They are few because a run costs CPU time for each replica and second.
+    #[must_use]
+    pub fn with_growth(mut self) -> Self {
+        let mut rng = Rng::of(self.seed, "growth");
+        if self.seed % 8 == 5 {
+            self.snapshot_pause_per_kib = rng.millis(20..=150);
+            self.faults.extend(vec![Fault::Resize; self.faults.len().div_ceil(2)]);
+        }
+        if self.seed % 32 == 29 {
+            self.nodes = rng.between(6..=14).min(super::resize::NODES_MAX);
+            self.shards = u32::try_from(rng.between(4..=40).min(32)).unwrap_or(1);
+        }
+        self
     }
 }
 

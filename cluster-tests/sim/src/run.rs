@@ -118,7 +118,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
             upgrade::finish(world, upgrade).await;
         }
         world.ledger.known.lock().healed_since = Some(Instant::now());
-        b3_liveness::wait(world).await;
+        tokio::join!(b3_liveness::wait(world), super::invariants::moves::wait(world));
     }
     if let Some(limit_watch) = limit_watch {
         limit_watch.abort();

@@ -110,7 +110,7 @@ fn replicas_follow_map(status: &ClusterStatusResponse) -> bool {
     })
 }
 
-/// Returns a shard whose voters differ from the shard map. Panics if a group has two leaders in one term.
+/// Returns a shard whose voters are changing. Panics if a group has two leaders in one term.
 fn moving(status: &ClusterStatusResponse) -> Option<u64> {
     let mut leaders = BTreeMap::new();
     for replica in status.nodes.values().flat_map(|reply| &reply.groups).filter(|replica| replica.leader != 0) {
@@ -118,7 +118,9 @@ fn moving(status: &ClusterStatusResponse) -> Option<u64> {
         assert_eq!(first, replica.leader, "group {} has two leaders in one term: {status:?}", replica.group_id);
     }
     let mut shards = status.shards.iter();
-    let moves =
-        shards.find(|shard| leader_of(status, shard.group_id).is_some_and(|(_, led)| led.voters != shard.replicas));
+    let moves = shards.find(|shard| {
+        shard.current_move.is_some()
+            || leader_of(status, shard.group_id).is_some_and(|(_, led)| led.voters != shard.replicas)
+    });
     moves.map(|shard| shard.group_id)
 }

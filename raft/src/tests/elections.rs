@@ -77,6 +77,65 @@ async fn transfers_leadership_to_the_target() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_transfer_that_never_reaches_its_target_ends_in_an_election() {
+    let cluster = Cluster::of_three(7).await;
+    let shard = cluster.lead(1).await;
+    cluster.converge(1).await;
+    let before = shard.group.status();
+    let to = before.leader % 3 + 1;
+    cluster.network.isolate(to, &[before.leader, to % 3 + 1]);
+    shard.group.transfer_leader(to).await.expect_err("the target is cut off");
+    cluster.until("an election", |_| shard.group.status().term > before.term).await;
+    cluster.lead(1).await.put(1, "a", b"1").await.expect("a decision");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_serves_although_responses_take_longer_than_the_heartbeat_interval() {
+    let cluster = Cluster::of_three(10).await;
+    let mut shard = cluster.lead(1).await;
+    (1..=3).for_each(|node| cluster.network.delay_responses(node, Duration::from_millis(350)));
+    for _ in 0..10 {
+        sleep(Duration::from_millis(1_030)).await;
+        shard.put(1, "a", b"1").await.expect("a decision");
+        shard.group.read_barrier().await.expect("a barrier");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_is_not_transferred_to_a_learner() {
+    let cluster = Cluster::of_three(8).await;
+    let mut shard = cluster.lead(1).await;
+    let learner = shard.group.status().leader % 3 + 1;
+    shard.group.change_voters((1..=3).filter(|node| *node != learner).collect()).await.expect("two voters");
+    assert!(matches!(shard.group.transfer_leader(learner).await, Err(crate::Error::Rejected(_))));
+    shard.put(1, "a", b"1").await.expect("the epoch continues");
+}
+
+#[tokio::test(start_paused = true)]
+async fn starved_nodes_keep_a_late_leader_and_its_epoch_but_replace_a_dead_one() {
+    let mut cluster = Cluster::of_three(9).await;
+    let mut shard = cluster.lead(1).await;
+    let (group, before) = (shard.group.clone(), shard.group.status());
+    (1..=3).for_each(|node| cluster.groups(node).set_starved(true));
+    // The first proposal is appended at once. The second finds the lease expired.
+    for wait in [Duration::ZERO, Duration::from_secs(1)] {
+        sleep(Duration::from_secs(1)).await;
+        cluster.network.isolate(before.leader, &[1, 2, 3]);
+        sleep(wait).await;
+        let heal = async {
+            sleep(Duration::from_secs(2)).await;
+            cluster.network.heal();
+        };
+        let (written, read, ()) = tokio::join!(shard.put(1, "a", b"1"), group.read_barrier(), heal);
+        assert_eq!((written.err(), read, group.status().term), (None, Ok(()), before.term));
+    }
+    cluster.crash(before.leader);
+    let since = Instant::now();
+    cluster.lead(1).await;
+    assert!(since.elapsed() < Duration::from_secs(6), "{:?}", since.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn regaining_leadership_does_not_revive_an_epoch() {
     let cluster = Cluster::of_three(6).await;
     let mut first = cluster.lead(1).await;

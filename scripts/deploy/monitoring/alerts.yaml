@@ -142,6 +142,14 @@ groups:
           summary: "Node {{ $labels.peer }} is up, but {{ $value }} log entries behind."
           runbook_url: docs/runbook.md#bristleconereplicalagging
 
+      - alert: BristleconeMoveStuck
+        expr: max by (job) (cluster_moves_stuck{job=~".*bristlecone.*"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} moves of replicas are making no progress."
+          runbook_url: docs/runbook.md#bristleconemovestuck
+
       # A rolling restart moves leaders more often the larger the cluster is, so no threshold can exclude it.
       - alert: BristleconeLeaderChangesFrequent
         expr: |

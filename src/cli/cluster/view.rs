@@ -11,6 +11,9 @@ use crate::overview::ClusterView;
 pub(super) fn render(view: &ClusterView) -> String {
     let mut text = format!("cluster {} ({})\n\n", view.name, view.cluster_id);
     text += &format!("{}\n\n{}\n", node_table(view), group_table(view));
+    for current in &view.moves {
+        text += &format!("\nshard {}: {current}", current.group);
+    }
     for problem in &view.problems {
         text += &format!("\n! {problem}");
     }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::super::Result;
 use super::quorum::Survey;
 use super::{Admin, POLL_INTERVAL, STATUS_TIMEOUT};
-use crate::metadata::META_GROUP;
+use crate::metadata::{META_GROUP, placement};
 
 /// Handles `LeaveNode`. If the node cannot be removed before the deadline, the response reports the remaining work.
 pub(crate) async fn leave_node(
@@ -48,7 +48,7 @@ pub(crate) async fn leave_node(
 /// places on it, and the groups whose leader has not confirmed that it is no longer a voter.
 async fn replicas_on(admin: &Admin, node_id: u64) -> u32 {
     let view = admin.meta.view();
-    let mapped = view.shards().filter(|shard| shard.replicas.contains(&node_id)).count();
+    let mapped = view.shards().filter(|shard| placement::is_assigned(shard, node_id)).count();
     // Ask the leader of every group, including the meta group, because only a leader knows that its group no longer
     // needs the node. Silence proves nothing: the node may be briefly unresponsive while it holds data that a group
     // depends on, and a removal cannot be undone.

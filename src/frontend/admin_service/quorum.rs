@@ -12,7 +12,7 @@ use futures::future::join_all;
 
 use super::Admin;
 use crate::health::quorum::voter_sets;
-use crate::metadata::META_GROUP;
+use crate::metadata::{META_GROUP, placement};
 
 /// How long a node may take to report its groups. A busy node that misses it counts as down.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +34,7 @@ impl Survey {
             admin.control.status_of(node, REPORT_TIMEOUT).await.map(|status| (node, status.groups))
         });
         let reports = join_all(asked).await.into_iter().flatten().collect();
-        let shards = view.shards().map(|shard| (shard.group_id, shard.replicas.clone()));
+        let shards = view.shards().map(|shard| (shard.group_id, Vec::from_iter(placement::planned_voters(shard))));
         Self { reports, placements: shards.chain([(META_GROUP, Vec::new())]).collect() }
     }
 

@@ -27,6 +27,9 @@ pub(crate) async fn transfer_leader(
         if !shard.replicas.contains(&node_id) {
             return Err(reply::failed_precondition(format!("node {node_id} has no replica of group {group_id}")));
         }
+        if shard.current_move.is_some_and(|current| current.source == node_id) {
+            return Err(reply::failed_precondition(format!("group {group_id} is moving away from node {node_id}")));
+        }
         // Record the new preferred leader. Otherwise the reconciler would move leadership back to the previous one.
         if shard.preferred_leader != node_id {
             let preferred = Shard { preferred_leader: node_id, ..(**shard).clone() };

@@ -29,6 +29,7 @@ impl ReplicationGauges {
         gauge!("numshards_gauge", "service_name" => "history").set(status.shards.len() as f64);
         self.publish_peers(ctx, view);
         publish_health(ctx, status, view);
+        publish_moves(status);
     }
 
     fn publish_peers(&mut self, ctx: &ReconcilerContext, view: &MetaView) {
@@ -44,6 +45,14 @@ impl ReplicationGauges {
     }
 }
 
+fn publish_moves(status: &StatusReply) {
+    gauge!("cluster_moves").set(status.moves.len() as f64);
+    gauge!("cluster_moves_stuck").set(status.moves.iter().filter(|current| current.is_stuck).count() as f64);
+    let snapshots = status.moves.iter().filter_map(|current| current.snapshot);
+    let remaining: u64 = snapshots.map(|snapshot| snapshot.estimated_bytes.saturating_sub(snapshot.sent_bytes)).sum();
+    gauge!("cluster_moves_remaining_bytes").set(remaining as f64);
+}
+
 fn publish_health(ctx: &ReconcilerContext, status: &StatusReply, view: &MetaView) {
     let Some(node) = &status.node else { return };
     let cluster_id = view.cluster.cluster_id.clone();
@@ -51,6 +60,7 @@ fn publish_health(ctx: &ReconcilerContext, status: &StatusReply, view: &MetaView
     gauge!("bristlecone_node_info", &labels).set(1);
     gauge!("node_ready").set(u8::from(node.ready));
     gauge!("node_stalled").set(u8::from(ctx.clocks.is_stalled()));
+    gauge!("node_starved").set(u8::from(ctx.clocks.is_starved()));
     gauge!("node_scheduling_delay_seconds").set(ctx.clocks.stall_detector.median_delay());
     gauge!("clock_offset_seconds").set(node.clock_offset_us.unwrap_or(0) as f64 / 1e6);
 }

@@ -190,7 +190,7 @@ fn place(shards: &[Extent], candidates: &[Candidate], settings: BootstrapSetting
         }
         let preferred_leader = replicas.first().copied().unwrap_or_default();
         replicas.sort_unstable();
-        Ok(Shard { group_id, generation, first_slot, end_slot, replicas, preferred_leader })
+        Ok(Shard { group_id, generation, first_slot, end_slot, replicas, preferred_leader, ..Shard::default() })
     };
     shards.iter().enumerate().map(shard).collect()
 }

@@ -13,6 +13,8 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("node_ready", "1 while `/readyz` succeeds."),
     gauge("node_stalled", "1 while this node declines leadership because it was starved of CPU or disk time.")
         .transient(),
+    gauge("node_starved", "1 while timeouts are longer because this node, or most others, lack CPU or disk time.")
+        .transient(),
     gauge("node_scheduling_delay_seconds", "Median delay of this node's timers and log syncs in the last 5 seconds.")
         .transient(),
     gauge("clock_offset_seconds", "How far this node's clock is ahead of the median clock. 0 if it hears no peer.")
@@ -20,6 +22,10 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("cluster_quorum_lost", "1 if any group has lost its quorum, as this node sees it.").transient(),
     gauge("cluster_failures_tolerated", "How many more nodes may fail before a group loses its quorum.").transient(),
     gauge("cluster_under_replicated_groups", "Groups with fewer live voters than the replication factor.").transient(),
+    gauge("cluster_moves", "Moves of replicas in progress. 0 except on the metadata leader.").transient(),
+    gauge("cluster_moves_stuck", "Those moves that have made no progress for a minute or more.").transient(),
+    gauge("cluster_moves_remaining_bytes", "Estimated bytes that the snapshots of those moves have yet to send.")
+        .transient(),
     gauge("cluster_unreachable_nodes", "Members that have been silent for two seconds.").transient(),
     gauge("cluster_held", "1 while a restored cluster waits for `cluster resume`.").transient(),
     gauge("cluster_feature_level", "The cluster's feature level, as this node knows it."),

@@ -15,6 +15,7 @@
 //! RocksDB's automatic recovery from background errors is disabled, so a failed operation is never retried.
 
 mod integrity;
+mod reclaim;
 mod sst;
 #[cfg(test)]
 mod tests;
@@ -38,7 +39,7 @@ use rocksdb::{
     properties,
 };
 
-use super::batch::{Batch, BatchBuilder};
+use super::batch::Batch;
 use super::buffer::Overlay;
 use super::error::{Error, Result};
 use super::keys;
@@ -49,6 +50,7 @@ use super::store::{
 };
 use crate::vfs::{RealVfs, Vfs};
 use integrity::ManifestMark;
+use reclaim::Reclaimer;
 use sst::SstSink;
 use throttle::CompactionThrottle;
 use writer::BufferedWriter;
@@ -60,6 +62,7 @@ pub use tuning::RocksOptions;
 pub struct RocksStore {
     _throttle: CompactionThrottle,
     writer: BufferedWriter,
+    reclaimer: Reclaimer,
     db: Arc<DB>,
     /// Options for writing snapshot files. They share their statistics with the database.
     sst: Options,
@@ -143,6 +146,7 @@ impl RocksStore {
         Ok(Self {
             _throttle: CompactionThrottle::start(Arc::clone(&db), writer.written_rows()).map_err(failed)?,
             writer,
+            reclaimer: Reclaimer::start(Arc::clone(&db), directory.to_owned()).map_err(failed)?,
             db,
             sst: tuned,
             cache,
@@ -263,27 +267,6 @@ impl RocksStore {
     /// Bypasses the write buffer. The caller holds `order` exclusively.
     fn write_now(&self, batches: &[Batch]) -> Result<()> {
         self.writer.write_through(batches).map_err(|error| self.write_failed(error))
-    }
-
-    fn reclaim_exclusive(&self, range: &KeyRange, tombstone: Batch) -> Result<()> {
-        let _exclusive = self.order.write();
-        self.drain()?;
-        let mut empty = true;
-        self.scan(range, Direction::Forward, &mut |_, _| {
-            empty = false;
-            ControlFlow::Break(())
-        })?;
-        if !empty {
-            return Err(Error::Invalid("cannot reclaim a range that contains rows".into()));
-        }
-        if let Some(last) = last_key_before(&range.end) {
-            // RocksDB treats the end key as inclusive, so pass `last` instead of `range.end`. Otherwise it could delete
-            // a file that ends with the first key of the next range.
-            self.db.delete_file_in_range(&range.start[..], &last[..]).map_err(|error| self.write_failed(error))?;
-        }
-        // Write the range tombstone again. The file that held it may just have been deleted, while some of the rows
-        // that it covered remain in another file.
-        self.write_now(&[tombstone])
     }
 }
 
@@ -409,13 +392,17 @@ impl StateStore for RocksStore {
 
     fn reclaim(&self, range: &KeyRange) -> Result<()> {
         self.check_running()?;
-        let mut tombstone = BatchBuilder::new();
-        tombstone.delete_range(range);
-        let tombstone = tombstone.finish().map_err(|error| Error::Invalid(error.to_string()))?;
-        // Make the range deletion durable before deleting any files.
+        let mut has_rows = false;
+        self.scan(range, Direction::Forward, &mut |_, _| {
+            has_rows = true;
+            ControlFlow::Break(())
+        })?;
+        if has_rows || range.is_empty() {
+            return Err(Error::Invalid("cannot reclaim a range that contains rows or spans no keys".into()));
+        }
         self.flush_now()?;
-        self.reclaim_exclusive(range, tombstone)?;
-        self.flush_now()
+        self.reclaimer.request(range.clone());
+        Ok(())
     }
 
     fn verify(&self) -> Result<()> {
@@ -429,7 +416,7 @@ impl StateStore for RocksStore {
         };
         // Files that compaction replaces during the scan must stay readable. Keeping them for a scan of a large store
         // could fill the disk, so scan in parts and allow deletions between parts.
-        let mut parts = verify_parts(self.usage()?.disk);
+        let mut parts = divide_keys(self.usage()?.disk, VERIFY_PART_BYTES);
         // Vary the first part, so that a node that restarts before each scrub ends still covers all of them in time.
         let first = usize::try_from(self.db.latest_sequence_number()).unwrap_or(0) % parts.len();
         parts.rotate_left(first);
@@ -567,9 +554,9 @@ const VERIFY_PART_BYTES: u64 = 64 << 20;
 /// each file is read only once.
 const VERIFY_OPEN_FILES: i32 = 20;
 
-/// Divides all keys of a store of `bytes` into at least one range.
-fn verify_parts(bytes: u64) -> Vec<KeyRange> {
-    let count = u16::try_from(bytes / VERIFY_PART_BYTES + 1).unwrap_or(keys::SLOTS);
+/// Divides all keys of a store of `bytes` into at least one range, of about `part_bytes` each.
+fn divide_keys(bytes: u64, part_bytes: u64) -> Vec<KeyRange> {
+    let count = u16::try_from(bytes / part_bytes + 1).unwrap_or(keys::SLOTS);
     let slots = keys::SLOTS.div_ceil(count);
     let KeyRange { mut start, end } = KeyRange::all();
     let ends = (slots..keys::SLOTS).step_by(slots.into()).map(|slot| keys::slot_range(slot, keys::SLOTS).start);
@@ -664,15 +651,6 @@ impl Cursor for RocksCursor<'_> {
             walk(&mut self.rows, direction, &mut visit_within).map_err(|error| store.read_failed(error))
         })
     }
-}
-
-/// Returns a key that sorts before `end` and after every valid key that precedes `end`.
-fn last_key_before(end: &[u8]) -> Option<Vec<u8>> {
-    let last = end.iter().rposition(|byte| *byte != 0)?;
-    let mut key = end.get(..=last)?.to_vec();
-    *key.last_mut()? -= 1;
-    key.extend_from_slice(&[0xFF; 32]);
-    Some(key)
 }
 
 fn io_error(path: &Path, error: &io::Error) -> Error {

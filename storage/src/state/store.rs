@@ -225,7 +225,8 @@ pub trait StateStore: Read + Sync + 'static {
         self.write(batches)
     }
 
-    /// Frees the disk space of a range whose rows have all been removed by a range deletion.
+    /// Frees the disk space of a range whose rows have all been removed by a range deletion. The work may continue in
+    /// the background, and does not block writes.
     ///
     /// Also flushes all earlier writes. Existing views must not read the range afterwards.
     ///

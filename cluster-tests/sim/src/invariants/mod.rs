@@ -27,4 +27,5 @@ pub mod b5_linear;
 pub(crate) mod b5_reads;
 pub(crate) mod b6_timers;
 pub(crate) mod b9_isolation;
+pub(crate) mod moves;
 pub(crate) mod replay;

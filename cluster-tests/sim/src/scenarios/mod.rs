@@ -15,6 +15,7 @@ mod concurrency;
 mod deployments;
 mod isolated_leader;
 mod metadata;
+mod moves;
 mod nexus;
 mod prefetch;
 mod recovery;
@@ -52,7 +53,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 61] = [
+pub const ALL: [(&str, Option<Bug>); 65] = [
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -106,6 +107,10 @@ pub const ALL: [(&str, Option<Bug>); 61] = [
     ("repair-from-stale-replica", Some(Bug::RepairLowersVote)),
     ("repair-diverged-leader", Some(Bug::RepairKeepsDivergedRows)),
     ("repair-two-nodes", None),
+    ("replace-all-nodes", None),
+    ("replace-all-nodes-before-upgrade", None),
+    ("stuck-move", None),
+    ("move-with-stale-leader", None),
     ("snapshot-across-partition", Some(Bug::SnapshotViewReopened)),
     ("recovery-from-one-disk", Some(Bug::UncommittedTailDropped)),
     ("recovery-from-one-disk", Some(Bug::SendSequenceReused)),
@@ -195,6 +200,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-from-stale-replica" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, false).await,
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
             "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
+            "replace-all-nodes" => moves::replace_all(seed, false).await,
+            "replace-all-nodes-before-upgrade" => moves::replace_all(seed, true).await,
+            "stuck-move" => moves::stuck(seed).await,
+            "move-with-stale-leader" => moves::stale_leader(seed).await,
             "snapshot-across-partition" => snapshots::across_partition(seed).await,
             "recovery-from-one-disk" => recovery::from_one_disk(&TestCluster::new(seed, 3).await?).await,
             "nexus-completion-outlasts-quarantine" => {

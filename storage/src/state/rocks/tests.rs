@@ -10,9 +10,9 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, WaitForCompactOptions};
 use tempfile::TempDir;
 
 use super::*;
-use crate::state::Op;
 use crate::state::conformance::{self, Subject};
 use crate::state::keys::{EntityRow, Key, RunRow};
+use crate::state::{BatchBuilder, Op};
 use crate::vfs::RealVfs;
 use crate::vfs::corruption::{CorruptionKind, Image};
 
@@ -427,23 +427,6 @@ fn snapshots_replace_rows_at_every_level() {
     assert_eq!(rows(subject.store()), Ok(expected));
 }
 
-#[test]
-fn reclaim_keeps_a_file_that_ends_with_the_next_range() {
-    let subject = DiskSubject::new();
-    let store = subject.store();
-    let range = KeyRange::new(&b"c"[..], &b"d"[..]);
-    let keys = (0..50).map(|number| format!("c{number:02}")).chain(["d".to_owned()]);
-    let batches: Vec<Batch> = keys.map(|key| batch(|batch| batch.put(key.as_bytes(), b"row"))).collect();
-    store.write(&batches).expect("the write succeeds");
-    store.flush().expect("the flush succeeds");
-    subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
-    let files = subject.rocks().db.live_files().expect("they can be listed");
-    assert!(files.iter().any(|file| file.level > 0 && file.end_key.as_deref() == Some(b"d")), "{files:?}");
-    store.write(&[batch(|batch| batch.delete_range(&range))]).expect("the write succeeds");
-    store.reclaim(&range).expect("the range is empty");
-    assert_eq!(rows(store).expect("nothing is corrupt").into_keys().collect::<Vec<_>>(), [b"d"]);
-}
-
 /// Returns incompressible bytes that differ for each `number`.
 fn noise(number: u32, bytes: usize) -> Vec<u8> {
     let words = (0u32..).map(|at| crc32c::crc32c(&[number.to_le_bytes(), at.to_le_bytes()].concat()));
@@ -457,24 +440,33 @@ fn settled_disk_usage(subject: &DiskSubject) -> u64 {
     subject.store().usage().expect("the store is running").disk
 }
 
+/// As on a node that gives up one of three shards, every file has rows both inside and outside the range.
 #[test]
-fn reclaim_frees_disk_space() {
-    let subject = DiskSubject::new();
-    let store = subject.store();
-    for number in 0..12_000u32 {
-        let first = if number % 4 == 0 { 'a' } else { 'b' };
-        let key = format!("{first}{number:06}");
-        store.write(&[batch(|batch| batch.put(key.as_bytes(), &noise(number, 1000)))]).expect("the write succeeds");
+fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close() {
+    for (count, bytes) in [(12_000, 1000), (1_200, 10_000)] {
+        let subject = DiskSubject::new();
+        let store = subject.store();
+        for number in 0..count {
+            let key = format!("{}{number:06}", number % 3);
+            store.write(&[batch(|batch| batch.put(key.as_bytes(), &noise(number, bytes)))]).expect("it is written");
+            if number % (count / 4) == 0 {
+                store.flush().expect("the flush succeeds");
+            }
+        }
+        let before = settled_disk_usage(&subject);
+        let range = KeyRange::new(&b"1"[..], &b"2"[..]);
+        let view = store.view();
+        store.write(&[batch(|batch| batch.delete_range(&range))]).expect("the write succeeds");
+        store.reclaim(&range).expect("the range is empty");
+        let kept = rows(store).expect("nothing is corrupt");
+        drop(view);
+        let began = Instant::now();
+        while settled_disk_usage(&subject) > before / 10 * 7 {
+            assert!(began.elapsed() < Duration::from_secs(60), "the space of {bytes}-byte rows was not freed");
+            std::thread::park_timeout(Duration::from_millis(20));
+        }
+        assert!(kept.len() == count as usize / 3 * 2 && rows(store).expect("nothing is corrupt") == kept);
     }
-    store.flush().expect("the flush succeeds");
-    subject.rocks().db.compact_range(None::<&[u8]>, None::<&[u8]>);
-    let before = settled_disk_usage(&subject);
-    let range = KeyRange::new(&b"b"[..], &b"c"[..]);
-    store.write(&[batch(|batch| batch.delete_range(&range))]).expect("the write succeeds");
-    store.reclaim(&range).expect("the range is empty");
-    let after = settled_disk_usage(&subject);
-    assert!(before > 10 << 20 && after * 2 < before, "{before} bytes became {after}");
-    assert_eq!(rows(store).expect("nothing is corrupt").len(), 3000);
 }
 
 /// Imitates retention, which deletes scattered rows one by one in an otherwise idle store.
@@ -498,16 +490,6 @@ fn individual_deletes_free_disk_space() {
         assert!(before > 10 << 20 && after * 2 < before, "with {bytes}-byte rows, {before} bytes became {after}");
         assert_eq!(rows(store).expect("nothing is corrupt").len(), count as usize / 8);
     }
-}
-
-#[test]
-fn last_key_before_excludes_the_end() {
-    for end in [&[4, 0][..], &[0, 1], &[0xFF, 0xFF, 0xFF], &[1], b"c"] {
-        let last = last_key_before(end).expect("there is a key before it");
-        assert!(&last[..] < end, "{last:?}");
-    }
-    assert!(last_key_before(&[4, 0]).expect("there is one") > [3, 0xFF, 0xFE, 0xFF].to_vec());
-    assert_eq!(last_key_before(&[0, 0]), None);
 }
 
 #[test]
@@ -677,7 +659,7 @@ fn activity_counts_flushes_level_0_files_and_cache_lookups() {
 #[test]
 fn the_parts_of_a_scrub_cover_every_key() {
     for (bytes, count) in [(0, 1), (200 << 20, 4), (1 << 40, 1024), (u64::MAX, 1024)] {
-        let parts = verify_parts(bytes);
+        let parts = divide_keys(bytes, VERIFY_PART_BYTES);
         assert_eq!(parts.len(), count);
         assert!(parts.windows(2).all(|pair| pair[0].end == pair[1].start && !pair[0].is_empty()));
         assert_eq!(KeyRange::new(parts[0].start.clone(), parts[count - 1].end.clone()), KeyRange::all());

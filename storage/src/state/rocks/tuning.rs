@@ -53,7 +53,7 @@ const ZSTD_WINDOW_BITS: i32 = -14;
 const BLOB_BYTES_MIN: u64 = 4096;
 
 /// Fraction of the blob files, oldest first, whose live values are relocated during compaction.
-const BLOB_GC_SHARE: f64 = 0.5;
+pub(super) const BLOB_GC_SHARE: f64 = 0.5;
 /// Garbage ratio at which those blob files are compacted even if nothing else is due. Without this, a store that
 /// receives only deletes would never free space.
 const BLOB_GARBAGE_MAX: f64 = 0.5;

@@ -103,7 +103,8 @@ function groupName(group) {
 
 function groupState(group) {
   if (group.quorumLost) return badge('No quorum', 'danger');
-  return !group.leader && badge('Electing', 'warning');
+  if (!group.leader) return badge('Electing', 'warning');
+  return Boolean(group.currentMove) && h('div', { class: 'hint' }, group.currentMove);
 }
 
 function lagText({ role: name, lag }) {

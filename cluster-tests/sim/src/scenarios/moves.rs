@@ -1,0 +1,121 @@
+//! Moves whose snapshots take more than a minute, and moves that cannot finish.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone::metadata::META_GROUP;
+use bristlecone::overview::ClusterView;
+use bristlecone_proto::admin::ClusterStatusRequest;
+use tokio::time::{Instant, sleep};
+
+use super::metadata::register;
+use super::{TestCluster, internals, until};
+use crate::invariants::moves;
+use crate::nemesis::admin;
+use crate::node::SimNode;
+use crate::options::Options;
+use crate::resize::leave;
+use crate::tenants::Tenant;
+
+/// The longest that a call may take during planned moves.
+const PAUSE_MAX: Duration = Duration::from_millis(300);
+
+/// All three nodes are replaced at once. Calls through the new nodes neither fail nor wait. With `upgrade`, the
+/// cluster is at a feature level that stores no moves.
+pub(super) async fn replace_all(seed: u64, upgrade: bool) -> anyhow::Result<()> {
+    let (cluster, tenant) = with_slow_snapshots(seed, upgrade, if upgrade { 20 } else { 130 }).await?;
+    let (world, old) = (&cluster.world, cluster.world.nodes());
+    let new = [join(&cluster).await?, join(&cluster).await?, join(&cluster).await?];
+    for node in old {
+        tokio::spawn(leave(Arc::clone(world), node));
+    }
+    let calls = async {
+        for (number, node) in new.iter().cycle().enumerate() {
+            let began = Instant::now();
+            // Repeating a start keeps the shard small.
+            cluster.api(node).start_workflow_execution(tenant.start(&format!("w{}", number % 20))).await?;
+            ensure!(began.elapsed() < PAUSE_MAX, "a call took {:?}", began.elapsed());
+            ensure!(number % 50 != 0 || status(&cluster, node).await?.moves.iter().all(|current| !current.stuck));
+            sleep(Duration::from_millis(400)).await;
+        }
+        Ok(())
+    };
+    let outcome = tokio::select! {
+        biased;
+        settled = moves::settle(world) => settled,
+        failed = calls => failed,
+    };
+    outcome.context("violated: moves")
+}
+
+/// A move whose target the shard's leader cannot reach is reported. Once the target dies, another node takes its place.
+pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
+    let (cluster, _) = with_slow_snapshots(seed, false, 20).await?;
+    let (world, (_, [leader, meta_leader, third])) = (&cluster.world, cluster.roles().await?);
+    let (target, spare) = (join(&cluster).await?, join(&cluster).await?);
+    tokio::spawn(leave(Arc::clone(world), third));
+    let shows = async |holds: &dyn Fn(&ClusterView) -> bool| {
+        status(&cluster, &meta_leader).await.is_ok_and(|view| holds(&view))
+    };
+    let copies_to = |view: &ClusterView, node: &SimNode| {
+        view.moves.iter().any(|current| current.target == node.id() && current.sent_bytes > 0)
+    };
+    let is_reported =
+        |view: &ClusterView| !view.healthy && view.findings.iter().any(|found| found.kind == "move-stuck");
+    until("a copy", async || shows(&|view| copies_to(view, &target)).await).await?;
+    world.network.cut_both(&leader.host, &target.host);
+    until("the problem", async || shows(&is_reported).await).await.context("violated")?;
+    world.crash(&target, true);
+    until("another target", async || shows(&|view| copies_to(view, &spare) && !is_reported(view)).await).await?;
+    world.network.heal_both(&leader.host, &target.host);
+    world.start(&target);
+    moves::settle(world).await.context("violated: moves")?;
+    until("the abandoned replica to go", async || internals(&target).is_ok_and(|node| node.groups.list().len() == 1))
+        .await
+}
+
+/// A leader whose metadata predates a move does not undo it.
+pub(super) async fn stale_leader(seed: u64) -> anyhow::Result<()> {
+    let (cluster, _) = with_slow_snapshots(seed, false, 20).await?;
+    let (world, (shard, [leader, meta_leader, stale])) = (&cluster.world, cluster.roles().await?);
+    let target = join(&cluster).await?;
+    world.network.cut_both(&stale.host, &meta_leader.host);
+    tokio::spawn(leave(Arc::clone(world), leader));
+    let replica = internals(&stale)?.groups.group(shard).context("there is no replica")?;
+    let has_target = || target.id().is_some_and(|id| replica.members().contains_key(&id));
+    until("a learner", async || has_target()).await?;
+    cluster.transfer(shard, &stale).await?;
+    ensure!(cluster.leader(META_GROUP)?.number == meta_leader.number, "the metadata is not stale");
+    for _ in 0..100 {
+        ensure!(has_target(), "violated: moves: a leader with stale metadata dropped the new replica");
+        sleep(Duration::from_millis(50)).await;
+    }
+    world.network.heal_both(&stale.host, &meta_leader.host);
+    moves::settle(world).await.context("violated: moves")
+}
+
+/// Returns a supervised cluster with one shard, whose snapshot takes more than half a second for each workflow.
+async fn with_slow_snapshots(seed: u64, upgrade: bool, workflows: u32) -> anyhow::Result<(TestCluster, Tenant)> {
+    let snapshot_pause_per_kib = Duration::from_millis(600);
+    let options = Options { shards: 1, mixed: false, upgrade, snapshot_pause_per_kib, ..Options::draw(seed) };
+    let mut cluster = TestCluster::with_options(options).await?;
+    let events = std::mem::replace(&mut cluster.node_events, tokio::sync::mpsc::unbounded_channel().1);
+    tokio::spawn(crate::nemesis::supervise(Arc::clone(&cluster.world), events));
+    let node = cluster.leader(META_GROUP)?;
+    let tenant = register(&cluster, &node).await?;
+    for number in 0..workflows {
+        cluster.api(&node).start_workflow_execution(tenant.start(&format!("w{number}"))).await?;
+    }
+    Ok((cluster, tenant))
+}
+
+async fn join(cluster: &TestCluster) -> anyhow::Result<Arc<SimNode>> {
+    let node = cluster.world.add_node();
+    until("a ready node", async || internals(&node).is_ok_and(|node| node.health.is_ready())).await?;
+    Ok(node)
+}
+
+async fn status(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<ClusterView> {
+    Ok(ClusterView::new(admin(&cluster.world, node).cluster_status(ClusterStatusRequest::default()).await?.get_ref()))
+}

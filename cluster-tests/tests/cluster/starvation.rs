@@ -1,0 +1,35 @@
+//! A cluster whose nodes all lack CPU time is slow, but keeps its leaders.
+
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use bristlecone_cluster_tests::Cluster;
+use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::limits::Limit;
+use bristlecone_cluster_tests::mode::{is_full, skip};
+use bristlecone_cluster_tests::node::server_binary;
+use bristlecone_cluster_tests::wait::sleep_for;
+
+use super::growth::{assert_leader_changes, terms};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overloaded_nodes_with_a_cpu_quota_keep_their_leaders() {
+    // The short form runs an unoptimized server.
+    let (percent, seconds) = if is_full() { (10, 100) } else { (20, 25) };
+    let limits = [(); 3].map(|()| Limit::cpu(percent).unwrap_or_else(|error| skip(error)));
+    let mut cluster = Cluster::start("starvation", 3).await;
+    let before = terms(&cluster).await;
+    for (limit, node) in limits.iter().zip(cluster.running_nodes()) {
+        limit.apply_to(node.pid().expect("it runs")).expect("it runs");
+    }
+    let mut bench = Command::new(server_binary());
+    bench.args(["bench", "activity", "--quiet", "--warmup=0", "--count=100000", "--concurrency=1000", "--pollers=200"]);
+    let mut bench =
+        bench.args(["--target", &cluster.addresses().join(",")]).stdout(Stdio::null()).spawn().expect("runs");
+    sleep_for(Duration::from_secs(seconds)).await;
+    bench.kill().and_then(|()| bench.wait()).expect("the test owns the process");
+    drop(limits);
+    // The nodes take a few seconds to notice that they are starved. A leader that is lost until then moves back.
+    assert_leader_changes(&cluster, &before, 2).await;
+    assert!(Api::new(&cluster.addresses()).count("").await.expect("counted") > 0);
+}

@@ -1,0 +1,158 @@
+//! Changes the members and the leader of each group that this node leads, as `membership.rs` decides.
+//!
+//! # Contract
+//! Each group has its own loop, so none waits for another. A membership change follows a metadata read barrier,
+//! because a leader with stale metadata would undo the latest move.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{anyhow, ensure};
+use bristlecone_proto::node::StopPhase;
+use bristlecone_proto::record::member::State;
+use bristlecone_raft::Group;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, interval};
+
+use super::membership::{LAG_MAX, Situation, Step, ready_replicas};
+use super::{
+    Ineligible, PASS_INTERVAL, Pace, REPORT_TIMEOUT, ReconcilerContext, accepts_leadership, alive, ineligibility,
+};
+use crate::metadata::{META_GROUP, placement};
+use crate::shard::freshness::is_behind_fence;
+
+/// A leader keeps a group for at least this long, unless it is ineligible. A node that was down may become a group's
+/// leader before it receives the metadata that makes it the preferred leader. Without this minimum, it would transfer
+/// the leadership straight back.
+const TENURE_MIN: Duration = Duration::from_secs(3);
+/// The same while starved, when a new leader's cold cache costs more than uneven leaders do.
+const STARVED_TENURE_MIN: Duration = Duration::from_secs(60);
+/// A replica that has not responded to its leader for this long is not ready.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// Runs a loop for each group while this node leads it.
+pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
+    let mut ticker = interval(PASS_INTERVAL);
+    let (mut led, mut loops) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        tokio::select! {
+            biased;
+            Some(ended) = loops.next() => led.retain(|group| *group != ended),
+            _ = ticker.tick() => {
+                let new = ctx.groups.list().into_iter().filter(|group| leads(&ctx, group) && led.insert(group.id()));
+                loops.extend(new.map(|group| lead(&ctx, group)));
+            }
+        }
+    }
+}
+
+/// Reconciles a group until this node stops leading it, and returns its id.
+async fn lead(ctx: &ReconcilerContext, group: Group) -> u64 {
+    let (mut since, mut pace) = (Instant::now(), Pace::new(ctx));
+    while leads(ctx, &group) {
+        match reconcile(ctx, &group, &mut since).await {
+            Ok(has_changed) => pace.wait(has_changed).await,
+            Err(error) => {
+                tracing::info!(group = group.id(), %error, "group reconciliation failed; will retry");
+                tokio::time::sleep(PASS_INTERVAL).await;
+            }
+        }
+    }
+    group.id()
+}
+
+fn leads(ctx: &ReconcilerContext, group: &Group) -> bool {
+    let leadership = group.leadership();
+    let is_leader = leadership.has_changed().is_ok() && leadership.borrow().is_local;
+    // A stopping node transfers its leaderships itself.
+    is_leader && ctx.health.stop_phase() < StopPhase::TransferringLeadership
+}
+
+/// Takes one step, and returns whether there was one. `since` is when this node began to lead or last tried not to.
+async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) -> anyhow::Result<bool> {
+    if let Some(voters) = group.unfinished_voters() {
+        tracing::info!(group = group.id(), ?voters, "completing an interrupted voter change");
+        group.change_voters(voters).await?;
+        return Ok(true);
+    }
+    let Some(mut situation) = assess(ctx, group, *since) else { return Ok(false) };
+    let mut step = None;
+    if situation.membership_step().is_some() && ctx.meta.catch_up().await.is_ok() {
+        let Some(current) = assess(ctx, group, *since) else { return Ok(false) };
+        (step, situation) = (current.membership_step(), current);
+    }
+    match step.or_else(|| situation.next_leader().map(Step::TransferTo)) {
+        None => return Ok(false),
+        Some(Step::AddLearner(peer)) => {
+            tracing::info!(group = group.id(), peer, "adding a replica as learner");
+            let address = ctx.meta.view().member(peer).map(|member| member.internal_address.clone());
+            group.add_learner(peer, address.unwrap_or_default()).await?;
+        }
+        Some(Step::RemoveLearner(peer)) => {
+            tracing::info!(group = group.id(), peer, "removing a replica");
+            group.remove_member(peer).await?;
+        }
+        Some(Step::SetVoters(voters)) => {
+            tracing::info!(group = group.id(), ?voters, "changing the voters");
+            group.change_voters(voters).await?;
+        }
+        Some(Step::TransferTo(peer)) => {
+            if !situation.must_not_lead {
+                require_applied(ctx, group, peer).await?;
+                *since = Instant::now();
+            }
+            ctx.control
+                .transfer_local_leader(group.id(), peer)
+                .await
+                .map_err(|rejection| anyhow!(rejection.message))?;
+        }
+    }
+    Ok(true)
+}
+
+/// Fails unless `peer` has applied nearly all of the log. A new leader serves nothing until it has applied the rest,
+/// and after a long snapshot it receives entries much faster than it applies them.
+async fn require_applied(ctx: &ReconcilerContext, group: &Group, peer: u64) -> anyhow::Result<()> {
+    let applied = group.applied();
+    let replicas = ctx.control.status_of(peer, REPORT_TIMEOUT).await.unwrap_or_default().groups;
+    let has_applied = replicas.iter().any(|own| own.group_id == group.id() && own.applied_index + LAG_MAX >= applied);
+    ensure!(has_applied, "node {peer} has not applied enough of the log to lead");
+    Ok(())
+}
+
+/// Returns `None` if this node does not lead the group, the voters are changing, or the metadata lacks the group.
+fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situation> {
+    let (view, status) = (ctx.meta.view(), group.status());
+    if status.leader != ctx.me || !status.joint_configs.is_empty() || !view.is_initialized() {
+        return None;
+    }
+    let live = alive(ctx, &view);
+    let stays_up = |node: u64| live.contains(&node) && ctx.peers.stop_phase(node) == StopPhase::Running;
+    let ready = ready_replicas(&status, |node| stays_up(node) && group.has_contact_with(node, SILENCE_MAX));
+    let shard = view.shard(group.id());
+    let (planned_voters, planned_members) = if group.id() == META_GROUP {
+        let voters = placement::meta_voters(&view, ctx.me, &status.voters.iter().copied().collect(), &ready);
+        (voters, view.present_members().map(|member| member.node_id).collect())
+    } else {
+        (placement::planned_voters(shard?), placement::planned_voters(shard?))
+    };
+    // A leaving node serves as well as any other, so it can finish its snapshots.
+    let is_leaving = view.state_of(ctx.me) == State::Leaving;
+    let is_urgent = |reason| !(is_leaving && matches!(reason, Ineligible::NotActive));
+    let removed = view.members().filter(|member| member.state() == State::Removed);
+    Some(Situation {
+        status,
+        planned_voters,
+        planned_members,
+        preferred_leader: shard.map(|shard| shard.preferred_leader),
+        ready,
+        willing: live.iter().copied().filter(|node| accepts_leadership(ctx, &view, *node)).collect(),
+        live,
+        removed: removed.map(|member| member.node_id).collect(),
+        must_not_lead: ineligibility(ctx, &view).is_some_and(is_urgent) || is_behind_fence(group, &ctx.meta),
+        is_leaving,
+        has_tenure: since.elapsed() >= if ctx.clocks.is_starved() { STARVED_TENURE_MIN } else { TENURE_MIN },
+    })
+}

@@ -1,0 +1,222 @@
+//! Decides a leader's next step towards the planned members and the preferred leader of its group. Pure.
+//!
+//! # Contract
+//! - A new replica is a learner until it has caught up. It then replaces the old voter in one joint change, so the
+//!   group never has an extra voter, unless its only voter is being replaced.
+//! - The voters change only if a majority of the new ones is caught up. Otherwise the group could not even commit a
+//!   reversal of the change.
+//! - A change of leader restarts all snapshots. So only a leader that must not lead hands over during one, and an
+//!   outgoing leader hands over only to a voter that remains.
+
+use std::collections::BTreeSet;
+
+use bristlecone_proto::raft::GroupStatus;
+use bristlecone_storage::planted::{self, Bug};
+
+/// How many entries a replica may lag and still become a voter or the leader.
+pub(super) const LAG_MAX: u64 = 100;
+
+type Nodes = BTreeSet<u64>;
+
+/// What the leader of a group knows.
+#[derive(Debug, Default, Clone)]
+pub(super) struct Situation {
+    /// The leader's own status.
+    pub status: GroupStatus,
+    /// The voters that the group should have.
+    pub planned_voters: Nodes,
+    /// Those voters, and the learners that it should keep.
+    pub planned_members: Nodes,
+    pub preferred_leader: Option<u64>,
+    /// The nodes that respond.
+    pub live: Nodes,
+    /// The replicas that respond to this leader and are caught up, including its own.
+    pub ready: Nodes,
+    /// The other live nodes that accept leadership.
+    pub willing: Nodes,
+    /// The nodes that were removed from the cluster.
+    pub removed: Nodes,
+    /// Whether the leader has to hand over at once.
+    pub must_not_lead: bool,
+    /// Whether the leader's node is leaving the cluster.
+    pub is_leaving: bool,
+    /// Whether it has led for long enough to make a transfer that can wait.
+    pub has_tenure: bool,
+}
+
+/// One change of a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Step {
+    AddLearner(u64),
+    RemoveLearner(u64),
+    /// Former voters become learners.
+    SetVoters(Nodes),
+    TransferTo(u64),
+}
+
+impl Situation {
+    /// Returns the next step towards the planned members, if one is needed and safe. The group must not be in a joint
+    /// membership.
+    pub fn membership_step(&self) -> Option<Step> {
+        let GroupStatus { voters, learners, .. } = &self.status;
+        let is_missing = |node: &&u64| !voters.contains(node) && !learners.contains(node);
+        if let Some(node) = self.planned_members.intersection(&self.live).find(is_missing) {
+            return Some(Step::AddLearner(*node));
+        }
+        let unplanned = learners.iter().copied().find(|node| !self.planned_members.contains(node));
+        unplanned.map(Step::RemoveLearner).or_else(|| self.voter_step())
+    }
+
+    /// Returns the voter that should lead instead, if it should take over now.
+    pub fn next_leader(&self) -> Option<u64> {
+        let (me, voters) = (self.status.leader, self.voters());
+        if planted::has(Bug::OutgoingLeadersAlternate) && (self.is_leaving || !self.planned_voters.contains(&me)) {
+            return self.best_leader(voters.intersection(&self.ready).filter(|node| **node != me));
+        }
+        let willing = voters.intersection(&self.willing);
+        if self.must_not_lead {
+            // An outgoing voter may just have handed over, so that this node completes the move.
+            return self.best_leader(willing.filter(|node| self.has_tenure || self.planned_voters.contains(node)));
+        }
+        let is_settled = self.has_tenure && voters == self.planned_voters && self.status.snapshots.is_empty();
+        willing.copied().find(|node| is_settled && Some(*node) == self.preferred_leader && self.ready.contains(node))
+    }
+
+    fn voter_step(&self) -> Option<Step> {
+        let (me, voters) = (self.status.leader, self.voters());
+        let incoming = &self.planned_voters - &voters;
+        let is_caught_up = incoming.is_subset(&self.ready) && incoming.is_disjoint(&self.removed);
+        // A removed node never votes again, so dropping it need not wait for its replacement.
+        let mut next = (if is_caught_up { &self.planned_voters } else { &voters }) - &self.removed;
+        if !next.contains(&me) {
+            let remaining = &next & &voters;
+            if !remaining.is_empty() {
+                let successor = self.best_leader(remaining.intersection(&self.ready));
+                return successor.filter(|node| self.has_tenure || self.willing.contains(node)).map(Step::TransferTo);
+            }
+            // No voter could take over, so this one stays for another step, in place of a new one if there are several.
+            let last = next.pop_last()?;
+            next.extend([me, *next.first().unwrap_or(&last)]);
+        }
+        let has_quorum = next.intersection(&self.ready).count() > next.len() / 2;
+        (next != voters && has_quorum).then_some(Step::SetVoters(next))
+    }
+
+    fn best_leader<'a>(&self, candidates: impl Iterator<Item = &'a u64>) -> Option<u64> {
+        candidates.copied().max_by_key(|node| {
+            let qualities = [&self.ready, &self.willing, &self.planned_voters].map(|nodes| nodes.contains(node));
+            (qualities, Some(*node) == self.preferred_leader, self.status.matched.get(node))
+        })
+    }
+
+    fn voters(&self) -> Nodes {
+        self.status.voters.iter().copied().collect()
+    }
+}
+
+/// Returns the leader, and the replicas that respond to it and have nearly all of its log.
+pub(super) fn ready_replicas(status: &GroupStatus, responds: impl Fn(u64) -> bool) -> Nodes {
+    // An empty replica never counts as caught up, however short the log is.
+    let caught_up = status.matched.iter().filter(|(_, index)| **index > 0 && **index + LAG_MAX >= status.last_index);
+    let is_sound = |node: &u64| !status.quarantined.contains(node) && !status.snapshots.contains_key(node);
+    caught_up.map(|(node, _)| *node).filter(|node| is_sound(node) && responds(*node)).chain([status.leader]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Step::{AddLearner, RemoveLearner, SetVoters, TransferTo};
+    use super::*;
+
+    /// Node 1 leads. All nodes are live and willing.
+    fn led(voters: &[u64], learners: &[u64], planned: &[u64], ready: &[u64]) -> Situation {
+        let planned: Nodes = planned.iter().copied().collect();
+        Situation {
+            status: GroupStatus { leader: 1, voters: voters.into(), learners: learners.into(), ..Default::default() },
+            planned_members: planned.clone(),
+            planned_voters: planned,
+            live: (1..=6).collect(),
+            ready: ready.iter().copied().collect(),
+            willing: (2..=6).collect(),
+            has_tenure: true,
+            ..Situation::default()
+        }
+    }
+
+    fn step(situation: &Situation) -> Option<Step> {
+        situation.membership_step().or_else(|| situation.next_leader().map(TransferTo))
+    }
+
+    const OLD: &[u64] = &[1, 2, 3];
+    const ALL: &[u64] = &[1, 2, 3, 4, 5, 6];
+
+    #[test]
+    fn a_learner_catches_up_and_then_replaces_a_voter_in_one_change() {
+        let new = &[1, 2, 4];
+        assert_eq!(step(&Situation { live: [1, 2, 3].into(), ..led(OLD, &[], new, OLD) }), None);
+        assert_eq!(step(&led(OLD, &[], new, OLD)), Some(AddLearner(4)));
+        assert_eq!(step(&led(OLD, &[4], new, OLD)), None);
+        assert_eq!(step(&led(OLD, &[4], new, ALL)), Some(SetVoters([1, 2, 4].into())));
+        assert_eq!(step(&led(new, &[3], new, ALL)), Some(RemoveLearner(3)));
+        assert_eq!(step(&led(new, &[], new, ALL)), None);
+    }
+
+    #[test]
+    fn the_new_voters_need_a_ready_majority() {
+        assert_eq!(step(&led(OLD, &[], &[1, 2], &[1, 3])), None);
+        assert_eq!(step(&led(OLD, &[], &[1, 2], &[1, 2])), Some(SetVoters([1, 2].into())));
+        assert_eq!(step(&led(OLD, &[], &[], ALL)), None);
+    }
+
+    #[test]
+    fn a_removed_node_is_dropped_at_once_and_is_never_promoted() {
+        let without = |node, ready| Situation { removed: [node].into(), ..led(OLD, &[4], &[1, 2, 4], ready) };
+        assert_eq!(step(&without(3, OLD)), Some(SetVoters([1, 2].into())));
+        assert_eq!(step(&without(4, ALL)), None);
+    }
+
+    #[test]
+    fn an_outgoing_leader_stays_until_a_remaining_voter_can_take_over() {
+        assert_eq!(step(&Situation { preferred_leader: Some(2), ..led(OLD, &[4], &[2, 3, 4], OLD) }), None);
+        assert_eq!(step(&led(OLD, &[4], &[2, 3, 4], &[1, 2, 4])), Some(TransferTo(2)));
+        assert_eq!(step(&led(OLD, &[], &[3], &[1, 2])), None);
+        assert_eq!(step(&led(OLD, &[4, 5, 6], &[4, 5, 6], OLD)), None);
+        assert_eq!(step(&led(OLD, &[4, 5, 6], &[4, 5, 6], ALL)), Some(SetVoters([1, 4, 5].into())));
+        assert_eq!(step(&led(&[1], &[2], &[2], ALL)), Some(SetVoters([1, 2].into())));
+    }
+
+    #[test]
+    fn an_outgoing_and_an_unwilling_leader_do_not_alternate_at_once() {
+        let outgoing = Situation { willing: [4].into(), ..led(OLD, &[4], &[2, 3, 4], ALL) };
+        let unwilling = Situation { willing: [3].into(), must_not_lead: true, ..led(OLD, &[4], &[1, 2, 4], OLD) };
+        for situation in [outgoing, unwilling] {
+            assert_eq!(step(&situation), Some(TransferTo(3)));
+            assert_eq!(step(&Situation { has_tenure: false, ..situation }), None);
+        }
+    }
+
+    #[test]
+    fn only_an_urgent_transfer_ignores_tenure_snapshots_and_the_preferred_leader() {
+        let settled = Situation { preferred_leader: Some(2), ..led(OLD, &[], OLD, OLD) };
+        assert_eq!(settled.next_leader(), Some(2));
+        let status = GroupStatus { snapshots: [(3, Default::default())].into(), ..settled.status.clone() };
+        for (situation, urgent) in [
+            (Situation { has_tenure: false, ..settled.clone() }, 2),
+            (Situation { status, ..settled.clone() }, 2),
+            (Situation { ready: [1, 3].into(), ..settled.clone() }, 3),
+            (Situation { willing: [3].into(), ..settled }, 3),
+        ] {
+            assert_eq!(situation.next_leader(), None);
+            assert_eq!(Situation { must_not_lead: true, ..situation }.next_leader(), Some(urgent));
+        }
+    }
+
+    #[test]
+    fn empty_lagging_quarantined_and_silent_replicas_are_not_ready() {
+        let mut status = GroupStatus { leader: 1, last_index: 9, quarantined: vec![4], ..Default::default() };
+        status.matched = [(2, 9), (3, 0), (4, 9), (5, 9), (6, 9)].into();
+        status.snapshots.insert(6, Default::default());
+        assert_eq!(ready_replicas(&status, |node| node != 5), [1, 2].into());
+        status.last_index += LAG_MAX + 1;
+        assert_eq!(ready_replicas(&status, |_| true), [1].into());
+    }
+}

@@ -1,0 +1,97 @@
+//! Creates the replicas that are assigned to this node, and deletes those that have moved away.
+//!
+//! # Contract
+//! A replica is deleted only if the metadata does not assign it, and a current leader of its group does not list it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_proto::node::StopPhase;
+use bristlecone_proto::raft::GroupStatus;
+use bristlecone_proto::record::Shard;
+use tokio::time::Instant;
+
+use super::{Pace, ReconcilerContext, Reports};
+use crate::metadata::META_GROUP;
+use crate::metadata::placement::is_assigned;
+
+/// How long a replica must be unassigned before it is deleted. Meanwhile it redirects callers with older metadata.
+const REMOVAL_GRACE: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
+    let mut pace = Pace::new(&ctx);
+    let mut unassigned: BTreeMap<u64, Instant> = BTreeMap::new();
+    loop {
+        // The shutdown is about to close the groups. Skip the pass, which would mistake them for missing replicas.
+        if ctx.health.stop_phase() != StopPhase::Drained {
+            create_assigned(&ctx).await;
+            remove_dropped(&ctx, &mut unassigned).await;
+        }
+        pace.wait(false).await;
+    }
+}
+
+async fn create_assigned(ctx: &ReconcilerContext) {
+    let view = ctx.meta.view();
+    for shard in view.shards().filter(|shard| is_assigned(shard, ctx.me)) {
+        if ctx.groups.group(shard.group_id).is_none()
+            && let Err(error) = ctx.groups.create_empty(shard.group_id).await
+        {
+            tracing::warn!(group = shard.group_id, %error, "failed to create replica");
+        }
+    }
+    for group in ctx.groups.list() {
+        if group.id() != META_GROUP && ctx.shards.get(group.id()).is_none() {
+            ctx.shards.open(group, &ctx.shard_context);
+        }
+    }
+}
+
+/// `unassigned` holds the time at which the grace period of each unassigned replica began.
+async fn remove_dropped(ctx: &ReconcilerContext, unassigned: &mut BTreeMap<u64, Instant>) {
+    let (view, mut due) = (ctx.meta.view(), ctx.groups.list());
+    due.retain(|group| view.shard(group.id()).is_some_and(|shard| !is_assigned(shard, ctx.me)));
+    unassigned.retain(|id, _| due.iter().any(|group| group.id() == *id));
+    due.retain(|group| unassigned.entry(group.id()).or_insert_with(Instant::now).elapsed() >= REMOVAL_GRACE);
+    if due.is_empty() {
+        return;
+    }
+    let reports = Reports::collect(ctx).await;
+    for group in due {
+        let (id, view) = (group.id(), ctx.meta.view());
+        unassigned.remove(&id);
+        if view.shard(id).is_some_and(|shard| is_dropped(ctx.me, shard, &group.status(), reports.of_leader(id))) {
+            ctx.shards.close(id);
+            match ctx.groups.remove(id).await {
+                Ok(()) => tracing::info!(group = id, "local replica removed"),
+                Err(error) => tracing::warn!(group = id, %error, "failed to remove replica"),
+            }
+        }
+    }
+}
+
+/// Returns whether node `me` may delete its replica, whose status is `own`.
+fn is_dropped(me: u64, shard: &Shard, own: &GroupStatus, leader: Option<&GroupStatus>) -> bool {
+    // A deposed leader may not know that this replica was added. Terms do not tell, because a dropped replica may
+    // have campaigned.
+    let current = leader.filter(|leader| leader.applied_index >= own.applied_index);
+    !is_assigned(shard, me) && current.is_some_and(|led| !led.voters.contains(&me) && !led.learners.contains(&me))
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::record::Move;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_is_deleted_only_if_both_the_metadata_and_a_current_leader_have_dropped_it() {
+        let shard = Shard { replicas: vec![1], current_move: Some(Move { source: 1, target: 2 }), ..Shard::default() };
+        let leader = GroupStatus { voters: vec![3], learners: vec![4], applied_index: 9, ..GroupStatus::default() };
+        let own = |applied_index| GroupStatus { applied_index, ..GroupStatus::default() };
+        assert_eq!(Vec::from_iter((1..=5).filter(|me| is_dropped(*me, &shard, &own(9), Some(&leader)))), [5]);
+        assert!(!is_dropped(5, &shard, &own(9), None));
+        assert!(!is_dropped(5, &shard, &own(10), Some(&leader)));
+    }
+}

@@ -1,0 +1,171 @@
+//! Frees the disk space of deleted ranges in the background.
+//!
+//! # Contract
+//! This only compacts, so it changes no row and blocks no write. Compacting a range frees its table files. A blob file
+//! holds the large values of all slots, so it is freed only when the other values have been copied out of it. The disk
+//! may be nearly full, so that happens in rounds which each use at most half of the free space.
+//!
+//! Work that a restart interrupts is left to RocksDB's own compactions.
+
+use std::ffi::CStr;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
+
+use super::divide_keys;
+use super::tuning::BLOB_GC_SHARE;
+use crate::state::range::KeyRange;
+use crate::vfs::{RealVfs, Vfs};
+
+/// How often to check whether the views that predate a deletion have closed.
+const VIEW_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Blob files are rewritten if at least this percentage of the store is garbage in them.
+const GARBAGE_PERCENT_MIN: u64 = 5;
+/// The most data that one compaction should rewrite, because RocksDB's own compactions wait for it.
+const PART_BYTES_MAX: u64 = 512 << 20;
+
+/// The thread that reclaims space. Dropping this stops it, along with all other background work of the database.
+pub(super) struct Reclaimer {
+    db: Arc<DB>,
+    thread: Option<(mpsc::Sender<Deletion>, JoinHandle<()>)>,
+}
+
+/// A deleted range, and a sequence number at which its rows are gone. There is one for each removed replica.
+type Deletion = (KeyRange, u64);
+
+impl Reclaimer {
+    /// Starts the thread for the database in `directory`.
+    pub fn start(db: Arc<DB>, directory: PathBuf) -> io::Result<Self> {
+        let (sender, requests) = mpsc::channel();
+        let worker = Worker { db: Arc::clone(&db), directory };
+        let thread = thread::Builder::new().name("state-reclaim".into()).spawn(move || worker.run(&requests))?;
+        Ok(Self { db, thread: Some((sender, thread)) })
+    }
+
+    /// Queues a range whose deletion has been flushed.
+    pub fn request(&self, range: KeyRange) {
+        if let Some((sender, _)) = &self.thread {
+            drop(sender.send((range, self.db.latest_sequence_number())));
+        }
+    }
+}
+
+impl Drop for Reclaimer {
+    fn drop(&mut self) {
+        if let Some((sender, thread)) = self.thread.take() {
+            drop(sender);
+            self.db.cancel_all_background_work(false);
+            // Wait for the thread, because its database handle keeps the directory locked.
+            drop(thread.join());
+        }
+    }
+}
+
+struct Worker {
+    db: Arc<DB>,
+    directory: PathBuf,
+}
+
+impl Worker {
+    fn run(&self, requests: &mpsc::Receiver<Deletion>) {
+        let mut waiting: Vec<Deletion> = Vec::new();
+        loop {
+            match requests.recv_timeout(if waiting.is_empty() { Duration::MAX } else { VIEW_CHECK_INTERVAL }) {
+                Ok(deletion) => waiting.extend(requests.try_iter().chain([deletion])),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            // A compaction keeps the rows that an open view can see.
+            let oldest_view = self.property(c"rocksdb.oldest-snapshot-sequence");
+            let is_due = |(_, deleted): &mut Deletion| oldest_view == 0 || oldest_view >= *deleted;
+            let due: Vec<Deletion> = waiting.extract_if(.., is_due).collect();
+            if due.is_empty() {
+                continue;
+            }
+            for (range, _) in due {
+                self.compact(&range, 0.0);
+            }
+            if let Err(error) = self.rewrite_blob_files() {
+                tracing::warn!(%error, "failed to free the disk space of a removed replica");
+            }
+        }
+    }
+
+    fn rewrite_blob_files(&self) -> io::Result<()> {
+        let bytes = self.property(c"rocksdb.live-sst-files-size") + self.property(c"rocksdb.live-blob-file-size");
+        let mut garbage = self.property(c"rocksdb.live-blob-file-garbage-size");
+        if garbage * 100 <= bytes * GARBAGE_PERCENT_MIN {
+            return Ok(());
+        }
+        let newest = self.blob_files()?.last().map_or(0, |(number, _)| *number);
+        let mut rewritten = 0;
+        while rewritten < newest && garbage > 0 {
+            let room = RealVfs.space(&self.directory)?.free / 4;
+            let files = self.blob_files()?.into_iter().filter(|(number, _)| *number > rewritten);
+            let last = last_that_fits(files, room).ok_or(io::ErrorKind::StorageFull)?;
+            for part in divide_keys(bytes, room.clamp(1, PART_BYTES_MAX)) {
+                if RealVfs.space(&self.directory)?.free < room * 2 {
+                    return Err(io::ErrorKind::StorageFull.into());
+                }
+                // RocksDB takes a share of the files and rounds it down, and each compaction adds files.
+                let files = self.blob_files()?;
+                let due = files.iter().filter(|(number, _)| *number <= last).count();
+                self.compact(&part, ((due as f64 + 0.5) / files.len() as f64).min(1.0));
+            }
+            (rewritten, garbage) = (last, self.property(c"rocksdb.live-blob-file-garbage-size"));
+        }
+        Ok(())
+    }
+
+    /// Compacts `range`, and copies its values out of the oldest `blob_share` of the blob files. RocksDB reports a
+    /// failure to the next write or flush.
+    fn compact(&self, range: &KeyRange, blob_share: f64) {
+        // RocksDB applies an option even if it cannot write its options file, and that file is never read.
+        let set = |share: f64| drop(self.db.set_options(&[("blob_garbage_collection_age_cutoff", &share.to_string())]));
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        set(blob_share);
+        self.db.compact_range_opt(Some(&range.start), Some(&range.end), &options);
+        set(BLOB_GC_SHARE);
+    }
+
+    /// Returns the number and size of each blob file, oldest first.
+    fn blob_files(&self) -> io::Result<Vec<(u64, u64)>> {
+        let describe = |entry: std::fs::DirEntry| {
+            Some((entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?, entry.metadata().ok()?.len()))
+        };
+        let mut files: Vec<(u64, u64)> = std::fs::read_dir(&self.directory)?.flatten().filter_map(describe).collect();
+        files.sort_unstable();
+        Ok(files)
+    }
+
+    fn property(&self, name: &CStr) -> u64 {
+        self.db.property_int_value(name).ok().flatten().unwrap_or(0)
+    }
+}
+
+/// Returns the number of the last file that fits into `room` bytes together with all earlier ones.
+fn last_that_fits(files: impl Iterator<Item = (u64, u64)>, mut room: u64) -> Option<u64> {
+    let fitting = files.map_while(|(number, bytes)| {
+        room = room.checked_sub(bytes)?;
+        Some(number)
+    });
+    fitting.last()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_takes_only_the_files_that_fit() {
+        let last = |room| last_that_fits([(7, 10), (8, 30), (9, 1)].into_iter(), room);
+        assert_eq!([9, 39, 41].map(last), [None, Some(7), Some(9)]);
+    }
+}
