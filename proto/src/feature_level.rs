@@ -42,6 +42,8 @@ pub enum Feature {
     OperatorHold,
     /// Archiving runs again after their archive was lost or moved.
     ArchiveRepair,
+    /// Asking a node which workflow tasks it received before a connection failed.
+    DeliveryChecks,
 }
 
 impl Feature {
@@ -60,7 +62,11 @@ impl Feature {
             | Self::Callbacks
             | Self::TimeSkipping
             | Self::ConcurrencyLimits => 1,
-            Self::ReplicaMoves | Self::BackupVerification | Self::OperatorHold | Self::ArchiveRepair => 2,
+            Self::ReplicaMoves
+            | Self::BackupVerification
+            | Self::OperatorHold
+            | Self::ArchiveRepair
+            | Self::DeliveryChecks => 2,
         }
     }
 }

@@ -51,8 +51,16 @@ impl<'a> Candidates<'a> {
         condition: Option<&Condition>,
         wanted: RangeInclusive<UnixNanos>,
     ) -> Result<Self> {
+        Self::covering(archive, close_times_of_workflows(archive, condition).await?, wanted).await
+    }
+
+    /// Starts a listing of the objects that overlap `wanted` and, if `close_times` is set, cover one of them.
+    pub async fn covering(
+        archive: &'a Archive,
+        close_times: Option<BTreeSet<UnixNanos>>,
+        wanted: RangeInclusive<UnixNanos>,
+    ) -> Result<Self> {
         let (mut days, mut windows) = (Vec::new(), Vec::new());
-        let close_times = close_times_of_workflows(archive, condition).await?;
         if let Some(times) = &close_times {
             let minutes: BTreeSet<i64> =
                 times.iter().filter(|time| wanted.contains(*time)).map(|time| time / MINUTE * MINUTE).collect();

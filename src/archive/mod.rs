@@ -1,7 +1,7 @@
 //! Writes, reads and searches the archived runs of a namespace. `docs/archive-format.md` specifies the format.
 //!
 //! # Contract
-//! Every write is idempotent, and nothing is ever deleted. To archive runs:
+//! Every write is idempotent, and only [`Archive::delete`] deletes. To archive runs:
 //! 1. Call [`Archive::write_namespace`] for each URI, at least once for each version of the namespace.
 //! 2. Call [`Archive::write_history`] for each run.
 //! 3. Call [`Archive::write_records`] for many runs at once, after their histories are written.
@@ -11,6 +11,7 @@
 //! leave that to the caller.
 
 mod candidates;
+mod delete;
 mod history;
 mod names;
 mod namespaces;
@@ -25,6 +26,7 @@ mod write;
 
 pub use bristlecone_proto::archive::{HistoryLocation, Record, Run};
 use bristlecone_storage::runtime::Tasks;
+pub use delete::Deletion;
 pub use history::{Batch, History};
 pub use namespaces::Description;
 pub use records::run_of;

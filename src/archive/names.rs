@@ -3,7 +3,7 @@
 //! # Contract
 //! ```text
 //! <namespace id>/namespace/<version>.namespace
-//! <namespace id>/workflows/<hh>/<SHA-256 of the workflow id>/<run id>/<close time>.history, or .listed
+//! <namespace id>/workflows/<hh>/<SHA-256 of the workflow id>/<run id>/<close time>.history, .listed or .deleted
 //! <namespace id>/records/<YYYY-MM-DD>/<HH>/<newest>-<oldest>-<hash>.records
 //! ```
 //! Stores list keys only in ascending order, so the close times in the name of a records object count backward from the
@@ -23,6 +23,7 @@ pub(super) const DAY: i64 = 24 * HOUR;
 
 pub(super) const HISTORY: &str = "history";
 pub(super) const LISTED: &str = "listed";
+pub(super) const DELETED: &str = "deleted";
 
 /// The parsed key of a records object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +65,7 @@ pub(super) fn workflow_dir(namespace_id: &str, workflow_id: &str) -> String {
     format!("{namespace_id}/workflows/{}/{}", hex(hash.iter().take(1)), hex(hash.iter()))
 }
 
-/// Returns the key of a run's object. `extension` is [`HISTORY`] or [`LISTED`].
+/// Returns the key of a run's object. `extension` is [`HISTORY`], [`LISTED`] or [`DELETED`].
 pub(super) fn run_key(namespace_id: &str, run: &Run, extension: &str) -> Result<String> {
     if !is_safe(&run.run_id) || run.close_time < 0 {
         return Err(Error::Invalid(format!("run {:?} has an invalid id or close time", run.run_id)));

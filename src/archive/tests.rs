@@ -1,5 +1,6 @@
 //! Tests of archives against the model of an object store. This file has the fixtures.
 
+mod delete;
 mod format;
 mod search;
 

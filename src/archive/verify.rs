@@ -9,7 +9,7 @@ use prost::Message;
 use super::names::{self, RecordsName};
 use super::records::RecordsObject;
 use super::{Archive, Batch, Error, History, HistoryLocation, REQUESTS_MAX, Result, Run, unless_missing};
-use crate::blob::Object;
+use crate::blob::{self, Object};
 
 /// The contents of an intact object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl Archive {
         }
         let extension = key.rsplit_once('.').map_or("", |(_, extension)| extension);
         if !matches!(extension, names::HISTORY | names::LISTED | "namespace") {
-            return Ok(Verified { is_foreign: true, ..Verified::default() });
+            return Ok(Verified { is_foreign: extension != names::DELETED, ..Verified::default() });
         }
         let Some((layout, start)) = self.read_layout(key).await? else { return Ok(Verified::default()) };
         layout.check_size(key, object.bytes)?;
@@ -64,6 +64,35 @@ impl Archive {
             }
             _ => self.namespace_header(key, layout).map(|_| Verified::default()),
         }
+    }
+
+    /// Returns whether all of a run's history can be read, and has its checksums.
+    ///
+    /// # Errors
+    /// The store is unavailable.
+    pub async fn has_history(&self, run: &Run) -> Result<bool> {
+        let read = async {
+            let Some(history) = self.open_history(run).await? else { return Ok(false) };
+            for index in 0..history.blocks() {
+                history.block(index).await?;
+            }
+            Ok(true)
+        };
+        unless_unreadable(read.await)
+    }
+
+    /// Returns whether `key` names a records object that can be read, and has the hash in its name.
+    ///
+    /// # Errors
+    /// The store is unavailable.
+    pub async fn has_records_object(&self, key: &str) -> Result<bool> {
+        let Some(name) = RecordsName::parse(key) else { return Ok(false) };
+        let read = async {
+            let (object, namespace_id) = (self.store.get(key).await?, self.namespace_id.clone());
+            let is_intact = move || names::records_key(&namespace_id, name.oldest, name.newest, &object) == name.key;
+            Ok(self.tasks.blocking(is_intact).await)
+        };
+        unless_unreadable(read.await)
     }
 
     async fn verify_history(&self, key: &str, history: History) -> Result<Verified> {
@@ -109,6 +138,14 @@ impl Archive {
         let key = names::run_key(&self.namespace_id, run, extension)?;
         let found = unless_missing(self.store.get_range(&key, 0..1).await)?;
         Ok(found.is_none().then(|| (key, run.clone())))
+    }
+}
+
+/// Turns an error that a retry would repeat, such as that of a corrupt object or one in cold storage, into `false`.
+fn unless_unreadable(outcome: Result<bool>) -> Result<bool> {
+    match outcome {
+        Ok(_) | Err(Error::Store(blob::Error::Unavailable(_)) | Error::Exhausted(_)) => outcome,
+        Err(Error::Store(_) | Error::Corrupt { .. } | Error::NewerFormat { .. } | Error::Invalid(_)) => Ok(false),
     }
 }
 

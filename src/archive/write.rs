@@ -18,6 +18,9 @@ const HISTORY_BLOCK_BYTES: usize = 256 << 10;
 /// A records object ends at the first record that takes it to this size.
 const RECORDS_BYTES: usize = 1 << 20;
 
+/// The keys of records objects, by run id.
+type Keys = BTreeMap<String, String>;
+
 impl Archive {
     /// Writes the namespace's name and search attributes, which readers need when there is no cluster.
     ///
@@ -50,25 +53,29 @@ impl Archive {
         Ok(bytes)
     }
 
-    /// Writes the visibility records of closed runs, in any order, and returns the bytes written. `search_attributes`
-    /// has the types of the namespace's custom attributes.
+    /// Writes the visibility records of closed runs, in any order, and returns the bytes written and the key of each
+    /// run id's object. `search_attributes` has the types of the namespace's custom attributes.
     ///
     /// This writes one object for each minute in which runs closed, so large calls make searches cheaper. A run whose
     /// history is not in this archive costs one more small object, by which searches find it from its workflow id.
     ///
     /// # Errors
     /// The store failed, or [`Error::Invalid`] if a record has no close time. Some records may have been written.
-    pub async fn write_records(&self, search_attributes: &BTreeMap<String, i32>, records: Vec<Record>) -> Result<u64> {
+    pub async fn write_records(
+        &self,
+        search_attributes: &BTreeMap<String, i32>,
+        records: Vec<Record>,
+    ) -> Result<(u64, Keys)> {
         let (namespace_id, types) = (self.namespace_id.clone(), search_attributes.clone());
         let encode = move || {
             Ok::<_, Error>((encode_listed(&namespace_id, &records)?, encode_records(&namespace_id, &types, records)?))
         };
-        let (listed, records) = self.tasks.blocking(encode).await?;
+        let (listed, (records, keys)) = self.tasks.blocking(encode).await?;
         // In this order, every record that exists can be found by its workflow id.
-        Ok(self.put_all(listed).await? + self.put_all(records).await?)
+        Ok((self.put_all(listed).await? + self.put_all(records).await?, keys))
     }
 
-    async fn put_all(&self, objects: Vec<(String, Bytes)>) -> Result<u64> {
+    pub(super) async fn put_all(&self, objects: Vec<(String, Bytes)>) -> Result<u64> {
         let bytes = objects.iter().map(|(_, object)| object.len() as u64).sum();
         let put = |(key, object): (String, Bytes)| {
             let store = self.store.clone();
@@ -110,11 +117,11 @@ fn encode_listed(namespace_id: &str, records: &[Record]) -> Result<Vec<(String, 
     without_history.filter_map(run_of).map(encode).collect()
 }
 
-fn encode_records(
+pub(super) fn encode_records(
     namespace_id: &str,
     search_attributes: &BTreeMap<String, i32>,
     records: Vec<Record>,
-) -> Result<Vec<(String, Bytes)>> {
+) -> Result<(Vec<(String, Bytes)>, Keys)> {
     let mut sorted: BTreeMap<(UnixNanos, String), Record> = BTreeMap::new();
     for record in records {
         let run = run_of(&record).filter(|run| run.close_time >= 0);
@@ -122,7 +129,7 @@ fn encode_records(
             run.ok_or_else(|| Error::Invalid("the record of a run that is not closed cannot be archived".into()))?;
         sorted.insert((run.close_time, run.run_id), record);
     }
-    let mut objects = Vec::new();
+    let (mut objects, mut keys) = (Vec::new(), Keys::new());
     let mut sorted = sorted.into_iter().peekable();
     while let Some(((oldest, _), first)) = sorted.next() {
         let (mut newest, mut bytes, mut records) = (oldest, first.encoded_len(), vec![first]);
@@ -134,6 +141,7 @@ fn encode_records(
             records.push(record);
         }
         let mut builder = Builder::default();
+        let runs: Vec<Run> = records.iter().filter_map(run_of).collect();
         builder.push(&Records { records }, 0)?;
         let header = RecordsHeader {
             oldest_close_time: oldest,
@@ -141,7 +149,9 @@ fn encode_records(
             search_attributes: search_attributes.clone(),
         };
         let object = builder.finish(namespace_id, Kind::Records(header));
-        objects.push((names::records_key(namespace_id, oldest, newest, &object), object));
+        let key = names::records_key(namespace_id, oldest, newest, &object);
+        keys.extend(runs.into_iter().map(|run| (run.run_id, key.clone())));
+        objects.push((key, object));
     }
-    Ok(objects)
+    Ok((objects, keys))
 }

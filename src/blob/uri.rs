@@ -89,6 +89,15 @@ impl BlobUri {
         self.has_same_bucket(prefix) && self.prefix.starts_with(&prefix.prefix)
     }
 
+    /// Returns the location that is to `to` what this one is to `from`, or `None` if this one is not within `from`.
+    ///
+    /// # Errors
+    /// The result is too long.
+    pub fn relocated(&self, from: &Self, to: &Self) -> Result<Option<Self>, Error> {
+        let rest = self.prefix.strip_prefix(&from.prefix).filter(|_| self.has_same_bucket(from));
+        rest.map(|rest| to.join(rest).to_string().parse()).transpose()
+    }
+
     /// Returns whether both URIs name the same bucket, reached in the same way.
     pub(super) fn has_same_bucket(&self, other: &Self) -> bool {
         (self.scheme, &self.bucket, &self.options) == (other.scheme, &other.bucket, &other.options)

@@ -209,6 +209,23 @@ Exit codes:
   1  The archive could not be read
   2  An object is corrupt or missing";
 
+pub(super) const ARCHIVE_DELETE: &str = "\
+Examples:
+  bristlecone archive delete --from s3://bucket/archive -n orders -w order-17 --all-runs --dry-run
+  bristlecone archive delete --from s3://bucket/archive -n orders -w order-17 --all-runs
+
+Exit codes:
+  0  Success
+  1  The archive has no such run, or the command failed and can be repeated";
+
+pub(super) const ARCHIVE_RELOCATE: &str = "\
+Examples:
+  # Use the replica of a bucket
+  bristlecone archive relocate --from s3://east/archive --to s3://west/archive
+
+  # Begin again in a directory that was lost
+  bristlecone archive relocate --from file:///srv/archive --to file:///srv/archive --allow-empty";
+
 pub(super) const ARCHIVE_EXPORT: &str = "\
 Examples:
   # Print the history of a workflow's last run

@@ -309,6 +309,8 @@ keys! {
     "frontend.WorkflowTimeSkippingMaxSkipPerSession": Namespace, number, core.time_skips_default;
     /// Whether activities may be dispatched eagerly.
     "system.enableActivityEagerExecution": Namespace, flag, core.eager_activities;
+    /// Whether the start of a workflow task is committed before a worker gets the task, at the cost of a log entry.
+    "bristlecone.durableWorkflowTaskStarts": Namespace, flag, core.durable_task_starts;
     /// Whether a pinned workflow is told that its task queue routes to another deployment version.
     "system.enableSendTargetVersionChanged": Namespace, flag, core.reports_target_version;
     /// How long a worker is listed as a poller after its last poll. Capped at 5 minutes.

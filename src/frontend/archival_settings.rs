@@ -1,8 +1,9 @@
 //! Changes a namespace's archival settings, by Temporal's rules.
 //!
 //! # Contract
-//! Histories and visibility records each have a state and a URI. The state may change at any time. A URI never changes
-//! once it is set, because readers know only the current one. Enabling archival without a URI sets the default URI.
+//! Histories and visibility records each have a state and a URI. The state may change at any time. Only `RelocateArchive`
+//! changes a URI once it is set, because readers know only the current one. Enabling archival without a URI sets
+//! the default URI.
 //!
 //! A URI is checked when it is set and whenever archival to it is enabled. Disabling needs no store, so it works during
 //! an outage, and so does any update that repeats the current settings.
@@ -101,7 +102,7 @@ impl Setting {
     }
 }
 
-fn parse(uri: &str) -> Result<BlobUri> {
+pub(super) fn parse(uri: &str) -> Result<BlobUri> {
     uri.parse().map_err(|error: crate::blob::Error| reply::invalid_argument(error.to_string()))
 }
 

@@ -100,6 +100,8 @@ admin_rpcs! {
     CheckVisibility(CheckVisibilityRequest) -> CheckVisibilityResponse: ClusterAdmin,
         check_visibility(request, deadline), audit [namespace, slot, rebuild];
     ArchiveStatus(ArchiveStatusRequest) -> ArchiveStatusResponse: ClusterRead, archive_status(request), audit [namespace];
+    RelocateArchive(RelocateArchiveRequest) -> RelocateArchiveResponse: ClusterAdmin,
+        relocate_archive(request, deadline), audit [from_uri, to_uri, allow_empty];
     UndeleteNamespace(UndeleteNamespaceRequest) -> UndeleteNamespaceResponse: ClusterAdmin,
         undelete_namespace(request, deadline), audit [namespace];
     ReleaseWorkflow(ReleaseWorkflowRequest) -> ReleaseWorkflowResponse: ClusterAdmin,

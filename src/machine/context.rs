@@ -225,6 +225,8 @@ pub struct Limits {
     pub problems_reported_from: i32,
     /// Age at which a soft start is persisted, in milliseconds.
     pub soft_start_ms_max: i64,
+    /// Whether a workflow task's start is persisted before its delivery (`bristlecone.durableWorkflowTaskStarts`).
+    pub durable_task_starts: bool,
     /// Maximum number of buffered queries per run (`history.MaxBufferedQueryCount`).
     pub buffered_queries_max: usize,
     /// Maximum number of in-flight updates per run, or 0 for no limit (`history.maxInFlightUpdates`).
@@ -369,6 +371,7 @@ impl Default for Limits {
             workflow_task_heartbeat_ms_max: 1_800_000,
             problems_reported_from: 5,
             soft_start_ms_max: 500,
+            durable_task_starts: false,
             buffered_queries_max: 1,
             updates_in_flight_max: 10,
             updates_in_flight_bytes_max: 20 * MIB,

@@ -17,6 +17,7 @@ pub(crate) mod outbox;
 pub(crate) mod places;
 pub mod row;
 pub mod rows;
+pub(crate) mod soft_started;
 pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;

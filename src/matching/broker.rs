@@ -10,7 +10,6 @@
 
 mod capacity;
 mod describe;
-mod grants;
 mod hints;
 mod limits;
 mod memory;
@@ -27,9 +26,7 @@ use std::time::Duration;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{
-    LevelBacklog, LimitHold, Offer, OfferedTask, PollRegister, PrefetchGrant, QueueKey, Ticket,
-};
+use bristlecone_proto::node::{LevelBacklog, LimitHold, Offer, OfferedTask, PollRegister, QueueKey, Ticket};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueueConfig};
 use bristlecone_storage::runtime::UnixNanos;
@@ -46,7 +43,6 @@ use crate::metadata::QueueConfigs;
 use crate::rate_limit::RateLimiter;
 use capacity::Capacity;
 pub(super) use describe::LEVEL_DEFAULT;
-use grants::Grants;
 use hints::Recall;
 use limits::Ledgers;
 use poll_queue::Waiting;
@@ -64,7 +60,9 @@ const KEY_RATES_MAX: usize = 10_000;
 /// Most pollers that a queue remembers for `DescribeTaskQueue`.
 const POLLERS_MAX: usize = 200;
 /// A sticky queue that has not been polled for this long is considered to have lost its worker.
-const STICKY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const STICKY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the nodes may take to register their polls with a queue's new broker.
+const REGISTRATION_TIME: Duration = Duration::from_secs(2);
 /// How long inactive pollers are still listed and idle queues are kept.
 const IDLE_RETENTION: Duration = Duration::from_secs(300);
 /// Most queues that one call of [`Brokers::expire_some`] visits.
@@ -91,8 +89,6 @@ pub struct Brokers {
     timers: Vec<(QueueKey, Duration)>,
     /// Polls to end with an empty response, as (node id, poll id).
     recalled: Vec<(u64, u64)>,
-    /// Grants and revocations to send, with their nodes.
-    grants: Vec<(u64, PrefetchGrant)>,
     undecided: Vec<Undecided>,
     /// The task queue configurations that operators have set.
     configs: QueueConfigs,
@@ -145,7 +141,6 @@ struct Queue {
     /// When [`Brokers::wake`] will be called next.
     timer: Option<Instant>,
     recall: Option<Recall>,
-    grants: Grants,
     /// The monotonic and wall-clock time of the last poll, for converting one to the other.
     clock: (Instant, UnixNanos),
     used: Instant,
@@ -223,24 +218,9 @@ pub struct Match {
     /// The place that the task takes, if the queue has a concurrency limit.
     pub ticket: Option<Ticket>,
     /// Number of earlier claims that ended without a decision.
-    pub claims: u32,
+    claims: u32,
     since: Instant,
     until: Instant,
-}
-
-impl Match {
-    /// Returns whether the task is already started, for a worker that never saw it (`matching/prefetch.rs`).
-    pub fn is_passed_on(&self) -> bool {
-        !self.task.started_request_id.is_empty()
-    }
-
-    /// Returns the poll to send with the claim. For a start that is passed on, it has the request id of that start.
-    pub fn claiming_poll(&self) -> Poll {
-        match self.task.started_request_id.as_str() {
-            "" => self.poll.clone(),
-            request_id => Poll { request_id: request_id.to_owned(), ..self.poll.clone() },
-        }
-    }
 }
 
 impl Brokers {
@@ -336,7 +316,6 @@ impl Brokers {
         for matched in &matches {
             *self.unsettled.entry(matched.poll.node_id).or_default() += 1;
         }
-        queue.review_grants(key, &matches, &mut self.grants, now);
         let recall_pause = queue.recall_polls(&mut self.recalled, now);
         self.timers.extend(pause.into_iter().chain(recall_pause).map(|pause| (key.clone(), pause)));
         matches
@@ -368,6 +347,7 @@ impl Brokers {
             self.capacity.drop_offer(now);
             return (Vec::new(), Vec::new());
         }
+        let has_all_polls = self.since.is_none_or(|since| now.duration_since(since) > REGISTRATION_TIME);
         self.reserve(memory::offer_bytes(&key, &offer), now);
         let Some(queue) = self.queue(&key, now) else {
             self.capacity.drop_offer(now);
@@ -375,7 +355,6 @@ impl Brokers {
         };
         queue.used = now;
         queue.is_private |= offer.tasks.iter().any(|task| task.sticky);
-        queue.grants.note_offer(&offer, now);
         let added = queue.note_backlog(&offer, now);
         if !queue.is_private && (!queue.polled || now.duration_since(queue.last_poll) > NO_POLLER_TIME) {
             count_unpolled_tasks(&key, added);
@@ -385,7 +364,7 @@ impl Brokers {
             && (queue.abandoned || now.duration_since(queue.last_poll) > STICKY_IDLE_TIMEOUT);
         let mut orphans = Vec::new();
         for task in offer.tasks {
-            if is_abandoned && task.sticky {
+            if task.sticky && (is_abandoned || (task.is_poll_overdue && has_all_polls && !queue.polled)) {
                 orphans.push(task);
                 continue;
             }
@@ -455,8 +434,8 @@ impl Brokers {
     }
 
     /// Records that a sticky queue's worker has shut down. Removes and returns its tasks, as (node, group, task).
-    pub fn abandon(&mut self, key: &QueueKey) -> Vec<(u64, u64, OfferedTask)> {
-        let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
+    pub fn abandon(&mut self, key: &QueueKey, now: Instant) -> Vec<(u64, u64, OfferedTask)> {
+        let Some(queue) = self.queue(key, now) else { return Vec::new() };
         queue.abandoned = true;
         queue.leaving = true;
         let tasks = queue.pools.values_mut().flat_map(|pool| pool.tasks.take());
@@ -477,7 +456,7 @@ impl Brokers {
             let idle = !queue.has_polls() && !queue.has_tasks() && queue.claimed_tasks.is_empty();
             if idle && now.duration_since(queue.used) >= IDLE_RETENTION {
                 let key = key.clone();
-                self.remove_expired(&key);
+                self.remove(&key);
             }
         }
         if start == 0 {
@@ -520,7 +499,6 @@ impl Queue {
             limited: None,
             timer: None,
             recall: None,
-            grants: Grants::default(),
             clock: (now, 0),
             used: now,
             last_poll: now,

@@ -20,20 +20,20 @@ mod local_shards;
 mod metrics;
 mod nexus;
 mod polls;
-mod prefetch;
 mod rendezvous;
 mod scaling;
 mod stop;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_machine::time::nanos;
+use bristlecone_proto::Feature;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
     Claim, ClaimResult, Deliver, DescribeQueue, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription,
-    QueueKey, QueuesEvicted, Request, Subscribe, Undelivered, deliver, notice, request, response,
+    QueueKey, QueuesEvicted, Request, Subscribe, deliver, notice, request, response,
 };
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Clock, Tasks};
@@ -42,6 +42,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 pub use self::metrics::QueueSeries;
+pub use broker::STICKY_IDLE_TIMEOUT;
 pub use give_back::Undo;
 #[cfg(test)]
 pub(crate) use ledger::Ledger;
@@ -49,18 +50,12 @@ pub use ledger::{LimitedQueue, RUNNING_MAX, rank};
 pub use local_shards::LocalShards;
 pub use nexus::{NexusTask, PendingNexusTask};
 pub use polls::{Delivered, Parked};
-pub use prefetch::RecallOutcome;
 
 use crate::in_flight::{InFlight, Operation};
-use crate::memory::{Account, CacheShare};
+use crate::memory::CacheShare;
 use crate::metadata::MetaView;
 use crate::transport::{Change, Peers};
 
-/// A delivery that was sent longer ago than this is known to have arrived, because a dead connection would have been
-/// detected by then.
-const DELIVERY_CONFIRM_TIME: Duration = Duration::from_secs(4);
-/// Most unconfirmed deliveries that are remembered per node.
-const DELIVERED_MAX: usize = 20_000;
 /// How often polls are re-registered and backlogs are offered again.
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Polls are re-registered in batches of this size, with [`REGISTER_PAUSE`] between batches.
@@ -83,9 +78,6 @@ pub struct Queues {
     inner: Arc<Inner>,
 }
 
-/// The undo messages of deliveries that may not have arrived, with their send times, oldest first.
-type UnconfirmedDeliveries = VecDeque<(Instant, Box<Undelivered>)>;
-
 #[derive(Debug)]
 struct Inner {
     me: u64,
@@ -103,20 +95,18 @@ struct Inner {
     tasks: Tasks,
     clock: Arc<dyn Clock>,
     polls: polls::Polls,
-    prefetch: prefetch::Prefetch,
     nexus: nexus::NexusTasks,
     brokers: Mutex<broker::Brokers>,
     /// Wakes [`Queues::run_limits`] when a ledger needs a recount, or the brokers have changed.
     ledger_work: Notify,
     /// Recently delivered workflow tasks and queries, by destination node.
-    delivered: Mutex<HashMap<u64, UnconfirmedDeliveries>>,
+    delivered: Mutex<HashMap<u64, give_back::Unconfirmed>>,
     /// Receives the ids of namespaces that have tasks for the server's internal workers.
     internal_work: OnceLock<mpsc::Sender<String>>,
 }
 
 impl Queues {
-    /// Creates the task queues of node `me`, whose brokers stay within `memory`. Prefetched tasks are charged to
-    /// `responses`. The caller spawns [`Queues::run`] and [`Queues::run_prefetch`].
+    /// Creates the task queues of node `me`, whose brokers stay within `memory`. The caller spawns [`Queues::run`].
     pub fn new(
         me: u64,
         peers: Peers,
@@ -124,7 +114,6 @@ impl Queues {
         tasks: Tasks,
         clock: Arc<dyn Clock>,
         memory: CacheShare,
-        responses: Account,
     ) -> Self {
         let polls = polls::Polls::new(clock.wall().unsigned_abs());
         let inner = Inner {
@@ -140,7 +129,6 @@ impl Queues {
             tasks,
             clock,
             polls,
-            prefetch: prefetch::Prefetch::new(responses),
             brokers: Mutex::new(broker::Brokers::new(memory)),
             ledger_work: Notify::new(),
             delivered: Mutex::default(),
@@ -177,7 +165,7 @@ impl Queues {
                 Some(change) = connections.recv() => {
                     match change {
                         Change::Connected => {}
-                        Change::Lost(node) => self.undo_unconfirmed(node),
+                        Change::Lost(node) => { self.check_unconfirmed(node, meta.borrow().has_feature(Feature::DeliveryChecks)); }
                         Change::Unsent(notices) => {
                             self.undo_unsent(notices);
                             continue;
@@ -246,7 +234,6 @@ impl Queues {
 
     /// Ends the polls on this node that `matches` selects, with an empty response.
     pub fn end_polls(&self, matches: impl Fn(&QueueKey, &bristlecone_proto::entity::Poll) -> bool) {
-        self.end_spares(&matches);
         for (queue, poll_id) in self.inner.polls.end(matches) {
             self.cancel(&queue, poll_id);
         }
@@ -286,41 +273,15 @@ impl Queues {
             if self.inner.peers.is_silent(to) {
                 return self.undelivered(back);
             }
+            let poll_id = delivery.poll_id;
             let is_activity = matches!(delivery.task, Some(deliver::Task::Activity(_)));
             match self.inner.peers.notify(to, notice(notice::Kind::Deliver(delivery))) {
                 Ok(()) if is_activity => {}
-                Ok(()) => self.track_unconfirmed(to, back),
+                Ok(()) => self.track_unconfirmed(to, poll_id, back),
                 Err(error) => {
                     tracing::debug!(peer = to, %error, "failed to deliver a started task; undoing its start");
                     self.undelivered(back);
                 }
-            }
-        }
-    }
-
-    /// Remembers a delivery for as long as a connection failure could still lose it, so that its start can be undone.
-    ///
-    /// Activities are not tracked, because the worker may have received the task and an attempt must not run twice. A
-    /// lost activity task is recovered by its timeouts instead.
-    fn track_unconfirmed(&self, to: u64, back: Box<Undelivered>) {
-        let now = Instant::now();
-        let mut delivered = self.inner.delivered.lock();
-        let delivered = delivered.entry(to).or_default();
-        while delivered.len() >= DELIVERED_MAX
-            || delivered.front().is_some_and(|(at, _)| now - *at > DELIVERY_CONFIRM_TIME)
-        {
-            delivered.pop_front();
-        }
-        delivered.push_back((now, back));
-    }
-
-    /// Undoes the starts of tasks that may not have reached `node`. If a worker did receive one, its completion is
-    /// rejected as if the task had timed out.
-    fn undo_unconfirmed(&self, node: u64) {
-        let delivered = self.inner.delivered.lock().remove(&node).unwrap_or_default();
-        for (at, back) in delivered {
-            if at.elapsed() <= DELIVERY_CONFIRM_TIME {
-                self.undelivered(back);
             }
         }
     }
@@ -366,8 +327,8 @@ impl Queues {
             }
             notice::Kind::CountPlaces(request) => self.inner.shards.count_places(&request),
             notice::Kind::PlaceReport(report) => self.handle_place_report(report),
-            notice::Kind::PrefetchGrant(grant) => self.handle_grant(grant),
             notice::Kind::LeaderHint(_)
+            | notice::Kind::PrefetchGrant(_)
             | notice::Kind::WorkerHeartbeats(_)
             | notice::Kind::Clock(_)
             | notice::Kind::Runs(_) => {}
@@ -394,7 +355,7 @@ impl Queues {
 
     /// Records that a sticky queue's worker has shut down, which moves its tasks to the normal queue immediately.
     pub fn abandon(&self, queue: &QueueKey) {
-        let orphans = self.inner.brokers.lock().abandon(queue);
+        let orphans = self.inner.brokers.lock().abandon(queue, Instant::now());
         for (node, group_id, task) in orphans {
             self.report(node, group_id, queue, task, Outcome::NoPollers);
         }
@@ -480,7 +441,7 @@ impl Queues {
 
     fn handle_offer(&self, from: u64, offer: Offer) {
         let Some(queue) = offer.queue.clone() else { return };
-        let (from, group_id) = (if offer.node_id == 0 { from } else { offer.node_id }, offer.group_id);
+        let group_id = offer.group_id;
         if queue.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE
             && !offer.tasks.is_empty()
             && let Some(internal_work) = self.inner.internal_work.get()
@@ -499,24 +460,20 @@ impl Queues {
         if delivery.task.is_none() {
             // A delivery that can be undone did start a task, of a kind that this version does not know.
             if delivery.undo.is_some() {
-                self.give_back_delivery(from, &delivery);
+                self.give_back(from, polls::give_back(&delivery));
             }
             return self.inner.polls.recall(delivery.poll_id);
         }
-        self.charge_prefetched(&delivery);
         let Err(delivery) = self.inner.polls.deliver(from, delivery) else { return };
         tracing::debug!(poll = delivery.poll_id, "poll ended before its task arrived; undoing the start");
-        self.give_back_delivery(from, &delivery);
+        self.give_back(from, polls::give_back(&delivery));
     }
 
     fn claim_all(&self, matches: Vec<broker::Match>) {
-        let (timers, recalled, grants) = {
+        let (timers, recalled) = {
             let mut brokers = self.inner.brokers.lock();
-            (brokers.take_timers(), brokers.take_recalled(), brokers.take_grants())
+            (brokers.take_timers(), brokers.take_recalled())
         };
-        for (node, grant) in grants {
-            self.send_notice(node, notice::Kind::PrefetchGrant(grant));
-        }
         for (node, poll_id) in recalled {
             ::metrics::counter!("task_queue_polls_recalled").increment(1);
             self.send_notice(node, notice::Kind::Deliver(Box::new(Deliver { poll_id, ..Deliver::default() })));
@@ -551,15 +508,14 @@ impl Queues {
             queue: Some(matched.queue.clone()),
             group_id: matched.group_id,
             task: Some(matched.task.clone()),
-            poll: Some(matched.claiming_poll()),
+            poll: Some(matched.poll.clone()),
             backlog_count_hint: matched.backlog_count,
             poller_delta: matched.poller_delta,
             ticket: None,
         };
         let timer = metrics::ClaimTimer::start(&claim);
-        let node = if matched.is_passed_on() { self.likely_leader(&matched) } else { matched.node };
         // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
-        let mut outcome = self.ask(node, Claim { ticket: matched.ticket, ..claim.clone() }).await;
+        let mut outcome = self.ask(matched.node, Claim { ticket: matched.ticket, ..claim.clone() }).await;
         self.settle_ticket(&matched, outcome);
         if outcome == Outcome::Unspecified {
             // The task may have started for this poll, in which case no other poll can get it. Repeat the claim at the
@@ -570,8 +526,7 @@ impl Queues {
                 outcome = self.ask(self.leader_of(matched.group_id).unwrap_or(matched.node), claim.clone()).await;
             }
             if matches!(outcome, Outcome::Unspecified | Outcome::Retry) {
-                // This poll may have received a start that is passed on, so no other poll may claim it.
-                outcome = if matched.is_passed_on() { Outcome::Stale } else { Outcome::Retry };
+                outcome = Outcome::Retry;
             }
         }
         if let Some(timer) = timer {
@@ -593,16 +548,6 @@ impl Queues {
     /// Returns the leader of a shard, if this node has a replica that knows it.
     fn leader_of(&self, group_id: u64) -> Option<u64> {
         self.inner.shards.group(group_id).and_then(|group| group.leadership().borrow().leader)
-    }
-
-    /// Returns the node at which to claim a start that is passed on. A new leader does not offer it again, so if the
-    /// leader is unknown, the retries go to each member in turn.
-    fn likely_leader(&self, matched: &broker::Match) -> u64 {
-        let next_member = || {
-            let retries = matched.claims.checked_sub(1)?;
-            self.inner.members.read().live.iter().copied().cycle().nth(retries as usize)
-        };
-        self.leader_of(matched.group_id).or_else(next_member).unwrap_or(matched.node)
     }
 
     /// Submits a claim to a shard on this node and returns the outcome.
@@ -683,10 +628,6 @@ mod tests {
     }
 
     pub(super) fn queues() -> (Queues, QueueKey) {
-        queues_with(Account::alone(1 << 30))
-    }
-
-    pub(super) fn queues_with(responses: Account) -> (Queues, QueueKey) {
         let tasks = Tasks::single_threaded();
         let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
         let key = QueueKey { namespace_id: "n".into(), name: "q".into(), kind: 1 };
@@ -698,7 +639,6 @@ mod tests {
                 tasks,
                 Arc::new(SystemClock),
                 CacheShare::default(),
-                responses,
             ),
             key,
         )
@@ -747,6 +687,24 @@ mod tests {
         assert!(queues.describe(request).pollers.is_empty());
         assert!(parked.wait().await.expect("not an error").is_none());
         assert!((Duration::from_millis(100)..Duration::from_secs(1)).contains(&began.elapsed()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_check_undoes_only_the_deliveries_that_certainly_reached_no_poll() {
+        let (queues, key) = queues();
+        let mut undos = queues.undos();
+        let [served, waiting] =
+            [(); 2].map(|()| queues.park(key.clone(), Poll::default(), Instant::now() + REFRESH_INTERVAL));
+        let ids = queues.polls().ids();
+        let sent =
+            |poll_id| Deliver { poll_id, query_id: poll_id, undo: Some(Default::default()), ..Deliver::default() };
+        let task = Some(deliver::Task::Workflow(Box::default()));
+        queues.notice(2, notice::Kind::Deliver(Box::new(Deliver { task, ..sent(ids[0]) })));
+        let of_earlier_process = ids[0] - 1;
+        queues.serve_delivery_check(2, [of_earlier_process, ids[0], ids[1]].map(sent).into());
+        assert_eq!(undos.try_recv().expect("an undo").undelivered.query_id, ids[1]);
+        assert!(undos.is_empty() && !waiting.waits());
+        assert!(matches!(served.wait().await, Ok(Some(_))));
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@
 //! A poll ends exactly once: with a delivery, at its deadline, or when its client disconnects (the [`Parked`] is
 //! dropped). If a task is delivered to a poll that has ended, it is handed back so that its start can be undone.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -37,6 +37,8 @@ pub struct Polls {
     /// Recent deliveries. A retried claim can deliver the same task twice, and this list detects the duplicate. Each
     /// entry is a poll id and an undo message. The message is kept encoded, because it takes 2 KiB when decoded.
     served: Mutex<VecDeque<(u64, Vec<u8>)>>,
+    /// The highest id of a poll that may have been served although `served` does not list it.
+    forgotten_id: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -84,7 +86,7 @@ impl Polls {
     /// Creates an empty set of polls. `first_id` must differ at each start of the node, because brokers may still hold
     /// polls of the previous process.
     pub(super) fn new(first_id: u64) -> Self {
-        Self { last_id: AtomicU64::new(first_id), ..Self::default() }
+        Self { last_id: AtomicU64::new(first_id), forgotten_id: AtomicU64::new(first_id), ..Self::default() }
     }
 
     /// Assigns an id to a poll and adds it to the waiting polls. The poll ends immediately if its worker has shut down,
@@ -105,7 +107,7 @@ impl Polls {
         Parked { queues, queue, id, poll, until, delivered }
     }
 
-    /// Returns the ids of the waiting polls, oldest first. A new broker must serve a worker's poll before its spares.
+    /// Returns the ids of the waiting polls, oldest first.
     pub(super) fn ids(&self) -> Vec<u64> {
         let mut ids: Vec<u64> = self.waiting.lock().keys().copied().collect();
         ids.sort_unstable();
@@ -139,20 +141,24 @@ impl Polls {
     /// # Errors
     /// Returns the delivery if the poll has ended, unless it is a duplicate of the task that the poll received.
     pub(super) fn deliver(&self, from: u64, mut delivery: Box<Deliver>) -> Result<(), Box<Deliver>> {
+        // Locked first, so that a poll which gets its task is always found in one of the two.
+        let mut served = self.served.lock();
         let Some(waiting) = self.waiting.lock().remove(&delivery.poll_id) else {
             // If the worker already has this task, undoing the start would run the attempt twice.
             let undo = encoded_undo(&delivery);
-            let known = self.served.lock().iter().any(|(id, known)| *id == delivery.poll_id && *known == undo);
+            let known = served.iter().any(|(id, known)| *id == delivery.poll_id && *known == undo);
             return if known { Ok(()) } else { Err(delivery) };
         };
         let Some(task) = delivery.task.take() else { return Ok(()) };
         if delivery.undo.is_some() {
-            let mut served = self.served.lock();
-            if served.len() >= SERVED_MAX {
-                served.pop_front();
+            if served.len() >= SERVED_MAX
+                && let Some((id, _)) = served.pop_front()
+            {
+                self.forgotten_id.fetch_max(id, Ordering::Relaxed);
             }
             served.push_back((delivery.poll_id, encoded_undo(&delivery)));
         }
+        drop(served);
         let delivered = Delivered {
             task,
             group_id: delivery.group_id,
@@ -162,11 +168,23 @@ impl Polls {
             poll_id: delivery.poll_id,
             give_back: give_back(&delivery),
         };
-        waiting.deliver.send(Some(delivered)).map_err(|unsent| {
+        waiting.deliver.send(Some(delivered)).map_err(|_| {
             self.not_served(delivery.poll_id);
-            delivery.task = unsent.map(|delivered| delivered.task);
             delivery
         })
+    }
+
+    /// Returns the deliveries that certainly reached no poll. Their polls end, so that they cannot arrive later.
+    pub(super) fn end_unserved(&self, mut deliveries: Vec<Deliver>) -> Vec<Deliver> {
+        let served = self.served.lock();
+        let served: HashSet<&(u64, Vec<u8>)> = served.iter().collect();
+        deliveries.retain(|delivery| {
+            let id = delivery.poll_id;
+            let is_known = id > self.forgotten_id.load(Ordering::Relaxed) || self.waiting.lock().contains_key(&id);
+            self.recall(id);
+            is_known && !served.contains(&(id, encoded_undo(delivery)))
+        });
+        deliveries
     }
 
     /// Forgets a delivery that did not reach the worker.
@@ -218,22 +236,6 @@ impl Polls {
 }
 
 impl Parked {
-    /// Returns the poll's id on this node.
-    pub(super) fn id(&self) -> u64 {
-        self.id
-    }
-
-    /// Returns the poll as it is registered.
-    pub(super) fn poll(&self) -> &Poll {
-        &self.poll
-    }
-
-    /// Makes the poll end no later than `until`.
-    pub(super) fn ending_by(mut self, until: Instant) -> Self {
-        self.until = self.until.min(until);
-        self
-    }
-
     /// Returns whether the poll can still receive a task.
     pub(super) fn waits(&self) -> bool {
         self.queues.inner.polls.waiting.lock().contains_key(&self.id)
@@ -257,11 +259,7 @@ impl Parked {
             }
             Err(_) => {
                 // Remove the poll first, then check for a delivery that raced with the timeout.
-                let waiting = self.queues.inner.polls.waiting.lock().remove(&self.id);
-                // The broker knows only the deadline that the poll was registered with.
-                if waiting.is_some_and(|waiting| waiting.until > self.until) {
-                    self.queues.cancel(&self.queue, self.id);
-                }
+                self.queues.inner.polls.waiting.lock().remove(&self.id);
                 Ok(self.delivered.try_recv().ok().flatten())
             }
         }
@@ -286,9 +284,7 @@ impl Queues {
     /// Hands back a task that will not reach its worker, so that its shard offers it again.
     pub fn decline(&self, delivered: Delivered) {
         self.inner.polls.not_served(delivered.poll_id);
-        let Delivered { task, group_id, from, poll_id, give_back, .. } = delivered;
-        let pass_on = self.offer_of_unseen(poll_id, &task, &give_back, (from, group_id));
-        self.give_back(from, give_back, pass_on);
+        self.give_back(delivered.from, delivered.give_back);
     }
 }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bristlecone_proto::node::{Done, StopPhase, request};
 use bristlecone_proto::raft::GroupStatus;
+use bristlecone_storage::planted::{self, Bug};
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -52,7 +53,6 @@ impl Queues {
     /// keep waiting for deliveries until [`Queues::end_all_polls`]. The caller bounds the wait.
     pub async fn withdraw(&self) {
         *self.inner.withdrawn.write() = true;
-        self.close_prefetch();
         self.inner.brokers.lock().close();
         self.choose_brokers();
         let own_claims = wait_until(|| !self.inner.brokers.lock().has_claims(|_| true));
@@ -90,7 +90,10 @@ impl Queues {
         // Deliveries travel on this node's outbound connections, but the response to this request does not. Send a ping
         // on those connections to confirm that the deliveries have arrived.
         let to_caller = self.inner.peers.ask(node, request::Kind::Ping(Done {}), deadline);
-        let (_, ()) = tokio::join!(to_caller, self.call_peers(request::Kind::Ping(Done {})));
+        let (pinged, ()) = tokio::join!(to_caller, self.call_peers(request::Kind::Ping(Done {})));
+        if pinged.is_ok() && !planted::has(Bug::DeliveriesNotChecked) {
+            self.inner.delivered.lock().remove(&node);
+        }
         // Wait for pending undos, because they may need the stopping node's vote to commit. If the deliveries above
         // cause further undos, the stopping node's next flush waits for those.
         self.inner.undos.barrier().await;

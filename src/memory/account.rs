@@ -96,12 +96,6 @@ impl Account {
         Self(Arc::new(Inner { name, capacity, pressure, usage: Mutex::default() }))
     }
 
-    /// Creates an account of `capacity` bytes that is not part of any budget.
-    #[cfg(test)]
-    pub fn alone(capacity: usize) -> Self {
-        Self::new("alone", capacity, Arc::default())
-    }
-
     /// Charges bytes that are about to be allocated.
     ///
     /// # Errors

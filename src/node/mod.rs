@@ -386,7 +386,6 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     joins.set_gatekeeper(Gatekeeper::new(&identity, meta.clone(), reconciler.peers.clone(), admin.clone()));
     server.set_service(peer_service);
     env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));
-    env.tasks.spawn_service("task prefetch", queues.clone().run_prefetch());
     env.tasks.spawn_service("concurrency limits", queues.clone().run_limits(meta.watch()));
     env.tasks.spawn(copy_check.watch(Arc::clone(health), fatal_sender.clone()));
     tokio::select! {

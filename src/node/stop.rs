@@ -14,13 +14,14 @@ use bristlecone_raft::Group;
 use bristlecone_storage::planted::{self, Bug};
 use futures::future::{join, join_all};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::reconciler::ReconcilerContext;
 use super::{Env, Node, failure, reconciler};
 use crate::frontend::Frontend;
 use crate::grpc::ApiService;
 use crate::in_flight::{InFlight, wait_until};
+use crate::shard::Paused;
 
 // All deadlines count from the end of the shutdown delay, so a step that finishes early leaves more time for the next.
 const TRANSFERRED_BY: Duration = Duration::from_secs(4);
@@ -98,6 +99,10 @@ async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running
         announce(ctx, StopPhase::Withdrawing);
         step("withdrawing polls", began + WITHDRAWN_BY, ctx.queues.withdraw()).await;
         finish_calls(ctx, env, service.frontend(), running, extended).await;
+        if ctx.meta.view().present_members().any(|member| ctx.peers.stop_phase(member.node_id) != StopPhase::Running) {
+            // Persist the soft starts now, while the other stopping nodes still wait to give their votes.
+            drop(timeout_at(extended + DRAINED_BY, pause_shards(ctx)).await);
+        }
         announce(ctx, StopPhase::Drained);
         // When several nodes stop together, the others need this node's vote to finish their calls.
         drop(timeout_at(extended + DRAINED_BY, wait_until(|| !is_other_draining(ctx))).await);
@@ -157,11 +162,7 @@ fn is_other_draining(ctx: &ReconcilerContext) -> bool {
 
 async fn close_storage(ctx: &ReconcilerContext, deadline: Instant) {
     // If a shard could not be transferred, let it commit its pending batch, so that workflow tasks survive the restart.
-    let shards = ctx.shards.all();
-    for shard in &shards {
-        shard.set_stopped(true);
-    }
-    drop(timeout(LAST_BATCH_TIME, wait_until(|| shards.iter().all(|shard| !*shard.leads().borrow()))).await);
+    let _paused = pause_shards(ctx).await;
     sleep(LINGER).await;
     let close = async {
         if let Err(error) = ctx.groups.shutdown().await {
@@ -170,6 +171,11 @@ async fn close_storage(ctx: &ReconcilerContext, deadline: Instant) {
         ctx.groups.log().close().await;
     };
     step("flushing storage", deadline, close).await;
+}
+
+async fn pause_shards(ctx: &ReconcilerContext) -> Vec<Paused> {
+    let shards = ctx.shards.all();
+    join_all(shards.iter().map(|shard| shard.pause(LAST_BATCH_TIME))).await
 }
 
 fn announce(ctx: &ReconcilerContext, phase: StopPhase) {

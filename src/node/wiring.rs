@@ -99,15 +99,8 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
     let (meta, meta_actor) = Meta::new(me, group, view.clone(), peers.clone(), env.clock.clone());
     let shards = Shards::default();
     let brokers = CacheShare::new(&memory.brokers, me);
-    let queues = Queues::new(
-        me,
-        peers.clone(),
-        Arc::new(shards.clone()),
-        env.tasks.clone(),
-        env.clock.clone(),
-        brokers,
-        memory.responses.clone(),
-    );
+    let queues =
+        Queues::new(me, peers.clone(), Arc::new(shards.clone()), env.tasks.clone(), env.clock.clone(), brokers);
 
     let router = Router::new(me, meta.clone(), shards.clone(), peers.clone());
     let store = LocalStore::new(env.state.clone(), env.tasks.clone(), read_failures.clone());

@@ -133,6 +133,16 @@ impl ArchiveLocations {
         prepared.unwrap_or_else(|_| Err(unusable(format!("{uri} did not respond in time"))))
     }
 
+    /// Returns whether a namespace has any objects at `uri`.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if the URI is not allowed, or `FAILED_PRECONDITION` if it cannot be listed.
+    pub async fn has_objects(&self, uri: &BlobUri, namespace_id: &str) -> Result<bool> {
+        self.options.check_allowed(uri, self.default_uri())?;
+        let store = self.stores.open(uri).map_err(unusable)?;
+        Ok(!store.list(namespace_id, None, 1).await.map_err(unusable)?.is_empty())
+    }
+
     /// Returns the store of a namespace's archive. Readers need the check of the marker too, because a directory that
     /// is not mounted looks like an empty archive.
     ///
@@ -147,7 +157,8 @@ impl ArchiveLocations {
         match store.get(&marker).await {
             Err(blob::Error::NotFound(_)) => Err(blob::Error::Invalid(format!(
                 "{uri} lacks the file {marker}, so it is not the directory in which archival was enabled; mount the \
-                 same shared storage on every node or, if it is lost, disable and enable archival"
+                 same shared storage on every node or, if it is lost, run: bristlecone archive relocate --from {uri} \
+                 --to {uri} --allow-empty"
             ))),
             found => found.map(|_| store),
         }

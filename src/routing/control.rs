@@ -15,8 +15,9 @@ use bristlecone_proto::node::{
 };
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_raft::{Group, Groups};
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::errors::{peer_failure, unavailable};
 use super::{ArchiveLocations, Result, Router};
@@ -24,7 +25,6 @@ use crate::health::{Clocks, Disk, Health};
 use crate::matching::Queues;
 use crate::memory::Budget;
 use crate::metadata::META_GROUP;
-use crate::shard::Shard;
 use crate::statistics::Statistics;
 use crate::tls::ServerTls;
 
@@ -32,7 +32,9 @@ pub use comparison::Comparison;
 pub use level_lock::LocalLevels;
 
 /// How long a leadership transfer waits for the shard to commit its last batch.
-const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
+const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same on a stalled node, whose shards serve no requests until they are transferred.
+const STALLED_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The identity and addresses of this node.
 #[derive(Debug, Clone)]
@@ -263,13 +265,9 @@ impl ClusterControl {
             // Keep serving until the target is reachable.
             group.wait_following(to).await?;
             let shard = (group_id != META_GROUP).then(|| self.router.local_shards().get(group_id)).flatten();
-            let paused = shard.map(ResumeOnDrop);
-            if let Some(ResumeOnDrop(shard)) = &paused {
-                shard.set_stopped(true);
-                let mut leads = shard.leads();
-                // Wait for the batch in flight to commit. If the shard hangs, transfer its leadership anyway.
-                drop(timeout(LAST_BATCH_TIMEOUT, leads.wait_for(|leads| !leads)).await);
-            }
+            // If the shard hangs, transfer its leadership anyway.
+            let wait = if self.sensors.clocks.is_stalled() { STALLED_BATCH_TIMEOUT } else { LAST_BATCH_TIMEOUT };
+            let _paused = OptionFuture::from(shard.as_ref().map(|shard| shard.pause(wait))).await;
             group.transfer_leader(to).await
         };
         match transfer.await {
@@ -287,14 +285,5 @@ impl ClusterControl {
     pub async fn retire_peer(&self, node_id: u64, deadline: Instant) {
         // Ignore errors, because the node may exit before it sends the response.
         drop(self.router.peers().ask(node_id, request::Kind::Retire(Done {}), deadline).await);
-    }
-}
-
-/// A guard that resumes a paused shard when it is dropped, so that the shard resumes even if the transfer is cancelled.
-struct ResumeOnDrop(Shard);
-
-impl Drop for ResumeOnDrop {
-    fn drop(&mut self) {
-        self.0.set_stopped(false);
     }
 }

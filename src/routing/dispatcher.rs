@@ -199,7 +199,7 @@ impl TaskDispatcher {
         let queue = QueueKey { namespace_id: namespace.id.clone(), name, kind: kind.into() };
         let request = Request::poll(&namespace.id, kind);
         let series = request.as_ref().and_then(|request| QueueSeries::of_poll(&request.namespace, kind, &poll));
-        let delivered = self.queues.park_ahead(queue, poll, deadline, || new_id(&*self.entropy)).wait().await;
+        let delivered = self.queues.park(queue, poll, deadline).wait().await;
         let delivered = delivered.map_err(|error| overloaded(&error.to_string()));
         if let Some((request, series)) = request.zip(series) {
             request.served(delivered.as_ref().err());

@@ -243,7 +243,11 @@ impl PeerService {
                 let outcome = self.queues.decide(claim).await;
                 response::Kind::Claimed(ClaimResult { outcome: outcome.into(), ..ClaimResult::default() })
             }
-            request::Kind::RecallSpare(poll_id) => response::Kind::Recalled(self.queues.recall_spare(poll_id)),
+            request::Kind::RecallSpare(_) => response::Kind::Recalled(false),
+            request::Kind::CheckDeliveries(check) => {
+                self.queues.serve_delivery_check(from.node_id, check.deliveries);
+                response::Kind::Done(Done {})
+            }
             request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
             request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
             request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,

@@ -9,20 +9,20 @@ mod commit;
 mod concurrency;
 mod decide;
 mod erasure;
+mod hand_over;
 mod isolate;
 mod meters;
 mod purge;
-mod recall;
 mod recover;
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine as machine;
-use bristlecone_proto::entity::{PersistTaskStart, Wake, input};
-use bristlecone_proto::node::VersionFilter;
+use bristlecone_proto::entity::{Wake, input};
+use bristlecone_proto::node::{Offer, VersionFilter};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
@@ -62,9 +62,11 @@ use super::status::{EpochEndReason, Monitor};
 use super::updates::UpdateWaits;
 use super::wakes::WakeThrottle;
 use super::{CallError, EntityKey, ShardContext, queries};
+use crate::matching::STICKY_IDLE_TIMEOUT;
 use crate::memory::Charge;
 use crate::metadata::MetaView;
 
+pub use self::hand_over::SoftStarts;
 pub use self::recover::Channels;
 
 /// Maximum number of messages that the actor takes from each lane in one pass over the mailbox.
@@ -102,6 +104,11 @@ pub struct Actor {
     pending: PendingBatch,
     group_commit: GroupCommit,
     proposer: Proposer,
+
+    /// The soft starts of the previous epoch whose entities are not loaded yet.
+    inherited_starts: SoftStarts,
+    /// The previous value of each soft start that the uncommitted batch has changed.
+    starts_before_batch: HashMap<EntityKey, Option<machine::SoftStartedTask>>,
 
     // Mirrors of stored rows, rebuilt in every epoch.
     deadlines: Deadlines,
@@ -148,9 +155,8 @@ impl Actor {
         self.refresh_places();
         loop {
             self.monitor.iteration_began();
-            if *self.stop.borrow() {
-                self.persist_all_task_starts();
-                return self.commit().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
+            if *self.stop.borrow() && self.inherited_starts.is_empty() {
+                return self.persist_soft_starts().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
             }
             if self.is_held && !self.ctx.meta.borrow().is_held() {
                 self.is_held = false;
@@ -346,6 +352,7 @@ impl Actor {
         let also = explicit_run(&message.body);
         // Most starts are for a new workflow id. If the store has no rows for it, skip the reader task.
         if also.is_none() && is_surely_empty(&keys::entity_rows(key.slot(), key.namespace_id(), key.workflow_id())) {
+            self.inherited_starts.remove(&key);
             self.entities.insert_new(key, message.entity.clone());
             self.ready.push_back(message);
         } else {
@@ -361,9 +368,12 @@ impl Actor {
 
     fn trim_cache(&mut self) {
         if self.cache_budget.trim(&mut self.entities) {
-            // The cache is still too large. An entity with a soft start cannot be evicted, so persist all soft starts.
-            for (run_id, id) in self.entities.soft_starts() {
-                self.admit(ShardMessage::one_way(id, input::Kind::PersistTaskStart(PersistTaskStart { run_id })));
+            // The cache is still too large. An entity with a soft start cannot be evicted, so persist the soft starts.
+            // Those of speculative tasks stay, because their updates pin the entity anyway.
+            let is_normal = |entity: &&machine::Entity| entity.current().is_some_and(|run| run.speculative.is_none());
+            let ids: Vec<_> = self.entities.soft_started().filter(is_normal).map(|entity| entity.id.clone()).collect();
+            for id in ids {
+                self.admit(ShardMessage::one_way(id, hand_over::persist_start()));
             }
         }
     }
@@ -400,7 +410,6 @@ impl Actor {
                 read.map_err(|error| self.read_failed(&error))?;
             }
             Event::Barrier(key, passed) => self.barrier_ended(&key, passed),
-            Event::Recalled(key, undo) => self.recall_ended(&key, undo),
             Event::SweepBarrier(true) => self.sweep(),
             Event::SweepBarrier(false) => self.sweeper.postpone(),
             Event::ErasurePlan(key, erasure) => self.erasure_planned(&key, erasure)?,
@@ -420,6 +429,7 @@ impl Actor {
             self.deadlines.set_soft(key, machine::deadline(&cached.entity).soft);
             self.outbox.adopt(&self.ctx.memory, key, &cached.entity);
         }
+        self.restore_soft_start(key);
         self.cache_budget.reweigh(&mut self.entities, key, bytes, 0);
         let waiting: Vec<_> = waiting.into_iter().filter_map(|message| self.start_at_once(message)).collect();
         if let Some(cached) = self.entities.loaded(key) {
@@ -451,7 +461,7 @@ impl Actor {
         }
         let (offers, refills) = self.backlog.take_work(self.proposer.group().id());
         for offer in offers {
-            self.ctx.queues.offer(offer);
+            self.offer(offer);
         }
         let evicted = self.backlog.take_announcement();
         if !evicted.is_empty() {
@@ -486,10 +496,25 @@ impl Actor {
         }
     }
 
-    fn offer_query(&self, id: u64) {
+    /// Sends an offer. A broker that has seen no poll of a sticky queue cannot tell a new worker from one that is gone,
+    /// so the offer says whether the worker has run the workflow recently.
+    fn offer(&mut self, mut offer: Offer) {
+        let now = machine::time::RealTime(self.now());
+        for task in offer.tasks.iter_mut().filter(|task| task.sticky) {
+            let cached = task.entity.as_ref().and_then(|id| self.entities.loaded(&EntityKey::of(id)));
+            let idle = cached.and_then(|cached| cached.entity.runs.get(&task.run_id)).and_then(|run| {
+                let previous = machine::time::nanos(run.head.previous_started_time.as_ref()?);
+                Some(Duration::from_nanos(run.virtual_time(now).abs_diff(previous)))
+            });
+            task.is_poll_overdue = idle.is_none_or(|idle| idle > STICKY_IDLE_TIMEOUT);
+        }
+        self.ctx.queues.offer(offer);
+    }
+
+    fn offer_query(&mut self, id: u64) {
         let offer = self.queries.offer(id, self.proposer.group().id(), &self.ctx.meta.borrow());
         if let Some(offer) = offer {
-            self.ctx.queues.offer(offer);
+            self.offer(offer);
         }
     }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::entity::UndoWorkflowTaskStart;
 use bristlecone_storage::state::{Error, StateStore};
 use tokio::sync::mpsc;
 
@@ -40,8 +39,6 @@ pub enum Event {
     Barrier(EntityKey, bool),
     /// The metadata read barrier before a retention sweep has passed (`true`) or failed.
     SweepBarrier(bool),
-    /// The recall that blocks an entity has ended. If the task was taken back, the input undoes its start.
-    Recalled(EntityKey, Option<UndoWorkflowTaskStart>),
     /// An erasure has been planned.
     ErasurePlan(EntityKey, Result<Box<ErasurePlan>, Error>),
     /// The quarantine index has been scanned.

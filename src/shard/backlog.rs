@@ -427,6 +427,6 @@ fn offered(
         sticky: task.sticky,
         fairness_key: task.fairness_key.clone(),
         fairness_weight: task.fairness_weight,
-        started_request_id: String::new(),
+        ..OfferedTask::default()
     }
 }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bristlecone_machine::{Entity, Run};
-use bristlecone_proto::entity::{EntityId, UndoWorkflowTaskStart};
+use bristlecone_proto::entity::EntityId;
 use bytes::Bytes;
 
 use super::fetch::Loaded;
@@ -64,30 +64,6 @@ pub struct CachedEntity {
     pub passed_barrier: bool,
     /// The entity's charge against the memory budget.
     pub weight: Weight,
-    /// The latest workflow task start, if it may still be recalled.
-    pub prefetched: Option<Box<PrefetchedStart>>,
-    /// The recalls of the latest workflow task.
-    pub recalls: Recalls,
-}
-
-/// How often a workflow task has been recalled.
-#[derive(Debug, Default)]
-pub struct Recalls {
-    /// Identifies the task.
-    pub scheduled_event_id: i64,
-    /// The number of recalls that succeeded.
-    pub count: u32,
-}
-
-/// A workflow task that was started for a spare poll (`matching::prefetch`).
-#[derive(Debug)]
-pub struct PrefetchedStart {
-    /// The node that holds the poll.
-    pub node_id: u64,
-    /// The poll's id on that node.
-    pub poll_id: u64,
-    /// The input that undoes the start.
-    pub undo: UndoWorkflowTaskStart,
 }
 
 impl CachedEntity {
@@ -106,8 +82,6 @@ impl CachedEntity {
             faults: Faults::default(),
             passed_barrier: false,
             weight: Weight::default(),
-            prefetched: None,
-            recalls: Recalls::default(),
         }
     }
 
@@ -425,13 +399,12 @@ impl EntityCache {
         }
     }
 
-    /// Returns the run id and entity id of each soft-started workflow task that is not speculative.
-    pub fn soft_starts(&self) -> Vec<(String, EntityId)> {
+    /// Returns the entities whose workflow task has a soft start.
+    pub fn soft_started(&self) -> impl Iterator<Item = &Entity> {
         let cached = self.young.values().chain(self.old.values()).filter_map(|entry| entry.cached.as_deref());
-        let runs = cached.flat_map(|cached| cached.entity.runs.values().map(move |run| (cached, run)));
-        runs.filter(|(_, run)| run.soft_start.is_some() && run.speculative.is_none())
-            .map(|(cached, run)| (run.id.clone(), cached.entity.id.clone()))
-            .collect()
+        cached
+            .map(|cached| &cached.entity)
+            .filter(|entity| entity.current().is_some_and(|run| run.soft_start.is_some()))
     }
 }
 

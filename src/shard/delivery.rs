@@ -210,6 +210,7 @@ impl Delivery {
                     run_id: token.run_id.clone(),
                     scheduled_event_id: token.scheduled_event_id,
                     request_id,
+                    may_be_delivered: false,
                 })
             }
             Self::Activity(activity) => {

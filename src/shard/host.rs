@@ -7,7 +7,7 @@ use bristlecone_raft::Group;
 use metrics::counter;
 use tokio::sync::watch;
 
-use super::actor::{Actor, Channels};
+use super::actor::{Actor, Channels, SoftStarts};
 use super::due_calls::CallEpoch;
 use super::freshness::is_behind_fence;
 use super::mailbox::{Mailbox, reject};
@@ -21,6 +21,10 @@ pub struct Host {
     group: Group,
     channels: Channels,
     leads: watch::Sender<bool>,
+    /// The soft starts that the last epoch left for the next one.
+    soft_starts: SoftStarts,
+    /// True while no actor runs and `soft_starts` is empty.
+    is_idle: watch::Sender<bool>,
 }
 
 /// Creates a replica's handle and the host that serves it.
@@ -29,6 +33,7 @@ pub fn new(group: Group, ctx: Arc<ShardContext>) -> (Shard, Host) {
     let reoffer = Arc::new(ReofferRequests::default());
     let (leads, leading) = watch::channel(false);
     let (stopping, stop) = watch::channel(false);
+    let is_idle = watch::Sender::new(true);
     let monitor = Arc::new(Monitor::default());
     let shard = Shard {
         group: group.clone(),
@@ -37,10 +42,22 @@ pub fn new(group: Group, ctx: Arc<ShardContext>) -> (Shard, Host) {
         reoffer: Arc::clone(&reoffer),
         leads: leading,
         stop: Arc::new(stopping),
+        pauses: Arc::default(),
+        is_idle: is_idle.subscribe(),
         monitor: Arc::clone(&monitor),
         tracer: ctx.tracer.clone(),
     };
-    (shard, Host { ctx, group, channels: Channels { mailbox, reoffer, stop, monitor }, leads })
+    (
+        shard,
+        Host {
+            ctx,
+            group,
+            channels: Channels { mailbox, reoffer, stop, monitor },
+            leads,
+            soft_starts: SoftStarts::new(),
+            is_idle,
+        },
+    )
 }
 
 impl Host {
@@ -50,9 +67,13 @@ impl Host {
         loop {
             let leads = leadership.borrow_and_update().is_local;
             // A skewed clock would fire timers early. In that case, run no actor and wait for leadership to move.
-            if leads && !*self.channels.stop.borrow() && self.ctx.clock_is_good() && self.has_fenced_metadata() {
+            if leads && self.wants_epoch() && self.ctx.clock_is_good() && self.has_fenced_metadata() {
                 self.epoch().await;
             }
+            if leadership.borrow().leader.is_some_and(|leader| leader != self.ctx.me) {
+                self.soft_starts = SoftStarts::new();
+            }
+            self.is_idle.send_replace(self.soft_starts.is_empty());
             // A sender that saw this node as leader a moment ago may still have queued a message.
             for message in self.channels.mailbox.drain() {
                 reject(message, CallError::NotLeader { hint: None });
@@ -70,9 +91,14 @@ impl Host {
                     }
                 }
                 // If this node still leads, start another epoch shortly.
-                () = tokio::time::sleep(Duration::from_millis(20)), if leads && !*self.channels.stop.borrow() => {}
+                () = tokio::time::sleep(Duration::from_millis(20)), if leads && self.wants_epoch() => {}
             }
         }
+    }
+
+    /// A paused shard needs an epoch only to persist its soft starts.
+    fn wants_epoch(&self) -> bool {
+        !*self.channels.stop.borrow() || !self.soft_starts.is_empty()
     }
 
     fn has_fenced_metadata(&self) -> bool {
@@ -93,6 +119,8 @@ impl Host {
         }
         let actor = Actor::recover(Arc::clone(&self.ctx), self.group.clone(), epoch, self.channels.clone());
         let Some(mut actor) = actor else { return };
+        actor.inherit(std::mem::take(&mut self.soft_starts));
+        self.is_idle.send_replace(false);
         self.channels.monitor.epoch_began();
         self.channels.monitor.set_due_runs(actor.due_runs());
         self.leads.send_replace(true);
@@ -121,6 +149,10 @@ impl Host {
             }
             EpochEndReason::Unknown | EpochEndReason::Storage => CallError::Unknown,
         };
+        // After a completed hand-over, only those starts are left that cannot be persisted.
+        if reason != EpochEndReason::LeadershipTransfer || !*self.channels.stop.borrow() {
+            self.soft_starts = actor.take_soft_starts();
+        }
         actor.fail(&outcome);
     }
 }

@@ -10,8 +10,8 @@
 //! barrier that began after the decision. The only exception is a workflow task that writes nothing and shows only
 //! applied state (`actor/decide/soft.rs`).
 //!
-//! The first failure ends the epoch. The in-memory state is dropped, callers are told that the outcome is unknown, and
-//! a new epoch begins if this node still leads.
+//! The first failure ends the epoch. The in-memory state is dropped, except for soft starts (`actor/hand_over.rs`).
+//! Callers are told that the outcome is unknown, and a new epoch begins if this node still leads.
 
 mod actor;
 mod background;
@@ -58,6 +58,8 @@ mod wide_batches;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bristlecone_proto::entity::{EntityId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
@@ -245,14 +247,36 @@ pub struct Shard {
     reoffer: Arc<reoffer::ReofferRequests>,
     leads: watch::Receiver<bool>,
     stop: Arc<watch::Sender<bool>>,
+    /// The number of [`Paused`] guards.
+    pauses: Arc<AtomicUsize>,
+    is_idle: watch::Receiver<bool>,
     monitor: Arc<status::Monitor>,
     tracer: Tracer,
 }
 
+/// Keeps a shard paused. The shard resumes when the last guard is dropped.
+#[derive(Debug)]
+pub struct Paused(Shard);
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.0.stop.send_modify(|stop| *stop = self.0.pauses.fetch_sub(1, Ordering::Relaxed) > 1);
+    }
+}
+
 impl Shard {
-    /// Stops or resumes the actor, so that leadership can be transferred without failing a proposal.
-    pub fn set_stopped(&self, stopped: bool) {
-        self.stop.send_replace(stopped);
+    /// Stops the actor, and waits for at most `wait` until it has committed its last batch and its soft starts. Call
+    /// this before giving up leadership in any way, or workflow tasks may reach a second worker.
+    pub async fn pause(&self, wait: Duration) -> Paused {
+        self.stop.send_modify(|stop| {
+            self.pauses.fetch_add(1, Ordering::Relaxed);
+            *stop = true;
+        });
+        let (paused, mut is_idle) = (Paused(self.clone()), self.is_idle.clone());
+        if tokio::time::timeout(wait, is_idle.wait_for(|is_idle| *is_idle)).await.is_err() {
+            tracing::info!(group = self.group.id(), "shard did not commit its last batch in time");
+        }
+        paused
     }
 
     /// Sends an input to an entity and waits for the reply.

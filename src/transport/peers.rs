@@ -41,7 +41,7 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// Nodes broadcast their clock twice a second, so a peer heard from within this time is very likely alive.
 const RECENT_WINDOW: Duration = Duration::from_secs(1);
 /// A peer that has been silent for this long is presumed down.
-pub const DOWN_AFTER: Duration = Duration::from_secs(2);
+const DOWN_AFTER: Duration = Duration::from_secs(2);
 
 /// Capacity of the channel of connection events.
 const CHANGES_MAX: usize = 1_024;

@@ -121,20 +121,14 @@ pub enum Bug {
     LastCommitUnannounced,
     /// Polls and tasks keep going to the queue's original broker.
     BrokerKept,
-    /// A node keeps prefetched tasks although their worker has stopped polling.
-    PrefetchKept,
-    /// A prefetched task whose start was persisted is left to time out.
-    PrefetchedStartDropped,
-    /// A broker lets nodes prefetch from a queue whose tasks have different priorities.
-    PrefetchIgnoresPriority,
-    /// A signal persists the start of a prefetched task that no worker has received.
-    PrefetchNotRecalled,
-    /// The start of a task that was prefetched by an unresponsive node is persisted.
-    SilentPrefetchKept,
-    /// Wakes that wait for the recall of a prefetched task count towards the limit on wakes in flight.
-    RecallDelaysTimers,
-    /// A prefetched task is recalled although a worker has received it.
-    AdoptedTaskRecalled,
+    /// A leadership transfer drops the speculative workflow tasks that workers have received.
+    SpeculativeTaskNotHandedOver,
+    /// A shard's next epoch on the same node does not know the soft starts of the previous one.
+    SoftStartsNotInherited,
+    /// A closed connection undoes the starts of all workflow tasks that were recently delivered on it.
+    DeliveriesNotChecked,
+    /// Retention purges a run that was once archived, without looking for it in the archive.
+    ArchiveNotChecked,
     /// A shard routes a pinned workflow's tasks as if the workflow were not pinned.
     PinIgnored,
     /// A new shard leader does not load the running attempts that count towards concurrency limits.
@@ -224,13 +218,10 @@ impl Bug {
         Self::StandbyProlonged,
         Self::LastCommitUnannounced,
         Self::BrokerKept,
-        Self::PrefetchKept,
-        Self::PrefetchedStartDropped,
-        Self::PrefetchIgnoresPriority,
-        Self::PrefetchNotRecalled,
-        Self::SilentPrefetchKept,
-        Self::RecallDelaysTimers,
-        Self::AdoptedTaskRecalled,
+        Self::SpeculativeTaskNotHandedOver,
+        Self::SoftStartsNotInherited,
+        Self::DeliveriesNotChecked,
+        Self::ArchiveNotChecked,
         Self::PinIgnored,
         Self::PlacesForgotten,
         Self::SilentShardUncounted,

@@ -8,7 +8,11 @@ from datetime import timedelta
 from temporalio import activity, workflow
 from temporalio.api.enums.v1 import DescribeTaskQueueMode, TaskQueueType
 from temporalio.api.taskqueue.v1 import TaskQueue, TaskQueueVersionSelection
-from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest, SetWorkerDeploymentCurrentVersionRequest
+from temporalio.api.workflowservice.v1 import (
+    DescribeTaskQueueRequest,
+    DescribeWorkerDeploymentVersionRequest,
+    SetWorkerDeploymentCurrentVersionRequest,
+)
 from temporalio.common import VersioningBehavior, WorkerDeploymentVersion
 from temporalio.service import RPCError
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker, WorkerDeploymentConfig
@@ -141,3 +145,19 @@ async def test_bench_runs_versioned_workers():
     bench = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     report, _ = await bench.communicate()
     assert bench.returncode == 0, json.loads(report or "null")
+
+
+async def test_an_eager_start_runs_on_a_versioned_worker_if_no_version_is_current(client, name):
+    async with versioned_worker(client, name, "1"):
+
+        async def is_registered():
+            with contextlib.suppress(RPCError):
+                version = {"deployment_name": name, "build_id": "1"}
+                request = DescribeWorkerDeploymentVersionRequest(namespace=client.namespace, deployment_version=version)
+                described = await client.workflow_service.describe_worker_deployment_version(request)
+                return len(described.version_task_queues) == 2
+
+        await until(is_registered)
+        handle = await client.start_workflow(Pinned.run, id=name, task_queue=name, request_eager_start=True)
+        await handle.signal(Steps.release)
+        assert await handle.result() == ["1", "1"]

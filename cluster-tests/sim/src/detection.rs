@@ -34,16 +34,10 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::StepNotMeasured => &["B-10"],
         Bug::CopyAdmitted => &["B-11"],
         Bug::RoutingNotFenced | Bug::DrainedAtFirstCount => &["B-20"],
-        Bug::PrefetchKept
-        | Bug::PrefetchedStartDropped
-        | Bug::PrefetchNotRecalled
-        | Bug::SilentPrefetchKept
-        | Bug::RecallDelaysTimers
-        | Bug::AdoptedTaskRecalled => &["B-27"],
-        Bug::PrefetchIgnoresPriority => &["B-28"],
+        Bug::SpeculativeTaskNotHandedOver | Bug::SoftStartsNotInherited | Bug::DeliveriesNotChecked => &["B-27"],
         Bug::PinIgnored => &["B-21"],
         Bug::StaleKeyAccepted | Bug::StaleKeyDenied | Bug::RevokedKeyRecreated => &["B-15"],
-        Bug::PurgedBeforeArchived | Bug::FailedUploadIgnored => &["B-16"],
+        Bug::PurgedBeforeArchived | Bug::FailedUploadIgnored | Bug::ArchiveNotChecked => &["B-16"],
         Bug::PointWithoutHold | Bug::PointBeforeLog | Bug::EntryReplayedTwice | Bug::LostTimelineAccepted => &["B-17"],
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["B-19"],
         Bug::CallsForgotten | Bug::CallbackTimeoutIgnored => &["B-23"],

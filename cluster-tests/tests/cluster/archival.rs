@@ -1,5 +1,6 @@
 //! Writing archives: which runs are archived, what retention may purge, and outages of the store.
 
+mod maintenance;
 mod settings;
 
 use std::collections::BTreeSet;
@@ -29,7 +30,7 @@ use futures::future::join_all;
 use serde_json::Value;
 use tonic::Code;
 
-use super::isolation::rewrite_rows;
+use super::isolation::{edit_rows, rewrite_rows};
 use super::{status_with_leaders, stderr, stdout};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -164,23 +165,36 @@ async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
     archival::enable(&api, "", SHORT_RETENTION).await;
     store.stop();
     let (bad_head, bad_end) = (close_run(&api, "bad head", &()).await, close_run(&api, "bad end", &()).await);
+    let no_end = close_run(&api, "bad length", &()).await;
+    // A corrupt run that is not the current one does not quarantine its workflow, so retention reaches it.
+    let earlier = close_run(&api, "bad first run", &()).await;
+    api.start("bad first run", "W", "unpolled", &(), "second").await.expect("start a second run");
     let good = close_run(&api, "good", &()).await;
     assert!(cluster.node(1).stop().await.success());
     let corrupted = rewrite_rows(&mut cluster, |key, _| match key {
-        Key::Run { run, row: RunRow::Head } if run.to_string() == bad_head => Some(vec![0xFF]),
+        Key::Run { run, row: RunRow::Head } if [&bad_head, &earlier].contains(&&run.to_string()) => Some(vec![0xFF]),
         Key::History { run, first_event: 3 } if run.to_string() == bad_end => Some(vec![0xFF]),
         _ => None,
     });
-    assert_eq!(corrupted, 2);
+    assert_eq!(corrupted, 3);
+    // What is left of this history has no gap, and decodes.
+    let removed = edit_rows(&mut cluster, |batch, key, _| {
+        if matches!(Key::parse(key), Ok((_, Key::History { run, first_event: 3 })) if run.to_string() == no_end) {
+            batch.delete(key);
+        }
+    });
+    assert_eq!(removed, 1);
     store.start();
     cluster.start_all();
 
     wait_purged(&api, "good", &good).await;
     let names_a_run = |status: &Value| status["errors"].to_string().contains("of workflow bad ");
-    wait_status(&cluster, 1, "two blocked runs", |status| status["backlog"] == 2 && names_a_run(status)).await;
+    wait_status(&cluster, 1, "the blocked runs", |status| status["backlog"] == 4 && names_a_run(status)).await;
     assert_eq!(count_histories(&store.path), 1);
     delete(&api, "bad head", &bad_head).await;
     delete(&api, "bad end", &bad_end).await;
+    delete(&api, "bad length", &no_end).await;
+    delete(&api, "bad first run", &earlier).await;
     wait_status(&cluster, 1, "no failure", |status| status["backlog"] == 0 && !is_failing(status)).await;
 }
 

@@ -524,12 +524,19 @@ fn strip_namespace_ids(cluster: &mut Cluster) -> usize {
 
 /// Replaces each row for which `change` returns a value, in the store of the stopped node 1. Returns how many changed.
 pub fn rewrite_rows(cluster: &mut Cluster, mut change: impl FnMut(Key<'_>, &[u8]) -> Option<Vec<u8>>) -> usize {
-    let store = RocksStore::open(&cluster.node(1).data_dir().join("state"), RocksOptions::small()).expect("stopped");
-    let mut batch = BatchBuilder::new();
-    let scanned = store.scan(&KeyRange::all(), Direction::Forward, &mut |key, value| {
+    edit_rows(cluster, |batch, key, value| {
         if let Some(changed) = change(Key::parse(key).expect("a known key").1, value) {
             batch.put(key, &changed);
         }
+    })
+}
+
+/// Shows `edit` each key and value in the store of the stopped node 1. Writes its batch, and returns the batch's length.
+pub fn edit_rows(cluster: &mut Cluster, mut edit: impl FnMut(&mut BatchBuilder, &[u8], &[u8])) -> usize {
+    let store = RocksStore::open(&cluster.node(1).data_dir().join("state"), RocksOptions::small()).expect("stopped");
+    let mut batch = BatchBuilder::new();
+    let scanned = store.scan(&KeyRange::all(), Direction::Forward, &mut |key, value| {
+        edit(&mut batch, key, value);
         ControlFlow::Continue(())
     });
     let changed = batch.len();

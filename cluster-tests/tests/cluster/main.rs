@@ -34,7 +34,6 @@ mod nexus_failover;
 mod node_tls;
 mod object_stores;
 mod operations;
-mod prefetch;
 mod quarantine;
 mod redundancy;
 mod rejections;
@@ -49,6 +48,7 @@ mod syncs;
 mod tls;
 mod upgrades;
 mod visibility;
+mod workflow_tasks;
 
 use std::process::Output;
 

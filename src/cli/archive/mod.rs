@@ -1,6 +1,8 @@
-//! `bristlecone archive`: shows the progress of archival, and reads an archive without a cluster.
+//! `bristlecone archive`: shows the progress of archival, and reads and maintains archives.
 
+mod delete;
 mod export;
+mod relocate;
 mod source;
 mod status;
 mod verify;
@@ -23,6 +25,12 @@ pub(super) enum Command {
     /// Write archived histories as JSON for the SDKs' replayers. Needs no running cluster.
     #[command(after_help = help::ARCHIVE_EXPORT)]
     Export(export::Args),
+    /// Erase a workflow's histories and visibility records from an archive, for good. Needs no running cluster.
+    #[command(after_help = help::ARCHIVE_DELETE)]
+    Delete(delete::Args),
+    /// Change the archival URI of namespaces, after their archive was copied elsewhere or lost. Copies nothing.
+    #[command(after_help = help::ARCHIVE_RELOCATE)]
+    Relocate(relocate::Args),
 }
 
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
@@ -30,5 +38,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
         Command::Status(args) => super::serve::block_on(status::run(args)),
         Command::Verify(args) => super::serve::block_on(verify::run(args)),
         Command::Export(args) => super::serve::block_on(export::run(args)),
+        Command::Delete(args) => super::serve::block_on(delete::run(args)),
+        Command::Relocate(args) => super::serve::block_on(relocate::run(args)),
     }
 }

@@ -40,7 +40,7 @@ pub(crate) async fn archive_status(admin: &Admin, request: ArchiveStatusRequest)
     Ok(ArchiveStatusResponse { namespaces, default_uri, missing_shards })
 }
 
-fn settings(namespace: &record::Namespace) -> NamespaceArchive {
+pub(super) fn settings(namespace: &record::Namespace) -> NamespaceArchive {
     NamespaceArchive {
         namespace: namespace.name.clone(),
         namespace_id: namespace.id.clone(),

@@ -6,9 +6,10 @@
 //!
 //! | Step of a round | If the leader fails after it |
 //! | --- | --- |
+//! | Look for each expired run in the archive | The runs are still due. The next leader looks again |
 //! | Upload each history | The runs are still due. The next leader replaces the objects with equal ones |
 //! | Upload the visibility records, together | Likewise. The records may be stored twice, which readers ignore |
-//! | Send `Archived` for each run | The runs are done. Only now may retention purge them |
+//! | Send `Archived` for each run | The runs are done. Those that have expired are purged |
 //!
 //! The archiver reads the store directly, on blocking threads. Only `Archived` passes through the shard's actor.
 

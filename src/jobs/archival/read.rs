@@ -28,6 +28,8 @@ pub(super) struct DueRun {
     pub run_id: String,
     /// `None` if the run's head or visibility record cannot be read.
     pub closed: Option<Closed>,
+    /// The key of the archive's object that has the run's visibility record. Empty if it is not known.
+    pub records_key: String,
 }
 
 /// The state of a closed run that the archiver needs before it reads the history.
@@ -38,6 +40,10 @@ pub(super) struct Closed {
     pub history_bytes: usize,
     pub record_bytes: usize,
     pub archived: ArchiveParts,
+    /// The run is due because its retention has ended.
+    pub is_expired: bool,
+    /// The current round has uploaded a part of the run.
+    pub is_uploaded: bool,
 }
 
 /// The floor and the number of due rows, by slot and namespace id.
@@ -83,7 +89,14 @@ pub(super) fn due_runs(
                     rest.lower(slot, due);
                     return ControlFlow::Break(());
                 }
-                runs.push(DueRun { slot, due, workflow_id: workflow.into(), run_id: run.to_string(), closed: None });
+                runs.push(DueRun {
+                    slot,
+                    due,
+                    workflow_id: workflow.into(),
+                    run_id: run.to_string(),
+                    closed: None,
+                    records_key: String::new(),
+                });
             }
             ControlFlow::Continue(())
         })?;
@@ -124,17 +137,21 @@ pub(super) fn records(
     runs.iter().map(|run| audit::record(&*view, run.slot, namespace_id, &run.run_id)).collect()
 }
 
-fn closed(rows: &dyn Read, namespace_id: &str, run: &DueRun) -> Result<Option<Closed>, Error> {
+/// Reads the state of a run, and sets its `records_key`.
+fn closed(rows: &dyn Read, namespace_id: &str, run: &mut DueRun) -> Result<Option<Closed>, Error> {
     let head = loader::head(rows, run.slot, &run.run_id)?;
     let Some((head, record)) = head.zip(audit::record(rows, run.slot, namespace_id, &run.run_id)?) else {
         return Ok(None);
     };
+    run.records_key.clone_from(&head.archive_records_key);
     Ok(record.close_time.as_ref().map(|close_time| Closed {
         close_time: nanos(close_time),
         last_batch_id: head.last_batch_id,
         history_bytes: usize::try_from(head.history_size).unwrap_or(0),
         record_bytes: record.encoded_len(),
         archived: ArchiveParts { history: head.history_archived, visibility: head.visibility_archived },
+        is_expired: head.expired_retention != 0,
+        is_uploaded: false,
     }))
 }
 

@@ -5,6 +5,8 @@
 //! acknowledged every part that the report names. Once the store has failed, no further history is uploaded, but the
 //! runs that are that far are still completed.
 
+mod expired;
+
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -83,23 +85,21 @@ impl<'a> Round<'a> {
                 None => self.block(&run, "its state or its visibility record cannot be read"),
             }
         }
+        if !planted::has(Bug::ArchiveNotChecked) {
+            candidates = self.check_expired(candidates).await;
+        }
         if self.wanted.history {
             candidates = self.upload_histories(candidates).await;
         }
         if self.wanted.visibility {
             candidates = self.upload_records(candidates).await;
         }
-        stream::iter(candidates).for_each_concurrent(REPORTS_MAX, |candidate| self.report(candidate)).await;
+        let may_purge = candidates.iter().any(|it| it.closed.is_expired) && self.may_purge().await;
+        stream::iter(candidates).for_each_concurrent(REPORTS_MAX, |candidate| self.report(candidate, may_purge)).await;
         if self.is_delayed() {
             self.archiver.forget_description(&self.namespace.id);
         }
-        let outcome = self.outcome.into_inner();
-        if self.wanted.any() {
-            telemetry::namespace(&self.namespace.id)
-                .counter("archival_runs", &[], &[])
-                .increment(outcome.finished as u64);
-        }
-        outcome
+        self.outcome.into_inner()
     }
 
     async fn upload_histories(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
@@ -115,6 +115,7 @@ impl<'a> Round<'a> {
     }
 
     async fn upload_history(&self, archive: &Archive, candidate: Candidate) -> Option<Candidate> {
+        let identity = candidate.identity();
         let Candidate { run, mut closed } = candidate;
         let _memory = self.archiver.reserve(&self.namespace.history_archival_uri, closed.history_bytes).await;
         if self.is_delayed() {
@@ -129,10 +130,8 @@ impl<'a> Round<'a> {
             self.block(&run, "the end of its history is missing");
             return None;
         }
-        let (workflow_id, run_id) = (run.workflow_id.clone(), run.run_id.clone());
-        let identity = archive::Run { workflow_id, run_id, close_time: closed.close_time };
         match archive.write_history(identity, batches).await {
-            Ok(bytes) => self.count_bytes(bytes),
+            Ok(bytes) => self.count("archival_bytes", bytes),
             Err(_) if planted::has(Bug::FailedUploadIgnored) => {}
             Err(archive::Error::Store(error @ blob::Error::TooLarge(_))) => {
                 self.block(&run, error);
@@ -147,7 +146,7 @@ impl<'a> Round<'a> {
                 return None;
             }
         }
-        closed.archived.history = true;
+        (closed.archived.history, closed.is_uploaded) = (true, true);
         Some(Candidate { run, closed })
     }
 
@@ -178,8 +177,12 @@ impl<'a> Round<'a> {
         let (namespace_id, runs): (_, Vec<_>) =
             (self.namespace.id.clone(), batch.iter().map(|it| it.run.clone()).collect());
         let found = self.archiver.read(move |store| read::records(store, &namespace_id, &runs)).await?;
-        let (records, uploaded) = self.records_of(batch, found);
-        self.count_bytes(archive.write_records(&self.namespace.search_attributes, records).await?);
+        let (records, mut uploaded) = self.records_of(batch, found);
+        let (bytes, mut keys) = archive.write_records(&self.namespace.search_attributes, records).await?;
+        self.count("archival_bytes", bytes);
+        for Candidate { run, .. } in &mut uploaded {
+            run.records_key = keys.remove(&run.run_id).unwrap_or_default();
+        }
         Ok(uploaded)
     }
 
@@ -194,20 +197,29 @@ impl<'a> Round<'a> {
             let history = if closed.archived.history { location } else { HistoryLocation::None };
             records.push(Record { visibility, history: history.into() });
             let archived = ArchiveParts { visibility: true, ..closed.archived };
-            uploaded.push(Candidate { run: run.clone(), closed: Closed { archived, ..*closed } });
+            uploaded.push(Candidate { run: run.clone(), closed: Closed { archived, is_uploaded: true, ..*closed } });
         }
         (records, uploaded)
     }
 
-    async fn report(&self, Candidate { run, closed }: Candidate) {
+    async fn report(&self, Candidate { run, closed }: Candidate, may_purge: bool) {
         let ArchiveParts { history, visibility } = closed.archived;
-        let archived = input::Kind::Archived(Archived { run_id: run.run_id.clone(), history, visibility });
+        let archived = input::Kind::Archived(Archived {
+            run_id: run.run_id.clone(),
+            history,
+            visibility,
+            records_key: run.records_key.clone(),
+            may_purge: may_purge && closed.is_expired,
+        });
         let (namespace_id, encoded_id) = (self.namespace.id.clone(), run.workflow_id.clone());
         let entity = EntityId { namespace_id, encoded_id, namespace: String::new() };
         let input = Input { kind: Some(archived), origin: None };
         match self.shard.call(entity, input, Some(Instant::now() + REPORT_TIMEOUT)).await.map(|reply| reply.kind) {
             Ok(Some(ReplyKind::Rejected(rejection))) => self.block(&run, rejection.message),
-            Ok(_) => self.outcome.lock().finished += 1,
+            Ok(_) => {
+                self.outcome.lock().finished += 1;
+                self.count("archival_runs", closed.is_uploaded.into());
+            }
             Err(CallError::Quarantined(reason)) => self.block(&run, format!("it is quarantined: {reason}")),
             Err(error) => self.delay(&run, format!("cannot record the upload: {error}")),
         }
@@ -236,8 +248,15 @@ impl<'a> Round<'a> {
         self.outcome.lock().blocked.add(run, error);
     }
 
-    fn count_bytes(&self, bytes: u64) {
-        telemetry::namespace(&self.namespace.id).counter("archival_bytes", &[], &[]).increment(bytes);
+    fn count(&self, metric: &'static str, amount: u64) {
+        telemetry::namespace(&self.namespace.id).counter(metric, &[], &[]).increment(amount);
+    }
+}
+
+impl Candidate {
+    fn identity(&self) -> archive::Run {
+        let (workflow_id, run_id) = (self.run.workflow_id.clone(), self.run.run_id.clone());
+        archive::Run { workflow_id, run_id, close_time: self.closed.close_time }
     }
 }
 

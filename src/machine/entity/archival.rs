@@ -1,9 +1,12 @@
 //! Tracks which closed runs are due for archival, and which are archived.
 //!
 //! # Contract
-//! In a namespace that archives, a workflow run becomes *due* in the step that closes it. A run that closed before
-//! archival was enabled becomes due when retention tries to purge it. A due run has a [`crate::Row::ArchiveDue`] row
-//! until the archiver reports it with [`Archived`], or until it is deleted.
+//! In a namespace that archives, a workflow run becomes *due* in the step that closes it. A due run has a
+//! [`crate::Row::ArchiveDue`] row until the archiver reports it with [`Archived`], or until it is deleted.
+//!
+//! An archive can lose what it once had. So a run becomes due again when its retention ends, and it is the archiver's
+//! report that purges it. Below [`Feature::ArchiveRepair`], this happens only to a run that was never archived, and the
+//! next sweep purges it.
 //!
 //! As in Temporal, standalone activities are not archived. Schedules have no history to archive.
 
@@ -13,21 +16,32 @@ use bristlecone_proto::{EntityKind, Feature};
 use crate::entity::draft::Draft;
 use crate::{Run, Step, reply};
 
-/// Records an upload. Does nothing if the run is open or unknown.
+/// Records an upload, or purges an expired run. Does nothing if the run is open or unknown.
 pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {
     let run_id = &archived.run_id;
     if draft.get(run_id).is_none_or(Run::is_running) {
         return draft.unchanged(reply::done());
     }
+    // The retention may have been extended while the run was due. 0 means unlimited.
+    let is_expired = (1..=draft.run(run_id).head.expired_retention).contains(&draft.ctx().namespace.retention);
+    if archived.may_purge && is_expired {
+        draft.purge(run_id);
+        return draft.finish(reply::done());
+    }
+    let stores_key = checks_before_purge(&draft);
     draft.begin_quietly(run_id);
     let head = &mut draft.run_mut(run_id).head;
     head.history_archived |= archived.history;
     head.visibility_archived |= archived.visibility;
+    if stores_key {
+        head.archive_records_key.clone_from(&archived.records_key);
+    }
     if needs_archival(&draft, run_id) {
         // The namespace's settings changed during the upload.
         make_due(&mut draft, run_id);
     } else {
-        draft.run_mut(run_id).head.archive_due = 0;
+        let head = &mut draft.run_mut(run_id).head;
+        (head.archive_due, head.expired_retention) = (0, 0);
     }
     draft.finish(reply::done())
 }
@@ -37,6 +51,13 @@ pub(crate) fn needs_archival(draft: &Draft<'_>, run_id: &str) -> bool {
     draft.id().kind() == EntityKind::Workflow
         && draft.ctx().has_feature(Feature::Archival)
         && draft.ctx().namespace.archives.missing_from(&draft.run(run_id).head).any()
+}
+
+/// Returns whether the archiver must look for an expired run in the archive before the run is purged.
+pub(crate) fn checks_before_purge(draft: &Draft<'_>) -> bool {
+    draft.id().kind() == EntityKind::Workflow
+        && draft.ctx().has_feature(Feature::ArchiveRepair)
+        && draft.ctx().namespace.archives.any()
 }
 
 /// Gives a closed run a new due row. Changes to the run must have begun.

@@ -32,17 +32,21 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
     draft.finish(reply::done())
 }
 
-/// Removes a closed run, or makes it due for archival if it must be archived first. Does nothing if the run is open or
+/// Removes a closed run, or makes it due for archival if its namespace archives. Does nothing if the run is open or
 /// unknown.
 pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     if draft.get(&purge.run_id).is_none_or(crate::Run::is_running) {
         return draft.unchanged(reply::done());
     }
-    if !archival::needs_archival(&draft, &purge.run_id) {
+    let is_checked_first = archival::checks_before_purge(&draft);
+    if !is_checked_first && !archival::needs_archival(&draft, &purge.run_id) {
         draft.purge(&purge.run_id);
     } else if draft.run(&purge.run_id).head.archive_due == 0 {
         draft.begin_quietly(&purge.run_id);
         archival::make_due(&mut draft, &purge.run_id);
+        if is_checked_first {
+            draft.run_mut(&purge.run_id).head.expired_retention = draft.ctx().namespace.retention;
+        }
     } else {
         return draft.unchanged(reply::done());
     }

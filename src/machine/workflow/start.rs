@@ -107,7 +107,7 @@ fn create(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, terminat
     draft.finish(reply)
 }
 
-/// Returns whether the first workflow task would go to the version of the worker that asks to run it eagerly.
+/// Returns whether the version of the worker that asks to run the first workflow task eagerly may run it.
 fn is_for_eager_worker(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> bool {
     if !routing::is_enabled(draft.ctx()) {
         return true;
@@ -117,7 +117,7 @@ fn is_for_eager_worker(draft: &Draft<'_>, request: &StartWorkflowExecutionReques
         options::effective(Some(&WorkflowExecutionVersioningInfo { versioning_override, ..Default::default() }));
     let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
     let target = routing::target(draft, TaskKind::Workflow, queue, &versioning::version_or_empty(pinned.as_ref()));
-    target.version == eager_worker_version(request)
+    target.version == eager_worker_version(request) || (pinned.is_none() && routing::is_unrouted(draft, queue))
 }
 
 fn eager_worker_version(request: &StartWorkflowExecutionRequest) -> String {

@@ -4,9 +4,10 @@
 //! | State | Trigger | Next state |
 //! |---|---|---|
 //! | scheduled | a poll that changes nothing else | soft start (in memory; no rows) |
-//! | scheduled | a poll that moves the run to its normal queue | started |
+//! | scheduled | a poll that moves the run to its normal queue, or any poll if starts are durable | started |
 //! | soft start | its age limit, any other transition of the run, or a read that exposes it | started |
-//! | soft start | the poll is canceled, or the epoch ends | scheduled |
+//! | soft start | the poll is canceled, or the leader fails | scheduled |
+//! | started | the poll is canceled | scheduled, as after a failure |
 //! | soft start, started | completion | none, or the next task |
 //! | soft start, started | failure | scheduled as the next attempt (a failure on a sticky queue is not counted) |
 //! | started | timeout | scheduled, as after a failure |

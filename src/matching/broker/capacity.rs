@@ -9,8 +9,7 @@
 //! The limit therefore never loses or delays a backlog. Every namespace has a reserve of queues that other namespaces
 //! cannot use up.
 
-use std::collections::{HashMap, HashSet};
-use std::hash::BuildHasher;
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bristlecone_proto::node::QueueKey;
@@ -25,8 +24,6 @@ const EVICTION_BATCH: usize = 2_048;
 const EVICTION_PAUSE: Duration = Duration::from_millis(250);
 /// For how long after losing a queue to the memory limit a namespace gets none back by repeated offers.
 const DISPLACED_TIME: Duration = Duration::from_secs(60);
-/// Most expired queues that are remembered.
-const EXPIRED_MAX: usize = 100_000;
 
 /// The limits on the number of queues, and the current counts.
 #[derive(Debug)]
@@ -41,8 +38,6 @@ pub(super) struct Capacity {
     namespaces: HashMap<String, Usage>,
     /// When offers were last dropped or evicted.
     overflowed: Option<Instant>,
-    /// Hashes of the queues that were removed for being idle.
-    expired: HashSet<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -61,7 +56,6 @@ impl Default for Capacity {
             namespace_reserve: 100,
             namespaces: HashMap::new(),
             overflowed: None,
-            expired: HashSet::new(),
         }
     }
 }
@@ -91,12 +85,6 @@ impl Brokers {
                 return None;
             }
             let mut queue = Queue::new(now);
-            // A new sticky queue counts as just polled, because its worker may be about to poll it. A sticky queue
-            // that expired earlier has lost its worker, unless queues have just been reassigned to this node.
-            let since = *self.since.get_or_insert(now);
-            if self.capacity.expired.remove(&self.queues.hasher().hash_one(key)) {
-                queue.last_poll = since;
-            }
             queue.lacks_offers = self.capacity.overflowed.is_some_and(|at| now.duration_since(at) < IDLE_RETENTION);
             queue.configure(config_of(&self.configs, key), now);
             self.queues.insert(key.clone(), queue);
@@ -132,15 +120,6 @@ impl Brokers {
         for key in evicted {
             self.remove(&key);
         }
-    }
-
-    /// Removes an idle queue, and remembers that it expired.
-    pub(super) fn remove_expired(&mut self, key: &QueueKey) {
-        self.remove(key);
-        if self.capacity.expired.len() >= EXPIRED_MAX {
-            self.capacity.expired.clear();
-        }
-        self.capacity.expired.insert(self.queues.hasher().hash_one(key));
     }
 
     /// Removes a queue, and updates the queue count of its namespace.

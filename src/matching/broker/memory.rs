@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! When the brokers exceed their limit, the least recently used queues of the namespace that uses the most memory are
-//! evicted. A queue with a waiting poll, a claim in flight or prefetched tasks is not evicted, but keeps only its most
+//! evicted. A queue with a waiting poll or a claim in flight is not evicted, but keeps only its most
 //! urgent tasks. In both cases, its next poll makes the broker request the dropped tasks from the shards again.
 //!
 //! For a while after a namespace has lost queues in this way, an offer without new tasks brings none of them back.
@@ -71,7 +71,7 @@ impl Brokers {
         if let Some(excess) = self.share.excess(bytes) {
             let entries = self.queues.iter().map(|(key, queue)| {
                 let bytes = queue.weight.unwrap_or_default() + self.ledgers.bytes_of(key);
-                (key.namespace_id.as_str(), (queue.is_in_use(now), queue.used), bytes, key)
+                (key.namespace_id.as_str(), (queue.is_in_use(), queue.used), bytes, key)
             });
             for key in victims(entries, excess) {
                 self.shrink(&key, now);
@@ -95,7 +95,7 @@ impl Brokers {
 
     /// Evicts a queue, or only truncates it if it is in use.
     fn shrink(&mut self, key: &QueueKey, now: Instant) {
-        let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.is_in_use(now)) else {
+        let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.is_in_use()) else {
             return self.displace(key, now);
         };
         for pool in queue.pools.values_mut() {
@@ -108,8 +108,8 @@ impl Brokers {
 }
 
 impl Queue {
-    fn is_in_use(&self, now: Instant) -> bool {
-        self.has_polls() || !self.claimed_tasks.is_empty() || self.grants.prevent_eviction(now)
+    fn is_in_use(&self) -> bool {
+        self.has_polls() || !self.claimed_tasks.is_empty()
     }
 
     pub(super) fn bytes(&self, key: &QueueKey) -> usize {

@@ -342,7 +342,7 @@ fn returns_a_sticky_task_without_a_worker() {
     let sticky = || OfferedTask { sticky: true, ..task("a", 3, 1) };
     // A new broker gives workers time to register.
     assert!(brokers.offer(1, offer(vec![sticky()]), now).1.is_empty());
-    assert_eq!(brokers.abandon(&key()).len(), 1);
+    assert_eq!(brokers.abandon(&key(), now).len(), 1);
     assert_eq!(brokers.offer(1, offer(vec![sticky()]), now).1.len(), 1);
     brokers.register(poll(1, 60_000), now, 0);
     let (matches, orphans) = brokers.offer(1, offer(vec![sticky()]), now);
@@ -362,7 +362,7 @@ fn serves_a_worker_that_polls_after_announcing_its_shutdown() {
     let sticky = || OfferedTask { sticky: true, ..task("a", 3, 1) };
     brokers.register(poll(1, 60_000), now, 0);
     brokers.cancel(&key(), 7, &[1]);
-    assert!(brokers.abandon(&key()).is_empty());
+    assert!(brokers.abandon(&key(), now).is_empty());
     brokers.register(poll(2, 60_000), now, 0);
     let (matches, orphans) = brokers.offer(1, offer(vec![sticky()]), now);
     assert_eq!((matches.len(), orphans.len()), (1, 0));
@@ -375,10 +375,18 @@ fn serves_a_worker_that_polls_after_announcing_its_shutdown() {
 }
 
 #[test]
-fn an_expired_sticky_queue_has_no_worker() {
+fn a_shutdown_is_remembered_for_a_sticky_queue_that_was_never_polled() {
+    let (mut brokers, now) = (Brokers::default(), Instant::now());
+    brokers.abandon(&key(), now);
+    assert_eq!(brokers.offer(1, offer(vec![OfferedTask { sticky: true, ..task("a", 3, 1) }]), now).1.len(), 1);
+}
+
+#[test]
+fn an_unknown_sticky_queue_has_no_worker_once_its_poll_is_overdue() {
     let now = Instant::now();
     let mut brokers = Brokers::default();
-    let sticky = || OfferedTask { sticky: true, ..task("a", 3, 1) };
+    let sticky = || OfferedTask { sticky: true, is_poll_overdue: true, ..task("a", 3, 1) };
+    assert_eq!(brokers.offer(1, offer(vec![sticky()]), now).1.len(), 1, "it was never polled");
     brokers.register(poll(1, 1_000), now, 0);
     let later = now + IDLE_RETENTION + Duration::from_secs(1);
     brokers.expire(later);

@@ -15,7 +15,7 @@ pub(super) fn sample(gauges: &mut SampledGauges, shards: &Shards, view: &MetaVie
     for (entry, runs, oldest_age_ms) in idle.chain(busy) {
         gauges.add(&entry.metrics, "archival_backlog_runs", [&[], &[]], runs as f64);
         gauges.max(&entry.metrics, "archival_oldest_age_seconds", [&[], &[]], oldest_age_ms as f64 / 1e3);
-        for name in ["archival_runs", "archival_bytes", "archival_failures"] {
+        for name in ["archival_runs", "archival_bytes", "archival_failures", "archival_histories_lost"] {
             entry.metrics.counter(name, &[], &[]).increment(0);
         }
     }

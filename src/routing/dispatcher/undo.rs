@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::reply::{code, is_transient};
+use bristlecone_machine::reply::is_transient;
 use bristlecone_proto::entity::Input;
 use bristlecone_proto::node::Undelivered;
 use tokio::sync::mpsc;
@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use super::TaskDispatcher;
 use crate::matching::Undo;
-use crate::routing::Result;
 
 /// How long an undo is retried. If it has not succeeded by then, the task is recovered when its own timeout expires.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(30);
@@ -19,32 +18,24 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 impl TaskDispatcher {
     /// Sends each undo from [`crate::matching::Queues::undos`] to the leader of its shard. Runs until the node stops.
     pub async fn undo_starts(self, mut undos: mpsc::Receiver<Undo>) {
-        while let Some(Undo { undelivered, pass_on, operation }) = undos.recv().await {
+        while let Some(Undo { undelivered, operation }) = undos.recv().await {
             let dispatcher = self.clone();
             self.tasks.spawn(async move {
-                let outcome = dispatcher.undo_start(&undelivered).await;
-                let is_persisted = outcome.is_err_and(|rejection| rejection.code == code::FAILED_PRECONDITION);
-                if let Some(offer) = pass_on.filter(|_| is_persisted) {
-                    dispatcher.queues.offer(*offer);
-                }
+                dispatcher.undo_start(&undelivered).await;
                 drop(operation);
             });
         }
     }
 
-    async fn undo_start(&self, undelivered: &Undelivered) -> Result<()> {
+    async fn undo_start(&self, undelivered: &Undelivered) {
         let Undelivered { entity: Some(entity), undo: Some(Input { kind: Some(undo), .. }), .. } = undelivered else {
-            return Ok(());
+            return;
         };
         let deadline = Instant::now() + UNDO_TIMEOUT;
-        loop {
-            let outcome = self.router.send(entity, undo.clone(), deadline).await;
-            if !outcome.as_ref().is_err_and(is_transient) {
-                return outcome;
-            }
+        while self.router.send(entity, undo.clone(), deadline).await.as_ref().is_err_and(is_transient) {
             if Instant::now() + RETRY_PAUSE >= deadline {
                 metrics::counter!("task_undos_failed").increment(1);
-                return outcome;
+                return;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }

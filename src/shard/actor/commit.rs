@@ -3,14 +3,12 @@
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
-use bristlecone_proto::entity::{PersistTaskStart, input};
 use bristlecone_storage::runtime::Clock;
 use tokio::time::{Instant, sleep_until};
 
 use super::Actor;
 use crate::shard::delivery::finish_claim;
 use crate::shard::group_commit::can_wait;
-use crate::shard::mailbox::ShardMessage;
 use crate::shard::pending::{Effects, PostCommit};
 use crate::shard::status::EpochEndReason;
 use crate::shard::traced::Commit;
@@ -26,7 +24,7 @@ impl Actor {
         if let Some(until) = until.filter(|_| can_wait(&self.ready)) {
             self.meters.commits_delayed.increment(1);
             let mut pause = pin!(sleep_until(until));
-            while can_wait(&self.ready) && self.prefetch_once(pause.as_mut()).await.is_none() {}
+            while can_wait(&self.ready) && self.load_once(pause.as_mut()).await.is_none() {}
         }
     }
 
@@ -42,7 +40,7 @@ impl Actor {
         let traced = effects.requests().any(|trace| trace.is_some()).then(|| (Instant::now(), rows.bytes_len()));
         let proposed_at = (!rows.is_empty()).then(Instant::now);
         let commit = self.proposer.commit(rows, meta_index, self.time.last());
-        let outcome = self.prefetch_during(commit).await;
+        let outcome = self.load_during(commit).await;
         if let Some((began, bytes)) = traced {
             trace_commit(&effects, began, bytes, &outcome);
         }
@@ -51,6 +49,7 @@ impl Actor {
             return Err(reason);
         }
         self.proposer.confirmed(began_at);
+        self.starts_before_batch.clear();
         if let Some(proposed_at) = proposed_at {
             self.ctx.statistics.record_commit(proposed_at.elapsed());
         }
@@ -59,17 +58,17 @@ impl Actor {
     }
 
     /// Awaits `future` while admitting messages and handling background results.
-    async fn prefetch_during<T>(&mut self, future: impl Future<Output = T>) -> T {
+    async fn load_during<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         loop {
-            if let Some(done) = self.prefetch_once(future.as_mut()).await {
+            if let Some(done) = self.load_once(future.as_mut()).await {
                 return done;
             }
         }
     }
 
     /// Returns the output of `future`, or `None` if messages or a background result came first.
-    async fn prefetch_once<T>(&mut self, future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+    async fn load_once<T>(&mut self, future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
         tokio::select! {
             biased;
             done = future => return Some(done),
@@ -137,18 +136,6 @@ impl Actor {
         for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {
             let from = self.proposer.sender(Arc::clone(&self.ctx), self.mailbox.clone());
             self.ctx.tasks.spawn(outbox::deliver(from, sender.to_id(), sequence, send));
-        }
-    }
-
-    /// Persists soft starts, so that the next leader knows about them.
-    pub(super) fn persist_all_task_starts(&mut self) {
-        for (run_id, id) in self.entities.soft_starts() {
-            // If the batch is full, the next leader recovers the remaining starts from their task tokens, as it would
-            // after a crash.
-            if self.pending.bytes() >= self.proposer.limits().full {
-                break;
-            }
-            self.decide(ShardMessage::one_way(id, input::Kind::PersistTaskStart(PersistTaskStart { run_id })));
         }
     }
 }

@@ -9,7 +9,7 @@ mod soft;
 use std::time::Duration;
 
 use bristlecone_machine as machine;
-use bristlecone_machine::{Entity, Row, StepContext, reply};
+use bristlecone_machine::{Entity, Row, SoftStartedTask, StepContext, reply};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, Reply, input};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
@@ -38,7 +38,7 @@ const WAKE_RETRY_NANOS: i64 = 1_000_000_000;
 
 /// The effects of a step that matter to waiting callers.
 #[derive(Debug, Default)]
-struct StepOutcome {
+pub(super) struct StepOutcome {
     history_grew: bool,
     /// A workflow task or the run itself closed.
     task_closed: bool,
@@ -79,7 +79,6 @@ impl Actor {
         if !self.passed_barrier && !self.namespace_accepts(&message) {
             return self.await_barrier(&key, message);
         }
-        let Some(message) = self.recall_before(&key, message) else { return };
         let Some(ShardMessage { entity, body, deadline }) = self.screen(&key, message) else { return };
         let trace = body.trace().cloned().inspect(RequestTrace::begin_step);
         match body {
@@ -246,7 +245,7 @@ impl Actor {
     }
 
     /// Runs one step of the state machine and adds its rows to the batch.
-    fn step(
+    pub(super) fn step(
         &mut self,
         key: &EntityKey,
         id: &EntityId,
@@ -316,6 +315,11 @@ impl Actor {
         let (step, written) = self.append_step(key, input, step)?;
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
+        if mode == StepMode::SoftStartOnly {
+            self.starts_before_batch.remove(key);
+        } else if step.next.as_ref().is_some_and(|next| soft_start(next) != soft_start(&cached.entity)) {
+            self.starts_before_batch.entry(key.clone()).or_insert_with(|| SoftStartedTask::of(&cached.entity));
+        }
         self.size_warnings.check(&cached.entity, &step, &settings.warn);
         let transition =
             Transition { namespace: &namespace.metrics, before: &cached.entity, input, step: &step, now: context.now };
@@ -465,6 +469,10 @@ fn valid_until(body: &Body) -> Option<UnixNanos> {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn soft_start(entity: &Entity) -> Option<&machine::SoftStart> {
+    entity.current()?.soft_start.as_ref()
 }
 
 fn is_another_run(before: &Entity, now: &Entity) -> bool {

@@ -80,6 +80,8 @@ impl Actor {
             pending: Default::default(),
             group_commit: Default::default(),
             proposer: Proposer::new(group, epoch),
+            inherited_starts: Default::default(),
+            starts_before_batch: Default::default(),
             deadlines,
             wakes: WakeThrottle::after_failover(),
             backlog,

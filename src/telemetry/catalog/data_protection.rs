@@ -21,6 +21,8 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("archival_oldest_age_seconds", "How long the oldest of those runs has been due.").by(NAMESPACE),
     counter("archival_runs", "Runs that were archived.").by(NAMESPACE),
     counter("archival_bytes", "Bytes that were uploaded to archives.").by(NAMESPACE),
+    counter("archival_histories_lost", "Archived histories that were missing or unreadable when their runs expired.")
+        .by(NAMESPACE),
     counter("archival_failures", "Batches in which a run could not be archived.").by(NAMESPACE),
     counter("archive_reads", "Calls that read an archive.")
         .by(&["operation", "result"])

@@ -23,8 +23,6 @@ pub(super) const METRICS: &[Metric] = &[
     counter("task_queue_evictions", "Idle task queues that were unloaded to make room."),
     counter("task_queue_polls_rejected", "Polls that were rejected because too many were waiting."),
     counter("task_queue_polls_recalled", "Polls that a broker returned to the node that holds them."),
-    counter("task_prefetches_used", "Polls that adopted a poll which this node had registered in advance."),
-    counter("task_prefetches_returned", "Prefetched workflow tasks that their worker did not take in time."),
     counter("task_undos_failed", "Undelivered tasks that could not be put back, and wait for their timeout."),
     counter("task_undos_not_retried", "Attempts to put a task back that were not retried, because too many were."),
     counter("task_claims_misrouted", "Matches that a shard rejected because of the worker's version."),

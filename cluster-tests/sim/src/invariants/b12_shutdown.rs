@@ -104,7 +104,7 @@ pub async fn run(world: &Arc<World>) {
 }
 
 /// Returns whether all of the nodes stopped in time.
-async fn stop(world: &World, nodes: &[Arc<SimNode>], concurrently: bool) -> bool {
+pub async fn stop(world: &World, nodes: &[Arc<SimNode>], concurrently: bool) -> bool {
     for together in nodes.chunks(if concurrently { nodes.len().max(1) } else { 1 }) {
         for node in together {
             world.trace.line(&format!("node {} shuts down gracefully", node.number));

@@ -15,6 +15,7 @@ pub(crate) mod b1_durable;
 pub(crate) mod b22_nexus;
 pub(crate) mod b23_callbacks;
 pub(crate) mod b25_concurrency;
+pub(crate) mod b27_workflow_tasks;
 pub(crate) mod b2_histories;
 pub(crate) mod b2_replicas;
 pub(crate) mod b2_visibility;

@@ -5,12 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone::blob::{Fault, Operation};
+use bristlecone::archive::Archive;
+use bristlecone::blob::{Fault, Operation, Stores};
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState;
 use bristlecone_proto::temporal::api::namespace::v1::NamespaceConfig;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteWorkflowExecutionRequest, TerminateWorkflowExecutionRequest, UpdateNamespaceRequest,
 };
+use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::keys::{self, SLOTS};
 use bristlecone_storage::state::{Direction, Limit, Read};
 use tokio::time::{Instant, sleep};
@@ -72,6 +74,57 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
         sleep(SWEEP).await;
     }
     anyhow::bail!("violated: B-16: runs are not archived and purged although the store works")
+}
+
+/// Checks B-16 for runs whose objects are lost or truncated between their archival and the end of their retention.
+pub(super) async fn lost_objects(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, (_, [node, ..])) = (&cluster.world, cluster.roles().await?);
+    let tenant = register(cluster, &node).await?;
+    enable(cluster, &node, &tenant).await?;
+    let mut runs = Vec::new();
+    for (suffix, is_truncated) in [(".history", false), (".history", true), (".records", false), (".records", true)] {
+        let earlier = world.blobs.objects();
+        runs.extend(close_runs(cluster, &node, &tenant, &format!("{suffix} {is_truncated}"), 2).await?);
+        until("an empty backlog", async || matches!(has_due_rows(&node), Ok(false))).await?;
+        for (name, body) in
+            world.blobs.objects().iter().filter(|(name, _)| name.ends_with(suffix) && !earlier.contains_key(*name))
+        {
+            if is_truncated {
+                world.blobs.insert(name, body.slice(..body.len() - 1));
+            } else {
+                world.blobs.remove(name);
+            }
+        }
+    }
+    set_retention(&node, 1_000).await?;
+    sleep(SWEEP).await;
+    // A search fails until the corrupt records object is removed.
+    let store = Stores::model(world.blobs.clone()).open(&URI.parse()?)?;
+    let archive = Archive::new(store.clone(), Tasks::single_threaded(), &tenant.id);
+    for object in archive.objects(None, usize::MAX).await? {
+        if archive.verify(&object, None).await.is_err() {
+            store.delete(&object.key).await?;
+        }
+    }
+    ensure!(b16_archival::check(world, URI, &tenant.id, &runs).await? == 0, "the runs were not purged");
+    Ok(())
+}
+
+/// Checks that a run is kept if its retention is extended while the archiver looks for it, and its leader cannot know.
+pub(super) async fn extended_retention(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, (_, [leader, meta_leader, _])) = (&cluster.world, cluster.roles().await?);
+    let tenant = register(cluster, &leader).await?;
+    enable(cluster, &leader, &tenant).await?;
+    let runs = close_runs(cluster, &leader, &tenant, "w", 1).await?;
+    until("an empty backlog", async || matches!(has_due_rows(&leader), Ok(false))).await?;
+    set_retention(&meta_leader, 1_000).await?;
+    until("the run to expire", async || matches!(has_due_rows(&leader), Ok(true))).await?;
+    world.network.cut_both(&leader.host, &meta_leader.host);
+    set_retention(&meta_leader, 3_600_000).await?;
+    sleep(Duration::from_secs(20)).await;
+    let stored = b16_archival::check(world, URI, &tenant.id, &runs).await?;
+    ensure!(stored == 1, "violated: a run was purged within its retention");
+    Ok(())
 }
 
 /// Checks that one shard archives 300 runs per simulated second if every request to the store takes 50 ms, and that an

@@ -13,11 +13,11 @@ mod callbacks;
 mod clock_jump;
 mod concurrency;
 mod deployments;
+mod hand_over;
 mod isolated_leader;
 mod metadata;
 mod moves;
 mod nexus;
-mod prefetch;
 mod recovery;
 mod redelivery;
 mod repair;
@@ -43,7 +43,6 @@ use bristlecone_storage::planted::Bug;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::prefetch::silent;
 use super::node::{NodeEvent, SimNode};
 use super::options::Options;
 use super::run::is_formed;
@@ -53,7 +52,7 @@ use super::wire::Service;
 use super::world::World;
 
 /// Every scenario, and the planted bug that it must detect.
-pub const ALL: [(&str, Option<Bug>); 65] = [
+pub const ALL: &[(&str, Option<Bug>)] = &[
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
@@ -73,19 +72,15 @@ pub const ALL: [(&str, Option<Bug>); 65] = [
     ("long-outbox-after-failover", Some(Bug::UnreadMessageOvertaken)),
     ("retention-in-shared-slot", Some(Bug::SweepSkipsNamespaces)),
     ("version-rollout", Some(Bug::PinIgnored)),
-    ("prefetch-handover", Some(Bug::PrefetchKept)),
-    ("prefetch-handover", Some(Bug::PrefetchedStartDropped)),
-    ("prefetch-urgent-task", Some(Bug::PrefetchIgnoresPriority)),
-    ("prefetch-recall", Some(Bug::PrefetchNotRecalled)),
-    ("prefetch-recall", Some(Bug::AdoptedTaskRecalled)),
-    ("prefetch-silent-node", Some(Bug::SilentPrefetchKept)),
-    ("prefetch-held-tasks", None),
-    ("prefetch-beside-timers", Some(Bug::RecallDelaysTimers)),
-    ("prefetch-under-faults", None),
-    ("prefetch-after-transfer", None),
-    ("prefetch-query-after-signal", None),
+    ("tasks-across-transfers", Some(Bug::SpeculativeTaskNotHandedOver)),
+    ("tasks-across-epoch-restarts", Some(Bug::SoftStartsNotInherited)),
+    ("tasks-across-connection-resets", Some(Bug::DeliveriesNotChecked)),
+    ("tasks-across-restarts", None),
+    ("tasks-across-replica-moves", None),
+    ("archive-loses-objects", Some(Bug::ArchiveNotChecked)),
     ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
     ("sharded-archival-under-faults", Some(Bug::FailedUploadIgnored)),
+    ("archival-with-stale-retention", None),
     ("archival-rate", None),
     ("callbacks-after-restore", None),
     ("callbacks-under-faults", Some(Bug::CallsForgotten)),
@@ -150,23 +145,19 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "time-skipping" => time_skipping::beside_a_bystander(&TestCluster::new(seed, 1).await?).await,
             "stale-receiver" => metadata::stale_receiver(&TestCluster::new(seed, 3).await?).await,
             "version-rollout" => versions::rollout(&TestCluster::new(seed, 2).await?).await,
-            "prefetch-handover" => prefetch::handover(&TestCluster::with_full_caches(seed, 3).await?).await,
-            "prefetch-urgent-task" => prefetch::urgent_task(&TestCluster::with_full_caches(seed, 3).await?).await,
-            "prefetch-query-after-signal" => {
-                prefetch::query_after_signal(&TestCluster::with_full_caches(seed, 3).await?).await
-            }
-            "prefetch-after-transfer" => prefetch::after_transfer(&TestCluster::with_full_caches(seed, 1).await?).await,
-            "prefetch-recall" => prefetch::recall(&TestCluster::with_full_caches(seed, 3).await?).await,
-            "prefetch-silent-node" => silent::handover(&TestCluster::with_full_caches(seed, 1).await?).await,
-            "prefetch-held-tasks" => silent::held_tasks(&TestCluster::with_full_caches(seed, 1).await?).await,
-            "prefetch-beside-timers" => silent::beside_timers(&TestCluster::with_full_caches(seed, 1).await?).await,
-            "prefetch-under-faults" => prefetch::under_faults(&TestCluster::new(seed, 3).await?).await,
+            "tasks-across-transfers" => hand_over::check(seed, hand_over::transfers).await,
+            "tasks-across-epoch-restarts" => hand_over::check(seed, hand_over::epoch_restarts).await,
+            "tasks-across-connection-resets" => hand_over::check(seed, hand_over::connection_resets).await,
+            "tasks-across-restarts" => hand_over::check(seed, hand_over::restarts).await,
+            "tasks-across-replica-moves" => hand_over::check(seed, hand_over::replica_moves).await,
+            "archive-loses-objects" => archival::lost_objects(&TestCluster::new(seed, 1).await?).await,
             "stale-retention" => metadata::stale_retention(&TestCluster::new(seed, 1).await?).await,
             "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,
             "long-outbox-after-failover" => backlogs::long_outbox(&TestCluster::new(seed, 1).await?).await,
             "retention-in-shared-slot" => backlogs::shared_slot(&TestCluster::new(seed, 1).await?).await,
             "archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 1).await?).await,
             "sharded-archival-under-faults" => archival::under_faults(&TestCluster::new(seed, 3).await?).await,
+            "archival-with-stale-retention" => archival::extended_retention(&TestCluster::new(seed, 1).await?).await,
             "archival-rate" => archival::rate(&TestCluster::new(seed, 1).await?).await,
             "callbacks-after-restore" => callbacks::after_restore(&TestCluster::new(seed, 1).await?).await,
             "callbacks-under-faults" => callbacks::under_faults(&TestCluster::new(seed, 3).await?).await,

@@ -10,7 +10,8 @@
 //! | scheduled | the run closes | discarded |
 //! | started | a completion that only rejects updates | discarded |
 //! | started | any other response | persisted, then handled as a normal workflow task |
-//! | scheduled, started | the epoch ends | lost, together with its updates |
+//! | started | the shard hands it over to its next epoch | persisted. The worker's response repeats its updates |
+//! | scheduled, started | the epoch ends otherwise | lost, together with its updates |
 //!
 //! The task's events use the run's next event ids. This is safe because the task is persisted before any other event.
 

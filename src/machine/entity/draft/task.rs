@@ -85,6 +85,13 @@ impl Draft<'_> {
         }
     }
 
+    /// Persists the run's speculative task and soft start, even if they are newer than the step's transition.
+    pub fn persist_soft_task(&mut self, run_id: &str) {
+        self.begin_transition(run_id);
+        self.write_speculative_task(run_id);
+        self.persist_task_start(run_id);
+    }
+
     /// Persists the run's soft start, if there is one.
     pub(super) fn persist_task_start(&mut self, run_id: &str) {
         if let Some(soft) = self.run_mut(run_id).soft_start.take() {

@@ -7,6 +7,8 @@
 //! - `limit name=value`: changes a limit.
 //! - `caller-timeout 5s`: sets the caller's timeout for later requests.
 //! - `purge`: purges a run. `purge-entity`: purges the entity, as namespace deletion does.
+//! - `namespace retention=1h [history] [visibility]`: sets the retention, and the parts that are archived.
+//! - `archived run=r1 [history] [visibility] [may-purge]`: reports the archiver's round.
 //! - `task-ids r1`: prints the task ids of a run's events.
 //!
 //! # Client requests (`clients.rs`)
@@ -28,8 +30,8 @@
 //!
 //! # Workers (`worker.rs`)
 //! - `take q as=p1 [sticky]`: starts the workflow task on queue `q` for poll `p1`. `poll=` names another queue to poll.
-//! - `undo p1`, `persist-task-start`, `sticky-unavailable`: undo a start, persist a soft start, and report a sticky
-//!   queue without pollers.
+//! - `undo p1 [may-be-delivered]`, `persist-task-start`, `sticky-unavailable`: undo a start, persist a soft start, and
+//!   report a sticky queue without pollers.
 //! - `complete p1`, `fail p1`: respond to a workflow task. Indented lines are the worker's commands.
 //!   `page=1` numbers a page of a completion, and `more` makes it an intermediate one.
 //! - `take-activity q as=a1`, `undo-activity a1`: start an activity task, and undo the start. The queue `limited`
@@ -73,7 +75,7 @@ use std::collections::BTreeMap;
 use bristlecone_machine::context::QueueLevels;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
 use bristlecone_proto::entity::{
-    ActivityStarted, DropReceipt, Input, Origin, OutboxReply, PersistTaskStart, Poll, PurgeEntity, PurgeRun,
+    ActivityStarted, Archived, DropReceipt, Input, Origin, OutboxReply, PersistTaskStart, Poll, PurgeEntity, PurgeRun,
     StartActivity, StartWorkflowTask, StickyUnavailable, UndoActivityStart, UndoWorkflowTaskStart, WorkflowTaskStarted,
     WorkflowTaskToken, input, reply,
 };
@@ -119,6 +121,13 @@ impl Commands {
             }
             "current" | "ramp" | "not-polled" | "versions" | "feature-level" => self.versions(line),
             "limit" => self.limit(line),
+            "namespace" => {
+                let namespace = &mut self.shell.namespace;
+                namespace.retention = line.nanos("retention").unwrap_or(0);
+                (namespace.archives.history, namespace.archives.visibility) =
+                    (line.has("history"), line.has("visibility"));
+                "set\n".into()
+            }
             "bad-binary" => {
                 let bad_binaries = &mut self.shell.namespace.bad_binaries;
                 bad_binaries.insert(line.arg().into(), line.or("reason", ""));
@@ -183,6 +192,13 @@ impl Commands {
                 input::Kind::PersistTaskStart(PersistTaskStart { run_id: self.names.id(&line.or("run", "")) })
             }
             "purge" => input::Kind::PurgeRun(PurgeRun { run_id: self.names.id(&line.or("run", "")) }),
+            "archived" => input::Kind::Archived(Archived {
+                run_id: self.names.id(&line.or("run", "")),
+                history: line.has("history"),
+                visibility: line.has("visibility"),
+                records_key: String::new(),
+                may_purge: line.has("may-purge"),
+            }),
             "callback-attempted" => self.callback_attempted(line),
             "purge-entity" => input::Kind::PurgeEntity(PurgeEntity {}),
             "take" => self.take(line),
@@ -192,6 +208,7 @@ impl Commands {
                     run_id: token.run_id,
                     scheduled_event_id: token.scheduled_event_id,
                     request_id: line.arg().into(),
+                    may_be_delivered: line.has("may-be-delivered"),
                 })
             }
             "sticky-unavailable" => {
@@ -390,6 +407,7 @@ impl Commands {
             }
             "signal_backlinks" => limits.signal_backlinks = number != 0,
             "completion_pages_bytes_max" => limits.completion_pages_bytes_max = number as usize,
+            "durable_task_starts" => limits.durable_task_starts = number != 0,
             "eager_activities" => limits.eager_activities = number != 0,
             "cross_namespace_commands" => limits.cross_namespace_commands = number != 0,
             "starts_are_spaced" => limits.starts_are_spaced = number != 0,

@@ -92,6 +92,11 @@ fn replayable_head(run: &Run) -> record::Head {
     let mut head = record::Head {
         namespace_id: String::new(),
         priority_levels: 0,
+        archive_due: 0,
+        history_archived: false,
+        visibility_archived: false,
+        archive_records_key: String::new(),
+        expired_retention: 0,
         task_id_base: 0,
         transitions: 0,
         sticky: None,

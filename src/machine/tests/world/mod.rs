@@ -366,6 +366,7 @@ impl World {
         let Some(task) = run.pending_task() else { return };
         let soft = run.soft_start.as_ref().map(|soft| soft.request_id.clone());
         let undo = UndoWorkflowTaskStart {
+            may_be_delivered: false,
             run_id: run.id.clone(),
             scheduled_event_id: task.scheduled_event_id,
             request_id: soft.unwrap_or_else(|| task.request_id.clone()),

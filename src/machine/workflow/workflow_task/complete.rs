@@ -32,7 +32,7 @@ use prost_types::Timestamp;
 use super::{pages, response, start, timeout, token};
 use crate::context::Limits;
 use crate::entity::Run;
-use crate::entity::draft::Draft;
+use crate::entity::draft::{Draft, normal_queue};
 use crate::time::nanos;
 use crate::validate::{self, failure};
 use crate::workflow::command::{self, CommandContext, CommandFailure};
@@ -452,7 +452,9 @@ fn returns_next_task(draft: &Draft<'_>, run_id: &str, request: &Request) -> bool
     let (run, version) = (draft.run(run_id), worker_version(request));
     request.return_new_workflow_task
         && routing::stays_with(draft, run, &version)
-        && (request.force_create_new_workflow_task || routing::may_start_workflow_task(draft, run, &version))
+        && (request.force_create_new_workflow_task
+            || routing::may_start_workflow_task(draft, run, &version)
+            || routing::is_unrouted(draft, normal_queue(run)))
 }
 
 /// Starts the next workflow task for delivery in the response. It omits the history that the worker already has.

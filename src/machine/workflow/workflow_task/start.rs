@@ -59,7 +59,7 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
     if task.started_event_id != 0 {
         let mut original = (task.request_id == poll.request_id).then(|| for_durable_start(draft.id(), run)).flatten();
         if let Some(original) = original.as_mut().filter(|_| !from_sticky) {
-            // A sticky start that its worker never saw may be passed on to another worker, which has no history.
+            // A speculative task can move to the normal queue while its run stays sticky. That worker has no history.
             original.first_event_id = 1;
         }
         return respond_to_retry(draft, &input.run_id, original);
@@ -127,7 +127,8 @@ fn start_in_memory(mut draft: Draft<'_>, input: &StartWorkflowTask, poll: &Poll)
     }
 }
 
-/// Starts the pending workflow task in memory only. Returns the worker's response, or `None` if no task is pending.
+/// Starts the pending workflow task in memory only, unless the namespace has durable starts. Returns the worker's
+/// response, or `None` if no task is pending.
 pub(crate) fn soft_start(draft: &mut Draft<'_>, run_id: &str, worker: Worker<'_>) -> Option<WorkflowTaskStarted> {
     const NANOS_PER_MS: i64 = 1_000_000;
     let now = draft.now();
@@ -142,6 +143,9 @@ pub(crate) fn soft_start(draft: &mut Draft<'_>, run_id: &str, worker: Worker<'_>
     let mut started = for_soft_start(draft.id(), run, &soft)?;
     draft.soft_mut(run_id).soft_start = Some(soft);
     started.messages = update::send(draft, run_id, started.started_event_id, false);
+    if draft.ctx().limits.durable_task_starts {
+        draft.persist_soft_task(run_id);
+    }
     Some(started)
 }
 

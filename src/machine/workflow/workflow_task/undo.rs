@@ -1,18 +1,20 @@
 //! Undoes or persists the start of a workflow task, and moves tasks from a sticky queue to the normal queue.
 
 use bristlecone_proto::entity::{PersistTaskStart, StickyUnavailable, UndoWorkflowTaskStart};
-use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
+use bristlecone_proto::temporal::api::enums::v1::{TaskQueueKind, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetStickyTaskQueueRequest;
 
 use super::response;
 use crate::entity::draft::{Draft, current_queue, normal_queue};
 use crate::time::duration;
+use crate::validate::failure;
+use crate::workflow::event;
 use crate::{Step, reply};
 
 /// Undoes a start whose poll has gone away. A soft start is discarded, and a retried attempt, which has no started
-/// event yet, is offered again. A start that is already in history cannot be undone. That is reported with
-/// `FAILED_PRECONDITION`, so that the caller can pass the start on to another poll.
+/// event yet, is offered again. A start that is already in history cannot be undone, so its task fails instead of
+/// waiting for its timeout.
 pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflowTaskStart) -> Step {
     let run_id = &input.run_id;
     let Some(run) = draft.get(run_id) else { return draft.unchanged(reply::done()) };
@@ -25,12 +27,14 @@ pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflo
             && task.scheduled_event_id == input.scheduled_event_id
             && task.request_id == input.request_id
     });
-    let Some(task) = started else { return draft.unchanged(reply::done()) };
-    if task.attempt <= 1 || !run.buffered.is_empty() {
-        return draft.reject(reply::failed_precondition("the start is already persisted"));
-    }
+    let Some(task) = started.filter(|_| !input.may_be_delivered) else { return draft.unchanged(reply::done()) };
+    let must_fail = task.attempt <= 1 || !run.buffered.is_empty();
     draft.begin_transition(run_id);
-    if let Some(task) = &mut draft.run_mut(run_id).head.workflow_task {
+    if must_fail {
+        let failure = failure::server("the poll ended before the workflow task reached its worker", false);
+        draft.fail_workflow_task(run_id, WorkflowTaskFailedCause::ForceCloseCommand, Some(failure), event::SERVER, "");
+        draft.schedule_workflow_task(run_id);
+    } else if let Some(task) = &mut draft.run_mut(run_id).head.workflow_task {
         task.started_event_id = 0;
         task.started_time = None;
         task.started_event = None;
@@ -40,11 +44,10 @@ pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflo
     draft.finish(reply::done())
 }
 
-/// Makes a soft start durable.
+/// Makes a soft start durable, together with its task if that is speculative.
 pub(crate) fn persist_task_start(mut draft: Draft<'_>, input: &PersistTaskStart) -> Step {
     let Ok(run_id) = draft.find_run(&input.run_id) else { return draft.unchanged(reply::done()) };
-    let run = draft.run(&run_id);
-    if run.soft_start.is_none() || run.speculative.is_some() {
+    if draft.run(&run_id).soft_start.is_none() {
         return draft.unchanged(reply::done());
     }
     draft.begin_transition(&run_id);

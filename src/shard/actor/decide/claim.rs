@@ -70,7 +70,6 @@ impl Actor {
             let run = self.entities.loaded(key)?.entity.runs.get(&claim.task.run_id)?;
             (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(entity))
         });
-        self.note_prefetched(key, claim);
         let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
         Delivery::Workflow(Box::new(WorkflowDelivery { started: Some(started), events: None, queries }))
     }

@@ -1,0 +1,72 @@
+//! `bristlecone archive delete`: erases the histories and visibility records of a workflow from an archive.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, bail};
+use serde_json::json;
+
+use super::source::Source;
+use crate::cli::Outcome;
+use crate::cli::cluster::Output;
+use crate::cli::output::print_line;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    #[command(flatten)]
+    source: Source,
+    /// Name or id of the namespace.
+    #[arg(long, short, value_name = "NAME")]
+    namespace: String,
+    /// Id of the workflow.
+    #[arg(long, short, value_name = "ID")]
+    workflow_id: String,
+    /// Delete this run.
+    #[arg(long, short, value_name = "ID", required_unless_present = "all_runs")]
+    run_id: Option<String>,
+    /// Delete all runs of the workflow.
+    #[arg(long, conflicts_with = "run_id")]
+    all_runs: bool,
+    /// Show what would be deleted, without deleting it.
+    #[arg(long)]
+    dry_run: bool,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Output,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let namespace = args.source.open()?.namespace(&args.namespace).await?;
+    let (mut run_ids, mut histories, mut records) = (BTreeSet::new(), 0, 0);
+    // The records go first, so that none is left without its history.
+    for archive in namespace.records.iter().chain([&namespace.histories]) {
+        let deletion = archive.plan_deletion(&args.workflow_id, args.run_id.as_deref()).await?;
+        if !args.dry_run {
+            archive.delete(&deletion).await.context("the deletion is incomplete; repeat the command")?;
+        }
+        (histories, records) = (histories + deletion.histories, records + deletion.records);
+        run_ids.extend(deletion.runs.into_values().map(|run| run.run_id));
+    }
+    if run_ids.is_empty() {
+        bail!("the archive has no such run of workflow {:?}", args.workflow_id);
+    }
+    match args.output {
+        Output::Json => {
+            let shown =
+                json!({ "dry_run": args.dry_run, "run_ids": run_ids, "histories": histories, "records": records });
+            print_line(format_args!("{shown:#}"));
+        }
+        Output::Table => {
+            let verb = if args.dry_run { "would delete" } else { "deleted" };
+            for run_id in run_ids {
+                print_line(format_args!("{verb} run {run_id}"));
+            }
+            print_line(format_args!("histories: {histories}, visibility records: {records}"));
+            if namespace.records.is_none() && (histories == 0 || records == 0) {
+                print_line(
+                    "if histories and visibility records have different URIs, pass both: --from and --visibility-from",
+                );
+            }
+        }
+    }
+    Ok(Outcome::Done)
+}

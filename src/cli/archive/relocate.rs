@@ -1,0 +1,52 @@
+//! `bristlecone archive relocate`: points the namespaces that archive to one URI at another.
+
+use std::time::Duration;
+
+use bristlecone_proto::admin::{NamespaceArchive, RelocateArchiveRequest};
+use serde_json::json;
+
+use crate::blob::BlobUri;
+use crate::cli::Outcome;
+use crate::cli::cluster::client::{Target, rpc_error};
+use crate::cli::cluster::{Output, table};
+use crate::cli::output::print_line;
+
+/// Every member tests the new URI of each namespace.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    /// The current URI. Paths below it are relocated too. It need not be reachable.
+    #[arg(long, value_name = "URI")]
+    from: String,
+    /// The new URI, which the nodes' --archival-uri or --archival-allow must include.
+    #[arg(long, value_name = "URI")]
+    to: String,
+    /// Continue although the new URI has no copy of the archive.
+    #[arg(long)]
+    allow_empty: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    // Parse them here, so that a URI with a secret does not reach the audit log.
+    let (from_uri, to_uri) = (args.from.parse::<BlobUri>()?.to_string(), args.to.parse::<BlobUri>()?.to_string());
+    let request = RelocateArchiveRequest { from_uri, to_uri, allow_empty: args.allow_empty };
+    let mut admin = args.target.connect(TIMEOUT).await?;
+    let namespaces = admin.relocate_archive(request).await.map_err(rpc_error)?.into_inner().namespaces;
+    match args.target.output {
+        Output::Json => {
+            let to_json = |it: &NamespaceArchive| json!({ "namespace": it.namespace, "history_uri": it.history_uri, "visibility_uri": it.visibility_uri });
+            print_line(format_args!("{:#}", json!({ "namespaces": Vec::from_iter(namespaces.iter().map(to_json)) })));
+        }
+        Output::Table => {
+            let mut rows = table(&["NAMESPACE", "HISTORY URI", "VISIBILITY URI"]);
+            for it in namespaces {
+                rows.add_row([it.namespace, it.history_uri, it.visibility_uri]);
+            }
+            print_line(&rows);
+        }
+    }
+    Ok(Outcome::Done)
+}

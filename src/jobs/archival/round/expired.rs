@@ -1,0 +1,110 @@
+//! Looks for expired runs in the archive, before the cluster's copy of them is purged.
+//!
+//! # Contract
+//! A part counts as archived only if it is read back intact now, or if an operator has deleted the run from the
+//! archive. The round uploads the other parts, whatever the run's head says about them.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, stream};
+
+use super::{Candidate, RECORDS_BYTES, Round, UPLOADS_MAX};
+use crate::archive::{self, Archive};
+
+impl Round<'_> {
+    /// Corrects `closed.archived` of the expired runs, and returns the runs that are not delayed.
+    pub(super) async fn check_expired(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let (mut expired, mut others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|it| it.closed.is_expired);
+        if self.wanted.history {
+            expired = self.check_histories(expired).await;
+        }
+        if self.wanted.visibility {
+            expired = self.check_records(expired).await;
+        }
+        others.extend(expired);
+        others
+    }
+
+    /// Returns whether the round has used the namespace's current URIs, states and retention. If not, its expired runs
+    /// are left to the next sweep.
+    pub(super) async fn may_purge(&self) -> bool {
+        let metadata = &self.archiver.ctx.metadata;
+        let version = || metadata.view().namespace_by_id(&self.namespace.id).map(|entry| entry.record.version);
+        self.wanted.any() && metadata.catch_up().await.is_ok() && version() == Some(self.namespace.version)
+    }
+
+    async fn check_histories(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let Some(archive) = self.open(&self.namespace.history_archival_uri, &candidates).await else {
+            return Vec::new();
+        };
+        let archive = &archive;
+        let checks = stream::iter(candidates).map(|it| self.check_history(archive, it)).buffer_unordered(UPLOADS_MAX);
+        let (checked, losses): (Vec<_>, Vec<bool>) = checks.collect::<Vec<_>>().await.into_iter().flatten().unzip();
+        let histories = losses.into_iter().map(u64::from).sum();
+        if histories > 0 {
+            tracing::warn!(
+                namespace = self.namespace.name,
+                histories,
+                "the archive has lost histories; uploading them again"
+            );
+            self.count("archival_histories_lost", histories);
+            self.archiver.forget_description(&self.namespace.id);
+        }
+        checked
+    }
+
+    /// Also returns whether the archive has lost the history.
+    async fn check_history(&self, archive: &Archive, mut candidate: Candidate) -> Option<(Candidate, bool)> {
+        let _memory = self.archiver.reserve(&self.namespace.history_archival_uri, candidate.closed.history_bytes).await;
+        if self.is_delayed() {
+            self.delay(&candidate.run, "");
+            return None;
+        }
+        let run = candidate.identity();
+        let look = async { archive::Result::Ok(archive.has_history(&run).await? || archive.is_deleted(&run).await?) };
+        let is_archived = look.await.inspect_err(|error| self.delay(&candidate.run, error)).ok()?;
+        let was_archived = std::mem::replace(&mut candidate.closed.archived.history, is_archived);
+        Some((candidate, was_archived && !is_archived))
+    }
+
+    async fn check_records(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let Some(archive) = self.open(&self.namespace.visibility_archival_uri, &candidates).await else {
+            return Vec::new();
+        };
+        let (archive, mut by_key) = (&archive, BTreeMap::<String, Vec<Candidate>>::new());
+        for candidate in candidates {
+            by_key.entry(candidate.run.records_key.clone()).or_default().push(candidate);
+        }
+        let checks = stream::iter(by_key).map(|(key, runs)| self.check_object(archive, key, runs));
+        let checked = checks.buffer_unordered(UPLOADS_MAX).concat().await;
+        let checks = stream::iter(checked).map(|it| self.check_deletion(archive, it)).buffer_unordered(UPLOADS_MAX);
+        checks.collect::<Vec<_>>().await.into_iter().flatten().collect()
+    }
+
+    /// Checks the records object that `candidates` were written to.
+    async fn check_object(&self, archive: &Archive, key: String, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let _memory = self.archiver.reserve(&self.namespace.visibility_archival_uri, RECORDS_BYTES / 2).await;
+        match if self.is_delayed() { Ok(false) } else { archive.has_records_object(&key).await } {
+            Ok(is_intact) => candidates.iter_mut().for_each(|it| it.closed.archived.visibility = is_intact),
+            Err(error) => candidates.drain(..).for_each(|it| self.delay(&it.run, &error)),
+        }
+        candidates
+    }
+
+    /// Keeps a missing record from being uploaded if its run was deleted from the archive.
+    async fn check_deletion(&self, archive: &Archive, mut candidate: Candidate) -> Option<Candidate> {
+        if candidate.closed.archived.visibility {
+            return Some(candidate);
+        }
+        if self.is_delayed() {
+            self.delay(&candidate.run, "");
+            return None;
+        }
+        let is_deleted = archive.is_deleted(&candidate.identity()).await;
+        candidate.closed.archived.visibility =
+            is_deleted.inspect_err(|error| self.delay(&candidate.run, error)).ok()?;
+        // The archive may have lost the description too.
+        self.archiver.forget_description(&self.namespace.id);
+        Some(candidate)
+    }
+}

@@ -1,0 +1,41 @@
+//! Carries a soft start over to a copy of its entity that was loaded from the store.
+
+use alloc::boxed::Box;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use bristlecone_proto::record;
+
+use super::row::TaskKey;
+use super::{Entity, SoftStart, tasks};
+
+/// The part of a started workflow task that is not stored. Its updates are not included, because the worker's response
+/// repeats them.
+#[derive(Debug)]
+pub struct SoftStartedTask {
+    run_id: String,
+    start: SoftStart,
+    speculative: Option<Box<record::WorkflowTask>>,
+}
+
+impl SoftStartedTask {
+    /// Returns the workflow task of the entity's current run, if it has a soft start.
+    pub fn of(entity: &Entity) -> Option<Self> {
+        let run = entity.current()?;
+        Some(Self { start: run.soft_start.clone()?, speculative: run.speculative.clone(), run_id: run.id.clone() })
+    }
+
+    /// Adds the task to an entity that was just loaded, unless its run has changed. Returns the resulting
+    /// [`crate::Step::offers`].
+    pub fn restore(self, entity: &mut Entity) -> Vec<(TaskKey, Option<record::Task>)> {
+        let before = entity.clone();
+        if let Some(run) =
+            entity.runs.get_mut(&self.run_id).filter(|run| run.head.transitions == self.start.transitions)
+        {
+            let run = Arc::make_mut(run);
+            (run.soft_start, run.speculative) = (Some(self.start), self.speculative);
+        }
+        tasks::speculative_change(&before, entity)
+    }
+}
