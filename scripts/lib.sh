@@ -352,12 +352,23 @@ require_node() {
   [ -d "$(node_dir "$1")" ] || die "there is no node $1"
 }
 
+# Exits if node N is not running and another process has one of its ports. That process would be taken for the node.
+require_free_ports() {
+  local port
+  is_running "$1" && return
+  for port in "$(api_port "$1")" $(($(api_port "$1") + 1)) "$(http_port "$1")" "$(ui_port "$1")"; do
+    ! accepts_connections "$port" || die "node $1 needs port $port, which is in use, perhaps by 'bristlecone" \
+      "start-dev'. Stop that process, or set BRISTLECONE_FIRST_PORT to use other ports"
+  done
+}
+
 # Starts node N in the background. All nodes get the same flags: the first three create the cluster together, later
 # ones join it, and a node that already has data restarts as the same member.
 start_node() {
   local n=$1 dir seeds='' other secure=()
   dir=$(node_dir "$n")
   is_running "$n" && return
+  require_free_ports "$n"
   for other in $(nodes); do seeds=${seeds:+$seeds,}$(internal_address "$other"); done
   if is_secure; then
     secure=(--tls-dir "$certs_dir" --auth-config "$certs_dir/auth.toml" --admin-key-file "$certs_dir/admin-key"
@@ -406,19 +417,21 @@ stop_nodes() {
 
 # Succeeds if node N is a ready member of the cluster.
 is_member() {
+  is_running "$1" || return 1
   "$bristlecone" cluster members --address "$(addresses)" 2>/dev/null | grep -F " $(api_address "$1") " | grep -q ' ready '
 }
 
 # Waits until the given nodes are ready members.
 wait_members() {
   local n
-  for n in "$@"; do wait_until "$n" is_member "$n"; done
+  # A node cannot become ready without the others, so the exit of any of them ends the wait.
+  for n in "$@"; do wait_until "$*" is_member "$n"; done
 }
 
 # Waits until the given nodes are ready members and the cluster is healthy.
 wait_healthy() {
   wait_members "$@"
-  wait_until "$1" healthy
+  wait_until "$*" healthy
 }
 
 healthy() { "$bristlecone" cluster health --allow-too-few-nodes --address "$(addresses)" >/dev/null 2>&1; }
@@ -428,16 +441,18 @@ is_listening() { accepts_connections "$(api_port "$1")"; }
 
 accepts_connections() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
-# wait_until N COMMAND…: retries COMMAND until it succeeds. Exits if node N dies or about a minute passes.
+# wait_until "N…" COMMAND…: retries COMMAND until it succeeds. Exits if one of the nodes dies or about a minute passes.
 wait_until() {
-  local n=$1 tries=0
+  local needed=$1 n tries=0
   shift
   until "$@"; do
-    is_running "$n" || { tail -n 5 "$(node_dir "$n")/log" >&2 && die "node $n exited; see $(node_dir "$n")/log"; }
+    for n in $needed; do
+      is_running "$n" || { tail -n 5 "$(node_dir "$n")/log" >&2 && die "node $n exited; see $(node_dir "$n")/log"; }
+    done
     tries=$((tries + 1))
     if [ $tries -ge 300 ]; then
       "$bristlecone" cluster health --address "$(addresses)" >&2 || true
-      die "timed out waiting for node $n; see $(node_dir "$n")/log"
+      die "timed out waiting for '$*'; the logs are in $cluster_dir"
     fi
     sleep 0.2
   done

@@ -118,15 +118,16 @@ def test_failover_lost_quorum_and_recovery(page, cluster, screenshot):
         cluster.kill(3)
         expect(node_row(page, 3)).to_contain_text("Unreachable")
         expect(headline(page)).to_contain_text("Tolerates no further node failure")
-        expect(page.get_by_role("button", name=f"Copy bristlecone cluster remove {node_id}")).to_be_visible()
+        expect(page.get_by_text("Start the node with its data directory")).to_be_visible()
+        expect(page.get_by_text("cluster remove")).to_have_count(0)
         expect(node_row(page, 3)).to_contain_text(f"0 of {len(first['groups'])}")
         expect(replicas(page).get_by_text("Leader", exact=True)).to_have_count(len(first["groups"]))
         expect_reading(page, "Memory", f"Node {node_id} —")
         expect(page.get_by_text("Nodes missing").first).to_be_visible()
         screenshot("cluster-failover")
         # Only another member can report this.
-        removal = [f"bristlecone cluster remove {node_id}"]
-        next_document(process, lambda status: any(found["commands"] == removal for found in status.get("findings", [])))
+        down = f"node {node_id} (n3) is unreachable"
+        next_document(process, lambda status: any(down in found["summary"] for found in status.get("findings", [])))
 
         # A suspended node keeps its connections open, and never responds.
         cluster.processes[2].send_signal(signal.SIGSTOP)

@@ -68,6 +68,8 @@ EVERYTHING = {
     "extraVolumes": [{"name": "audit", "emptyDir": {}}],
     "extraVolumeMounts": [{"name": "audit", "mountPath": "/audit"}],
 }
+# The checks are jobs, which never end without a kubelet.
+UNCHECKED = {"upgradeChecks": {"health": False, "config": False}}
 
 
 def render(values, release="test"):
@@ -210,6 +212,32 @@ def test_only_ports_that_authenticate_are_open_to_other_namespaces(namespace):
     assert sources() == {7233: None, 7234: servers, 7243: None, 8233: None, 9090: local}
 
 
+def test_an_upgrade_first_checks_the_running_cluster_and_the_new_configuration(namespace):
+    def blocked_by(job, values):
+        """Returns the pod of the job for which an upgrade waits in vain."""
+        with pytest.raises(CommandFailed, match="pre-upgrade hooks failed"):
+            namespace.helm("upgrade", "--timeout=2s", "--values=-", "bristlecone", CHART, input=json.dumps(values))
+        until(f"{job} has a pod", lambda: any(name.startswith(job) for name in namespace.objects("pods")))
+        pod = next(pod["spec"] for name, pod in namespace.objects("pods").items() if name.startswith(job))
+        return pod["containers"][0], {volume["name"]: volume for volume in pod["volumes"]}
+
+    namespace.deploy("bristlecone", {})
+    before = namespace.get("statefulsets/bristlecone")["spec"]
+    assert before["minReadySeconds"] == 10
+    values = {"auth": {"jwt": JWT, "existingAdminKeySecret": "new-key"}}
+
+    health, volumes = blocked_by("bristlecone-health", values)
+    assert health["args"][:2] == ["cluster", "health"]
+    assert volumes["admin"]["secret"]["secretName"] == "bristlecone-admin-key"
+
+    validate, volumes = blocked_by("bristlecone-validate", values | {"upgradeChecks": {"health": False}})
+    assert validate["args"] == ["config", "validate", *before["template"]["spec"]["containers"][0]["args"][1:]]
+    assert volumes["admin"]["secret"]["secretName"] == "new-key"
+    assert "id.test" in namespace.get(f"configmaps/{volumes['config']['configMap']['name']}")["data"]["auth.toml"]
+    assert "id.test" not in namespace.get("configmaps/bristlecone")["data"]["auth.toml"]
+    assert namespace.get("statefulsets/bristlecone")["spec"] == before
+
+
 def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
     def secrets():
         return {name: namespace.secret(f"bristlecone-{name}") for name in ["admin-key", "join-token", "ca", "tls"]}
@@ -222,7 +250,7 @@ def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
     expected, first_template = secrets(), template()
 
     reloaded = {"auth": {"jwt": JWT}, "dynamicConfig": EVERYTHING["dynamicConfig"]}
-    namespace.deploy("bristlecone", {"replicas": 5, **reloaded})
+    namespace.deploy("bristlecone", {"replicas": 5, **reloaded, **UNCHECKED})
     assert (secrets(), template()) == (expected, first_template)
 
     for values, message in [
@@ -235,7 +263,8 @@ def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
 
     # The API server rejects this if a version is part of an immutable field. The new name needs a new certificate.
     run("helm", "package", CHART, "--version=9.0.0+build", "--app-version=9.0.0", "--destination", tmp_path)
-    namespace.deploy("bristlecone", {"tls": {"extraDnsNames": ["lb.test"]}}, tmp_path / "bristlecone-9.0.0+build.tgz")
+    values = {"tls": {"extraDnsNames": ["lb.test"]}, **UNCHECKED}
+    namespace.deploy("bristlecone", values, tmp_path / "bristlecone-9.0.0+build.tgz")
     assert template()["spec"]["containers"][0]["image"] == "bristlecone:9.0.0"
     reissued = namespace.secret("bristlecone-tls")
     assert "DNS:lb.test" in run("openssl", "x509", "-noout", "-text", input=reissued["tls.crt"])

@@ -167,6 +167,7 @@ FIRING = {
     "expiring": ("CertificateExpiring", cluster(first={"certificates_expiring": 1})),
     "expired": ("CertificateExpired", cluster(first={"certificates_expired": 1})),
     "not-renewed": ("PeerCertificateExpiring", cluster(first={PEER_EXPIRY: 7_200})),
+    "bad-node-file": ("FileRejected", cluster(first={"restart_blocked": 1})),
     "bad-certificate-file": ("FileRejected", cluster(first={'file_reload_failing{files="tls_certificate"}': 1})),
     "bad-configuration": ("FileRejected", cluster(first={"dynamic_config_rejected": 1})),
     "audit": ("AuditRecordsLost", cluster(first={AUDIT_LOSSES: between(0, 20, 0, 1)})),

@@ -104,7 +104,7 @@ def test_removing_a_dead_node_ends_its_series_and_its_alert(cluster, prometheus,
     def removed():
         # A retry fails if the first attempt took effect, so judge by the result.
         with contextlib.suppress(AssertionError):
-            cluster.cli("cluster", "remove", "n3")
+            cluster.cli("cluster", "remove", "n3", "--force")
         return not prometheus.query('peer_reachable{peer_name="n3"}')
 
     eventually(removed, "the node to be removed")

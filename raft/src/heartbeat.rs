@@ -14,6 +14,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use bristlecone_storage::planted::{self, Bug};
 use futures::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
@@ -27,7 +28,7 @@ use crate::groups::Groups;
 #[derive(Debug)]
 pub(crate) struct LeaderContact {
     since: Instant,
-    /// Time of the last contact, in milliseconds after `since`.
+    /// Time of the last contact, in milliseconds after `since`. It is 0 until the first contact.
     last_contact_ms: AtomicU64,
     /// Whether openraft's own timer is running.
     timer_enabled: AtomicBool,
@@ -42,12 +43,18 @@ impl LeaderContact {
     /// Records a message from a node that this replica accepts as leader.
     pub fn record(&self) {
         let millis = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.last_contact_ms.store(millis, Ordering::Relaxed);
+        self.last_contact_ms.store(millis.max(1), Ordering::Relaxed);
     }
 
     #[cfg(test)]
     pub fn timer_enabled(&self) -> bool {
         self.timer_enabled.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a leader has reached this process within the given time.
+    fn is_within(&self, time: Duration) -> bool {
+        let has_contact = self.last_contact_ms.load(Ordering::Relaxed) > 0 || planted::has(Bug::ReadyWhileUnreachable);
+        has_contact && self.silence() < time
     }
 
     fn silence(&self) -> Duration {
@@ -80,7 +87,7 @@ impl Group {
     pub fn has_quorum_contact(&self, within: Duration) -> bool {
         let leadership = *self.inner.leadership.borrow();
         if !leadership.is_local {
-            return leadership.leader.is_some() && self.inner.leader_contact.silence() < within;
+            return leadership.leader.is_some() && self.inner.leader_contact.is_within(within);
         }
         let voters = self.status().voters;
         voters.iter().filter(|node| self.has_contact_with(**node, within)).count() > voters.len() / 2

@@ -18,7 +18,7 @@ pub struct Credentials<'a> {
     /// The verified client certificate of the connection.
     pub certificate: Option<&'a ClientCertificate>,
     /// Whether a node without a quorum may accept an API key that its own copy of the metadata lists as active. Set
-    /// only for the console's sign-in and cluster status.
+    /// only for the console's sign-in and cluster status, and for a long poll that is merely told to poll again.
     pub allows_stale_key: bool,
 }
 

@@ -11,12 +11,10 @@ use toml::{Spanned, Table, Value};
 
 use super::cluster::Output;
 use super::output::print_line;
-use super::{Outcome, help, logging};
-use crate::auth::{AuditLog, BuiltinClaimMapper};
+use super::{Outcome, help};
 use crate::config::{self, Problem, Setting, Severity};
 use crate::node::PeerTlsOptions;
 use crate::server::settings::Settings;
-use crate::tls::ServerTls;
 
 const COMMAND_LINE: &str = "command line";
 
@@ -120,8 +118,7 @@ fn check(args: Args) -> Report {
     let mut flag_problems = check_set(set.as_deref().unwrap_or_default(), None);
     if node_files.is_empty() {
         flag_problems.extend(check_values(&flags, Table::new(), &BTreeMap::new()));
-        check_tls_files(&flags, &mut report);
-        check_auth_files(&flags, &mut report);
+        check_files(&flags, &mut report);
     }
     let has_token = matches!(flags.peer_tls_options(), Ok(Some(PeerTlsOptions::JoinToken(_))));
     if set.is_some() || has_token || !flag_problems.is_empty() {
@@ -131,8 +128,7 @@ fn check(args: Args) -> Report {
         let (problems, named) = check_node_file(&path, &flags);
         report.add(path.display().to_string(), problems);
         let settings = flags.clone().or(Settings::from_file(&path).unwrap_or_default());
-        check_tls_files(&settings, &mut report);
-        check_auth_files(&settings, &mut report);
+        check_files(&settings, &mut report);
         dynamic_files.extend(named.filter(|_| dynamic_config.is_none()));
     }
     dynamic_files.extend(dynamic_config);
@@ -143,28 +139,9 @@ fn check(args: Args) -> Report {
     report
 }
 
-/// Checks the authentication files and the audit log that `settings` names. Only the first error in each file is found.
-fn check_auth_files(settings: &Settings, report: &mut Report) {
-    let (config, admin_keys) = settings.auth_files();
-    let config = config.map(|path| (path, BuiltinClaimMapper::check_config(path)));
-    let admin_keys = admin_keys.map(|path| (path, BuiltinClaimMapper::check_admin_keys(path)));
-    let audit_log = settings.audit_log_to_check().map(|path| (path, AuditLog::check(path)));
-    for (path, outcome) in config.into_iter().chain(admin_keys).chain(audit_log) {
-        let problem = outcome.err().map(|error| Problem::new(Severity::Error, None, "", format_args!("{error:#}")));
-        report.add(path.display().to_string(), problem.into_iter().collect());
-    }
-}
-
-/// Checks the certificate, key, CA and token files. Invalid settings are reported with the file that has them.
-fn check_tls_files(settings: &Settings, report: &mut Report) {
-    if let Ok(Some(options)) = settings.tls_options() {
-        for (path, problems) in ServerTls::check(&options) {
-            report.add(path.display().to_string(), problems);
-        }
-    }
-    if let Some((path, checked)) = settings.peer_tls_options().ok().flatten().as_ref().and_then(PeerTlsOptions::check) {
-        let problem = checked.err().map(|error| Problem::new(Severity::Error, None, "", format_args!("{error:#}")));
-        report.add(path.display().to_string(), problem.into_iter().collect());
+fn check_files(settings: &Settings, report: &mut Report) {
+    for (path, problems) in settings.check_files() {
+        report.add(path.display().to_string(), problems);
     }
 }
 
@@ -237,9 +214,7 @@ fn first_error(flags: &Settings, file: &Table) -> Option<String> {
         let mut file = file.clone();
         // The data directory is often passed as a per-node flag. This placeholder is never opened.
         file.entry("data-dir").or_insert_with(|| ".".into());
-        let settings = flags.clone().or(file.try_into()?);
-        logging::filter(settings.log_level())?;
-        settings.into_config()
+        super::start::validate(flags.clone().or(file.try_into()?))
     };
     check().err().map(|error| format!("{error:#}"))
 }

@@ -174,9 +174,9 @@ Exit codes:
 
 pub(super) const CLUSTER_REMOVE: &str = "\
 Examples:
-  # Replace a node that has lost its disk
-  bristlecone cluster remove n3
-  bristlecone start --data-dir n3-new --listen 127.0.0.1:7433 --join 127.0.0.1:7234";
+  # Replace a machine that is lost for good
+  bristlecone start --data-dir n4 --listen 127.0.0.1:7533 --join 127.0.0.1:7234
+  bristlecone cluster remove n3";
 
 pub(super) const CLUSTER_RECOVER: &str = "\
 Examples:

@@ -1,10 +1,13 @@
 //! `bristlecone start`: runs a cluster node.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use super::signals::Signals;
 use super::{Outcome, environment, logging, serve};
+use crate::node::NodeConfig;
 use crate::server::ServerInfo;
+use crate::server::files::StartSettings;
 use crate::server::settings::Settings;
 
 #[derive(Debug, clap::Args)]
@@ -20,7 +23,11 @@ impl Args {
     /// Returns the settings from the flags, the environment and the configuration file.
     pub(super) fn settings(&self) -> anyhow::Result<Settings> {
         let file = self.config.as_deref().map(Settings::from_file).transpose()?;
-        Ok(self.flags.clone().with_set_split().with_otel_variables().or(file.unwrap_or_default()))
+        Ok(self.given().or(file.unwrap_or_default()))
+    }
+
+    fn given(&self) -> Settings {
+        self.flags.clone().with_set_split().with_otel_variables()
     }
 }
 
@@ -31,8 +38,15 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let settings = args.settings()?;
     logging::init(settings.log_level(), settings.log_format())?;
     environment::log_service_links::<Args>();
-    let config = settings.into_config()?;
+    let source = StartSettings::new(args.given(), args.config, &settings, validate);
+    let config = NodeConfig { source: Some(Arc::new(source)), ..settings.into_config()? };
     serve::finish(runtime, serve::node(config, &signals, announce))
+}
+
+/// Checks the settings as [`run`] does.
+pub(super) fn validate(settings: Settings) -> anyhow::Result<()> {
+    logging::filter(settings.log_level())?;
+    settings.into_config().map(drop)
 }
 
 fn announce(info: &ServerInfo) {

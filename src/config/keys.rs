@@ -321,6 +321,8 @@ keys! {
     "matching.maxFairnessKeyWeightOverrides": Queue, number, frontend.weight_overrides_max;
     /// Long-poll timeout for history events.
     "history.longPollExpirationInterval": Namespace, milliseconds, frontend.history_wait_ms;
+    /// Longest wait for a result by a Python, .NET, Ruby or Rust client, which retries no call that is 10 s old.
+    "bristlecone.coreSdkLongPollTimeout": Namespace, milliseconds, frontend.core_sdk_wait_ms;
     /// Long-poll timeout for standalone activities.
     "activity.longPollTimeout": Namespace, milliseconds, frontend.activity_wait_ms;
     /// How long before the caller's deadline a long poll for a standalone activity returns.

@@ -147,6 +147,8 @@ pub struct FrontendSettings {
     pub poller_history_ms: i64,
     /// Long-poll timeout for history events (`history.longPollExpirationInterval`).
     pub history_wait_ms: i64,
+    /// The longest wait for a result by a client that is built on the Core SDK.
+    pub core_sdk_wait_ms: i64,
     /// Long-poll timeout for standalone activities (`activity.longPollTimeout`).
     pub activity_wait_ms: i64,
     /// How long before the caller's deadline a long poll for a standalone activity returns (`activity.longPollBuffer`).
@@ -278,9 +280,10 @@ impl Default for FrontendSettings {
             poll_ms: 55_000,
             poller_history_ms: 300_000,
             history_wait_ms: 20_000,
+            core_sdk_wait_ms: 7_000,
             activity_wait_ms: 20_000,
             activity_wait_buffer_ms: 1_000,
-            operation_wait_ms: 60_000,
+            operation_wait_ms: 20_000,
             operation_wait_buffer_ms: 1_000,
             shutdown_delay_ms: 0,
             history_page_default: 256,

@@ -36,7 +36,7 @@ use super::rpcs::{
 };
 use super::traced::CallTrace;
 use super::{Call, CallMetadata, Frontend, Result, actions, errors, hold, version};
-use crate::auth::{Caller, Origin, Requirement};
+use crate::auth::{Caller, Credentials, Origin, Refusal, Requirement};
 use crate::memory::{self, CallMemory, Priority};
 use crate::routing;
 use crate::statistics::CallRecord;
@@ -90,12 +90,20 @@ impl Endpoint {
 
     /// Starts a call and makes the checks that do not need its request.
     pub async fn admit(&self, frontend: &Frontend, metadata: &CallMetadata<'_>, origin: Origin<'_>) -> Admission<'_> {
-        let call = Call::new(metadata, Instant::now());
+        let mut call = Call::new(metadata, Instant::now());
         let record = frontend.backends().statistics.begin_call(call.started, self.rpc.may_wait());
-        let caller = frontend.guard().authenticate(self.rpc.method(), origin).await;
+        let mut caller = frontend.guard().authenticate(self.rpc.method(), origin).await;
+        if let Err(refusal @ Refusal::Unavailable(_)) = &caller
+            && self.rpc.may_wait()
+        {
+            // A key that was valid when this node last had a quorum is enough to be told to poll again.
+            call.unconfirmed_key = Some(Box::new(refusal.clone().into()));
+            let credentials = Credentials { allows_stale_key: true, ..origin.credentials };
+            caller = Box::pin(frontend.guard().authenticate(self.rpc.method(), Origin { credentials, ..origin })).await;
+        }
         // Anonymous callers must not be able to write to the trace collector, or to use up the limit on spans.
         let trace = match &caller {
-            Ok(caller) if !caller.as_deref().is_some_and(Caller::is_guest) => {
+            Ok(caller) if call.unconfirmed_key.is_none() && !caller.as_deref().is_some_and(Caller::is_guest) => {
                 CallTrace::new(frontend.tracer(), self.rpc, metadata.headers)
             }
             _ => CallTrace::default(),
@@ -199,7 +207,9 @@ impl AdmittedCall {
         debug_assert_eq!(rpc.name, Q::RPC, "the request belongs to another endpoint");
         if let Some(caller) = &caller {
             // Boxed, so that it does not enlarge every call while authorization is off.
-            Box::pin(authorize(&frontend, caller, request.target(frontend.tokens()))).await?;
+            let authorized = Box::pin(authorize(&frontend, caller, request.target(frontend.tokens()))).await;
+            // A denial is final, so it must not rest on stale claims.
+            authorized.map_err(|denial| call.unconfirmed_key.as_deref().cloned().unwrap_or(denial))?;
         }
         call.attribution.set(|| labels(&frontend, rpc, &request));
         let action = call.attribution.is_set().then(|| actions::of(rpc.name, &request)).flatten();

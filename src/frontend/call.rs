@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use bristlecone_proto::entity::Rejection;
 use http::HeaderMap;
 use tokio::time::Instant;
 
+use super::long_poll::Progress;
 use super::observe::Attribution;
 use super::{Result, errors, version};
 
@@ -49,7 +51,7 @@ pub struct Call {
     pub started: Instant,
     /// The caller's deadline, if it set one.
     pub deadline: Option<Instant>,
-    /// When a long poll must return because its connection is about to be closed.
+    /// When a long poll must return at the latest: its connection is about to close, or its SDK to stop retrying.
     pub polls_end: Option<Instant>,
     /// Name of the SDK or tool. Empty if the caller did not send one.
     pub client_name: String,
@@ -59,6 +61,11 @@ pub struct Call {
     pub supports_eager_activities: bool,
     /// The labels of the call's metrics.
     pub(crate) attribution: Attribution,
+    /// Set if this node cannot confirm that the caller's API key is not revoked. The call then gets this error, or the
+    /// pending response of a long poll.
+    pub(super) unconfirmed_key: Option<Box<Rejection>>,
+    /// What the attempts of a long poll have learned.
+    pub(super) progress: Progress,
 }
 
 impl Call {
@@ -75,6 +82,8 @@ impl Call {
                 metadata.client_version,
             ),
             attribution: Attribution::of_client(),
+            unconfirmed_key: None,
+            progress: Progress::default(),
         }
     }
 
@@ -94,6 +103,8 @@ impl Call {
             follows_runs: true,
             supports_eager_activities: true,
             attribution: Attribution::default(),
+            unconfirmed_key: None,
+            progress: Progress::default(),
         }
     }
 
@@ -119,26 +130,32 @@ impl Call {
         if deadline.saturating_duration_since(self.started) < POLL_TIMEOUT_MIN {
             return Err(errors::deadline_too_short());
         }
-        Ok(self.within_connection(deadline - POLL_MARGIN))
+        Ok(self.within_polls_end(deadline - POLL_MARGIN))
     }
 
     /// Returns until when a long poll may wait for events, at most `longest` from the start. A call with a very short
     /// timeout does not wait.
     pub fn wait_until(&self, longest: Duration) -> Instant {
-        let longest = self.within_connection(self.started + longest);
+        let longest = self.within_polls_end(self.started + longest);
         match self.deadline.map(|deadline| deadline.checked_sub(WAIT_MARGIN)) {
             None => longest,
             Some(deadline) => deadline.unwrap_or(self.started).clamp(self.started, longest),
         }
     }
 
-    fn within_connection(&self, until: Instant) -> Instant {
+    /// Returns `until`, or [`Call::polls_end`] if that is earlier.
+    pub(super) fn within_polls_end(&self, until: Instant) -> Instant {
         self.polls_end.map_or(until, |end| until.min(end.max(self.started)))
     }
 
     /// Returns whether the caller is the `temporal` CLI.
     pub fn is_cli(&self) -> bool {
         self.client_name == "temporal-cli"
+    }
+
+    /// Returns whether the caller uses the client of Temporal's Core SDK, which retries no call that is 10 s old.
+    pub(super) fn is_core_sdk(&self) -> bool {
+        matches!(self.client_name.as_str(), "temporal-python" | "temporal-dotnet" | "temporal-ruby" | "temporal-rust")
     }
 
     /// Returns whether the caller is the web console.

@@ -18,6 +18,7 @@ use super::deployments::ChangeGates;
 use super::freshness::PacedBarriers;
 use super::rates::{Quota, Rates, Tokens};
 use super::starts::{Start, Starts};
+use super::updates::StartedRuns;
 use super::waits::{WaitLimiter, WaitPermit};
 use super::{Backends, Call, Result, errors};
 use crate::memory::{self, Priority};
@@ -26,7 +27,7 @@ use crate::metadata::NamespaceEntry;
 /// If tasks wait this long for a thread, admitting more starts would only make commits and Raft heartbeats time out.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(50);
 /// How long a query or update may keep waiting for its worker after the node begins to shut down.
-const WORKER_GRACE: Duration = Duration::from_secs(3);
+pub(super) const WORKER_GRACE: Duration = Duration::from_secs(3);
 
 /// A handle to a node's frontend, passed to every handler. Cheap to clone.
 #[derive(Clone)]
@@ -60,14 +61,18 @@ struct Inner {
     starts: Starts,
     barriers: PacedBarriers,
     change_gates: ChangeGates,
+    started_runs: StartedRuns,
 }
 
 impl Frontend {
     /// Creates a frontend with its own rate limits and counters.
     pub fn new(backends: Backends) -> Self {
         let draining = watch::Sender::new(false);
-        let (rates, waits, starts, barriers, change_gates) = Default::default();
-        Self { inner: Arc::new(Inner { backends, draining, rates, waits, starts, barriers, change_gates }), call: None }
+        let (rates, waits, starts, barriers, change_gates, started_runs) = Default::default();
+        Self {
+            inner: Arc::new(Inner { backends, draining, rates, waits, starts, barriers, change_gates, started_runs }),
+            call: None,
+        }
     }
 
     /// Returns a handle for a new client call, which has not been counted against any limit yet.
@@ -196,6 +201,10 @@ impl Frontend {
 
     pub(super) fn change_gates(&self) -> &ChangeGates {
         &self.inner.change_gates
+    }
+
+    pub(super) fn started_runs(&self) -> &StartedRuns {
+        &self.inner.started_runs
     }
 
     pub(super) fn paced_barriers(&self) -> &PacedBarriers {

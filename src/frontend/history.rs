@@ -61,6 +61,13 @@ pub struct HistoryResponse {
     pub archived: bool,
 }
 
+impl HistoryResponse {
+    /// Returns a page without events.
+    pub(super) fn empty(next_page_token: Bytes) -> Self {
+        Self { history: Some(Bytes::new()), next_page_token, ..Self::default() }
+    }
+}
+
 /// The order in which a history is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
@@ -124,12 +131,15 @@ impl HistoryRead {
     /// Verifies the page token and applies the defaults. `execution` must already be validated.
     pub fn begin(
         entity: EntityId,
-        execution: WorkflowExecution,
+        mut execution: WorkflowExecution,
         page_size: i32,
         token: &[u8],
         (tokens, settings): (&Tokens, &Settings),
     ) -> Result<Self> {
-        let token = if token.is_empty() { None } else { Some(open(&entity, &execution.run_id, token, tokens)?) };
+        let mut token = if token.is_empty() { None } else { Some(open(&entity, &execution.run_id, token, tokens)?) };
+        if let Some(first) = token.take_if(|token| is_first_page(token)).filter(|first| !first.run_id.is_empty()) {
+            execution.run_id = first.run_id;
+        }
         let page_events = u32::try_from(page_size).ok().filter(|size| *size > 0);
         Ok(Self {
             entity,
@@ -255,6 +265,7 @@ impl HistoryRead {
             // Pin the current run, in case another run replaces it during the wait.
             let current = HistoryHead { execution: Some(execution.clone()), ..HistoryHead::default() };
             execution.run_id = source.end(&self.entity, current, None, call.work_deadline()).await?.run_id;
+            call.progress.note_run(&execution.run_id);
         }
         let end = if self.wait || self.token.is_none() {
             source.end(&self.entity, head, Some(i64::MAX), call.wait_until(self.wait_max)).await?
@@ -278,6 +289,16 @@ impl HistoryRead {
         let close = History::decode(last).map_err(|_| corrupt_history())?.events.pop();
         let adapt = |event| if call.follows_runs { event } else { legacy_close::as_continue_as_new(event) };
         Ok(Page { batches: vec![encode(close.into_iter().map(adapt).collect())], next: None })
+    }
+}
+
+impl Frontend {
+    /// Returns a token that asks for the first page, for a long poll that has read nothing. The run id may be empty.
+    pub(super) fn first_page_token(&self, namespace: &str, execution: WorkflowExecution) -> Bytes {
+        let WorkflowExecution { workflow_id, run_id } = execution;
+        let namespace_id = self.meta().namespace(namespace).map(|entry| entry.record.id.clone()).unwrap_or_default();
+        let empty = HistoryPageToken { next_event_id: 1, end_event_id: 1, running: true, ..Default::default() };
+        self.tokens().seal(&HistoryPageToken { namespace_id, workflow_id, run_id, ..empty })
     }
 }
 
@@ -309,12 +330,19 @@ impl HistorySource for Frontend {
     }
 }
 
+/// Recognizes a [`Frontend::first_page_token`]. No run's history ends before its first event.
+fn is_first_page(token: &HistoryPageToken) -> bool {
+    token.end_event_id == 1
+}
+
 fn open(entity: &EntityId, run_id: &str, token: &[u8], tokens: &Tokens) -> Result<HistoryPageToken> {
     let token: HistoryPageToken = tokens.open(token).map_err(|BadToken| errors::bad_history_token())?;
-    if token.namespace_id != entity.namespace_id || token.workflow_id != entity.encoded_id {
+    // The node that made a token for the first page may have known neither id.
+    let differs = |id: &str, expected: &str| id != expected && !(id.is_empty() && is_first_page(&token));
+    if differs(&token.namespace_id, &entity.namespace_id) || token.workflow_id != entity.encoded_id {
         return Err(errors::bad_history_token());
     }
-    if !run_id.is_empty() && token.run_id != run_id {
+    if !run_id.is_empty() && differs(&token.run_id, run_id) {
         return Err(reply::invalid_argument("RunId in the request does not match the NextPageToken."));
     }
     Ok(token)

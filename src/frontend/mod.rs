@@ -27,6 +27,7 @@ mod feature_flags;
 mod freshness;
 mod history;
 mod hold;
+mod long_poll;
 mod namespaces;
 pub(crate) mod nexus_gateway;
 mod nexus_operations;

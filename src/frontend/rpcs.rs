@@ -113,6 +113,7 @@ pub(super) enum MetadataAccess {
 }
 
 /// The kind of long poll that an RPC may be. This decides how the wait ends when the namespace is deleted.
+/// The handler of an RPC that may wait runs through `long_poll.rs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LongPoll {
     /// The call does not wait.

@@ -65,9 +65,10 @@ impl Frontend {
         after: i64,
         call: &Call,
     ) -> Result<HistoryEnd> {
+        call.progress.note_run(run_id);
         let run = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run_id.to_owned() };
         let head = HistoryHead { execution: Some(run), ..HistoryHead::default() };
-        self.end(entity, head, Some(after), self.wait_until(entity, call)).await
+        self.end(entity, head, Some(after), self.standalone_wait_until(&entity.namespace, entity.kind(), call)).await
     }
 
     /// Waits until the run has more than `known` transitions, and returns `false` if the long poll expires first.
@@ -76,7 +77,12 @@ impl Frontend {
         let is_newer = end.next_event_id > known;
         // A closed run no longer changes, and an immediate response would make the caller spin.
         if !is_newer && !end.running {
-            self.unless_draining(tokio::time::sleep_until(self.wait_until(entity, call))).await;
+            self.unless_draining(tokio::time::sleep_until(self.standalone_wait_until(
+                &entity.namespace,
+                entity.kind(),
+                call,
+            )))
+            .await;
         }
         Ok(is_newer)
     }
@@ -92,15 +98,16 @@ impl Frontend {
         Filter::parse_for(kind, query, &namespace.search_attributes).map_err(|error| errors::bad_query(&error))
     }
 
-    fn wait_until(&self, entity: &EntityId, call: &Call) -> Instant {
-        let settings = &self.settings_of(&entity.namespace).frontend;
-        let (wait_ms, buffer_ms) = if entity.kind() == EntityKind::NexusOperation {
+    /// Returns when a long poll on a standalone execution of this kind ends.
+    pub(super) fn standalone_wait_until(&self, namespace: &str, kind: EntityKind, call: &Call) -> Instant {
+        let settings = &self.settings_of(namespace).frontend;
+        let (wait_ms, buffer_ms) = if kind == EntityKind::NexusOperation {
             (settings.operation_wait_ms, settings.operation_wait_buffer_ms)
         } else {
             (settings.activity_wait_ms, settings.activity_wait_buffer_ms)
         };
         let time = |ms: i64| Duration::from_millis(ms.unsigned_abs());
-        let longest = call.started + time(wait_ms);
+        let longest = call.within_polls_end(call.started + time(wait_ms));
         match call.deadline.and_then(|deadline| deadline.checked_sub(time(buffer_ms))) {
             Some(deadline) => deadline.min(longest),
             None => longest,

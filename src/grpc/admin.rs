@@ -68,7 +68,8 @@ admin_rpcs! {
     DrainNode(DrainNodeRequest) -> DrainNodeResponse: ClusterAdmin, drain_node(request, deadline), audit [node_id];
     UndrainNode(UndrainNodeRequest) -> UndrainNodeResponse: ClusterAdmin,
         undrain_node(request, deadline), audit [node_id];
-    LeaveNode(LeaveNodeRequest) -> LeaveNodeResponse: ClusterAdmin, leave_node(request, deadline), audit [node_id];
+    LeaveNode(LeaveNodeRequest) -> LeaveNodeResponse: ClusterAdmin,
+        leave_node(request, deadline), audit [node_id, force];
     RemoveNode(RemoveNodeRequest) -> RemoveNodeResponse: ClusterAdmin,
         remove_node(request, deadline), audit [node_id, force, accept_data_loss];
     CreateJoinToken(CreateJoinTokenRequest) -> CreateJoinTokenResponse: ClusterAdmin,

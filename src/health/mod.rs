@@ -11,7 +11,7 @@ pub mod stall;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bristlecone_proto::node::StopPhase;
+use bristlecone_proto::node::{FileProblems, StopPhase};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
@@ -38,6 +38,7 @@ pub struct Health {
     fence: RwLock<Option<String>>,
     stop_phase: watch::Sender<StopPhase>,
     retire: Notify,
+    file_problems: Mutex<FileProblems>,
 }
 
 impl Default for Health {
@@ -53,6 +54,7 @@ impl Default for Health {
             fence: RwLock::default(),
             stop_phase: watch::Sender::new(StopPhase::Running),
             retire: Notify::new(),
+            file_problems: Mutex::default(),
         }
     }
 }
@@ -140,6 +142,23 @@ impl Health {
     /// Returns whether the local metadata has caught up. Until it has, a missing entry may still exist in the cluster.
     pub fn is_caught_up(&self) -> bool {
         self.caught_up.load(Ordering::Acquire)
+    }
+
+    /// Records the result of the latest check of the node's files.
+    pub fn set_file_problems(&self, found: FileProblems) {
+        let mut known = self.file_problems.lock();
+        if known.errors != found.errors {
+            match found.errors.first() {
+                Some(reason) => tracing::warn!(reason, "the node would fail to restart"),
+                None => tracing::info!("the node can be restarted again"),
+            }
+        }
+        *known = found;
+    }
+
+    /// Returns the result of the latest check of the node's files.
+    pub fn file_problems(&self) -> FileProblems {
+        self.file_problems.lock().clone()
     }
 
     /// Sets the reason for rejecting new workflows. An empty reason accepts them again.

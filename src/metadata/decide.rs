@@ -333,6 +333,25 @@ fn allocate_node(
     Ok(member)
 }
 
+impl MetaView {
+    /// Checks that the other members for which `is_up` holds can keep all replicas without `node_id`.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if they are fewer than the replication factor.
+    pub fn check_replication_without(&self, node_id: u64, is_up: impl Fn(u64) -> bool) -> Result<(), Rejection> {
+        let staying = self.members().filter(|member| matches!(member.state(), State::Active | State::Draining));
+        let left = staying.filter(|member| member.node_id != node_id && is_up(member.node_id)).count();
+        let factor = self.cluster.replication_factor;
+        if left >= factor as usize {
+            return Ok(());
+        }
+        Err(reply::failed_precondition(format!(
+            "without node {node_id}, the cluster would have {left} of the {factor} running nodes that its replication \
+             factor needs. Join another node first, or pass --force to accept fewer replicas"
+        )))
+    }
+}
+
 fn set_member_state(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -351,6 +370,9 @@ fn set_member_state(
     let mut member = (**known).clone();
     if member.state() != wanted {
         check_concurrent_changes(view, &member, &request.relies_on)?;
+        if request.keeps_replication_factor {
+            view.check_replication_without(member.node_id, |_| true)?;
+        }
         member.set_state(wanted);
         rows.put_row(META_SLOT, &Key::Member { node: member.node_id }, &member);
     }
@@ -414,7 +436,12 @@ mod member_tests {
     }
 
     fn set(view: &MetaView, node_id: u64, state: State, relies_on: &[u64]) -> Result<MetaView, i32> {
-        let change = SetMemberState { node_id, state: state.into(), relies_on: relies_on.to_vec() };
+        let change = SetMemberState {
+            node_id,
+            state: state.into(),
+            relies_on: relies_on.to_vec(),
+            keeps_replication_factor: state == State::Leaving,
+        };
         let (rows, _) = decide(view, meta_call::Kind::SetMemberState(change), 0).map_err(|rejection| rejection.code)?;
         Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))
     }
@@ -424,6 +451,14 @@ mod member_tests {
         let view = set(&active(3), 2, State::Removed, &[1, 3]).expect("the first one");
         assert_eq!(set(&view, 3, State::Removed, &[1, 2]).err(), Some(reply::code::ABORTED));
         assert!(set(&view, 2, State::Removed, &[1, 3]).is_ok(), "a retry is idempotent");
+    }
+
+    #[test]
+    fn rejects_the_second_of_two_leaves_that_together_go_below_the_replication_factor() {
+        let mut view = active(4);
+        view.cluster.replication_factor = 3;
+        let view = set(&view, 4, State::Leaving, &[]).expect("three stay");
+        assert_eq!(set(&view, 3, State::Leaving, &[]).err(), Some(reply::code::FAILED_PRECONDITION));
     }
 
     #[test]

@@ -89,7 +89,7 @@ mod tests {
     }
 
     fn set_state(view: &MetaView, node_id: u64, state: i32) -> Result<MetaView, Rejection> {
-        apply(view, meta_call::Kind::SetMemberState(SetMemberState { node_id, state, relies_on: Vec::new() }))
+        apply(view, meta_call::Kind::SetMemberState(SetMemberState { node_id, state, ..Default::default() }))
     }
 
     /// Returns a cluster at level 0 with the nodes 0 and 1, which both report level 1.

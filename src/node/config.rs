@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::{FEATURE_LEVEL_MAX, FeatureLevels};
 
+use super::ConfigSource;
 use super::identity::KEYRING_FILE;
 use super::peer_tls::PeerTlsOptions;
 use crate::auth::AuthOptions;
@@ -90,6 +92,8 @@ pub struct NodeConfig {
     pub test_service: Option<TestService>,
     /// Whether the node shares its process with an application.
     pub is_embedded: bool,
+    /// Where these settings came from. The node keeps checking that they would let it start again.
+    pub source: Option<Arc<dyn ConfigSource>>,
 }
 
 /// The initial state of the test service's clock.
@@ -187,6 +191,7 @@ impl NodeConfig {
             is_development: true,
             test_service: None,
             is_embedded: false,
+            source: None,
         }
     }
 }

@@ -12,7 +12,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_machine::reply;
-use bristlecone_proto::admin::RemoveNodeRequest;
 use bristlecone_proto::node::join_reply::Conflict;
 use bristlecone_proto::node::{Done, JoinReply, JoinRequest, Notice, Request, Response, request, response};
 use bristlecone_proto::record::member::State;
@@ -25,7 +24,7 @@ use tokio::time::Instant;
 use super::discovery::Applicant;
 use super::founding::default_name;
 use super::restore::first_start;
-use crate::frontend::admin_service::{Admin, remove_node};
+use crate::frontend::admin_service::{Admin, remove_replaced};
 use crate::metadata::feature_level::reported_by;
 use crate::metadata::{META_GROUP, Meta, MetaView};
 use crate::routing::PeerHandler;
@@ -175,8 +174,7 @@ impl Gatekeeper {
         if delay.is_none_or(|delay| self.peers.heard_within(node_id, delay)) {
             return Err((Conflict::Silent, "is a member, but does not respond".into()));
         }
-        let request = RemoveNodeRequest { node_id, ..RemoveNodeRequest::default() };
-        if let Err(rejection) = remove_node(&self.admin, request, Instant::now() + REMOVAL_TIMEOUT).await {
+        if let Err(rejection) = remove_replaced(&self.admin, node_id, Instant::now() + REMOVAL_TIMEOUT).await {
             return Err((Conflict::Silent, format!("cannot be replaced: {}", rejection.message)));
         }
         metrics::counter!("members_replaced").increment(1);

@@ -32,6 +32,7 @@ mod readiness;
 mod reconciler;
 mod repair;
 mod resources;
+mod restart_check;
 pub mod restore;
 mod second_cluster;
 mod stop;
@@ -55,6 +56,7 @@ pub(crate) use identity::DataDir;
 pub use peer_tls::{PeerCertificates, PeerTlsOptions};
 pub use repair::{Restart, StoreFiles};
 pub use resources::Resources;
+pub use restart_check::ConfigSource;
 
 use self::joins::{Gatekeeper, JoinHandler};
 use self::ports::{Listeners, Ports};
@@ -373,7 +375,6 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         archiver,
         outbound,
         backup_job,
-        readiness,
         reconciler,
     } = wiring::assemble(&config, &env, foundation);
     let reconciler::ReconcilerContext { meta, queues, health, .. } = &*reconciler;
@@ -405,7 +406,8 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         env.tasks.spawn(second_cluster::watch(policy.callers.clone(), meta.clone(), Arc::clone(health)));
     }
     env.tasks.spawn(feature_level::reconcile(Arc::clone(&reconciler), me.clone()));
-    reconciler::spawn(&reconciler, readiness, &env, me, seeds, &fatal_sender);
+    reconciler::spawn(&reconciler, &env, me, seeds, &fatal_sender);
+    env.tasks.spawn(restart_check::watch(config.clone(), env.clone(), identity.node_id, node_tls, Arc::clone(health)));
     repair::spawn_checks(&reconciler, &env);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
     env.tasks.spawn_service("worker deployments", crate::jobs::deployments::run(frontend.clone()));

@@ -5,19 +5,26 @@
 //! After a start, or after losing contact with a quorum, the node is unready until each of its replicas is a voter and
 //! has caught up with its leader. Lag is not checked after that, because under overload it would take all nodes out of
 //! the load balancer together. `cluster health` reports lag instead.
+//!
+//! Each node sends on the connections that it has dialled, so a link can work in one direction only, as when a name
+//! still resolves to an old address. A ready node has links in both directions with a majority and with its leaders. To
+//! become ready for the first time, it needs them with every working peer, since any of those may be stopped next.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_proto::node::StatusReply;
 use bristlecone_proto::record::member::State;
-use bristlecone_raft::{Group, Groups};
+use bristlecone_raft::Group;
+use bristlecone_storage::planted::{self, Bug};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::health::Health;
-use crate::metadata::{META_GROUP, Meta, MetaView, group_name};
-use crate::routing::ClusterControl;
-use crate::shard::Shards;
+use super::reconciler::ReconcilerContext;
+use crate::health::quorum::Redundancy;
+use crate::metadata::{META_GROUP, MetaView, group_name};
+use crate::transport::DOWN_AFTER;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A node that has not heard from a quorum for this long is cut off.
@@ -27,28 +34,20 @@ const ELECTION_GRACE: Duration = Duration::from_millis(1_500);
 /// A replica has caught up if it reaches its leader's applied index within this time. Unlike a threshold in entries,
 /// this is independent of entry size and write rate.
 const LAG_MAX: Duration = Duration::from_secs(1);
+/// How long a link may fail before that counts. It is longer than the election that replaces a dead leader.
+const LINK_GRACE: Duration = Duration::from_secs(5);
 /// How long a leader may take to report its position.
 const STATUS_TIME: Duration = Duration::from_secs(2);
 
-/// The components that determine readiness.
-#[derive(Debug)]
-pub(super) struct ReadinessContext {
-    pub me: u64,
-    pub meta: Meta,
-    pub groups: Groups,
-    pub shards: Shards,
-    pub health: Arc<Health>,
-    pub control: Arc<ClusterControl>,
-}
-
 /// Keeps the node's readiness up to date; runs until the node stops.
-pub(super) async fn watch(ctx: ReadinessContext) {
+pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
     let mut caught_up = false;
     let mut quorum_seen = Instant::now();
+    let mut failing_links = BTreeMap::new();
     loop {
         // Call this on every pass, because checking a shard also starts the timer that detects a stuck leader.
         let failure = failure(&ctx);
-        let reason = match missing_quorum(&ctx) {
+        let reason = match missing_quorum(&ctx).or(missing_link(&ctx, &mut failing_links)) {
             None => {
                 quorum_seen = Instant::now();
                 None
@@ -79,7 +78,7 @@ pub(super) async fn watch(ctx: ReadinessContext) {
 }
 
 /// Reports a quarantined replica, or a shard that this node leads but cannot commit to.
-fn failure(ctx: &ReadinessContext) -> Option<String> {
+fn failure(ctx: &ReconcilerContext) -> Option<String> {
     let shards = ctx.shards.all();
     let problems = shards.iter().filter_map(|shard| Some((group_name(shard.group.id()), shard.problem()?)));
     let problems: Vec<String> = problems.map(|(shard, problem)| format!("{shard} cannot commit: {problem}")).collect();
@@ -88,7 +87,7 @@ fn failure(ctx: &ReadinessContext) -> Option<String> {
     quarantined.or_else(|| problems.into_iter().next())
 }
 
-fn missing_quorum(ctx: &ReadinessContext) -> Option<String> {
+fn missing_quorum(ctx: &ReconcilerContext) -> Option<String> {
     // Every node has a metadata replica, so this detects both an isolated node and a lost majority.
     if !ctx.meta.group().has_quorum_contact(QUORUM_SILENCE_MAX) {
         return Some("it is not in contact with a quorum of the metadata group".to_string());
@@ -99,8 +98,57 @@ fn missing_quorum(ctx: &ReadinessContext) -> Option<String> {
     ctx.groups.list().into_iter().find(is_leaderless).map(|group| format!("{} has no leader", group_name(group.id())))
 }
 
+/// Reports a lasting failure of the link with a leader, or with a majority. `failing` holds when each link failed.
+fn missing_link(ctx: &ReconcilerContext, failing: &mut BTreeMap<u64, Instant>) -> Option<String> {
+    let view = ctx.meta.view();
+    let members = view.present_members().map(|member| member.node_id);
+    let mut faults: BTreeMap<u64, String> = members.filter_map(|node| Some((node, link_fault(ctx, node)?))).collect();
+    failing.retain(|node, _| faults.contains_key(node));
+    faults.retain(|node, _| {
+        failing.entry(*node).or_insert_with(Instant::now).elapsed() >= LINK_GRACE || !ctx.health.has_been_ready()
+    });
+    let first = faults.values().next()?;
+    if !Redundancy::of_group(&ctx.meta.group().status(), |node| !faults.contains_key(&node)).has_quorum() {
+        return Some(format!("it has no working links with a majority: {first}"));
+    }
+    ctx.groups.list().into_iter().find_map(|group| {
+        let fault = faults.get(&group.leadership().borrow().leader?)?;
+        let is_assigned = view.shard(group.id()).is_none_or(|shard| shard.replicas.contains(&ctx.me));
+        (is_assigned && !ctx.meta.lost_quorums().contains(group.id()))
+            .then(|| format!("it has no working link with the leader of {}: {fault}", group_name(group.id())))
+    })
+}
+
+/// Describes the direction in which the link with a member fails.
+fn link_fault(ctx: &ReconcilerContext, node: u64) -> Option<String> {
+    if node == ctx.me || planted::has(Bug::ReadyWhileUnreachable) {
+        return None;
+    }
+    if ctx.peers.cannot_dial(node) {
+        return Some(format!("it cannot connect to node {node}"));
+    }
+    let address = &ctx.control.node().internal_address;
+    (!is_reached_by(ctx, node)).then(|| format!("node {node} does not reach it at {address}"))
+}
+
+/// Unlike a response, a clock reading arrives on a connection that the peer has dialled.
+fn is_reached_by(ctx: &ReconcilerContext, node: u64) -> bool {
+    ctx.clocks.last_reading_at(node).is_some_and(|at| at.elapsed() < DOWN_AFTER)
+}
+
+/// Reports a working peer whose link with this node fails. A peer that has a problem of its own does not count, or a
+/// single one could keep a restarted cluster out of service.
+fn one_way_link(ctx: &ReconcilerContext, reports: &BTreeMap<u64, Option<StatusReply>>) -> Option<String> {
+    reports.iter().find_map(|(&node, report)| match report {
+        Some(report) => link_fault(ctx, node).filter(|_| report.node.as_ref().is_some_and(|peer| peer.ready)),
+        // A node that nobody reaches declines leadership, because it cannot confirm its clock.
+        None => (is_reached_by(ctx, node) && !ctx.clocks.declines_leadership(node))
+            .then(|| format!("it gets no response from node {node}, which is running")),
+    })
+}
+
 /// Reports the first replica assigned to this node that is missing, lagging, or not a voter yet.
-async fn lag(ctx: &ReadinessContext) -> Option<String> {
+async fn lag(ctx: &ReconcilerContext) -> Option<String> {
     let view = ctx.meta.view();
     if !ctx.health.is_caught_up() || view.cluster.cluster_id.is_empty() {
         return Some("its metadata is not current yet".to_string());
@@ -116,18 +164,32 @@ async fn lag(ctx: &ReadinessContext) -> Option<String> {
             return Some(format!("{} lacks a replica", group_name(shard.group_id)));
         }
     }
-    join_all(groups.into_iter().map(|id| replica_lag(ctx, id, must_vote))).await.into_iter().flatten().next()
+    // Just after a start, a silent peer may be one whose first connection is still on its way.
+    let is_down = |node: &u64| ctx.peers.is_silent(*node) && ctx.peers.cannot_dial(*node);
+    let asked = view.present_members().map(|member| member.node_id).filter(|node| !is_down(node));
+    let ask = |node| async move { (node, ctx.control.status_of(node, STATUS_TIME).await) };
+    let reports = BTreeMap::from_iter(join_all(asked.map(ask)).await);
+    if let Some(fault) = one_way_link(ctx, &reports).filter(|_| !ctx.health.has_been_ready()) {
+        return Some(fault);
+    }
+    join_all(groups.into_iter().map(|id| replica_lag(ctx, id, must_vote, &reports))).await.into_iter().flatten().next()
 }
 
-async fn replica_lag(ctx: &ReadinessContext, group_id: u64, must_vote: bool) -> Option<String> {
+async fn replica_lag(
+    ctx: &ReconcilerContext,
+    group_id: u64,
+    must_vote: bool,
+    reports: &BTreeMap<u64, Option<StatusReply>>,
+) -> Option<String> {
     let name = group_name(group_id);
-    let group = ctx.groups.group(group_id);
+    // A replica remembers its leader across a restart, and on an idle cluster it is already at the leader's position.
+    let group = ctx.groups.group(group_id).filter(|group| group.has_quorum_contact(QUORUM_SILENCE_MAX));
     let leader = group.as_ref().and_then(|group| group.leadership().borrow().leader);
     let Some((group, leader)) = group.zip(leader) else {
         return Some(format!("its replica of {name} has not heard from a leader"));
     };
-    let reported = ctx.control.status_of(leader, STATUS_TIME).await.map(|status| status.groups).unwrap_or_default();
-    let Some(led) = reported.into_iter().find(|status| status.group_id == group_id && status.leader == leader) else {
+    let mut reported = reports.get(&leader).into_iter().flatten().flat_map(|status| &status.groups);
+    let Some(led) = reported.find(|status| status.group_id == group_id && status.leader == leader) else {
         return Some(format!("the leader of {name} has not reported its position"));
     };
     if led.quarantined.contains(&ctx.me) {

@@ -26,7 +26,6 @@ use tokio::time::{Instant, interval, sleep_until, timeout};
 
 use super::env::Env;
 use super::identity::removed_message;
-use super::readiness::{self, ReadinessContext};
 use crate::health::{Clocks, Disk, Health, clocks, stall};
 use crate::matching::Queues;
 use crate::metadata::{Meta, MetaView, placement};
@@ -71,7 +70,6 @@ pub(super) struct ReconcilerContext {
 /// process must exit.
 pub(super) fn spawn(
     ctx: &Arc<ReconcilerContext>,
-    readiness: ReadinessContext,
     env: &Env,
     me: Member,
     seeds: Vec<String>,
@@ -82,7 +80,7 @@ pub(super) fn spawn(
     tasks.spawn_service("stall detector", detect_stalls(ctx.clone()));
     tasks.spawn_service("membership", track_members(ctx.clone()));
     tasks.spawn_service("quorum monitor", super::quorum::watch(ctx.clone()));
-    tasks.spawn_service("readiness", readiness::watch(readiness));
+    tasks.spawn_service("readiness", super::readiness::watch(ctx.clone()));
     tasks.spawn_service("replica reconciler", replicas::run(ctx.clone()));
     tasks.spawn_service("group reconciler", groups::run(ctx.clone()));
     tasks.spawn_service("eligibility monitor", warn_if_ineligible(ctx.clone()));

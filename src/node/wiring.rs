@@ -7,7 +7,6 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
-use super::readiness::ReadinessContext;
 use super::reconciler::ReconcilerContext;
 use super::{Env, NodeConfig, TestService};
 use crate::auth::Guard;
@@ -67,7 +66,6 @@ pub(super) struct Components {
     pub backup_job: BackupJob,
     pub archiver: BoxFuture<'static, ()>,
     pub outbound: BoxFuture<'static, ()>,
-    pub readiness: ReadinessContext,
     pub reconciler: Arc<ReconcilerContext>,
 }
 
@@ -238,14 +236,6 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         entropy: env.entropy.clone(),
         tasks: env.tasks.clone(),
     });
-    let readiness = ReadinessContext {
-        me,
-        meta: meta.clone(),
-        groups: groups.clone(),
-        shards: shards.clone(),
-        health: health.clone(),
-        control: control.clone(),
-    };
     let reconciler =
         ReconcilerContext { me, meta, groups, shards, shard_context, queues, peers, health, clocks, disk, control };
     Components {
@@ -257,7 +247,6 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         backup_job,
         archiver,
         outbound,
-        readiness,
         reconciler: Arc::new(reconciler),
     }
 }

@@ -1,17 +1,35 @@
 //! Finds the conditions that make a cluster unhealthy.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_proto::admin::ClusterStatusResponse;
+use bristlecone_proto::node::NodeStatus;
 
 use super::kinds::{self, Finding};
 use super::{ClusterView, Criteria, GroupView, NodeView};
 use crate::metadata::{group_name, voters_wanted};
 
+/// How long a node must be silent before its removal is suggested, or accepted without `--force`. A machine that is
+/// merely rebooting is back by then.
+pub const REMOVABLE_AFTER: Duration = Duration::from_secs(300);
+
+/// Returns for how long the reporting nodes are known not to have heard from `node`.
+pub fn silence<'a>(reports: impl Iterator<Item = &'a NodeStatus> + Clone, node: u64) -> Duration {
+    // An older version does not report whom it has heard from.
+    let reports = reports.filter(|report| !report.last_seen_ms.is_empty());
+    let last_seen = reports.clone().filter_map(|report| report.last_seen_ms.get(&node).copied()).min();
+    let uptime = || reports.filter_map(|report| Duration::try_from(report.uptime?).ok()).max();
+    last_seen.map(Duration::from_millis).or_else(uptime).unwrap_or_default()
+}
+
 /// Returns each condition that makes the cluster unhealthy, beginning with lost quorums.
-pub(super) fn faults(view: &ClusterView, criteria: Criteria) -> Vec<Finding> {
+pub(super) fn faults(view: &ClusterView, status: &ClusterStatusResponse, criteria: Criteria) -> Vec<Finding> {
     let lost = view.groups.iter().filter(|group| group.quorum_lost).map(|group| lost_quorum(view, group));
-    let nodes = view.current_members().filter_map(|node| node_fault(view, node));
+    let nodes = view.current_members().filter_map(|node| node_fault(view, status, node));
+    let reported = reports(status).flat_map(|report| reported_faults(view, status, report));
     let groups = view.groups.iter().flat_map(|group| [leadership_faults(view, group), replica_faults(view, group)]);
-    lost.chain(nodes)
+    lost.chain(nodes).chain(reported)
         .chain(under_replication(view, criteria))
         .chain(groups.flatten())
         .chain(stuck_moves(view))
@@ -36,7 +54,23 @@ fn lost_quorum(view: &ClusterView, group: &GroupView) -> Finding {
     finding
 }
 
-fn node_fault(view: &ClusterView, node: &NodeView) -> Option<Finding> {
+fn reports(status: &ClusterStatusResponse) -> impl Iterator<Item = &NodeStatus> + Clone {
+    status.nodes.values().flat_map(|reply| &reply.node)
+}
+
+/// Returns the faults with which a node keeps serving, until it or another node is stopped.
+fn reported_faults(view: &ClusterView, status: &ClusterStatusResponse, report: &NodeStatus) -> Vec<Finding> {
+    let label = view.node_label(report.node_id);
+    // A node that does not respond is reported once, and not by each of its peers.
+    let running = report.unreachable_peers.iter().filter(|peer| status.nodes.contains_key(peer));
+    let links = running.map(|peer| format!("{label} cannot connect to {}", view.node_label(*peer)));
+    let links = links.map(|summary| kinds::LINK_DOWN.found(summary).command("doctor"));
+    let errors = report.file_problems.iter().flat_map(|files| &files.errors);
+    let errors = errors.map(|error| kinds::CANNOT_RESTART.found(format!("{label} would fail to restart: {error}")));
+    links.chain(errors).collect()
+}
+
+fn node_fault(view: &ClusterView, status: &ClusterStatusResponse, node: &NodeView) -> Option<Finding> {
     let label = view.node_label(node.id);
     Some(match node.health.as_str() {
         // The lost quorum is reported for its groups.
@@ -55,7 +89,8 @@ fn node_fault(view: &ClusterView, node: &NodeView) -> Option<Finding> {
             let reason = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
             let finding = kinds::NODE_UNREACHABLE.found(format!("{label} is {other}{reason}"));
             // A removal cannot restore a quorum, so do not suggest one.
-            if view.quorum_lost { finding } else { finding.command(format_args!("cluster remove {}", node.id)) }
+            let is_removable = !view.quorum_lost && silence(reports(status), node.id) >= REMOVABLE_AFTER;
+            if is_removable { finding.command(format_args!("cluster remove {}", node.id)) } else { finding }
         }
     })
 }
@@ -113,7 +148,7 @@ fn replica_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
     for node in &group.quarantined {
         let label = view.node_label(*node);
         let summary = format!("{name}: {label} lost entries that it had acknowledged; replace it with a new node");
-        found.push(kinds::REPLICA_QUARANTINED.found(summary).command(format_args!("cluster remove {node}")));
+        found.push(kinds::REPLICA_QUARANTINED.found(summary));
     }
     for (node, entries) in &group.far_behind {
         let summary = format!("{name}: the replica on {} is {entries} entries behind", view.node_label(*node));

@@ -50,7 +50,13 @@ kinds! {
         "Do not remove or restart nodes yet. Compare the replicas, and follow docs/self-repair.md.";
     NODE_UNREACHABLE: "node-unreachable", Error, None,
         "Start the node with its data directory, or restore the network to its internal address. Only if its disk is \
-         lost for good, remove it and join a new node. A removal is permanent, and needs a quorum.";
+         lost for good, join a new node and then remove this one. A removal is permanent, and needs a quorum.";
+    LINK_DOWN: "link-down", Error, Some("{} connections between running nodes fail"),
+        "Check firewalls, and that the second node's internal address resolves to it on the first. Stop no node until \
+         they connect.";
+    CANNOT_RESTART: "cannot-restart", Error, Some("{} invalid or missing files would stop nodes from restarting"),
+        "Correct the file, and stop no node until then. The node keeps running with what it last loaded. \
+         `bristlecone config validate` checks files before you deploy them.";
     WRONG_CLUSTER: "wrong-cluster", Error, None,
         "Check that the node was started with its own data directory, and that its address resolves to it.";
     NODE_UNREADY: "node-unready", Error, None,
@@ -73,7 +79,7 @@ kinds! {
     REPLACING_VOTER: "replacing-voter", Error, Some("{} voters on removed nodes are still being replaced"),
         "Wait for the new replicas to catch up, and stop no node meanwhile.";
     REPLICA_QUARANTINED: "replica-quarantined", Error, Some("{} replicas lost entries that they had acknowledged"),
-        "Stop the node, remove it, and join a new one with an empty data directory. Find out why its disk lost synced \
+        "Stop the node, and start it with an empty data directory and --join. Find out why its disk lost synced \
          writes. See docs/durability.md.";
     REPLICA_LAG: "replica-lag", Error, Some("{} replicas are far behind their leaders"),
         "A replica catches up by itself after a restart. If the lag grows, check the node's disk, CPU and network.";
@@ -92,6 +98,8 @@ kinds! {
         "List them with their reasons, and then release or delete each. See docs/isolation.md.";
     BACKUP: "backup", Warning, None,
         "Check that every node can write to the destination and has the same key. See docs/backup.md.";
+    CONFIG_IGNORED: "config-ignored", Warning, Some("{} dynamic configuration entries do not apply as written"),
+        "Correct or delete the entry. `bristlecone config validate FILE` lists them all. See docs/dynamic-config.md.";
     DISK_LOW: "disk-low", Warning, None,
         "Enlarge the node's disk, or shorten the retention of namespaces, before the node rejects new workflows.";
     MEMORY_PRESSURE: "memory-pressure", Warning, None,

@@ -17,6 +17,7 @@ use bristlecone_proto::admin::problem::Severity;
 use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 
 pub use moves::MoveView;
+pub use checks::{REMOVABLE_AFTER, silence};
 pub use summary::summarize;
 pub use view::{ClusterView, GroupView, NodeView, ReplicaView, RestoreView, shard_status};
 

@@ -187,12 +187,22 @@ fn kinds_of(status: &ClusterStatusResponse) -> Vec<String> {
 }
 
 #[test]
-fn suggests_removing_a_dead_node_only_while_there_is_a_quorum() {
+fn suggests_removing_a_dead_node_only_after_minutes_and_with_a_quorum() {
     let mut status = three_nodes();
     assert_eq!(problems(&status), []);
     status.nodes.remove(&3);
     assert_eq!(kinds_of(&status), ["node-unreachable", "under-replicated"]);
-    assert_eq!(problems(&status)[0].commands, ["bristlecone cluster remove 3"]);
+    for (last_seen_ms, is_suggested) in [
+        ([Some(2_000), Some(2_000)], false),
+        ([Some(400_000), Some(100)], false),
+        ([None, None], false),
+        ([None, Some(400_000)], true),
+    ] {
+        for (node, ms) in status.nodes.values_mut().flat_map(|reply| &mut reply.node).zip(last_seen_ms) {
+            node.last_seen_ms = ms.map(|ms| (3, ms)).into_iter().chain([(node.node_id, 0)]).collect();
+        }
+        assert_eq!(problems(&status)[0].commands == ["bristlecone cluster remove 3"], is_suggested, "{last_seen_ms:?}");
+    }
     status.nodes.remove(&2);
     let found = problems(&status);
     assert_eq!(kinds_of(&status), ["quorum-lost", "node-unreachable", "node-unreachable"]);

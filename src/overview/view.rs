@@ -225,7 +225,7 @@ impl ClusterView {
             nodes,
             groups,
         };
-        let mut found = checks::faults(&view, criteria);
+        let mut found = checks::faults(&view, status, criteria);
         view.problems = found.iter().map(|fault| fault.problem.summary.clone()).collect();
         view.healthy = found.is_empty();
         found.extend(warnings::warnings(&view, status));

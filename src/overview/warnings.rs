@@ -27,6 +27,7 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
     let backup = view.backup_warnings.iter().cloned();
     found.extend(backup.map(|warning| kinds::BACKUP.found(warning).command("backup status")));
     found.extend(unfinished_upgrade(view, status));
+    found.extend(ignored_entries(view, status));
     for node in view.current_members() {
         let label = view.node_label(node.id);
         found.extend(maintenance(&label, node));
@@ -57,6 +58,18 @@ fn unfinished_upgrade(view: &ClusterView, status: &ClusterStatusResponse) -> Opt
     }
     let finding = (highest > level).then(|| found(format!("the cluster is at feature level {level} of {highest}")))?;
     Some(if lowest == highest { finding.command("cluster upgrade finalize") } else { finding })
+}
+
+/// Reports each entry once, because nodes usually share their dynamic configuration.
+fn ignored_entries(view: &ClusterView, status: &ClusterStatusResponse) -> Vec<Finding> {
+    let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
+    for node in status.nodes.values().flat_map(|reply| &reply.node) {
+        for entry in node.file_problems.iter().flat_map(|files| &files.ignored).filter(|entry| seen.insert(*entry)) {
+            let summary = format!("dynamic configuration of {}: {entry}", view.node_label(node.node_id));
+            found.push(kinds::CONFIG_IGNORED.found(summary));
+        }
+    }
+    found
 }
 
 fn maintenance(label: &str, node: &NodeView) -> Vec<Finding> {

@@ -155,6 +155,9 @@ impl ClusterControl {
         let (info, Sensors { disk, clocks, memory, tls, .. }) = (&self.info, &self.sensors);
         let (data_bytes, free_bytes) = disk.usage();
         let unready_reason = self.health.unready_reason();
+        let view = self.router.meta();
+        let members = || view.present_members().map(|member| member.node_id);
+        let last_seen_ms = |node| Some((node, u64::try_from(self.last_seen(node)?.as_millis()).ok()?));
         let node = NodeStatus {
             node_id: info.node_id,
             name: info.name.clone(),
@@ -181,9 +184,11 @@ impl ClusterControl {
             is_under_memory_pressure: memory.as_ref().is_some_and(|memory| memory.is_under_pressure()),
             clock_offset_us: clocks.median_offset().map(|ahead| ahead / -1_000),
             certificate: tls.as_ref().and_then(ServerTls::served_certificate),
+            unreachable_peers: members().filter(|node| self.router.peers().cannot_dial(*node)).collect(),
+            last_seen_ms: members().filter_map(last_seen_ms).collect(),
+            file_problems: Some(self.health.file_problems()),
         };
         let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
-        let view = self.router.meta();
         let shards = self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
         StatusReply {
             node: Some(node),

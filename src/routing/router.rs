@@ -4,6 +4,7 @@
 //! A request that was certainly not executed is retried until the caller's deadline or the leaderless timeout expires.
 //! A request whose outcome is unknown is retried only if it is idempotent: a read, or an input that has a request id, a
 //! task token or an outbox origin. A request to a shard that has lost its quorum fails without waiting for a leader.
+//! The frontend retries long polls beyond these limits.
 //!
 //! A shard's error has the same code and text whether this node leads the shard or forwarded the request.
 
@@ -30,9 +31,6 @@ use crate::transport::{PeerError, Peers};
 /// How long a call waits for a shard to elect a leader. This is longer than an election takes, because some clients
 /// never retry. It is well under ten seconds, because no client retries a call that has already lasted ten seconds.
 pub(super) const LEADERLESS_MAX: Duration = Duration::from_secs(2);
-/// The leaderless timeout of a history long poll. It is longer because an error here would reach the application: SDKs
-/// do not retry a call that has lasted more than ten seconds.
-const LEADERLESS_LONG_POLL_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of consecutive redirects to another leader that a call follows without pausing.
 const HOPS_MAX: u32 = 2;
 /// Pause before an entity request is retried.
@@ -65,11 +63,6 @@ pub(super) enum Ask {
 }
 
 impl Ask {
-    /// Returns how long to keep retrying while no leader responds.
-    fn leaderless_timeout(&self) -> Duration {
-        if self.is_long_poll() { LEADERLESS_LONG_POLL_MAX } else { LEADERLESS_MAX }
-    }
-
     /// Adds the ids of the entity and of the run that the request names to the span of its call.
     fn describe(&self, entity: &EntityId, span: &Span) {
         span.set_text(attribute::NAMESPACE, &entity.namespace);
@@ -81,10 +74,6 @@ impl Ask {
             }
         };
         span.set_text(attribute::RUN_ID, &run_id.unwrap_or_default());
-    }
-
-    fn is_long_poll(&self) -> bool {
-        matches!(self, Self::AwaitHistory(head) if head.wait_after_event_id > 0)
     }
 
     /// Returns whether the request can safely be executed twice.
@@ -265,7 +254,6 @@ impl Router {
 
     async fn ask_with_retries(&self, entity: &EntityId, mut ask: Ask, deadline: Instant) -> Result<Reply> {
         trace::with_current(|span| ask.describe(entity, span));
-        let leaderless_timeout = ask.leaderless_timeout();
         let mut give_up = None;
         let mut hint = None;
         let mut hops = 0;
@@ -276,9 +264,7 @@ impl Router {
                 let me = self.inner.me;
                 return Err(unavailable(&format!("node {me} has not received the shard map yet; retry")));
             };
-            if !ask.is_long_poll() {
-                self.inner.meta.lost_quorums().check(shard.group_id)?;
-            }
+            self.inner.meta.lost_quorums().check(shard.group_id)?;
             let node = hint.take().or_else(|| self.leader_of(shard));
             let asked = Instant::now();
             let attempt = match node {
@@ -286,10 +272,10 @@ impl Router {
                 None => Attempt::NotExecuted(None),
             };
             let now = Instant::now();
-            // Give up once `leaderless_timeout` has passed since the first failed attempt. If this attempt itself took
+            // Give up once `LEADERLESS_MAX` has passed since the first failed attempt. If this attempt itself took
             // that long, as a long poll does, the timeout starts again from now.
-            let begun = give_up.filter(|_| now.duration_since(asked) < leaderless_timeout);
-            let give_up = *give_up.insert(begun.unwrap_or_else(|| deadline.min(now + leaderless_timeout)));
+            let begun = give_up.filter(|_| now.duration_since(asked) < LEADERLESS_MAX);
+            let give_up = *give_up.insert(begun.unwrap_or_else(|| deadline.min(now + LEADERLESS_MAX)));
             match attempt {
                 Attempt::Done(reply) => return Ok(*reply),
                 Attempt::Failed(rejection) => return Err(rejection),
@@ -303,7 +289,7 @@ impl Router {
                 }
                 Attempt::NotExecuted(next) => {
                     let (me, group_id) = (self.inner.me, shard.group_id);
-                    if !ask.is_long_poll() && self.is_cut_off_from(shard) {
+                    if self.is_cut_off_from(shard) {
                         let message =
                             format!("node {me} cannot reach a quorum of shard {group_id}; retry on another node");
                         return Err(unavailable(&message));

@@ -19,8 +19,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::errors::unavailable;
-use super::router::LEADERLESS_MAX;
-use super::{EntityRequest, HistoryClient, Result, Router};
+use super::{HistoryClient, Result, Router};
 
 /// Events per history read during a reset.
 const PAGE_EVENTS: u32 = 1_000;
@@ -55,7 +54,7 @@ impl WorkflowClient {
         request: UpdateWorkflowExecutionRequest,
         deadline: Instant,
     ) -> Result<UpdateWorkflowExecutionResponse> {
-        let status = self.call_waiting(entity, &request, deadline).await?;
+        let status = self.router.call(entity, request.clone(), deadline).await?;
         let response = self.update_response(entity, status, deadline).await?;
         Ok(UpdateWorkflowExecutionResponse { link: update_link(&request, &response), ..response })
     }
@@ -70,7 +69,7 @@ impl WorkflowClient {
         request: PollWorkflowExecutionUpdateRequest,
         deadline: Instant,
     ) -> Result<PollWorkflowExecutionUpdateResponse> {
-        let status = self.call_waiting(entity, &request, deadline).await?;
+        let status = self.router.call(entity, request, deadline).await?;
         let UpdateWorkflowExecutionResponse { update_ref, outcome, stage, .. } =
             self.update_response(entity, status, deadline).await?;
         Ok(PollWorkflowExecutionUpdateResponse { outcome, stage, update_ref })
@@ -87,32 +86,12 @@ impl WorkflowClient {
         deadline: Instant,
     ) -> Result<ExecuteMultiOperationResponse> {
         use execute_multi_operation_response::{Response, response};
-        let (start, status) = self.call_waiting(entity, &request, deadline).await?;
+        let (start, status) = self.router.call(entity, request.clone(), deadline).await?;
         let mut update = self.update_response(entity, status, deadline).await?;
         update.link = request.update.as_ref().and_then(|request| update_link(request, &update));
         let responses = [response::Response::StartWorkflow(start), response::Response::UpdateWorkflow(update)]
             .map(|r| Response { response: Some(r) });
         Ok(ExecuteMultiOperationResponse { responses: responses.into() })
-    }
-
-    /// Sends a request that the shard's leader holds in memory until it can respond. Sends the request again if the
-    /// leader becomes unavailable after the request has waited for a long time.
-    async fn call_waiting<R: EntityRequest + Clone>(
-        &self,
-        entity: &EntityId,
-        request: &R,
-        deadline: Instant,
-    ) -> Result<R::Reply> {
-        loop {
-            let asked = Instant::now();
-            match self.router.call(entity, request.clone(), deadline).await {
-                Err(rejection)
-                    if rejection.code == reply::code::UNAVAILABLE
-                        && asked.elapsed() > LEADERLESS_MAX * 2
-                        && Instant::now() < deadline => {}
-                result => return result,
-            }
-        }
     }
 
     async fn update_response(

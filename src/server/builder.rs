@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::runtime::Handle;
 
+use super::files::StartSettings;
 use super::settings::Settings;
 use super::{Error, Server};
 use crate::auth::{AuthOptions, Authorizer, ClaimMapper, ClaimMapperWrapper};
@@ -303,7 +304,7 @@ impl ServerBuilder {
 
     fn into_config(self) -> anyhow::Result<NodeConfig> {
         let file = self.file.as_deref().map(Settings::from_file).transpose()?;
-        let mut settings = self.settings.or(file.unwrap_or_default());
+        let mut settings = self.settings.clone().or(file.unwrap_or_default());
         ensure!(
             settings.log_level.is_none() && settings.log_format.is_none(),
             "log-level and log-format have no effect on an embedded server, which logs through the application's \
@@ -317,6 +318,11 @@ impl ServerBuilder {
             settings.shards.get_or_insert(1);
             settings.replication_factor.get_or_insert(1);
         }
+        let source = StartSettings::new(self.settings, self.file, &settings, |mut settings| {
+            settings.memory_limit.get_or_insert_with(|| MEMORY_LIMIT_DEFAULT.to_string());
+            settings.resolve().map(drop)
+        });
+        let source = (!self.in_memory).then(|| Arc::new(source) as _);
         let config = settings.resolve()?;
         // The in-memory store can neither send nor receive a snapshot.
         ensure!(
@@ -325,7 +331,7 @@ impl ServerBuilder {
         );
         let AuthOptions { claim_mapper, claim_mapper_wrapper, authorizer, .. } = self.auth;
         let auth = AuthOptions { claim_mapper, claim_mapper_wrapper, authorizer, ..config.auth };
-        let config = NodeConfig { auth, namespaces: self.namespaces, is_embedded: true, ..config };
+        let config = NodeConfig { auth, namespaces: self.namespaces, is_embedded: true, source, ..config };
         config.check_exposure()?;
         Ok(config)
     }

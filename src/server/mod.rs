@@ -22,6 +22,7 @@ pub(crate) mod archival_flags;
 mod builder;
 pub(crate) mod console_flags;
 mod error;
+pub(crate) mod files;
 mod membership;
 mod peer_tls_flags;
 pub(crate) mod settings;

@@ -389,17 +389,6 @@ impl Settings {
         (self.set.take(), self.dynamic_config.take())
     }
 
-    /// Returns the values of `--auth-config` and `--admin-key-file`.
-    pub(crate) fn auth_files(&self) -> (Option<&Path>, Option<&Path>) {
-        (self.auth_config.as_deref(), self.admin_key_file.as_deref())
-    }
-
-    /// Returns the value of `--audit-log`, unless the file is in a data directory that the node has yet to create.
-    pub(crate) fn audit_log_to_check(&self) -> Option<&Path> {
-        let is_pending = |dir: &Path| self.data_dir.as_deref() == Some(dir) && !dir.exists();
-        self.audit_log.as_deref().filter(|path| !path.parent().is_some_and(is_pending))
-    }
-
     /// Returns the TLS settings of the API, HTTP and metrics ports, without reading their files.
     ///
     /// # Errors
@@ -519,6 +508,7 @@ impl Settings {
             is_development: false,
             test_service: None,
             is_embedded: false,
+            source: None,
         })
     }
 

@@ -86,7 +86,13 @@ impl Model {
         self.world.state.lock().condition(from, to).clogged = true;
     }
 
-    /// Ends cuts and clogs in one direction.
+    /// Makes new connections from one host to another hang, as a stale DNS record or a firewall does. Connections that
+    /// the other host opens work in both directions.
+    pub fn drop_dials(&self, from: &str, to: &str) {
+        self.world.state.lock().condition(from, to).drops_dials = true;
+    }
+
+    /// Ends cuts, clogs and dropped dials in one direction.
     pub fn heal(&self, from: &str, to: &str) {
         self.world.state.lock().heal(from, to);
         self.world.healed.notify_waiters();
@@ -116,6 +122,9 @@ impl Network for ModelNetwork {
             let (host, port) = parse(&address)?;
             let there = Path { from: Arc::clone(&network.host), to: host };
             let back = Path { from: Arc::clone(&there.to), to: Arc::clone(&there.from) };
+            if network.world.state.lock().condition(&there.from, &there.to).drops_dials {
+                return std::future::pending().await;
+            }
             // Opening a connection takes one round trip.
             network.world.pass(&there).await;
             network.world.pass(&back).await;

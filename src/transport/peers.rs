@@ -43,6 +43,9 @@ const RECENT_WINDOW: Duration = Duration::from_secs(1);
 /// A peer that has been silent for this long is presumed down.
 const DOWN_AFTER: Duration = Duration::from_secs(2);
 
+/// A peer that cannot be reached is dialled again, and that attempt fails, within this time.
+const REDIAL_WINDOW: Duration = Duration::from_secs(4);
+
 /// Capacity of the channel of connection events.
 const CHANGES_MAX: usize = 1_024;
 
@@ -193,6 +196,12 @@ impl Peers {
     /// Returns why the latest attempt to connect to a node failed, or `None` if it succeeded.
     pub fn connection_failure(&self, node_id: u64) -> Option<ConnectionFailure> {
         self.peers.read().get(&node_id)?.peer_state.outage.latest_failure()
+    }
+
+    /// Returns whether attempts to connect to a node are failing. That node may still be able to connect to this one.
+    pub fn cannot_dial(&self, node_id: u64) -> bool {
+        self.last_dial_failure(node_id).is_some_and(|at| at.elapsed() < REDIAL_WINDOW)
+            && self.connection_failure(node_id).is_some()
     }
 
     /// Records the shutdown phase that a node announced. Returns whether it changed.

@@ -27,6 +27,10 @@ pub enum Bug {
     StaleShardFinal,
     /// A node accepts API keys without confirming that its metadata is recent.
     StaleKeyAccepted,
+    /// A long poll passes a transient failure on to its caller.
+    WaiterGetsError,
+    /// A node reports that it is ready although no peer has reached it.
+    ReadyWhileUnreachable,
     /// A node denies an unknown API key without first catching up with the metadata.
     StaleKeyDenied,
     /// A retried request to create an API key overwrites the key's revocation.
@@ -171,6 +175,8 @@ impl Bug {
         Self::StaleMetadataFinal,
         Self::StaleShardFinal,
         Self::StaleKeyAccepted,
+        Self::WaiterGetsError,
+        Self::ReadyWhileUnreachable,
         Self::StaleKeyDenied,
         Self::RevokedKeyRecreated,
         Self::StaleRetention,

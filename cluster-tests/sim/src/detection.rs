@@ -42,6 +42,8 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["B-19"],
         Bug::CallsForgotten | Bug::CallbackTimeoutIgnored => &["B-23"],
         Bug::NexusTimeoutMeansStarted => &["B-22"],
+        Bug::WaiterGetsError => &["B-40"],
+        Bug::ReadyWhileUnreachable => &["B-41"],
         Bug::WallClock => &["B-6"],
         Bug::SkipMovesShardTime => &["B-24"],
         Bug::PlacesForgotten | Bug::SilentShardUncounted => &["B-25"],

@@ -44,6 +44,7 @@ pub async fn run(world: Arc<World>) {
         }
         tokio::spawn(reap_powerless_nodes(Arc::clone(&world)));
     }
+    let mut pace = Rng::of(world.options.seed, "quick faults");
     let mut copies_at = world.options.copies_after.map(|after| Instant::now() + after);
     loop {
         if copies_at.is_some_and(|at| at <= Instant::now()) && super::copies::inject(&world, &mut rng).await {
@@ -51,7 +52,7 @@ pub async fn run(world: Arc<World>) {
             copies_at = None;
         }
         let pause = rng.millis(200..=world.options.fault_pause_ms);
-        sleep(pause).await;
+        sleep(if pace.per_mille(world.options.quick_faults) { pause / 20 } else { pause }).await;
         // A randomly timed fault would rarely occur after a signal between workflows is applied but before it is
         // acknowledged. To hit that window, wait until a workflow sends signals, and inject the fault during the burst.
         let is_signalling =
@@ -266,6 +267,11 @@ async fn inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimN
         }
         Fault::OneWayCut => {
             world.network.cut(&node.host, &other.host);
+            heal_later(world, node, &other, rng.millis(300..=8_000));
+        }
+        Fault::DialsDropped => {
+            world.network.drop_dials(&node.host, &other.host);
+            world.network.reset(&node.host, &other.host);
             heal_later(world, node, &other, rng.millis(300..=8_000));
         }
         Fault::PairCut => {

@@ -60,6 +60,8 @@ pub enum Fault {
     BitFlip,
     /// A stopped machine's files are corrupted while another replica lags.
     CorruptionAtRest,
+    /// One node cannot open connections to another, which can still connect to it.
+    DialsDropped,
 }
 
 impl Fault {
@@ -110,6 +112,12 @@ pub struct Options {
     pub faults: Vec<Fault>,
     /// Maximum pause between two faults.
     pub fault_pause_ms: u64,
+    /// Faults that follow the previous one almost at once, per mille.
+    pub quick_faults: u64,
+    /// Whether clients make long polls throughout the run; see `b40_waiters.rs`.
+    pub waiters: bool,
+    /// Whether an idle period with a rolling restart follows the workload; see `b41_readiness.rs`.
+    pub idle_period: bool,
     /// Number of workers.
     pub workers: u64,
     /// Number of workflows that clients start.
@@ -170,6 +178,8 @@ impl Options {
         }
         faults.extend(Fault::MORE.into_iter().filter(|_| more.per_mille(400)));
         faults.extend(Rng::of(seed, "damage at rest").per_mille(300).then_some(Fault::CorruptionAtRest));
+        let mut waits = Rng::of(seed, "waits");
+        faults.extend(waits.per_mille(300).then_some(Fault::DialsDropped));
         let rough = rng.per_mille(600);
         let mut share = |most: u64| if rough { rng.below(most) } else { 0 };
         let (lost, responses_lost, duplicated, cancelled) = (share(40), share(40), share(60), share(40));
@@ -181,6 +191,9 @@ impl Options {
             fault_phase: Duration::from_secs(rng.between(25..=45)),
             faults,
             fault_pause_ms: rng.between(800..=6_000),
+            quick_faults: if waits.per_mille(300) { 400 } else { 0 },
+            waiters: waits.per_mille(500),
+            idle_period: waits.per_mille(250),
             workers: rng.between(2..=3),
             workflows: rng.between(8..=24) * if seed % 20 == 16 { 8 } else { 1 },
             sticky: rng.per_mille(500),

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::invariants::b2_replicas::{self, Replicas};
 use super::invariants::{
     b1_durable, b2_visibility, b3_liveness, b3_rows, b4_once, b4_schedules, b5_linear, b6_timers, b12_shutdown,
-    b13_levels, b25_concurrency, b31_coalescing,
+    b13_levels, b25_concurrency, b31_coalescing, b40_waiters, b41_readiness,
 };
 use super::ledger;
 use super::options::Options;
@@ -24,7 +24,7 @@ use super::world::World;
 use super::{clients, copies, nemesis, schedules, tenants, updates, upgrade};
 
 /// How long a healthy cluster may take to form, converge or recover.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of a run.
 #[derive(Debug, Serialize, Deserialize)]
@@ -108,6 +108,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
             }
         }
     });
+    let waiters = b40_waiters::begin(world).await;
     let workload = workload(world);
     let tenants = tokio::spawn(tenants::run(Arc::clone(world)));
     let upgrade = world.options.upgrade.then(|| tokio::spawn(upgrade::run(Arc::clone(world))));
@@ -138,7 +139,9 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     }
     if !world.ledger.has_failed() {
         copies::finish(world).await;
+        b41_readiness::run(world).await;
     }
+    waiters.finish(world).await;
     if !world.ledger.has_failed() {
         check_power_cut_durability(world).await;
     }
@@ -276,7 +279,7 @@ async fn histories(world: &Arc<World>) -> BTreeMap<String, Vec<HistoryEvent>> {
 }
 
 /// Retries a call until it succeeds or the timeout expires.
-async fn retry_until_ok<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
+pub(crate) async fn retry_until_ok<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
     let since = Instant::now();
     loop {
         match call().await {

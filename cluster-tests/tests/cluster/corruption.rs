@@ -65,7 +65,7 @@ async fn assert_start_fails(cluster: &mut Cluster, file: &Path) {
 /// Replaces node 3 with an empty one, and asserts that every node returns the expected histories.
 async fn replace(cluster: &mut Cluster, histories: &[(String, Vec<u8>)]) {
     super::status_with_leaders(cluster).await;
-    let removed = cluster.cli(1, &["remove", "n3"]);
+    let removed = cluster.cli(1, &["remove", "n3", "--force"]);
     super::assert_success(&removed);
     cluster.replace(3);
     cluster.node(3).start().expect("spawn the server");

@@ -245,7 +245,7 @@ async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     wait_replicated(&cluster).await;
     assert_kept(&cluster, &id).await;
 
-    wait_cli_done(&cluster, 2, &["leave", "n1"], "no node named n1").await;
+    wait_cli_done(&cluster, 2, &["leave", "n1", "--force"], "no node named n1").await;
     assert!(cluster.node(1).wait_for_exit(RECOVERY_TIMEOUT).await.success());
     cluster.node(1).start().expect("spawn the server");
     assert!(!cluster.node(1).wait_for_exit(RECOVERY_TIMEOUT).await.success());

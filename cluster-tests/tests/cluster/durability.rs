@@ -246,7 +246,7 @@ async fn rejects_removal_that_would_break_a_quorum() {
     cluster.node(down[0]).kill();
     until("the removal", RECOVERY_TIMEOUT, || async {
         // The meta group may be electing a leader.
-        let output = cluster.cli(up, &["remove", &names[1], "--accept-data-loss"]);
+        let output = cluster.cli(up, &["remove", &names[1], "--force", "--accept-data-loss"]);
         let said = super::stdout(&output) + &super::stderr(&output);
         if said.contains("was removed") { Ok(()) } else { Err(said) }
     })

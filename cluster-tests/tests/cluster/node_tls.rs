@@ -149,7 +149,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     for node_id in [victim, 9] {
         assert_verdict(&address, &name, Some(&stolen.forge(node_id, |_| {})), verdict::WRONG_KEY).await;
     }
-    wait_cli_done(&cluster, 1, &["remove", "n3"], "no node named n3").await;
+    wait_cli_done(&cluster, 1, &["remove", "n3", "--force"], "no node named n3").await;
     wait_rotated(&cluster, &name).await;
     assert_verdict(&address, &name, Some(&stolen.forge(victim, |_| {})), verdict::NO_CREDENTIALS).await;
     cluster.node(3).wipe();

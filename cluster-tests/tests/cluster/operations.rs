@@ -39,6 +39,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
     assert_error(&cluster.cli(1, &["drain", "n9"]), "no node named n9");
     assert_error(&cluster.cli(1, &["drain", "9"]), "no node 9");
     assert_error(&cluster.cli(1, &["remove", "n3"]), "is still running");
+    super::wait_cli_error(&cluster, 1, &["leave", "n3"], "2 of the 3 running nodes").await;
     assert_error(&cluster.cli(1, &["transfer-leader", "--group", "99", "--to", "n1"]), "no group 99");
 
     let lost = cluster.id_of(3).await;
@@ -55,7 +56,9 @@ async fn cli_prints_tables_json_and_exit_codes() {
 
     // A removed node cannot come back, but a new node can reuse its address.
     status_with_leaders(&cluster).await;
-    assert_success(&cluster.cli(2, &["remove", "n3"]));
+    assert!(!super::stdout(&cluster.cli(1, &["status"])).contains("cluster remove"));
+    assert_error(&cluster.cli(2, &["remove", "n3"]), "may come back");
+    assert_success(&cluster.cli(2, &["remove", "n3", "--force"]));
     cluster.node(3).start().expect("spawn the server");
     let ended = cluster.node(3).wait_for_exit(TIMEOUT).await;
     assert!(!ended.success());
@@ -94,8 +97,9 @@ async fn leaders_are_transferred_and_drained() {
 
     // A node that the quorum needs cannot leave, so the command reports its progress when its timeout ends.
     cluster.node(3).kill();
+    super::wait_cli_error(&cluster, 1, &["leave", "n2"], "1 of the 3 running nodes").await;
     until("the progress of a leave", RECOVERY_TIMEOUT, || async {
-        let output = cluster.cli(1, &["leave", "n2", "--timeout", "3"]);
+        let output = cluster.cli(1, &["leave", "n2", "--force", "--timeout", "3"]);
         if output.status.code() == Some(2) { Ok(()) } else { Err(output) }
     })
     .await;

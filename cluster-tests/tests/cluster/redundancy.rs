@@ -41,7 +41,7 @@ async fn under_replication_is_reported_until_the_factor_is_met() {
     wait_for(&cluster, &["health", "--allow-too-few-nodes"], 2, |health| summary(health) == (false, true, 0)).await;
 
     // Removing the dead node does not bring its replicas back.
-    wait_cli_done(&cluster, 1, &["remove", "n3"], "no node named n3").await;
+    wait_cli_done(&cluster, 1, &["remove", "n3", "--force"], "no node named n3").await;
     let two = ["under-replicated: the cluster has 2 of the 3 nodes that it needs; add nodes"];
     let status = wait_for(&cluster, &["status"], 2, |status| status["problems"] == Value::from(two)).await;
     assert_eq!(summary(&status), (false, true, 0));

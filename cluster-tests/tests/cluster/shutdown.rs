@@ -224,7 +224,7 @@ async fn stops_never_strand_an_activity() {
     }
 
     // Remove one node through a peer, and have another leave by itself.
-    for (victim, through, command) in [(3, 1, &["remove", "n3", "--force"][..]), (2, 2, &["leave", "n2"])] {
+    for (victim, through, command) in [(3, 1, &["remove", "n3", "--force"][..]), (2, 2, &["leave", "n2", "--force"])] {
         backlog.begin(&[victim]).await;
         assert_success(&tokio::task::block_in_place(|| cluster.cli(through, command)));
         assert!(cluster.node(victim).wait_for_exit(TIMEOUT).await.success());

@@ -65,7 +65,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     wait_status(&cluster, "ready", OLD).await;
     cluster.forget(lost);
     wait_cli_error(&cluster, 1, FINALIZE, "(n4) does not respond").await;
-    wait_cli_done(&cluster, 1, &["remove", "n4"], "no node named n4").await;
+    wait_cli_done(&cluster, 1, &["remove", "n4", "--force"], "no node named n4").await;
 
     let identity = cluster.node(3).data_dir().join("identity");
     let old_identity = fs::read(&identity).expect("readable");

@@ -266,7 +266,7 @@ impl Harness {
 
     /// Like [`Self::replace`], without waiting for recovery.
     fn begin_replace(&mut self, number: usize, id: u64) {
-        let removed = self.cluster.cli(number % 3 + 1, &["remove", &id.to_string()]);
+        let removed = self.cluster.cli(number % 3 + 1, &["remove", &id.to_string(), "--force"]);
         assert!(removed.status.success(), "{removed:?}");
         self.cluster.replace(number);
         self.cluster.node(number).start().expect("spawn the server");

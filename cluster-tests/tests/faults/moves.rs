@@ -46,7 +46,7 @@ async fn f26_leaders_crash_while_shards_move() {
         wait_settled(&mut harness).await;
         let id = harness.cluster.id_of(temporary).await;
         // The node keeps leaving after the command that requested it is killed.
-        let mut command = harness.cluster.spawn_cli(1, &["leave", &id.to_string()]);
+        let mut command = harness.cluster.spawn_cli(1, &["leave", &id.to_string(), "--force"]);
         until("a leaving node", SETTLE_TIMEOUT, || async {
             let mut members = harness.status().await.members.into_iter();
             members.find(|member| member.state() == State::Leaving).ok_or("none yet")
@@ -78,7 +78,7 @@ async fn kill_during_move(harness: &mut Harness, of_metadata: bool) {
 
 async fn leave(harness: &mut Harness, number: usize, id: u64) {
     let begun = Instant::now();
-    let left = harness.cluster.cli(1, &["leave", &id.to_string(), "--timeout", "60"]);
+    let left = harness.cluster.cli(1, &["leave", &id.to_string(), "--force", "--timeout", "60"]);
     assert!(left.status.success(), "{left:?}");
     harness.times.add("time for a node to leave", begun.elapsed());
     harness.cluster.forget(number);

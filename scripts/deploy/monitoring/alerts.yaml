@@ -346,6 +346,7 @@ groups:
       - alert: BristleconeFileRejected
         expr: |
           file_reload_failing{job=~".*bristlecone.*"} == 1
+          or on (job, instance) restart_blocked{job=~".*bristlecone.*"} == 1
           or dynamic_config_rejected{job=~".*bristlecone.*"} == 1
         for: 10m
         labels: {severity: warning}

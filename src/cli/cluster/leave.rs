@@ -14,6 +14,9 @@ pub(in crate::cli) struct Args {
     /// How long to wait for the replicas to move. They keep moving after a timeout; run the command again to wait.
     #[arg(long, default_value_t = 600, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: u64,
+    /// Leave even if fewer running nodes than the replication factor remain.
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -23,7 +26,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
     let left = admin
-        .leave_node(with_deadline(LeaveNodeRequest { node_id }, timeout))
+        .leave_node(with_deadline(LeaveNodeRequest { node_id, force: args.force }, timeout))
         .await
         .map_err(rpc_error)?
         .into_inner()

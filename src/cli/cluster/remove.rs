@@ -14,7 +14,8 @@ const FORCE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(in crate::cli) struct Args {
     /// Node id or name.
     node: String,
-    /// Remove the node even if it is still running. It is shut down gracefully first.
+    /// Remove the node even if it is running, was seen in the last 5 minutes, or leaves fewer running nodes than the
+    /// replication factor. A running node is shut down gracefully first.
     #[arg(long)]
     force: bool,
     /// Remove the node even if that leaves shards without a quorum. Their workflows may be lost permanently.

@@ -2,6 +2,7 @@
 
 use bristlecone_machine::reply::code;
 use bristlecone_proto::admin::{LeaveNodeRequest, LeaveNodeResponse};
+use bristlecone_proto::node::{SetMemberState, meta_call};
 use bristlecone_proto::record::member::State;
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -20,7 +21,16 @@ pub(crate) async fn leave_node(
     let node_id = request.node_id;
     if admin.member_state(node_id)? != State::Leaving {
         admin.require_other_active_member(node_id)?;
-        admin.set_state(node_id, State::Leaving, deadline).await?;
+        let keeps_replication_factor = !request.force;
+        if keeps_replication_factor {
+            admin.meta.catch_up().await?;
+            let survey = Survey::take(admin).await;
+            admin.meta.view().check_replication_without(node_id, |other| survey.responds(other))?;
+        }
+        // The metadata leader checks again, because several nodes may be asked to leave at once.
+        let change =
+            SetMemberState { node_id, state: State::Leaving.into(), keeps_replication_factor, relies_on: Vec::new() };
+        admin.meta.call(meta_call::Kind::SetMemberState(change), deadline).await?;
     }
     loop {
         let mut left = replicas_on(admin, node_id).await;

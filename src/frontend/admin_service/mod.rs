@@ -71,7 +71,7 @@ pub(crate) use list_api_keys::list_api_keys;
 pub(crate) use list_join_tokens::list_join_tokens;
 pub(crate) use release_workflow::release_workflow;
 pub(crate) use relocate_archive::relocate_archive;
-pub(crate) use remove_node::remove_node;
+pub(crate) use remove_node::{remove_node, remove_replaced};
 pub(crate) use resume_cluster::resume_cluster;
 pub(crate) use revoke_api_key::revoke_api_key;
 pub(crate) use revoke_join_token::revoke_join_token;
@@ -137,7 +137,7 @@ impl Admin {
     }
 
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {
-        let change = SetMemberState { node_id, state: state.into(), relies_on: Vec::new() };
+        let change = SetMemberState { node_id, state: state.into(), ..SetMemberState::default() };
         self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
     }
 
@@ -164,7 +164,12 @@ impl Admin {
             let stopped_by = deadline.checked_sub(REMOVAL_RESERVE).unwrap_or(deadline);
             drop(timeout_at(stopped_by, self.retire(node_id, deadline)).await);
         }
-        let change = SetMemberState { node_id, state: State::Removed.into(), relies_on: survey.others(node_id) };
+        let change = SetMemberState {
+            node_id,
+            state: State::Removed.into(),
+            relies_on: survey.others(node_id),
+            ..SetMemberState::default()
+        };
         self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
     }
 

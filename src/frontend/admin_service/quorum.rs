@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bristlecone_proto::node::NodeStatus;
 use bristlecone_proto::raft::GroupStatus;
 use futures::future::join_all;
 
@@ -24,6 +25,8 @@ pub(super) struct Survey {
     reports: BTreeMap<u64, Vec<GroupStatus>>,
     /// The nodes that should hold each group, by group id. Includes the meta group.
     placements: BTreeMap<u64, Vec<u64>>,
+    /// The status of each node that responded.
+    nodes: Vec<NodeStatus>,
 }
 
 impl Survey {
@@ -31,15 +34,22 @@ impl Survey {
     pub(super) async fn take(admin: &Admin) -> Self {
         let view = admin.meta.view();
         let asked = view.present_members().map(|member| member.node_id).map(|node| async move {
-            admin.control.status_of(node, REPORT_TIMEOUT).await.map(|status| (node, status.groups))
+            admin.control.status_of(node, REPORT_TIMEOUT).await.map(|status| (node, status))
         });
-        let reports = join_all(asked).await.into_iter().flatten().collect();
+        let replies: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+        let nodes = replies.iter().filter_map(|(_, status)| status.node.clone()).collect();
+        let reports = replies.into_iter().map(|(node, status)| (node, status.groups)).collect();
         let shards = view.shards().map(|shard| (shard.group_id, Vec::from_iter(placement::planned_voters(shard))));
-        Self { reports, placements: shards.chain([(META_GROUP, Vec::new())]).collect() }
+        Self { reports, nodes, placements: shards.chain([(META_GROUP, Vec::new())]).collect() }
     }
 
     pub(super) fn responds(&self, node: u64) -> bool {
         self.reports.contains_key(&node)
+    }
+
+    /// Returns for how long no responding node has heard from `node`.
+    pub(super) fn silence(&self, node: u64) -> Duration {
+        crate::overview::silence(self.nodes.iter(), node)
     }
 
     /// Returns the responding nodes other than `node`. A decision to remove `node` relies on them.
@@ -98,7 +108,11 @@ mod tests {
     fn survey(voters: &[u64], up: &[u64], leader: u64) -> Survey {
         let status = GroupStatus { group_id: SHARD, leader, voters: voters.to_vec(), ..GroupStatus::default() };
         let report = |node: &u64| (*node, if voters.contains(node) { vec![status.clone()] } else { Vec::new() });
-        Survey { reports: up.iter().map(report).collect(), placements: [(SHARD, voters.to_vec())].into() }
+        Survey {
+            nodes: Vec::new(),
+            reports: up.iter().map(report).collect(),
+            placements: [(SHARD, voters.to_vec())].into(),
+        }
     }
 
     fn change(mut survey: Survey, change: impl Fn(u64, &mut GroupStatus)) -> Survey {

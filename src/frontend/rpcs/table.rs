@@ -93,9 +93,13 @@ macro_rules! rpcs {
             }
 
             fn handle(self, frontend: Frontend, call: Call) -> impl Future<Output = Result<$response>> + Send {
-                $handlers::$handler::handle(frontend, call, self)
+                rpcs!(@handle $long_poll $handlers::$handler::handle, frontend, call, self)
             }
         })*
+    };
+    (@handle Never $handler:path, $($argument:expr),*) => { $handler($($argument),*) };
+    (@handle $waits:ident $handler:path, $($argument:expr),*) => {
+        crate::frontend::long_poll::serve($($argument),*, $handler)
     };
     (@namespace Namespace $request:expr) => { Some($request.namespace.as_str()) };
     (@namespace Cluster $request:expr) => { None };

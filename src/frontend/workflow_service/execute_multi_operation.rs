@@ -8,12 +8,12 @@ use bristlecone_machine::time::duration_nanos;
 use bristlecone_proto::entity::{Rejection, UpdateWithStart};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ExecuteMultiOperationRequest, ExecuteMultiOperationResponse, StartWorkflowExecutionRequest,
-    UpdateWorkflowExecutionRequest, execute_multi_operation_request,
+    UpdateWorkflowExecutionRequest,
 };
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::updates::{no_wait, prepare_update};
+use crate::frontend::updates::{StartedRuns, no_wait, prepare_update, start_and_update, update_ref};
 use crate::frontend::{Frontend, Result, check};
 
 pub async fn handle(
@@ -37,32 +37,26 @@ pub async fn handle(
         (start, update) => return Err(failed(start.err(), update.err())),
     };
     start.namespace.clone_from(&request.namespace);
-    if start.request_id.is_empty() {
-        start.request_id = frontend.new_id();
-    }
     check::annotate_types(start.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &start.workflow_id);
     let pinned_to = frontend.version_to_reactivate(&namespace.record, start.versioning_override.as_ref());
+    let key = StartedRuns::key(&request.namespace, &start);
+    let watch = frontend.watch_update(&call, &entity, update_ref(&update), Some(key));
     let both = UpdateWithStart { start: Some(start), update: Some(update) };
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let execute = |both| frontend.workflows().update_with_start(&entity, both, call.work_deadline());
     let outcome = frontend
-        .wait_for_update(both, execute, |both| both.update.get_or_insert_default().wait_policy = no_wait())
+        .wait_for_update(
+            &call,
+            both,
+            execute,
+            |both| both.update.get_or_insert_default().wait_policy = no_wait(),
+            watch,
+        )
         .await;
     // The workflow may have started even if the update failed.
     frontend.reactivate(&namespace.record, pinned_to).await;
     outcome
-}
-
-fn start_and_update(
-    operations: Vec<execute_multi_operation_request::Operation>,
-) -> Option<(StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest)> {
-    use execute_multi_operation_request::operation::Operation;
-    let [first, second] = <[_; 2]>::try_from(operations).ok()?;
-    match (first.operation?, second.operation?) {
-        (Operation::StartWorkflow(start), Operation::UpdateWorkflow(update)) => Some((start, update)),
-        _ => None,
-    }
 }
 
 fn check_start(frontend: &Frontend, start: &StartWorkflowExecutionRequest, namespace: &str) -> Result<()> {

@@ -24,5 +24,7 @@ pub async fn handle(
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let poll = |request| frontend.workflows().poll_update(&entity, request, call.work_deadline());
-    frontend.wait_for_update(request, poll, |request| request.wait_policy = no_wait()).await
+    frontend
+        .wait_for_update(&call, request, poll, |request| request.wait_policy = no_wait(), std::future::pending())
+        .await
 }

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::frontend::call::Call;
 use crate::frontend::namespaces::entity_id;
-use crate::frontend::updates::{no_wait, prepare_update};
+use crate::frontend::updates::{no_wait, prepare_update, update_ref};
 use crate::frontend::{Frontend, Result};
 
 pub async fn handle(
@@ -24,7 +24,9 @@ pub async fn handle(
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
     let update = |request| frontend.workflows().update_workflow(&entity, request, call.work_deadline());
     let request_id = request.request.as_ref().map(|request| request.request_id.clone()).unwrap_or_default();
-    let response = frontend.wait_for_update(request, update, |request| request.wait_policy = no_wait()).await?;
+    let watch = frontend.watch_update(&call, &entity, update_ref(&request), None);
+    let response =
+        frontend.wait_for_update(&call, request, update, |request| request.wait_policy = no_wait(), watch).await?;
     Ok(UpdateWorkflowExecutionResponse { link: link_to(&response, &entity.namespace, request_id), ..response })
 }
 

@@ -115,6 +115,14 @@ impl NodeTls {
         self.0.as_ref().map(|shared| shared.peer_key.clone()).unwrap_or_default()
     }
 
+    /// Fails if the current external certificate names another node.
+    pub(super) fn check_named_node(&self, node_id: u64) -> anyhow::Result<()> {
+        let Some(certificate) = self.0.as_ref().and_then(|shared| shared.external_certificate()) else { return Ok(()) };
+        let named = named_node(&certificate)?.unwrap_or(node_id);
+        ensure!(named == node_id, "the certificate in --peer-cert names node {named}, but this is node {node_id}");
+        Ok(())
+    }
+
     /// Binds the keyring to the node's identity and stores it. Call this before the identity is stored. The node that
     /// creates a cluster also creates its CA.
     ///
@@ -124,9 +132,8 @@ impl NodeTls {
         let Some(shared) = &self.0 else { return Ok(()) };
         let (cluster_id, node_id) = (startup.identity.cluster_id.clone(), startup.identity.node_id);
         let mut keyring = Keyring { cluster_id, node_id, ..shared.source.with_token(&shared.keyring()) };
-        if let Some(certificate) = shared.external_certificate() {
-            let named = named_node(&certificate)?.unwrap_or(node_id);
-            ensure!(named == node_id, "the certificate in --peer-cert names node {named}, but this is node {node_id}");
+        if shared.source.is_external() {
+            self.check_named_node(node_id)?;
         } else if startup.authority.is_some() {
             keyring.authority.clone_from(&startup.authority);
         } else if startup.is_new {

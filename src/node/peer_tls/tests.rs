@@ -96,7 +96,7 @@ impl World {
     }
 
     fn remove(&mut self, node_id: u64) {
-        let change = SetMemberState { node_id, state: State::Removed.into(), relies_on: Vec::new() };
+        let change = SetMemberState { node_id, state: State::Removed.into(), ..Default::default() };
         if self.apply(meta_call::Kind::SetMemberState(change)).is_ok() {
             self.keyrings.remove(&node_id);
         }

@@ -61,6 +61,7 @@ pub(super) const METRICS: &[Metric] = &[
         .by(&["reason"])
         .zeroed(&[&["encoding", "depth", "elements"]]),
     counter("service_waits_ended_by_deletion", "Long polls that ended because their namespace was deleted."),
+    counter("service_waits_interrupted", "Long polls that were told to poll again in place of a transient error."),
     counter("visibility_queries_rejected", "Searches whose query was not accepted.")
         .by(&["reason"])
         .zeroed(&[&["invalid", "too_large"]]),

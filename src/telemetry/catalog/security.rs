@@ -11,6 +11,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("tls_handshake_failures", "Failed handshakes with clients.").by(&["port", "reason"]),
     gauge("peer_certificate_expiry_timestamp_seconds", "When this node's certificate expires, in Unix time."),
     counter("peer_tls_handshake_failures", "Failed handshakes with other nodes, in both directions.").by(&["reason"]),
+    gauge("restart_blocked", "1 while a missing or invalid file would stop the node from starting again."),
     gauge("file_reload_failing", "1 while the files on disk are invalid, and the last good ones are in use.")
         .by(&["files"]),
     counter("file_reloads", "Changes of watched files that were `applied` or `rejected`.")

@@ -42,6 +42,8 @@ pub(super) struct Condition {
     pub(super) latency: Option<RangeInclusive<Duration>>,
     pub(super) cut_since: Option<Instant>,
     pub(super) clogged: bool,
+    /// New connections in this direction get no response.
+    pub(super) drops_dials: bool,
 }
 
 #[derive(Debug)]
@@ -97,7 +99,7 @@ impl State {
     /// models TCP's retransmission.
     pub(super) fn heal(&mut self, from: &str, to: &str) {
         let condition = self.condition(from, to);
-        condition.clogged = false;
+        (condition.clogged, condition.drops_dials) = (false, false);
         let lasted = condition.cut_since.take().map(|since| since.elapsed().min(RETRANSMIT_DELAY_MAX));
         let Self { random, pipes, .. } = self;
         for pipe in pipes.values_mut().filter(|pipe| &*pipe.path.from == from && &*pipe.path.to == to) {

@@ -170,7 +170,7 @@ fn task_queue(number: u64) -> TaskQueue {
 }
 
 /// Counts the processes that ended without a graceful shutdown.
-fn crashes(world: &World) -> u64 {
+pub fn crashes(world: &World) -> u64 {
     world
         .counters
         .all()

@@ -22,6 +22,8 @@ pub(crate) mod b2_visibility;
 pub(crate) mod b31_coalescing;
 pub(crate) mod b3_liveness;
 pub(crate) mod b3_rows;
+pub(crate) mod b40_waiters;
+pub(crate) mod b41_readiness;
 pub(crate) mod b4_once;
 pub(crate) mod b4_schedules;
 pub mod b5_linear;

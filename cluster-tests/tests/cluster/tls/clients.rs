@@ -136,6 +136,10 @@ async fn the_cluster_script_runs_a_secured_cluster() {
     let first_port = (15_000..19_000).step_by(2).skip(std::process::id() as usize % 1_000).find(is_free);
     let script = Script { dir: cluster.node(1).dir.clone(), first_port: first_port.expect("free ports") };
 
+    for port in [script.first_port, script.first_port + 201] {
+        let _taken = TcpListener::bind(("127.0.0.1", port)).expect("a free port");
+        assert_error(&script.shell("$0 up --detach"), &format!("port {port}, which is in use"));
+    }
     assert!(assert_success(&script.shell("$0 up --secure --detach")).contains("TEMPORAL_TLS_SERVER_CA_CERT_PATH"));
     assert_success(&script.shell("eval \"$($0 env)\" && $1 cluster members"));
     let plain = format!("$1 cluster members --address 127.0.0.1:{}", script.first_port);

@@ -152,6 +152,15 @@ resources:
 shutdownDelaySeconds: 5
 # At least the delay plus 25.
 terminationGracePeriodSeconds: 40
+# How long a replaced pod must stay ready before the next one is stopped.
+minReadySeconds: 10
+
+# Jobs that run before an upgrade changes anything, and stop it if they fail. A rollback runs neither.
+upgradeChecks:
+  # `bristlecone cluster health`. Turn it off for an upgrade that repairs an unhealthy cluster.
+  health: true
+  # `bristlecone config validate`, with the new image, flags and files.
+  config: true
 
 # The Service for clients and workers. It has the API port, 7233, and the HTTP port, 7243.
 service:

@@ -18,6 +18,10 @@ spec:
     {{- if .Values.console.enabled }}
     {{- include "bristlecone.ingressRule" (list 8233 $policy.consoleFrom (not .Values.insecure)) | nindent 4 }}
     {{- end }}
+    {{- if $policy.apiFrom }}
+    {{- $check := dict "matchLabels" (include "bristlecone.selectorLabels" (list . "upgrade-check") | fromYaml) }}
+    {{- include "bristlecone.ingressRule" (list 7233 (list (dict "podSelector" $check)) true) | nindent 4 }}
+    {{- end }}
     {{- if .Values.backup.uri }}
     {{- $job := dict "matchLabels" (include "bristlecone.selectorLabels" (list . "backup-schedule") | fromYaml) }}
     {{- include "bristlecone.ingressRule" (list 7233 (list (dict "podSelector" $job)) true) | nindent 4 }}

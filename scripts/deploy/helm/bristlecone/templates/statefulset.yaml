@@ -21,6 +21,7 @@ spec:
   serviceName: {{ $name }}-headless
   # No pod is ready without a quorum, so they must start together. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
+  minReadySeconds: {{ .Values.minReadySeconds }}
   updateStrategy:
     type: RollingUpdate
   selector:
