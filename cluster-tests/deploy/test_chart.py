@@ -82,6 +82,14 @@ def wait_for_pods(namespace, count):
     return namespace.objects("pods")
 
 
+def test_backup_values_become_flags_of_the_schedule():
+    rendered = render({"backup": {"uri": "s3://b", "fullEvery": "3d", "verifyEvery": "6h", "force": True}})
+    usage = run(PROGRAM, "backup", "schedule", "--help")
+    for flag in ("--full-every=3d", "--verify-every=6h", "--force"):
+        assert f"- {flag}\n" in rendered and flag.partition("=")[0] in usage
+    assert "- --force\n" not in render({"backup": {"uri": "s3://b"}})
+
+
 def test_lints_and_has_the_servers_version():
     run("helm", "lint", "--strict", CHART)
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
@@ -111,6 +119,7 @@ def test_lints_and_has_the_servers_version():
         ({"tracing": {"sampleRatio": 0.1}}, "need tracing.endpoint"),
         ({"tracing": {"endpoint": "http://otel:4317", "existingCASecret": "ca"}}, "with https://"),
         ({"backup": {"continuous": True}}, "need backup.uri"),
+        ({"backup": {"verifyEvery": "6h"}}, "need backup.uri"),
         ({"restore": {"from": "s3://b"}}, "the same point"),
         ({"restore": {"from": "s3://b", "point": "p"}, "backup": {"uri": "s3://b"}}, "restore first"),
         ({"console": {"enabled": False, "publicPath": "/ui"}}, "need console.enabled"),

@@ -48,6 +48,7 @@ HEALTHY = {
     **dict.fromkeys(["cluster_quorum_lost", "cluster_unreachable_nodes", "cluster_under_replicated_groups"], 0),
     **dict.fromkeys([REQUESTS, ERRORS, LEADER_CHANGES, LAG, "storage_write_stall_seconds_total"], 0),
     **dict.fromkeys(['raft_commit_latency_bucket{le="0.01"}', 'raft_commit_latency_bucket{le="+Inf"}'], 0),
+    "backup_scheduled": 1,
     STARTED: -DAY,
     PEER_EXPIRY: DAY,
     "storage_capacity_bytes": 100 * GIB,
@@ -114,7 +115,10 @@ QUIET = {
     "development-server": {
         "n1": {name: [value] * (END + 1) for name, value in HEALTHY.items()}
         | dict.fromkeys(["cluster_failures_tolerated", "storage_capacity_bytes", "storage_free_bytes"], [0] * (END + 1))
+        | {"backup_scheduled": [0] * (END + 1)}
     },
+    "backups-turned-on-late": cluster({"backup_scheduled": between(0, 20, 0, 1)}),
+    "brief-store-outage": cluster(first={'backup_failing{step="prune"}': between(10, 30, 1)}),
     "large-disk": cluster({"storage_capacity_bytes": 10_000 * GIB, "storage_free_bytes": 500 * GIB}),
     "hourly-certificates": cluster({PEER_EXPIRY: lambda minute: 3_600 + minute // 10 * 600}),
     "brief-trouble": cluster(
@@ -161,6 +165,11 @@ FIRING = {
     "pressure": ("MemoryPressure", cluster(first={"memory_budget_pressure": lambda minute: int(minute % 5 > 0)})),
     "backup-overdue": ("BackupOverdue", cluster({"backup_overdue": 0}, first={"backup_overdue": 1})),
     "backup-gap": ("BackupGap", cluster(first={"backup_gaps": between(0, 20, 0, 1)})),
+    "backups-off": ("BackupNotScheduled", cluster({"backup_scheduled": 0})),
+    "backup-damaged": ("BackupDamaged", cluster({"backup_damaged": 0}, first={"backup_damaged": 1})),
+    "backup-unverified": ("BackupUnverified", cluster(first={"backup_verification_overdue": 1})),
+    "pruning-fails": ("BackupFailing", cluster(first={'backup_failing{step="prune"}': 1})),
+    "backup-shared": ("BackupShared", cluster(first={"backup_shared": 1})),
     "archival": ("ArchivalBehind", cluster(first={'archival_oldest_age_seconds{namespace="orders"}': per_minute(60)})),
     "dispute": ("ReplicasDisputed", cluster(first={"replica_check_disputed_groups": 1})),
     "repaired": ("NodeRepaired", cluster(first={"repairs_recent": 1, "repair_in_progress": 1})),

@@ -36,7 +36,7 @@ pub enum Feature {
     NewerRequests,
     /// The actual voters of each shard, and its move in progress, in the metadata.
     ReplicaMoves,
-    /// Scheduled verification of backups, and full backups at an interval.
+    /// Intervals for verification and full backups, the writers of log segments, and a restore point on shutdown.
     BackupVerification,
     /// A hold on a running cluster, and the permission for a clone to make outbound calls.
     OperatorHold,

@@ -22,6 +22,9 @@ pub enum Error {
     /// Something that a point needs is not in the store. Use a point that does not need it.
     #[error("the backup is incomplete: missing {0}")]
     Missing(String),
+    /// The store refuses to return an object, for example from cold storage. Other objects may be readable.
+    #[error(transparent)]
+    Refused(blob::Error),
     /// The key file is unreadable, or does not fit an object. The message names the remedy.
     #[error("{0}")]
     Key(String),

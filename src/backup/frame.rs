@@ -15,7 +15,7 @@
 //! The checksum is verified first and needs no key, so corruption is never reported as a wrong key or a newer format.
 
 use bytes::{Buf, BufMut, Bytes};
-use ring::aead::{Aad, NONCE_LEN, Nonce};
+use ring::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce};
 use ring::digest::{Context, Digest, SHA256};
 
 use super::{Error, KeyId, Keys};
@@ -25,6 +25,8 @@ pub(super) const HEADER_BYTES: usize = 34;
 pub(super) const CONTENT_BYTES_MAX: usize = 80 << 20;
 /// Maximum size of an object. zstd grows incompressible content by less than 1/128.
 pub(super) const OBJECT_BYTES_MAX: usize = CONTENT_BYTES_MAX + CONTENT_BYTES_MAX / 128;
+/// Every object is larger than this.
+pub(super) const FRAMING_BYTES: usize = HEADER_BYTES + CHECKSUM_BYTES;
 
 const MAGIC: [u8; 4] = *b"BCBK";
 const FORMAT: u8 = 1;
@@ -42,7 +44,17 @@ pub(super) struct Header {
 
 /// Frames `content` as the object `name`. `salt` must be random.
 pub(super) fn seal(name: &str, content: &[u8], keys: Option<&Keys>, salt: u128) -> Result<Bytes, Error> {
-    let failed = |reason: &str| Error::Invalid(format!("cannot write {name}: {reason}"));
+    seal_sized(|_| name.to_owned(), content, keys, salt)
+}
+
+/// Like [`seal`], for a name that depends on the size of the object.
+pub(super) fn seal_sized(
+    name_of: impl Fn(usize) -> String,
+    content: &[u8],
+    keys: Option<&Keys>,
+    salt: u128,
+) -> Result<Bytes, Error> {
+    let failed = |reason: &str| Error::Invalid(format!("cannot write {}: {reason}", name_of(content.len())));
     if content.len() > CONTENT_BYTES_MAX {
         return Err(failed(&format!("it has {} bytes, but the limit is {CONTENT_BYTES_MAX}", content.len())));
     }
@@ -50,6 +62,7 @@ pub(super) fn seal(name: &str, content: &[u8], keys: Option<&Keys>, salt: u128) 
         Header { key: keys.map(Keys::id), salt: keys.map_or(0, |_| salt), content_bytes: content.len() as u32 };
     let header = header.encode();
     let mut body = zstd::bulk::compress(content, ZSTD_LEVEL).map_err(|error| failed(&error.to_string()))?;
+    let name = &name_of(FRAMING_BYTES + body.len() + keys.map_or(0, |_| AES_256_GCM.tag_len()));
     if let Some(keys) = keys {
         let key = keys.current().for_object(&header, name);
         key.and_then(|key| key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut body).ok())

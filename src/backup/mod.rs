@@ -15,7 +15,9 @@
 mod chunk;
 mod error;
 mod frame;
+mod inventory;
 mod keys;
+mod lease;
 mod names;
 mod plan;
 mod points;
@@ -30,6 +32,7 @@ mod verify;
 
 pub use chunk::{CHUNK_BYTES, Cut, cut_chunk, position};
 pub use error::Error;
+pub use inventory::{BasePoints, Inventory};
 pub use keys::{KeyId, Keys};
 pub use names::{PointRef, format_time};
 pub use plan::{GroupPlan, RestorePlan};
@@ -38,4 +41,4 @@ pub use prune::{PruneOptions, Pruned};
 pub use reader::{GroupReader, Progress, Rows};
 pub use repository::{Repository, SEGMENT_BYTES};
 pub use summary::{BaseSummary, Summary, TimeRange};
-pub use verify::Verified;
+pub use verify::{ReadLimits, Verified};

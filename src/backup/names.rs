@@ -4,11 +4,13 @@
 //! ```text
 //! bases/<base id>/<group>-<random>.chunk
 //! bases/<base id>/<manifest id>.manifest
-//! log/<group>/<last index>-<first index>-<random>.log
+//! leases/<point id>_<random>.lease
+//! log/<group>/<last index>-<first index>-<random>-<writer>-<size>.log
 //! points/<day>/<hour>/<point id>_<base id>_<state>_<kind>.point
 //! ```
 //! Ids start with a UTC time, and indexes have 20 digits, so names sort in order. A segment's name starts with its last
-//! index, so that a listing can start at the first segment that reaches past a position.
+//! index, so that a listing can start at the first segment that reaches past a position. Older versions end it after
+//! the random part, and ignore what follows.
 
 use bristlecone_proto::backup::Point;
 use bristlecone_storage::runtime::UnixNanos;
@@ -17,9 +19,11 @@ use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use prost::Message;
 
+use super::frame::FRAMING_BYTES;
 use crate::blob::Object;
 
 pub(super) const BASES: &str = "bases";
+pub(super) const LEASES: &str = "leases";
 pub(super) const LOG: &str = "log";
 pub(super) const POINTS: &str = "points";
 pub(super) const MANIFEST_SUFFIX: &str = ".manifest";
@@ -50,6 +54,10 @@ pub(super) struct SegmentRef {
     pub first: u64,
     pub last: u64,
     pub bytes: u64,
+    /// The coordinator that had it stored, or 0 if that is unknown.
+    pub writer: u64,
+    /// The object does not have the size with which it was written.
+    pub has_wrong_size: bool,
 }
 
 /// Formats a time as RFC 3339 in UTC, with milliseconds.
@@ -101,7 +109,10 @@ impl SegmentRef {
     pub(super) fn parse(object: &Object) -> Option<Self> {
         let mut parts = object.key.rsplit('/').next()?.strip_suffix(".log")?.split('-');
         let (last, first) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
-        (first <= last).then(|| Self { key: object.key.clone(), first, last, bytes: object.bytes })
+        let writer = parts.nth(1).map_or(Ok(0), |writer| u64::from_str_radix(writer, 16)).ok()?;
+        let bytes = object.bytes;
+        let has_wrong_size = parts.next().map_or(bytes <= FRAMING_BYTES as u64, |size| size.parse() != Ok(bytes));
+        (first <= last).then(|| Self { key: object.key.clone(), first, last, bytes, writer, has_wrong_size })
     }
 }
 
@@ -139,13 +150,22 @@ pub(super) fn log_dir(group: u64) -> String {
     format!("{LOG}/{group}")
 }
 
-pub(super) fn segment(log_dir: &str, first: u64, last: u64, random: u128) -> String {
-    format!("{}-{first:020}-{}.log", segments_from(log_dir, last), suffix(random))
+pub(super) fn segment(log_dir: &str, first: u64, last: u64, random: u128, writer: u64, bytes: usize) -> String {
+    format!("{}-{first:020}-{}-{writer:x}-{bytes}.log", segments_from(log_dir, last), suffix(random))
 }
 
 /// Returns a key that sorts directly before all segments that end at or after `index`.
 pub(super) fn segments_from(log_dir: &str, index: u64) -> String {
     format!("{log_dir}/{index:020}")
+}
+
+pub(super) fn lease(point_id: &str, random: u128) -> String {
+    format!("{LEASES}/{point_id}_{}.lease", suffix(random))
+}
+
+/// Returns the time of the point that a lease protects, or `None` if `key` is not the name of a lease.
+pub(super) fn leased_time(key: &str) -> Option<UnixNanos> {
+    time_of(key.rsplit('/').next()?.strip_suffix(".lease")?.split_once('_')?.0)
 }
 
 /// Returns the directory of the points in the same hour as `time`.

@@ -1,6 +1,6 @@
 //! Works out which objects a point needs, and checks that they exist, before any row is read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::backup::{Base, Chunk, GroupBase, GroupPosition, Point};
@@ -40,20 +40,33 @@ pub struct GroupPlan {
 }
 
 impl Repository {
-    /// Reads a point and its manifest, and checks by listing that its chunks and log entries exist.
+    /// Reads a point and its manifest, and checks by listing that its chunks and log segments exist, with
+    /// the right sizes.
     ///
     /// # Errors
-    /// [`Error::Missing`], [`Error::Corrupt`], [`Error::Key`], [`Error::Unsupported`] or [`Error::Store`].
+    /// [`Error::Missing`], [`Error::Corrupt`], [`Error::Refused`], [`Error::Key`], [`Error::Unsupported`] or
+    /// [`Error::Store`].
     pub async fn open_point(&self, name: &PointRef) -> Result<RestorePlan, Error> {
         let point = self.read_point(name).await?;
-        let plan = self.plan(name, point).await?;
-        self.check_chunks_exist(&plan).await?;
-        for group in &plan.groups {
-            if let (_, Some(gap)) = group.route(group.start.index) {
-                return Err(gap);
-            }
-        }
-        Ok(plan)
+        let mut groups = Vec::new();
+        self.check_groups(&point, |group| groups.push(group)).await?;
+        Ok(RestorePlan { name: name.clone(), point, groups })
+    }
+
+    /// Makes the checks of [`Repository::open_point`] for a point that need not be stored yet, one group at a time.
+    ///
+    /// # Errors
+    /// As for [`Repository::open_point`].
+    pub async fn check_point(&self, point: &Point) -> Result<(), Error> {
+        self.check_groups(point, drop).await
+    }
+
+    /// Reads a point, and makes the checks of [`Repository::check_point`].
+    ///
+    /// # Errors
+    /// As for [`Repository::open_point`].
+    pub async fn check_stored_point(&self, name: &PointRef) -> Result<(), Error> {
+        self.check_point(&self.read_point(name).await?).await
     }
 
     /// Reads a point, without checking for the objects that it needs.
@@ -78,47 +91,60 @@ impl Repository {
         Ok(base)
     }
 
-    /// Builds the plan without checking that it is complete.
-    pub(super) async fn plan(&self, name: &PointRef, point: Point) -> Result<RestorePlan, Error> {
-        let base = self.read_manifest(&point).await?;
-        let mut groups = Vec::new();
+    async fn check_groups(&self, point: &Point, mut accept: impl FnMut(GroupPlan)) -> Result<(), Error> {
+        let base = self.read_manifest(point).await?;
+        self.check_chunks_exist(&base).await?;
         for target in &point.groups {
-            let GroupBase { start, chunks } = (base.groups.iter())
-                .find(|group| group.start.as_ref().map(group_of) == Some(group_of(target)))
-                .ok_or_else(|| self.base_mismatch(name, target))?
-                .clone();
-            let (start, dir) = (start.unwrap_or_default(), names::log_dir(group_of(target)));
-            let segments = self.segments(&dir, start.index, target.index).await?;
-            let group = GroupPlan { target: *target, start, chunks, segments, log_name: self.name(&dir) };
-            if !group.follows_base(target) {
-                return Err(self.base_mismatch(name, target));
+            let group = self.plan_group(&base, target, &point.writers).await?;
+            if let (_, Some(gap)) = group.route(group.start.index) {
+                return Err(gap);
             }
-            groups.push(group);
+            accept(group);
         }
-        Ok(RestorePlan { name: name.clone(), point, groups })
+        Ok(())
     }
 
-    pub(super) fn base_mismatch(&self, name: &PointRef, target: &GroupPosition) -> Error {
-        Error::corrupt(&self.name(&name.key()), format_args!("group {} does not follow its base", group_of(target)))
+    /// Builds a group's plan without checking that it is complete.
+    pub(super) async fn plan_group(
+        &self,
+        base: &Base,
+        target: &GroupPosition,
+        writers: &[u64],
+    ) -> Result<GroupPlan, Error> {
+        let GroupBase { start, chunks } = (base.groups.iter())
+            .find(|group| group.start.as_ref().map(group_of) == Some(group_of(target)))
+            .ok_or_else(|| self.base_mismatch(&base.id, target))?
+            .clone();
+        let (start, dir) = (start.unwrap_or_default(), names::log_dir(group_of(target)));
+        let mut segments = self.segments(&dir, start.index, target.index, writers).await?;
+        drop_superseded(&mut segments, writers);
+        let group = GroupPlan { target: *target, start, chunks, segments, log_name: self.name(&dir) };
+        if group.follows_base(target) { Ok(group) } else { Err(self.base_mismatch(&base.id, target)) }
     }
 
-    /// Lists the segments that have entries in `after + 1..=until`. It stops at the first segment beyond them, unless
-    /// there is a gap, which a longer segment that ends even later may close.
-    async fn segments(&self, dir: &str, after: u64, until: u64) -> Result<Vec<SegmentRef>, Error> {
+    pub(super) fn base_mismatch(&self, base_id: &str, target: &GroupPosition) -> Error {
+        let reason = format!("it does not lead to a point's entry {} of group {}", target.index, group_of(target));
+        Error::corrupt(&self.name(&names::base_dir(base_id)), reason)
+    }
+
+    /// Lists the segments of `writers` that have entries in `after + 1..=until`. It stops at the last writer's first
+    /// segment beyond them, unless there is a gap, which a longer segment that ends even later may close.
+    async fn segments(&self, dir: &str, after: u64, until: u64, writers: &[u64]) -> Result<Vec<SegmentRef>, Error> {
+        let last_writer = writers.last().copied().unwrap_or(0);
         let (mut segments, mut reached) = (Vec::new(), after);
         if until <= after {
             return Ok(segments);
         }
         let mut objects = self.objects(dir, Some(names::segments_from(dir, after + 1)));
         while let Some(object) = objects.try_next().await? {
-            match SegmentRef::parse(&object) {
+            match SegmentRef::parse(&object).filter(|it| it.writer == 0 || writers.contains(&it.writer)) {
                 Some(segment) if segment.first <= until => {
-                    if segment.first <= reached.saturating_add(1) {
+                    if segment.first <= reached.saturating_add(1) && !segment.has_wrong_size {
                         reached = reached.max(segment.last);
                     }
                     segments.push(segment);
                 }
-                Some(_) if reached >= until => break,
+                Some(segment) if reached >= until && segment.writer == last_writer => break,
                 Some(_) | None => {}
             }
             if segments.len() > SEGMENTS_MAX {
@@ -131,10 +157,10 @@ impl Repository {
         Ok(segments)
     }
 
-    async fn check_chunks_exist(&self, plan: &RestorePlan) -> Result<(), Error> {
-        let chunks = plan.groups.iter().flat_map(|group| &group.chunks);
+    async fn check_chunks_exist(&self, base: &Base) -> Result<(), Error> {
+        let chunks = base.groups.iter().flat_map(|group| &group.chunks);
         let mut unseen: BTreeMap<&str, u64> = chunks.map(|chunk| (chunk.object.as_str(), chunk.stored_bytes)).collect();
-        let mut objects = self.objects(&names::base_dir(&plan.point.base_id), None);
+        let mut objects = self.objects(&names::base_dir(&base.id), None);
         while let Some(object) = objects.try_next().await? {
             if let Some(expected) = unseen.remove(object.key.as_str()).filter(|bytes| *bytes != object.bytes) {
                 let reason = format!("it has {} bytes instead of {expected}", object.bytes);
@@ -171,18 +197,35 @@ impl GroupPlan {
     /// Chooses segments that lead from entry `after` to the target, or as far as the first gap, which is also returned.
     pub(super) fn route(&self, after: u64) -> (Vec<&SegmentRef>, Option<Error>) {
         let (mut route, mut reached) = (Vec::new(), after);
-        for segment in &self.segments {
+        for segment in self.segments.iter().filter(|segment| !segment.has_wrong_size) {
             if reached < self.target.index && reached < segment.last && segment.first <= reached + 1 {
                 reached = segment.last;
                 route.push(segment);
             }
         }
         let gap = (reached < self.target.index).then(|| {
+            if let Some(skipped) = self.segments.iter().find(|it| it.first <= reached + 1 && reached < it.last) {
+                let file = skipped.key.rsplit('/').next().unwrap_or_default();
+                let reason = format!("it has {} bytes, which is not the size that was written", skipped.bytes);
+                return Error::corrupt(&format!("{}/{file}", self.log_name), reason);
+            }
             let resumes = self.segments.iter().map(|segment| segment.first).filter(|first| *first > reached).min();
             let last = resumes.map_or(self.target.index, |first| first - 1);
             Error::Missing(format!("entries {} to {last} in {}", reached + 1, self.log_name))
         });
         (route, gap)
+    }
+}
+
+/// Drops the segments that reach into the entries of a later writer. If that writer ran on a copy of the disks, the
+/// earlier one may have gone on to store other entries under the same indexes.
+fn drop_superseded(segments: &mut Vec<SegmentRef>, writers: &[u64]) {
+    let mut later = BTreeSet::new();
+    for writer in writers.iter().rev() {
+        later.insert(*writer);
+        if let Some(first) = segments.iter().filter(|it| it.writer == *writer).map(|it| it.first).min() {
+            segments.retain(|segment| segment.last < first || later.contains(&segment.writer));
+        }
     }
 }
 

@@ -79,6 +79,14 @@ impl Repository {
         Ok(false)
     }
 
+    /// Returns whether `point` is still in the store.
+    ///
+    /// # Errors
+    /// [`Error::Store`].
+    pub async fn has_point(&self, point: &PointRef) -> Result<bool, Error> {
+        Ok(self.point_with_id(&point.id).await?.is_some())
+    }
+
     fn points_in(&self, dir: &str) -> BoxStream<'static, Result<PointRef, Error>> {
         self.objects(dir, None).try_filter_map(|object| ready(Ok(PointRef::parse(&object.key)))).boxed()
     }

@@ -1,9 +1,11 @@
 //! Deletes the backups that are older than the retention.
 //!
 //! # Contract
-//! - The newest point is kept. So is the one that the cluster continues from, which differs if the newest was
-//!   recovered from disks or is dated in the future. Nothing is deleted unless these are complete, because an older
-//!   backup would then be the only usable one.
+//! - Every time within the retention stays restorable, so the last point before it is kept. That point replaces the
+//!   older ones, and is read back before any of them is deleted. If it cannot be restored, the newest point must be
+//!   restorable, and the last earlier one that is restorable is kept too.
+//! - Points that were recovered from disks or are dated in the future replace no regular point.
+//! - Nothing is deleted while the newest point is incomplete, and nothing that has a lease.
 //! - Points are deleted before the objects that they need, so an interruption leaves no point without its data. The
 //!   next run deletes the rest.
 //! - A base without points may be in progress. It is kept while it is the newest, or has been written to recently. It
@@ -14,13 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::time::Duration;
 
+use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::UnixNanos;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 
 use super::chunk::group_of;
 use super::names::{self, SegmentRef};
-use super::{Error, PointRef, Progress, Repository};
+use super::{Error, PointRef, Progress, ReadLimits, Repository};
 use crate::blob::Object;
 
 /// How long a base without points must have been idle to count as abandoned, once a later one has started.
@@ -32,10 +35,12 @@ const CONCURRENT_DELETES: usize = 16;
 pub struct PruneOptions {
     /// The current time.
     pub now: UnixNanos,
-    /// Points that are older than this are deleted.
+    /// The period before `now` that stays restorable.
     pub keep: Duration,
-    /// Only count what would be deleted.
+    /// Only count what would be deleted. It reads as much as a real prune.
     pub dry_run: bool,
+    /// The limits for reading points back.
+    pub limits: ReadLimits,
 }
 
 /// The objects that were deleted, or would be in a dry run.
@@ -55,11 +60,19 @@ pub struct Pruned {
     pub log_kept_because: Option<String>,
 }
 
+/// The points that decide what may be deleted.
+#[derive(Default)]
+struct Bounds {
+    oldest: Option<PointRef>,
+    /// The point from which the start of the retention would be restored.
+    at_cutoff: Option<PointRef>,
+    /// The newest point that is not dated in the future.
+    newest: Option<PointRef>,
+}
+
 /// The points, divided into those that stay and those that go.
 #[derive(Default)]
 struct Survey {
-    /// The points that are kept at any age, oldest first.
-    protected: Vec<PointRef>,
     /// The oldest kept point of each base.
     kept: BTreeMap<String, PointRef>,
     /// The bases that have any point.
@@ -78,21 +91,21 @@ impl Repository {
     /// cancelled at any moment. `progress` receives the size of each deleted object.
     ///
     /// # Errors
-    /// As for [`Repository::open_point`] on the newest point, in which case nothing was deleted, or [`Error::Store`].
+    /// As for [`Repository::open_point`] on a point that must remain, in which case nothing was deleted, or
+    /// [`Error::Store`].
     pub async fn prune(&self, options: PruneOptions, progress: Progress) -> Result<Pruned, Error> {
         let keep = UnixNanos::try_from(options.keep.as_nanos()).unwrap_or(UnixNanos::MAX);
-        let cutoff = options.now.saturating_sub(keep);
+        let replaced = self.replaced_before(options.now.saturating_sub(keep), options).await?;
+        // Leases come last, because reading back can take long.
+        let cutoff = self.oldest_leased(options).await?.map_or(replaced, |leased| leased.min(replaced));
         // List the bases first: one that is started and finished during the survey must not look abandoned.
         let mut bases = self.store.list_dirs(names::BASES).await?;
         bases.retain(|id| names::time_of(id).is_some());
-        let survey = self.survey(cutoff, options.now).await?;
-        for point in &survey.protected {
-            self.open_point(point).await?;
-        }
+        let survey = self.survey(cutoff).await?;
         let oldest_kept = survey.kept.values().min_by_key(|point| &point.id).cloned();
         let pruned = Pruned { oldest_kept, ..Pruned::default() };
         let mut pruner = Pruner { repository: self, options, progress, pruned };
-        pruner.delete_points(&survey, cutoff).await?;
+        pruner.delete_points(cutoff).await?;
         pruner.delete_bases(&survey, &bases).await?;
         match self.log_starts(&survey).await {
             Ok(starts) => pruner.delete_log(starts).await?,
@@ -102,24 +115,60 @@ impl Repository {
         Ok(pruner.pruned)
     }
 
-    async fn survey(&self, cutoff: UnixNanos, now: UnixNanos) -> Result<Survey, Error> {
-        let (mut survey, mut newest, mut consistent) = (Survey::default(), None, None);
-        let mut points = self.points();
+    /// Returns the time before which the points have a replacement that was read back. It is not after `cutoff`.
+    async fn replaced_before(&self, cutoff: UnixNanos, options: PruneOptions) -> Result<UnixNanos, Error> {
+        let Bounds { oldest, at_cutoff, newest } = self.bounds(cutoff, options.now).await?;
+        let Some(newest) = newest else { return Ok(UnixNanos::MIN) };
+        self.check_stored_point(&newest).await?;
+        let Some(at_cutoff) = at_cutoff.filter(|point| Some(point) != oldest.as_ref()) else {
+            return Ok(UnixNanos::MIN);
+        };
+        let Some(fault) = self.fault_of(&at_cutoff, options.limits).await? else { return Ok(at_cutoff.time) };
+        if at_cutoff == newest {
+            return Err(fault);
+        }
+        if let Some(fault) = self.fault_of(&newest, options.limits).await? {
+            return Err(fault);
+        }
+        for base in self.inventory(at_cutoff.time, 0).await?.bases.into_values().rev() {
+            let restorable = self.read_back(&base.samples, options.limits).await?.restorable;
+            if let Some(time) = restorable.last().and_then(|id| names::time_of(id)) {
+                return Ok(time);
+            }
+        }
+        Ok(at_cutoff.time)
+    }
+
+    async fn bounds(&self, cutoff: UnixNanos, now: UnixNanos) -> Result<Bounds, Error> {
+        let (mut bounds, mut points) = (Bounds::default(), self.points());
+        while let Some(point) = points.try_next().await?.filter(|point| point.time <= now) {
+            bounds.oldest.get_or_insert_with(|| point.clone());
+            if !point.is_inconsistent || bounds.newest.as_ref().is_none_or(|newest| newest.is_inconsistent) {
+                if point.time <= cutoff {
+                    bounds.at_cutoff = Some(point.clone());
+                }
+                bounds.newest = Some(point);
+            }
+        }
+        Ok(bounds)
+    }
+
+    /// Reads a point back, and returns why it cannot be restored.
+    async fn fault_of(&self, point: &PointRef, limits: ReadLimits) -> Result<Option<Error>, Error> {
+        let mut verified = self.read_back(std::slice::from_ref(point), limits).await?;
+        let is_restorable = verified.restorable.contains(&point.id) || planted::has(Bug::PrunedWithoutReadBack);
+        let unknown = || Error::Missing(format!("a part of point {}", point.id));
+        Ok((!is_restorable).then(|| verified.faults.pop().unwrap_or_else(unknown)))
+    }
+
+    async fn survey(&self, cutoff: UnixNanos) -> Result<Survey, Error> {
+        let (mut survey, mut points) = (Survey::default(), self.points());
         while let Some(point) = points.try_next().await? {
             survey.finished.insert(point.base_id.clone());
             if point.time >= cutoff {
-                survey.keep(&point);
+                survey.kept.entry(point.base_id.clone()).or_insert(point);
             }
-            if !point.is_inconsistent && point.time <= now {
-                consistent = Some(point.clone());
-            }
-            newest = Some(point);
         }
-        for point in consistent.into_iter().chain(newest) {
-            survey.keep(&point);
-            survey.protected.push(point);
-        }
-        survey.protected.dedup();
         Ok(survey)
     }
 
@@ -147,23 +196,12 @@ impl Repository {
     }
 }
 
-impl Survey {
-    fn keep(&mut self, point: &PointRef) {
-        self.kept.entry(point.base_id.clone()).or_insert_with(|| point.clone());
-    }
-}
-
 impl Pruner<'_> {
-    async fn delete_points(&mut self, survey: &Survey, cutoff: UnixNanos) -> Result<(), Error> {
-        // A point that was written since the survey may be older than the cutoff, but it is the newest.
-        let Some(newest) = survey.protected.last().map(PointRef::key) else {
-            return Ok(());
-        };
-        let protected = survey.protected.clone();
-        let is_expired = move |point: PointRef| point.time < cutoff && !protected.contains(&point);
+    async fn delete_points(&mut self, cutoff: UnixNanos) -> Result<(), Error> {
         let expired = (self.repository.objects(names::POINTS, None))
-            .try_take_while(move |object| ready(Ok(object.key < newest)))
-            .try_filter(move |object| ready(PointRef::parse(&object.key).is_some_and(&is_expired)));
+            .try_filter_map(|object| ready(Ok(PointRef::parse(&object.key).map(|point| (point.time, object)))))
+            .try_take_while(move |(time, _)| ready(Ok(*time < cutoff)))
+            .map_ok(|(_, object)| object);
         self.pruned.points = self.delete(expired.boxed()).await?;
         Ok(())
     }

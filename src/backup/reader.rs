@@ -86,7 +86,7 @@ impl Repository {
         }
     }
 
-    pub(super) async fn read_part(&self, part: Part) -> Result<Content, Error> {
+    async fn read_part(&self, part: Part) -> Result<Content, Error> {
         let object = self.get(part.key()).await?;
         self.decode_part(part, object).await
     }
@@ -98,7 +98,7 @@ impl Repository {
         }
     }
 
-    async fn decode_part(&self, part: Part, object: Bytes) -> Result<Content, Error> {
+    pub(super) async fn decode_part(&self, part: Part, object: Bytes) -> Result<Content, Error> {
         let key = part.key().to_owned();
         let decode = move |content: Bytes, checksum: &[u8]| match part {
             Part::Chunk(chunk) => decode_chunk(&chunk, content, checksum).map(Content::Chunk),

@@ -28,7 +28,7 @@ pub struct Repository {
     pub(super) store: Store,
     keys: Option<Keys>,
     pub(super) tasks: Tasks,
-    entropy: Arc<dyn Entropy>,
+    pub(super) entropy: Arc<dyn Entropy>,
 }
 
 impl Repository {
@@ -108,15 +108,23 @@ impl Repository {
     }
 
     /// Stores committed entries, at least one, and returns the size of the object. Segments may overlap.
+    /// Unless `writer` is 0, only the points that list it in their `writers` use the segment.
     ///
     /// # Errors
     /// As for [`Repository::put_chunk`].
-    pub async fn put_log(&self, segment: LogSegment) -> Result<u64, Error> {
+    pub async fn put_log(&self, segment: LogSegment, writer: u64) -> Result<u64, Error> {
         let (first, count) = (segment.first_index, segment.entries.len() as u64);
         let last = count.checked_sub(1).and_then(|more| first.checked_add(more));
         let last = last.ok_or_else(|| Error::Invalid("a log segment has no entries".into()))?;
-        let key = names::segment(&names::log_dir(segment.group_id), first, last, self.entropy.next());
-        Ok(self.put(&key, move || segment.encode_to_vec().into()).await?.len() as u64)
+        let (dir, random) = (names::log_dir(segment.group_id), self.entropy.next());
+        let (full_dir, keys, salt) = (self.name(&dir), self.keys.clone(), self.entropy.next());
+        let name_in = move |dir: &str, bytes| names::segment(dir, first, last, random, writer, bytes);
+        let seal =
+            move || frame::seal_sized(|bytes| name_in(&full_dir, bytes), &segment.encode_to_vec(), keys.as_ref(), salt);
+        let object = self.tasks.blocking(seal).await?;
+        let bytes = object.len();
+        self.store.put(&name_in(&dir, bytes), object).await?;
+        Ok(bytes as u64)
     }
 
     /// Stores a point. Its manifest, and every group's entries from the base's `start` to the point, must be stored
@@ -176,6 +184,7 @@ impl Repository {
     pub(super) async fn get_prefix(&self, key: &str, bytes: usize) -> Result<Bytes, Error> {
         self.store.get_range(key, 0..bytes as u64).await.map_err(|error| match error {
             blob::Error::NotFound(_) => Error::Missing(self.name(key)),
+            blob::Error::Denied(_) => Error::Refused(error),
             other => other.into(),
         })
     }

@@ -10,7 +10,7 @@ use super::frame::{HEADER_BYTES, Header};
 use super::{Error, KeyId, PointRef, Repository, names};
 
 /// Points that are further apart than this belong to different ranges, unless the cluster was idle between them.
-const RANGE_GAP_MAX: UnixNanos = 30 * 1_000_000_000;
+pub(super) const RANGE_GAP_MAX: UnixNanos = 30 * 1_000_000_000;
 
 /// The backups of one cluster.
 #[derive(Debug, Default)]
@@ -64,9 +64,14 @@ impl Repository {
         }
         let mut summary = Summary { log_bytes: self.bytes_in(names::LOG).await?, ..Summary::default() };
         for (id, points) in bases {
+            let bytes = self.bytes_in(&names::base_dir(&id)).await?;
+            // Some stores keep listing the directory of a pruned base.
+            if bytes == 0 && points.is_empty() {
+                continue;
+            }
             let (complete, problem) = self.count_complete(&points).await?;
             summary.bases.push(BaseSummary {
-                bytes: self.bytes_in(&names::base_dir(&id)).await?,
+                bytes,
                 key: self.key_of_base(&id).await?,
                 id,
                 points: points.len(),
@@ -101,7 +106,7 @@ impl Repository {
         let Some(point) = point else {
             return Ok(None);
         };
-        match self.open_point(point).await {
+        match self.check_stored_point(point).await {
             Err(error @ Error::Store(_)) => Err(error),
             opened => Ok(opened.err()),
         }
@@ -117,6 +122,7 @@ impl Repository {
             match self.get_prefix(&object.key, HEADER_BYTES).await.and_then(|it| Header::decode(&object.key, &it)) {
                 Ok(header) => return Ok(header.key),
                 Err(error @ Error::Store(_)) => return Err(error),
+                Err(Error::Refused(_)) => break,
                 Err(_) => {}
             }
         }

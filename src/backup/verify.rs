@@ -3,21 +3,42 @@
 //! The points of one base share their work: its chunks are read once, and its log is replayed once, past each point.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
-use bristlecone_proto::backup::{GroupPosition, LogSegment, Point};
+use bristlecone_proto::backup::{Base, GroupPosition, LogSegment, Point};
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::chunk::group_of;
 use super::reader::{Content, Part, entries_between};
 use super::replay::ChunkReplay;
-use super::{Error, GroupPlan, PointRef, Progress, Repository};
+use super::{CHUNK_BYTES, Error, GroupPlan, PointRef, Progress, Repository};
 
 /// Maximum number of faults that are described. Further ones are only counted.
 const FAULTS_MAX: usize = 1_000;
-const CONCURRENT_CHUNKS: usize = 3;
-const CONCURRENT_SEGMENTS: usize = 8;
-const CONCURRENT_POINTS: usize = 32;
+const CONCURRENT_OBJECTS: usize = 16;
+/// The pauses before an object is requested again, so that a brief outage does not discard a long verification.
+const RETRY_PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(4), Duration::from_secs(15)];
+
+/// The memory and bandwidth that a verification may use. The default suits a process that does nothing else.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadLimits {
+    /// The total stored size of the objects that are fetched at once. A larger object is fetched alone.
+    pub fetched_bytes: usize,
+    /// The number of objects that are decoded at once, at least 1.
+    pub decoded_objects: usize,
+    /// The download rate, or 0 for no limit.
+    pub bytes_per_second: u64,
+}
+
+impl Default for ReadLimits {
+    fn default() -> Self {
+        Self { fetched_bytes: 3 * CHUNK_BYTES, decoded_objects: 3, bytes_per_second: 0 }
+    }
+}
 
 /// The result of [`Repository::verify`].
 #[derive(Debug, Default)]
@@ -38,6 +59,7 @@ pub struct Verified {
 
 struct Verifier {
     repository: Repository,
+    limits: ReadLimits,
     planned: Progress,
     progress: Progress,
     verified: Verified,
@@ -50,38 +72,68 @@ struct Walk {
     ahead: Vec<(GroupPosition, usize)>,
     /// The numbers of the points whose cursor the replay had at their index.
     confirmed: BTreeSet<usize>,
-    /// The first position at which it had another cursor.
-    diverged: Option<GroupPosition>,
+    /// The positions and numbers of the points at which it had another cursor.
+    diverged: Vec<(GroupPosition, usize)>,
 }
 
 impl Repository {
     /// Verifies `points`. `planned` receives the size of further objects to read, and `progress` that of each one read.
     ///
     /// # Errors
-    /// [`Error::Store`], or [`Error::Key`] if the keys open none of the points. Neither says that a backup is faulty.
+    /// [`Error::Store`], or [`Error::Key`] or [`Error::Refused`] if none of the points can be opened. None says
+    /// that a backup is faulty.
     pub async fn verify(&self, points: &[PointRef], planned: Progress, progress: Progress) -> Result<Verified, Error> {
+        let (repository, limits, verified) = (self.clone(), ReadLimits::default(), Verified::default());
+        Verifier { repository, limits, planned, progress, verified }.run(points).await
+    }
+
+    /// Like [`Repository::verify`], within `limits`.
+    ///
+    /// # Errors
+    /// Only [`Error::Store`]. Points that cannot be opened are among the faults.
+    pub async fn read_back(&self, points: &[PointRef], limits: ReadLimits) -> Result<Verified, Error> {
+        let progress: Progress = Arc::new(|_| ());
+        let (repository, planned, verified) = (self.clone(), progress.clone(), Verified::default());
+        let verifier = Verifier { repository, limits, planned, progress, verified };
+        verifier.run(points).await.or_else(|error| match error {
+            Error::Store(_) => Err(error),
+            fault => Ok(Verified { faults: vec![fault], fault_count: 1, ..Verified::default() }),
+        })
+    }
+
+    async fn get_with_retries(&self, key: &str) -> Result<Bytes, Error> {
+        for pause in RETRY_PAUSES {
+            match self.get(key).await {
+                Err(Error::Store(_)) => sleep(pause).await,
+                outcome => return outcome,
+            }
+        }
+        self.get(key).await
+    }
+}
+
+impl Verifier {
+    async fn run(mut self, points: &[PointRef]) -> Result<Verified, Error> {
         let mut bases: BTreeMap<(&str, bool), Vec<PointRef>> = BTreeMap::new();
         for point in points {
             bases.entry((&point.base_id, point.is_inconsistent)).or_default().push(point.clone());
         }
-        let mut verifier = Verifier { repository: self.clone(), planned, progress, verified: Verified::default() };
         let mut is_any_readable = false;
         for names in bases.into_values() {
-            for points in verifier.read_points(names).await?.into_values() {
+            for points in self.read_points(names).await?.into_values() {
                 is_any_readable = true;
-                verifier.check_points(&points).await?;
+                self.check_points(&points).await?;
             }
         }
-        let mut verified = verifier.verified;
-        let is_locked_out = !is_any_readable && verified.faults.iter().all(|fault| matches!(fault, Error::Key(_)));
+        let mut verified = self.verified;
+        let is_locked_out =
+            !is_any_readable && verified.faults.iter().all(|fault| matches!(fault, Error::Key(_) | Error::Refused(_)));
         match verified.faults.pop_if(|_| is_locked_out) {
             Some(error) => Err(error),
             None => Ok(verified),
         }
     }
-}
 
-impl Verifier {
     /// Returns the readable points, by manifest.
     async fn read_points(&mut self, names: Vec<PointRef>) -> Result<BTreeMap<String, Vec<(PointRef, Point)>>, Error> {
         let repository = self.repository.clone();
@@ -89,7 +141,7 @@ impl Verifier {
             let repository = repository.clone();
             async move { repository.read_point(&name).await.map(|point| (name, point)) }
         });
-        let (mut reads, mut points) = (reads.buffered(CONCURRENT_POINTS).boxed(), BTreeMap::<_, Vec<_>>::new());
+        let (mut reads, mut points) = (reads.buffered(CONCURRENT_OBJECTS).boxed(), BTreeMap::<_, Vec<_>>::new());
         while let Some(read) = reads.next().await {
             if let Some((name, point)) = self.record(read)? {
                 points.entry(point.manifest_id.clone()).or_default().push((name, point));
@@ -100,39 +152,59 @@ impl Verifier {
 
     /// Checks points that share a manifest.
     async fn check_points(&mut self, points: &[(PointRef, Point)]) -> Result<(), Error> {
-        let Some((name, newest)) = points.last() else {
+        let Some((_, newest)) = points.last() else {
             return Ok(());
         };
-        // The clocks of different leaders may order two points differently than the log does.
-        let mut furthest = newest.clone();
-        for target in &mut furthest.groups {
-            let positions = positions_in(points, group_of(target)).map(|(position, _)| position);
-            *target = positions.max_by_key(|position| position.index).unwrap_or(*target);
-        }
-        let plan = self.repository.plan(name, furthest).await;
-        let Some(plan) = self.record(plan)? else {
+        let base = self.repository.read_manifest(newest).await;
+        let Some(base) = self.record(base)? else {
             return Ok(());
         };
-        let parts = plan.groups.iter().flat_map(|group| chunks(group).into_iter().chain(segments(group)));
-        let bytes = parts.map(|part| part.stored_bytes()).sum();
-        (self.planned)(bytes);
-        self.verified.bytes += bytes;
-
         let mut restorable: BTreeSet<usize> = (0..points.len()).collect();
-        for group in &plan.groups {
-            let has_chunks = self.check_chunks(group).await?;
-            let walk = self.start_walk(group, points)?;
-            let confirmed = self.check_log(group, walk).await?;
-            restorable.retain(|number| has_chunks && confirmed.contains(number));
+        for target in &newest.groups {
+            let confirmed = self.check_group(&base, group_of(target), points).await?;
+            restorable.retain(|number| confirmed.contains(number));
         }
         let ids = restorable.into_iter().filter_map(|number| points.get(number)).map(|(name, _)| name.id.clone());
         self.verified.restorable.extend(ids);
         Ok(())
     }
 
+    /// Returns the numbers of the points at which a group can be restored. The newest point's log normally leads past
+    /// all others. Those that it misses, such as the points of a copy of the cluster, are tried with their own writers.
+    async fn check_group(
+        &mut self,
+        base: &Base,
+        group_id: u64,
+        points: &[(PointRef, Point)],
+    ) -> Result<BTreeSet<usize>, Error> {
+        let writers_of = |number: usize| points.get(number).map_or(&[][..], |(_, point)| &point.writers);
+        let mut open: Vec<_> = positions_in(points, group_id).collect();
+        let (mut confirmed, mut has_chunks) = (BTreeSet::new(), None);
+        while let Some(&(newest, number)) = open.last().filter(|_| has_chunks != Some(false)) {
+            let writers = writers_of(number);
+            let own: BTreeSet<usize> = open.iter().map(|it| it.1).filter(|it| writers_of(*it) == writers).collect();
+            // The clocks of different leaders may order two points differently than the log does.
+            let furthest = open.iter().filter(|it| own.contains(&it.1)).map(|it| it.0).max_by_key(|it| it.index);
+            let group = self.repository.plan_group(base, &furthest.unwrap_or(newest), writers).await;
+            if let Some(group) = self.record(group)? {
+                if has_chunks.is_none() {
+                    has_chunks = Some(self.check_chunks(&group).await?);
+                }
+                let walk = self.start_walk(base, &group, &open)?;
+                let walk = self.check_log(&group, walk).await?;
+                if let Some((position, _)) = walk.diverged.iter().find(|(_, number)| own.contains(number)) {
+                    self.record_fault(group.diverged(position))?;
+                }
+                confirmed.extend(walk.confirmed.into_iter().filter(|_| has_chunks == Some(true)));
+            }
+            open.retain(|(_, number)| !own.contains(number) && !confirmed.contains(number));
+        }
+        Ok(confirmed)
+    }
+
     /// Returns whether all chunks of the group are intact.
     async fn check_chunks(&mut self, group: &GroupPlan) -> Result<bool, Error> {
-        let (mut reads, mut is_intact) = (self.read(chunks(group), CONCURRENT_CHUNKS), true);
+        let (mut reads, mut is_intact) = (self.read(chunks(group)), true);
         while let Some((_, content)) = reads.next().await {
             match self.record(content)? {
                 Some(Content::Chunk(rows)) => self.verified.rows += rows.len() as u64,
@@ -142,25 +214,25 @@ impl Verifier {
         Ok(is_intact)
     }
 
-    fn start_walk(&mut self, group: &GroupPlan, points: &[(PointRef, Point)]) -> Result<Walk, Error> {
+    fn start_walk(&mut self, base: &Base, group: &GroupPlan, points: &[(GroupPosition, usize)]) -> Result<Walk, Error> {
         let mut ahead = Vec::new();
-        for (position, number) in positions_in(points, group.group_id()) {
+        for &(position, number) in points {
             if group.follows_base(&position) {
                 ahead.push((position, number));
-            } else if let Some((name, _)) = points.get(number) {
-                self.record_fault(self.repository.base_mismatch(name, &position))?;
+            } else {
+                self.record_fault(self.repository.base_mismatch(&base.id, &position))?;
             }
         }
         ahead.sort_by_key(|(position, _)| std::cmp::Reverse(position.index));
         let replay = ChunkReplay::new(&group.start, group.chunks.clone());
-        let mut walk = Walk { replay, ahead, confirmed: BTreeSet::new(), diverged: None };
+        let mut walk = Walk { replay, ahead, confirmed: BTreeSet::new(), diverged: Vec::new() };
         walk.pass_points();
         Ok(walk)
     }
 
-    /// Reads every segment, even after a gap, and returns the numbers of the points that the log leads to.
-    async fn check_log(&mut self, group: &GroupPlan, mut walk: Walk) -> Result<BTreeSet<usize>, Error> {
-        let (mut reads, until) = (self.read(segments(group), CONCURRENT_SEGMENTS), group.target.index);
+    /// Reads every segment, even after a gap, and returns the finished walk.
+    async fn check_log(&mut self, group: &GroupPlan, mut walk: Walk) -> Result<Walk, Error> {
+        let (mut reads, until) = (self.read(segments(group)), group.target.index);
         while let Some((part, content)) = reads.next().await {
             if let Some(Content::Segment(segment)) = self.record(content)? {
                 let replayed;
@@ -170,24 +242,41 @@ impl Verifier {
             }
         }
         self.verified.entries += walk.replay.index() - group.start.index;
-        let gap = group.route(group.start.index).1;
-        for fault in gap.into_iter().chain(walk.diverged.map(|position| group.diverged(&position))) {
-            self.record_fault(fault)?;
+        // A segment of the wrong size was reported when it was read.
+        if let (_, Some(gap @ Error::Missing(_))) = group.route(group.start.index) {
+            self.record_fault(gap)?;
         }
-        Ok(walk.confirmed)
+        Ok(walk)
     }
 
-    fn read(&self, parts: Vec<Part>, concurrency: usize) -> BoxStream<'static, (Part, Result<Content, Error>)> {
+    fn read(&mut self, parts: Vec<Part>) -> BoxStream<'static, (Part, Result<Content, Error>)> {
+        let bytes = parts.iter().map(Part::stored_bytes).sum();
+        (self.planned)(bytes);
+        self.verified.bytes += bytes;
+        let ReadLimits { fetched_bytes, decoded_objects, bytes_per_second } = self.limits;
+        let largest = parts.iter().map(Part::stored_bytes).fold(1, u64::max);
+        let concurrency = ((fetched_bytes as u64 / largest) as usize).clamp(1, CONCURRENT_OBJECTS);
+
+        let (repository, mut allowed) = (self.repository.clone(), Instant::now());
+        let fetches = stream::iter(parts).map(move |part| {
+            let micros = part.stored_bytes().saturating_mul(1_000_000).checked_div(bytes_per_second);
+            allowed = allowed.max(Instant::now()) + Duration::from_micros(micros.unwrap_or(0));
+            let repository = repository.clone();
+            async move {
+                sleep_until(allowed).await;
+                (repository.get_with_retries(part.key()).await, part)
+            }
+        });
         let (repository, progress) = (self.repository.clone(), self.progress.clone());
-        let reads = stream::iter(parts).map(move |part| {
+        let decodes = fetches.buffered(concurrency).map(move |(object, part)| {
             let (repository, progress) = (repository.clone(), progress.clone());
             async move {
-                let content = repository.read_part(part.clone()).await;
+                let content = async { repository.decode_part(part.clone(), object?).await }.await;
                 progress(part.stored_bytes());
                 (part, content)
             }
         });
-        reads.buffered(concurrency).boxed()
+        decodes.buffered(decoded_objects).boxed()
     }
 
     /// Returns the value, or records the fault and returns `None`.
@@ -199,6 +288,11 @@ impl Verifier {
     fn record_fault(&mut self, fault: Error) -> Result<(), Error> {
         if matches!(fault, Error::Store(_)) {
             return Err(fault);
+        }
+        // An object is read again for the points of another base or other writers.
+        let text = fault.to_string();
+        if self.verified.faults.iter().any(|known| known.to_string() == text) {
+            return Ok(());
         }
         self.verified.fault_count += 1;
         if self.verified.faults.len() < FAULTS_MAX {
@@ -227,7 +321,7 @@ impl Walk {
             if self.replay.is_at(&position) {
                 self.confirmed.insert(number);
             } else {
-                self.diverged.get_or_insert(position);
+                self.diverged.push((position, number));
             }
         }
     }

@@ -196,8 +196,8 @@ impl Store {
         Ok(names)
     }
 
-    /// Checks the URI, the credentials and their permissions, by listing, and by writing, reading and deleting a small
-    /// object that [`Store::list`] does not show. Takes at most 15 s.
+    /// Checks the URI, the credentials and their permissions, by listing, writing and reading a small object that
+    /// [`Store::list`] does not show. It is then deleted, if the store permits that. Takes at most 15 s.
     ///
     /// # Errors
     /// The first step that failed. Never `NotFound`.
@@ -216,7 +216,8 @@ impl Store {
                 Ok(_) | Err(Error::NotFound(_)) => Err(lost()),
                 Err(error) => Err(error),
             };
-            read.and(self.delete_path(&path).await)
+            drop(self.delete_path(&path).await);
+            read
         };
         let outcome = timeout(PROBE_TIMEOUT, steps).await;
         outcome.unwrap_or_else(|_| Err(timed_out(PROBE_TIMEOUT).context(&format!("cannot reach {}", self.uri))))

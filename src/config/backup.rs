@@ -19,6 +19,8 @@ pub struct BackupSettings {
     pub unshipped_bytes_max: u64,
     /// The rate at which a node reads rows for a base, or 0 for no limit (`bristlecone.backupBaseBytesPerSecond`).
     pub base_bytes_per_second: u64,
+    /// The rate at which backups are read back, or 0 for no limit (`bristlecone.backupVerifyBytesPerSecond`).
+    pub verify_bytes_per_second: u64,
 }
 
 impl BackupSettings {
@@ -40,6 +42,7 @@ impl Default for BackupSettings {
             hold_timeout_ms: 1_000,
             unshipped_bytes_max: 2 << 30,
             base_bytes_per_second: 64 << 20,
+            verify_bytes_per_second: 16 << 20,
         }
     }
 }

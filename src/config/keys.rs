@@ -455,6 +455,8 @@ keys! {
     "bristlecone.backupMaxUnshippedBytes": Cluster, number, backup.unshipped_bytes_max;
     /// Rate at which each node reads rows for a backup's base, in bytes per second, or 0 for no limit.
     "bristlecone.backupBaseBytesPerSecond": Cluster, number, backup.base_bytes_per_second;
+    /// Rate at which the cluster downloads backups to verify them, in bytes per second, or 0 for no limit.
+    "bristlecone.backupVerifyBytesPerSecond": Cluster, number, backup.verify_bytes_per_second;
     /// Whether schedules are enabled.
     "frontend.enableSchedules": Namespace, flag, frontend.schedules;
     /// Maximum workflow starts per second by a namespace's schedules, across the cluster, or 0 for no limit.

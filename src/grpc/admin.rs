@@ -90,7 +90,9 @@ admin_rpcs! {
     RunBackup(RunBackupRequest) -> RunBackupResponse: ClusterAdmin,
         run_backup(request, deadline), audit [destination, full];
     ScheduleBackup(ScheduleBackupRequest) -> ScheduleBackupResponse: ClusterAdmin,
-        schedule_backup(request, deadline), audit [destination, every_seconds, continuous, keep_seconds, off];
+        schedule_backup(request, deadline),
+        audit [destination, every_seconds, continuous, keep_seconds, off, force,
+            full_every_seconds, verify_every_seconds];
     BackupStatus(BackupStatusRequest) -> BackupStatusResponse: ClusterRead, backup_status();
     Diagnose(DiagnoseRequest) -> DiagnoseResponse: ClusterAdmin, diagnose(deadline);
     CollectDetails(CollectDetailsRequest) -> CollectDetailsResponse: ClusterAdmin,

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bristlecone_machine::reply;
-use bristlecone_machine::time::{nanos, timestamp};
+use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::Feature;
 use bristlecone_proto::backup::{BaseProgress, Change, Chunk, Gap, Progress, SetSchedule, State, Target, change};
 use bristlecone_proto::entity::Rejection;
@@ -19,6 +19,8 @@ use prost::Message;
 
 use super::view::MetaView;
 
+const DAY: UnixNanos = 24 * 3_600 * 1_000_000_000;
+
 /// Returns the metadata call that makes a change.
 pub fn call(kind: change::Kind) -> meta_call::Kind {
     meta_call::Kind::Backup(Box::new(Change { kind: Some(kind) }))
@@ -29,17 +31,44 @@ pub fn is_continuous(state: &State) -> bool {
     state.schedule.is_some_and(|schedule| schedule.continuous)
 }
 
-/// Checks that the cluster's feature level allows backups.
+/// Returns the age in nanoseconds at which a base is replaced, or `None` if there is no schedule.
+pub fn full_interval(state: &State) -> Option<i64> {
+    let schedule = state.schedule?;
+    // A base holds deleted data, which must not outlive the retention by much.
+    let default = schedule.keep.map_or(i64::MAX, |keep| duration_nanos(Some(&keep))).min(7 * DAY);
+    Some(schedule.full_every.map_or(default, |every| duration_nanos(Some(&every))))
+}
+
+/// Returns the nanoseconds between verifications.
+pub fn verify_interval(state: &State) -> i64 {
+    state.schedule.and_then(|schedule| schedule.verify_every).map_or(DAY, |every| duration_nanos(Some(&every)))
+}
+
+/// Returns the first and last time of each period with usable restore points, oldest first. The newest stored point has
+/// all writes up to `stored_until`.
+pub fn restorable_periods(progress: &Progress, stored_until: Option<UnixNanos>) -> Vec<(UnixNanos, UnixNanos)> {
+    let oldest = progress.oldest.or(progress.point.as_ref().and_then(|point| point.time)).as_ref().map(nanos);
+    let mut periods = Vec::from_iter(oldest.zip(stored_until).map(|(from, until)| (from.min(until), until)));
+    let damaged = progress.damage.iter().filter_map(|damage| damage.gap.as_ref());
+    for gap in damaged.chain(&progress.interruptions).chain(progress.gap.iter().filter(|gap| gap.until.is_some())) {
+        let (after, before) = (gap.from.as_ref().map_or(i64::MIN, nanos), gap.until.as_ref().map_or(i64::MAX, nanos));
+        let split = |(from, until): (i64, i64)| [(from, until.min(after)), (from.max(before), until)];
+        periods = periods.into_iter().flat_map(split).filter(|(from, until)| from <= until).collect();
+    }
+    periods
+}
+
+/// Checks that the cluster's feature level has `feature`, which the plural noun `what` describes.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION`, with the level that is needed.
-pub fn check_level(view: &MetaView) -> Result<(), Rejection> {
-    if view.has_feature(Feature::Backups) {
+pub fn check_level(view: &MetaView, feature: Feature, what: &str) -> Result<(), Rejection> {
+    if view.has_feature(feature) {
         return Ok(());
     }
     Err(reply::failed_precondition(format!(
-        "backups need feature level {}, but the cluster is at level {}; run `bristlecone cluster upgrade finalize`",
-        Feature::Backups.level(),
+        "{what} need feature level {}, but the cluster is at level {}; run `bristlecone cluster upgrade finalize`",
+        feature.level(),
         view.cluster.feature_level
     )))
 }
@@ -77,7 +106,7 @@ pub(super) fn change(
     change: Change,
     now: UnixNanos,
 ) -> Result<u64, Rejection> {
-    check_level(view)?;
+    check_level(view, Feature::Backups, "backups")?;
     let before = &*view.backup;
     let (mut state, mut chunks) = (before.clone(), Vec::new());
     match change.kind.ok_or_else(|| reply::not_understood("backup change"))? {

@@ -411,6 +411,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     repair::spawn_checks(&reconciler, &env);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
     env.tasks.spawn_service("worker deployments", crate::jobs::deployments::run(frontend.clone()));
+    let backup = backup_job.agent();
     env.tasks.spawn_service("backup", backup_job.run());
     env.tasks.spawn_service("archiver", archiver);
     env.tasks.spawn_service("outbound calls", outbound);
@@ -449,7 +450,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
         console_address,
         metrics_address,
         service,
-        running: stop::Running { listener, batch_workers },
+        running: stop::Running { listener, batch_workers, backup },
     })
 }
 

@@ -7,6 +7,7 @@
 //! broadcasts.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::node::StopPhase;
@@ -22,6 +23,7 @@ use crate::frontend::Frontend;
 use crate::grpc::ApiService;
 use crate::in_flight::{InFlight, wait_until};
 use crate::shard::Paused;
+use crate::routing::BackupAgent;
 
 // All deadlines count from the end of the shutdown delay, so a step that finishes early leaves more time for the next.
 const TRANSFERRED_BY: Duration = Duration::from_secs(4);
@@ -48,6 +50,8 @@ pub(super) struct Running {
     pub listener: oneshot::Receiver<()>,
     /// The operations of batch jobs that are in flight.
     pub batch_workers: InFlight,
+    /// Has the last restore point stored.
+    pub backup: Arc<BackupAgent>,
 }
 
 impl Node {
@@ -129,6 +133,7 @@ async fn finish_calls(ctx: &ReconcilerContext, env: &Env, frontend: &Frontend, r
     // Skip this step if the node has removed itself from the cluster, because it then has no peers left.
     if ctx.meta.view().present_members().any(|member| member.node_id == ctx.me) {
         step("finishing task deliveries", began + DRAINED_BY, queues.flush()).await;
+        step("storing a last restore point", began + DRAINED_BY, running.backup.flush()).await;
     }
 }
 

@@ -113,6 +113,7 @@ impl Recovery {
             groups: self.positions.clone(),
             is_inconsistent: true,
             ends_run: true,
+            writers: Vec::new(),
         };
         Ok(to.put_point(&point).await?)
     }

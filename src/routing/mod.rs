@@ -45,7 +45,10 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_storage::runtime::Entropy;
 
 pub use archive_locations::{ArchivalOptions, ArchiveLocations};
-pub use backup::{BackupAgent, BackupContext, current_as_of, overdue};
+pub use backup::{
+    BackupAgent, BackupContext, current_as_of, damage_warnings, foreign_point_warning, overdue, restorable,
+    verification_overdue,
+};
 pub use control::{ClusterControl, Comparison, LocalLevels, NodeInfo, Sensors};
 pub use diagnosis::Diagnoser;
 pub use dispatcher::TaskDispatcher;

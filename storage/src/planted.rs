@@ -59,6 +59,8 @@ pub enum Bug {
     PointWithoutHold,
     /// A restore point is stored before the log entries that it needs.
     PointBeforeLog,
+    /// Old backups are pruned without reading back the restore point that replaces them.
+    PrunedWithoutReadBack,
     /// A restore applies an entry to a chunk that already reflects it.
     EntryReplayedTwice,
     /// A restored cluster accepts a workflow task token that the original cluster issued.
@@ -191,6 +193,7 @@ impl Bug {
         Self::DedupOff,
         Self::PointWithoutHold,
         Self::PointBeforeLog,
+        Self::PrunedWithoutReadBack,
         Self::EntryReplayedTwice,
         Self::LostTimelineAccepted,
         Self::DeadlinesForgotten,

@@ -43,7 +43,7 @@ fn same_seed_produces_same_trace() {
 #[test]
 fn scenarios_pass_and_detect_their_planted_bugs() {
     let mut passed_already = BTreeSet::new();
-    for (name, bug) in scenarios::ALL {
+    for &(name, bug) in scenarios::ALL {
         let run = |plant: &[&str]| {
             let output =
                 Command::new(env!("CARGO_BIN_EXE_sim")).args(["scenario", "--name", name]).args(plant).output();

@@ -3,21 +3,23 @@
 use std::cell::RefCell;
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Output, Stdio};
+use std::process::{ExitStatus, Output, Stdio};
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::{self, Backups, wait_current, wait_status, wait_success};
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, shard_of};
 use bristlecone_cluster_tests::load::Load;
-use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::node::{Node, free_port};
 use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_proto::admin::TransferLeaderRequest;
+use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use serde_json::Value;
 
 use super::rejections::copy_dir;
-use super::{json, status_with_leaders, stderr, stdout};
+use super::{assert_error, assert_success, json, status_with_leaders, stderr, stdout};
 
 const QUEUE: &str = "backup";
 
@@ -187,7 +189,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     let is_encrypted = |status: &Value| status["key_id"].is_string() && status["last_gap"]["until"].is_string();
     wait_status(&cluster, "an encrypted base", is_encrypted).await;
 
-    backups.schedule(&cluster, &["--continuous", "--keep", "1s"]).await;
+    backups.schedule(&cluster, &["--continuous", "--keep", "1s", "--force"]).await;
     let old_base = first["last_run"]["base"].as_str().expect("a base");
     until("the unencrypted backups to be pruned", RECOVERY_TIMEOUT, || async {
         ensure!(
@@ -205,13 +207,9 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_copy_of_the_disks_does_not_write_into_the_backups() {
-    let mut cluster = Cluster::unstarted("backup-rollback", 1);
-    let store = ObjectStore::directory();
-    let backups = Backups::in_store(&store);
-    backups.prepare(&mut cluster);
-    cluster.start_all();
-    cluster.wait_healthy().await;
+async fn below_level_2_an_older_copy_of_the_disks_does_not_write_into_the_backups() {
+    let (mut cluster, _store, backups) = single_node("backup-rollback", &["--feature-level-max=1"]).await;
+    wait_error(&cluster, &["schedule", "--to", &backups.uri, "--full-every", "1d"], "feature level 2").await;
     backups.run(&cluster, &[]).await;
     cluster.node(1).kill();
     let copy = cluster.node(1).dir.join("copy");
@@ -223,16 +221,209 @@ async fn an_older_copy_of_the_disks_does_not_write_into_the_backups() {
     }
     backups.run(&cluster, &[]).await;
 
-    cluster.node(1).kill();
-    cluster.node(1).set_data_dir(copy);
-    cluster.node(1).start().expect("started");
-    cluster.wait_healthy().await;
+    restart_on(&mut cluster, copy).await;
     wait_success(&cluster, &["run", "--detach"]).await;
     let is_refused = |status: &Value| status["warnings"].to_string().contains("older copies of its disks");
     wait_status(&cluster, "the refusal", is_refused).await;
     let elsewhere = Backups { uri: format!("{}-elsewhere", backups.uri), ..backups.clone() };
     elsewhere.run(&cluster, &[]).await;
     assert!(backups.verify_all() >= 2 && elsewhere.verify_all() >= 1);
+
+    // The chain continues across the upgrade.
+    cluster.node(1).flags.retain(|flag| !flag.starts_with("--feature-level-max"));
+    let data_dir = cluster.node(1).data_dir();
+    restart_on(&mut cluster, data_dir).await;
+    assert_success(&cluster.cli(1, &["upgrade", "finalize"]));
+    fill(&cluster, "upgraded", 2).await;
+    assert_eq!(elsewhere.run(&cluster, &[]).await["full"], false);
+    assert!(elsewhere.verify_all() >= 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
+    let (mut cluster, _store, backups) = single_node("backup-copy", &[]).await;
+    backups.run(&cluster, &[]).await;
+    cluster.node(1).kill();
+    let (original, copy) = (cluster.node(1).data_dir(), cluster.node(1).dir.join("copy"));
+    copy_dir(&original, &copy);
+    for (data_dir, rounds) in [(copy, 1), (original, 6)] {
+        restart_on(&mut cluster, data_dir).await;
+        for round in 0..rounds {
+            fill(&cluster, &format!("{round}-of-{rounds}"), 2).await;
+        }
+        backups.run(&cluster, &[]).await;
+    }
+    assert!(backups.verify_all() >= 3);
+    wait_warning(&cluster, "backup shared").await;
+    cluster.kill_all();
+    assert_eq!(restored_workflows(&backups).await, 12);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_is_found_reported_and_replaced() {
+    let port = free_port();
+    let (cluster, store, backups) = single_node("backup-damage", &[&format!("--metrics-port={port}")]).await;
+    assert_eq!(backup::command(&cluster, &["status"]).status.code(), Some(2), "backups are off");
+    wait_metric(port, "backup_scheduled", 0.0).await;
+    let first = backups.run(&cluster, &[]).await;
+    wait_status(&cluster, "the new base to be verified", |status| status["last_verified"].is_string()).await;
+
+    // A run notices a truncated segment.
+    damage_next_run(&cluster, &store, &backups, |bytes| bytes.truncate(bytes.len() - 1)).await;
+    assert_eq!(backups.offline(&["list"]).status.code(), Some(2));
+    assert_error(&backups.offline(&["prune", "--keep", "0s"]), "backup run --full");
+    let second = backups.run(&cluster, &[]).await;
+    assert_eq!(second["full"], true);
+    wait_status(&cluster, "the next verification", |it| it["last_verified"].as_str() > second["time"].as_str()).await;
+
+    // Only reading notices a changed bit. The cluster does that, and then does not wait for the next run.
+    damage_next_run(&cluster, &store, &backups, |bytes| bytes[40] ^= 1).await;
+    assert_error(&backups.offline(&["prune", "--keep", "0s"]), "checksum mismatch");
+    backups.schedule(&cluster, &["--verify-every", "1s"]).await;
+    let status = wait_status(&cluster, "a new base", |status| status["last_run"]["base"] != second["base"]).await;
+    let periods = [&first, &second, &status["last_run"]]
+        .map(|run| serde_json::json!({ "from": run["time"], "until": run["time"] }));
+    wait_status(&cluster, "the restorable times", |status| status["restorable"] == serde_json::json!(periods)).await;
+    wait_warning(&cluster, "backup damaged").await;
+    wait_metric(port, "backup_damaged", 1.0).await;
+    wait_metric(port, "backup_scheduled", 1.0).await;
+    assert_success(&backups.offline(&["prune", "--keep", "0s"]));
+    assert_eq!(backups.verify_all(), 1);
+
+    store.files("backups").iter().for_each(|file| drop(fs::remove_file(file)));
+    wait_status(&cluster, "a base in the emptied store", |it| it["last_run"]["base"] != status["last_run"]["base"])
+        .await;
+    assert_eq!(backups.verify_all(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn schedule_changes_are_guarded_and_old_bases_expire() {
+    let (cluster, store, backups) = single_node("backup-retention", &[]).await;
+    let settings = backups.schedule(&cluster, &["--continuous", "--keep", "7d"]).await;
+    wait_error(&cluster, &["schedule", "--keep", "7d"], "end continuous backup").await;
+    wait_error(&cluster, &["schedule", "--continuous", "--keep", "6m"], "delete most restore points").await;
+    assert_eq!(json(&wait_success(&cluster, &["schedule"]).await, 0), settings);
+    let first =
+        wait_status(&cluster, "the first run", |status| status["last_run"].is_object()).await["last_run"].take();
+
+    let changed = wait_success(&cluster, &["schedule", "--every", "1s", "--full-every", "3s", "--force"]).await;
+    assert!(stderr(&changed).contains("no longer deleted"), "{changed:?}");
+    let status = wait_status(&cluster, "a full backup", |status| status["last_run"]["base"] != first["base"]).await;
+    assert_eq!(status["restorable"][0]["from"], first["time"]);
+    wait_error(&cluster, &["schedule", "--every", "1s", "--keep", "1s"], "delete most restore points").await;
+
+    backups.schedule(&cluster, &["--every", "1s", "--keep", "1s", "--force"]).await;
+    let base = status["last_run"]["base"].as_str().expect("a base");
+    wait_status(&cluster, "the base to be replaced and pruned", |now| {
+        now["restorable"][0]["from"].as_str() > status["last_run"]["time"].as_str()
+            && store.files("backups").iter().all(|file| !file.to_string_lossy().contains(base))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_access_stops_no_backup_even_as_the_coordinator() {
+    let mut cluster = Cluster::unstarted("backup-access", 3);
+    let store = ObjectStore::s3().await;
+    let backups = Backups::in_store(&store);
+    backups.prepare(&mut cluster);
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    backups.schedule(&cluster, &["--continuous"]).await;
+    wait_current(&cluster).await;
+    cluster.node(1).stop().await;
+    cluster.node(1).environment.push(("AWS_SECRET_ACCESS_KEY".into(), "wrong".into()));
+    cluster.node(1).start().expect("started");
+    cluster.wait_healthy().await;
+    let id = cluster.id_of(1).await;
+    let status = status_with_leaders(&cluster).await;
+    let namespace_id = Api::new(&cluster.addresses()).namespace_id().await.expect("a namespace");
+    for group in [shard_of(&status, &namespace_id, "during-0"), META_GROUP] {
+        let request = TransferLeaderRequest { group_id: group, node_id: id };
+        until("the transfer", RECOVERY_TIMEOUT, || async {
+            anyhow::Ok(AdminServiceClient::new(connect(&cluster.address(1)).await?).transfer_leader(request).await?)
+        })
+        .await;
+    }
+    fill(&cluster, "during", 20).await;
+    wait_current(&cluster).await;
+    let output = wait_success(&cluster, &["run", "--full"]).await;
+    assert!(stderr(&output).contains(&format!("in place of node {id}")), "{output:?}");
+    let status =
+        wait_status(&cluster, "a warning", |it| it["warnings"].to_string().contains(&format!("node {id}"))).await;
+    assert_eq!((&status["last_gap"], status["warnings"].to_string().contains("shared")), (&Value::Null, false));
+    cluster.kill_all();
+
+    // This store keeps the directories of pruned bases.
+    assert_success(&backups.offline(&["prune", "--keep", "0s"]));
+    let listed = json(&backups.offline(&["list", "-o", "json"]), 0);
+    assert_eq!(listed["clusters"][0]["bases"].as_array().map(Vec::len), Some(1), "{listed:#}");
+    assert_eq!(backups.verify_all(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clean_stop_stores_a_last_restore_point() {
+    for count in [1, 3] {
+        let mut cluster = Cluster::unstarted("backup-stop", count);
+        let store = ObjectStore::directory();
+        let backups = Backups::in_store(&store);
+        for number in cluster.numbers() {
+            cluster.node(number).flags.push("--set=bristlecone.backupPointInterval=1h".into());
+        }
+        cluster.start_all();
+        cluster.wait_healthy().await;
+        backups.schedule(&cluster, &["--continuous"]).await;
+        wait_status(&cluster, "the first run", |status| status["last_run"].is_object()).await;
+        fill(&cluster, "last", 20).await;
+        let exits = futures::future::join_all(cluster.running_nodes().map(Node::stop)).await;
+        assert!(exits.iter().all(ExitStatus::success), "{exits:?}");
+        assert_eq!(restored_workflows(&backups).await, 20, "{count} nodes");
+    }
+}
+
+async fn single_node(name: &str, flags: &[&str]) -> (Cluster, ObjectStore, Backups) {
+    let (mut cluster, store) = (Cluster::unstarted(name, 1), ObjectStore::directory());
+    let backups = Backups::in_store(&store);
+    backups.prepare(&mut cluster);
+    cluster.node(1).flags.extend(flags.iter().map(ToString::to_string));
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    (cluster, store, backups)
+}
+
+async fn restart_on(cluster: &mut Cluster, data_dir: PathBuf) {
+    cluster.node(1).kill();
+    cluster.node(1).set_data_dir(data_dir);
+    cluster.node(1).start().expect("started");
+    cluster.wait_healthy().await;
+}
+
+/// Takes an incremental backup, and applies `damage` to its log segments.
+async fn damage_next_run(cluster: &Cluster, store: &ObjectStore, backups: &Backups, damage: fn(&mut Vec<u8>)) {
+    let before = store.files("backups");
+    fill(cluster, &format!("after-{}", before.len()), 1).await;
+    assert_eq!(backups.run(cluster, &[]).await["full"], false);
+    for file in store.files("backups") {
+        if file.extension().is_some_and(|extension| extension == "log") && !before.contains(&file) {
+            let mut bytes = fs::read(&file).expect("readable");
+            damage(&mut bytes);
+            fs::write(&file, bytes).expect("written");
+        }
+    }
+}
+
+/// Restores the newest point of a directory, and counts its workflows.
+async fn restored_workflows(backups: &Backups) -> i64 {
+    let restored = Cluster::restored("backup-restored", 1, &["--from", &backups.uri]).await;
+    Api::new(&restored.addresses()).count("").await.expect("counted")
+}
+
+async fn wait_metric(port: u16, name: &str, expected: f64) {
+    until(name, RECOVERY_TIMEOUT, || async {
+        let value = scrape::metric(port, name).await;
+        if value == Some(expected) { Ok(()) } else { Err(value) }
+    })
+    .await;
 }
 
 /// Starts workflows that each have 16 KiB of random input, and returns the inputs.

@@ -290,6 +290,47 @@ groups:
           summary: Continuous backup was interrupted, so some time has no restore points.
           runbook_url: docs/runbook.md#bristleconebackupgap
 
+      # A development server that keeps its data in memory reports no capacity.
+      - alert: BristleconeBackupNotScheduled
+        expr: |
+          max by (job) (backup_scheduled{job=~".*bristlecone.*"}) == 0
+          and max by (job) (storage_capacity_bytes{job=~".*bristlecone.*"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has no backup schedule.
+          runbook_url: docs/runbook.md#bristleconebackupnotscheduled
+
+      - alert: BristleconeBackupDamaged
+        expr: max by (job) (max_over_time(backup_damaged{job=~".*bristlecone.*"}[5m])) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: Some stored restore points cannot be restored.
+          runbook_url: docs/runbook.md#bristleconebackupdamaged
+
+      - alert: BristleconeBackupUnverified
+        expr: max by (job) (backup_verification_overdue{job=~".*bristlecone.*"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The verification of backups is behind its schedule.
+          runbook_url: docs/runbook.md#bristleconebackupunverified
+
+      - alert: BristleconeBackupFailing
+        expr: max by (job, step) (backup_failing{job=~".*bristlecone.*"}) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup step {{ $labels.step }} keeps failing."
+          runbook_url: docs/runbook.md#bristleconebackupfailing
+
+      - alert: BristleconeBackupShared
+        expr: max by (job) (max_over_time(backup_shared{job=~".*bristlecone.*"}[5m])) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: A copy of the cluster has written to the same backups.
+          runbook_url: docs/runbook.md#bristleconebackupshared
+
       - alert: BristleconeArchivalBehind
         expr: max by (job, namespace) (archival_oldest_age_seconds{job=~".*bristlecone.*"}) > 900
         for: 15m

@@ -1,13 +1,7 @@
 //! Tests of reading and verifying objects that are missing, corrupt, foreign, late or duplicated.
 
 use super::*;
-use crate::blob::Fault;
-
-fn flipped(object: &[u8]) -> Bytes {
-    let mut bytes = object.to_vec();
-    bytes[object.len() / 2] ^= 1;
-    bytes.into()
-}
+use crate::blob::{Fault, Operation};
 
 #[tokio::test]
 async fn every_needed_object_is_rejected_if_missing_corrupt_or_swapped() {
@@ -45,7 +39,7 @@ async fn log_of_another_history_is_rejected() {
     }
     fork.commit(&Batch::default(), false);
     source.blobs.remove(source.names("/log/").last().unwrap());
-    source.repository.put_log(fork.segment(3, 4)).await.unwrap();
+    source.repository.put_log(fork.segment(3, 4), 0).await.unwrap();
     let error = restore(&source.repository, &point).await.unwrap_err();
     assert!(error.to_string().contains("not the ones that the point was taken on"), "{error}");
     assert!(source.verify_all().await.restorable.is_empty());
@@ -59,7 +53,7 @@ async fn late_objects_of_a_deposed_leader_change_nothing() {
     source.finish_base(Upload { id: base.0.clone(), ..source.start_base() }).await;
     source.ship(1, 5).await;
     // This one sorts first, and cannot be read without its key.
-    open(&source.blobs, "c", Some(new_keys())).put_log(source.segment(3, 3)).await.unwrap();
+    open(&source.blobs, "c", Some(new_keys())).put_log(source.segment(3, 3), 0).await.unwrap();
     source.assert_restores(&point).await;
     let verified = source.verify_all().await;
     assert_eq!((verified.restorable.len(), verified.fault_count), (1, 1), "{verified:?}");
@@ -107,4 +101,64 @@ async fn a_base_or_point_that_omits_rows_is_not_written() {
     assert!(matches!(source.repository.put_base(&manifest).await, Err(Error::Invalid(_))));
     point.groups.pop();
     assert!(matches!(source.repository.put_point(&point).await, Err(Error::Invalid(_))));
+}
+
+#[tokio::test]
+async fn copies_that_continue_the_same_log_keep_their_own_points() {
+    for (shared, original_writers) in [(vec![], vec![]), (vec![1], vec![1]), (vec![1], vec![1, 3])] {
+        let (mut original, mut copy) = (Source::new(None), Source::new(None));
+        original.writers.clone_from(&shared);
+        let (base, _) = original.backup().await;
+        copy.backup().await;
+        (copy.repository, copy.writers) = (original.repository.clone(), [shared, vec![2]].concat());
+        original.writers = original_writers;
+        // The copy's point lies inside a segment that ends after several of the original's.
+        copy.commit(&Batch::default(), false);
+        let early = copy.put_point(&copy.current_point(&base)).await;
+        (0..4).for_each(|_| copy.work());
+        copy.ship(5, 9).await;
+        for _ in 0..4 {
+            let (own, other) = (original.round(&base).await, copy.round(&base).await);
+            original.assert_restores(&own).await;
+            copy.assert_restores(&other).await;
+            copy.assert_restores(&early).await;
+        }
+        let verified = original.verify_all().await;
+        assert_eq!((verified.restorable.len(), verified.fault_count), (10, 0), "{verified:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_listing_finds_a_truncated_segment() {
+    for keys in [None, Some(new_keys())] {
+        let mut source = Source::new(keys);
+        let (_, point) = source.backup().await;
+        let name = source.names(".log").pop().unwrap();
+        source.blobs.insert(&name, source.blobs.objects()[&name].slice(1..));
+        let error = source.repository.check_stored_point(&point).await.unwrap_err();
+        assert!(error.to_string().contains(&name[URI.len() + 1..]), "{error}");
+        source.ship(3, 4).await;
+        source.assert_restores(&point).await;
+    }
+}
+
+#[tokio::test]
+async fn a_base_in_cold_storage_hides_no_other() {
+    let mut source = Source::new(None);
+    let (((cold, _), _), (_, point)) = (source.backup().await, source.backup().await);
+    source
+        .blobs
+        .set_faults(move |it| (it.operation == Operation::Get && it.name.contains(&cold)).then_some(Fault::Deny));
+    assert_eq!(Vec::from_iter(source.verify_all().await.restorable), [point.id]);
+    let bases = source.repository.summary().await.unwrap().bases;
+    assert!(matches!((&bases[0].problem, &bases[1].problem), (Some(Error::Refused(_)), None)), "{bases:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reading_back_keeps_to_its_rate() {
+    let mut source = Source::new(None);
+    let (points, began) = ([source.backup().await.1], tokio::time::Instant::now());
+    let limits = ReadLimits { bytes_per_second: 10, ..ReadLimits::default() };
+    let verified = source.repository.read_back(&points, limits).await.unwrap();
+    assert_eq!((verified.restorable.len(), began.elapsed().as_secs()), (1, verified.bytes / 10));
 }

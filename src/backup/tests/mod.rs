@@ -46,6 +46,7 @@ struct Source {
     replay: Replay,
     /// The shard's entries, from index 1.
     log: Vec<Bytes>,
+    writers: Vec<u64>,
     /// The shard's rows at each point.
     expected: BTreeMap<String, RowList>,
 }
@@ -90,7 +91,16 @@ impl Source {
         }
         store.write(&[rows.finish().unwrap()]).unwrap();
         let (repository, replay) = (open(&blobs, "c", keys), Replay::new(&SHARD, 0, Cursor::default(), 1));
-        Self { blobs, repository, clock, store, replay, log: Vec::new(), expected: BTreeMap::new() }
+        Self {
+            blobs,
+            repository,
+            clock,
+            store,
+            replay,
+            log: Vec::new(),
+            writers: Vec::new(),
+            expected: BTreeMap::new(),
+        }
     }
 
     fn advance(&self, nanos: UnixNanos) {
@@ -149,7 +159,7 @@ impl Source {
     }
 
     async fn ship(&self, first: usize, last: usize) {
-        self.repository.put_log(self.segment(first, last)).await.unwrap();
+        self.repository.put_log(self.segment(first, last), self.writers.last().copied().unwrap_or(0)).await.unwrap();
     }
 
     fn current_point(&self, (base_id, manifest_id): &BaseIds) -> Point {
@@ -160,6 +170,7 @@ impl Source {
             base_id: base_id.clone(),
             manifest_id: manifest_id.clone(),
             groups: [META, SHARD].map(|extent| position(&self.store, extent.group_id).unwrap()).to_vec(),
+            writers: self.writers.clone(),
             ..Point::default()
         }
     }
@@ -201,6 +212,11 @@ impl Source {
         self.repository.verify(&points, no_progress(), no_progress()).await.unwrap()
     }
 
+    /// Changes one bit of an object.
+    fn corrupt(&self, name: &str) {
+        self.blobs.insert(name, flipped(&self.blobs.objects()[name]));
+    }
+
     /// Returns the full names of the objects that contain `part`.
     fn names(&self, part: &str) -> Vec<String> {
         self.blobs.objects().into_keys().filter(|name| name.contains(part)).collect()
@@ -236,6 +252,12 @@ fn envelope(number: u64, mutations: &Batch) -> Bytes {
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes), mutations.bytes());
     bytes.put_u32_le(checksum);
     bytes.put_slice(mutations.bytes());
+    bytes.into()
+}
+
+fn flipped(object: &[u8]) -> Bytes {
+    let mut bytes = object.to_vec();
+    bytes[object.len() / 2] ^= 1;
     bytes.into()
 }
 

@@ -50,3 +50,20 @@ async fn an_outage_ends_a_range_but_an_idle_period_does_not() {
         assert_eq!(source.repository.was_idle_after(point).await.unwrap(), was_idle, "{point:?}");
     }
 }
+
+#[tokio::test]
+async fn the_inventory_samples_each_base_evenly_and_finds_interruptions() {
+    let mut source = Source::new(None);
+    let (base, first) = source.backup().await;
+    let mut points = vec![first];
+    for _ in 0..201 {
+        points.push(source.round(&base).await);
+    }
+    source.advance(HOUR);
+    let (_, next) = source.backup().await;
+    let inventory = source.repository.inventory(UnixNanos::MAX, SECOND).await.unwrap();
+    let sampled = &inventory.bases[&base.0];
+    assert!(sampled.samples.iter().eq(points.iter().step_by(4).chain(points.last())));
+    assert_eq!((inventory.oldest, sampled.previous, sampled.next), (Some(points[0].time), None, Some(next.time)));
+    assert_eq!(inventory.interruptions, [(points[201].time, next.time)]);
+}

@@ -6,7 +6,12 @@ use super::*;
 use crate::blob::{Fault, Operation};
 
 async fn prune(source: &Source, keep_hours: u64, dry_run: bool) -> Result<Pruned, Error> {
-    let options = PruneOptions { now: source.clock.wall(), keep: Duration::from_secs(keep_hours * 3_600), dry_run };
+    let options = PruneOptions {
+        now: source.clock.wall(),
+        keep: Duration::from_secs(keep_hours * 3_600),
+        dry_run,
+        limits: ReadLimits::default(),
+    };
     source.repository.prune(options, no_progress()).await
 }
 
@@ -34,12 +39,12 @@ async fn old_backups_go_but_never_the_newest_point_or_a_foreign_file() {
     let (source, points) = three_days().await;
     source.blobs.insert(&format!("{URI}/c/bases/{}/notes.txt", points[0].base_id), Bytes::new());
     let before = source.blobs.objects();
-    let planned = prune(&source, 60, true).await.unwrap();
+    let planned = prune(&source, 36, true).await.unwrap();
     assert_eq!(source.blobs.objects(), before);
-    assert_eq!(prune(&source, 60, false).await.unwrap(), planned);
-    assert_eq!((planned.points, planned.bases), (2, 1));
+    assert_eq!(prune(&source, 36, false).await.unwrap(), planned);
+    assert_eq!((planned.points, planned.bases), (3, 1));
     assert_eq!(planned.objects as usize, before.len() - source.blobs.objects().len());
-    assert_eq!(assert_all_points_restore(&source).await, points[2..]);
+    assert_eq!(assert_all_points_restore(&source).await, points[3..], "the start of the retention stays restorable");
 
     prune(&source, 0, false).await.unwrap();
     assert_eq!(assert_all_points_restore(&source).await, points[5..]);
@@ -117,4 +122,52 @@ async fn the_log_of_a_kept_backup_with_an_unknown_key_is_kept() {
     assert!(prune(&source, 36, false).await.unwrap().log_kept_because.is_some());
     source.repository = open(&source.blobs, "c", None);
     source.assert_restores(&points[5]).await;
+}
+
+#[tokio::test]
+async fn nothing_is_deleted_unless_its_replacement_reads_back() {
+    for part in [".chunk", ".log", ".manifest", ".point"] {
+        let (source, _) = three_days().await;
+        source.corrupt(source.names(part).last().unwrap());
+        let before = source.blobs.objects();
+        assert!(matches!(prune(&source, 0, false).await, Err(Error::Corrupt { .. })), "{part}");
+        assert_eq!(source.blobs.objects(), before);
+    }
+}
+
+#[tokio::test]
+async fn an_earlier_point_stands_in_for_a_damaged_one_at_the_start_of_the_retention() {
+    let (source, points) = three_days().await;
+    let chunk_of = |point: &PointRef| source.names(&format!("{}/2-", point.base_id)).remove(0);
+    source.corrupt(&chunk_of(&points[3]));
+    source.corrupt(&chunk_of(&points[5]));
+    assert!(prune(&source, 36, false).await.is_err(), "no later point is restorable");
+    // The second change undoes the first.
+    source.corrupt(&chunk_of(&points[5]));
+    assert_eq!(prune(&source, 36, false).await.unwrap().oldest_kept.as_ref(), Some(&points[1]));
+    source.assert_restores(&points[1]).await;
+}
+
+#[tokio::test]
+async fn a_recovered_point_replaces_no_regular_one() {
+    let (mut source, _) = three_days().await;
+    let (base, regular) = source.backup().await;
+    source.advance(HOUR);
+    let recovered = source.put_point(&Point { is_inconsistent: true, ..source.current_point(&base) }).await;
+    prune(&source, 0, false).await.unwrap();
+    assert_eq!(assert_all_points_restore(&source).await, [regular, recovered]);
+}
+
+#[tokio::test]
+async fn a_lease_protects_a_reader_until_it_expires() {
+    let (source, points) = three_days().await;
+    let read = async |pause| {
+        source.advance(pause);
+        prune(&source, 0, false).await.unwrap();
+        restore(&source.repository, &points[1]).await
+    };
+    source.repository.with_lease(&points[1], read(0), Result::is_err).await.unwrap().unwrap();
+    assert!(source.names(".lease").is_empty());
+    let error = source.repository.with_lease(&points[1], read(HOUR), Result::is_err).await.unwrap_err();
+    assert!(error.to_string().contains("was pruned"), "{error}");
 }

@@ -38,7 +38,8 @@ pub(super) enum Command {
     Restore(restore::Args),
     /// Delete the backups that are older than a duration. Needs no running cluster.
     ///
-    /// The newest restore point, and everything that a remaining point or a backup in progress needs, is kept.
+    /// Every time within the duration stays restorable. The oldest remaining point is read back before older ones are
+    /// deleted.
     Prune(prune::Args),
     /// Create a file with a new key for encrypting backups.
     GenerateKey(generate_key::Args),

@@ -9,7 +9,7 @@ use indicatif::HumanBytes;
 use serde_json::json;
 
 use super::source::{Source, byte_progress};
-use crate::backup::{PruneOptions, Pruned, format_time};
+use crate::backup::{Error, PruneOptions, Pruned, ReadLimits, format_time};
 use crate::cli::Outcome;
 use crate::cli::cluster::Output;
 use crate::cli::output::print_line;
@@ -18,7 +18,7 @@ use crate::cli::output::print_line;
 pub(in crate::cli) struct Args {
     #[command(flatten)]
     source: Source,
-    /// Keep the restore points of this period, such as 7d or 36h.
+    /// Keep this period restorable, such as 7d or 36h.
     #[arg(long, value_name = "DURATION", value_parser = parse_keep)]
     keep: Duration,
     /// Show what would be deleted, without deleting it.
@@ -32,10 +32,16 @@ pub(in crate::cli) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repository = args.source.open().await?;
     let (bar, progress) = byte_progress(None)?;
-    let options = PruneOptions { now: SystemClock.wall(), keep: args.keep, dry_run: args.dry_run };
+    let options =
+        PruneOptions { now: SystemClock.wall(), keep: args.keep, dry_run: args.dry_run, limits: ReadLimits::default() };
     let pruned = repository.prune(options, progress).await;
     bar.finish_and_clear();
-    let pruned = pruned.context("pruning stopped")?;
+    let context = if pruned.as_ref().is_err_and(Error::is_fault_in_backup) {
+        "nothing was deleted, because the newest point is damaged; run `bristlecone backup run --full` first"
+    } else {
+        "pruning stopped"
+    };
+    let pruned = pruned.context(context)?;
     match args.output {
         Output::Json => print_json(&pruned, args.dry_run),
         Output::Table => print_text(&pruned, args.dry_run),

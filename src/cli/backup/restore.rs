@@ -84,9 +84,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let _lock = vfs.lock(&args.data_dir)?;
     let options = args.options();
     let (bar, progress) = byte_progress(Some(options.groups(&plan).into_iter().map(GroupPlan::stored_bytes).sum()))?;
-    let outcome = restore::restore(target, open_store, &repository, &plan, options, progress).await;
+    let restore = restore::restore(target, open_store, &repository, &plan, options, progress);
+    let outcome = repository.with_lease(&plan.name, Box::pin(restore), Result::is_err).await;
     bar.finish_and_clear();
-    let summary = outcome.with_context(|| format!("cannot restore point {}", plan.name.id))?;
+    let summary = outcome?.with_context(|| format!("cannot restore point {}", plan.name.id))?;
     let warnings = warnings(&plan, summary, uncovered);
     match args.output {
         Output::Json => print_line(format_args!("{:#}", args.to_json(&plan, summary, &warnings))),

@@ -24,11 +24,20 @@ pub(in crate::cli) struct Args {
     /// Also store a restore point every few seconds.
     #[arg(long)]
     continuous: bool,
-    /// Delete the restore points that are older than this, such as 7d [default: keep all].
+    /// Keep this period restorable, such as 7d, and delete older backups [default: keep all].
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     keep: Option<u64>,
+    /// Store all rows again once the last full backup is this old [default: 7d, or --keep if that is shorter].
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    full_every: Option<u64>,
+    /// The interval at which the cluster reads its backups back [default: 24h].
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    verify_every: Option<u64>,
+    /// Accept a schedule that ends continuous backup, or that deletes most restore points.
+    #[arg(long)]
+    force: bool,
     /// Stop all backups and forget the destination. Stored backups are not deleted.
-    #[arg(long, conflicts_with_all = ["to", "every", "continuous", "keep"])]
+    #[arg(long, conflicts_with_all = ["to", "every", "continuous", "keep", "full_every", "verify_every"])]
     off: bool,
     #[command(flatten)]
     target: Target,
@@ -41,8 +50,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         continuous: args.continuous,
         keep_seconds: args.keep.unwrap_or(0),
         off: args.off,
+        full_every_seconds: args.full_every.unwrap_or(0),
+        verify_every_seconds: args.verify_every.unwrap_or(0),
+        force: args.force,
     };
-    let status = if request == ScheduleBackupRequest::default() {
+    let status = if request == (ScheduleBackupRequest { force: args.force, ..ScheduleBackupRequest::default() }) {
         status::fetch(&args.target).await?
     } else {
         let mut admin = args.target.connect(CHECK_TIMEOUT).await?;

@@ -1,4 +1,4 @@
-//! `bristlecone backup status`: shows the backup settings, the newest restore point, and any problems.
+//! `bristlecone backup status`: shows the backup settings, the restorable times, and any problems.
 
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::{BackupStatusRequest, BackupStatusResponse};
@@ -13,6 +13,10 @@ use crate::cli::Outcome;
 use crate::cli::cluster::Output;
 use crate::cli::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
 use crate::cli::output::print_line;
+use crate::metadata::backup::{full_interval, verify_interval};
+use crate::routing::restorable;
+
+const SECOND: i64 = 1_000_000_000;
 
 /// The state of backups, in the form of the JSON output. Times are in RFC 3339.
 #[derive(Debug, Serialize)]
@@ -21,9 +25,12 @@ pub(super) struct StatusView {
     pub settings: SettingsView,
     /// The node that coordinates backups, if it responded.
     coordinator: Option<u64>,
-    /// Everything that was acknowledged before this time can be restored.
+    /// The newest usable restore point has everything that was acknowledged before this time.
     current_as_of: Option<String>,
     age_seconds: Option<i64>,
+    /// The periods that have usable restore points, oldest first.
+    restorable: Vec<PeriodView>,
+    last_verified: Option<String>,
     newest_point: Option<String>,
     pub last_run: Option<PointView>,
     /// A requested run is not finished yet.
@@ -52,6 +59,14 @@ pub(super) struct SettingsView {
     every_seconds: Option<i64>,
     continuous: bool,
     keep_seconds: Option<i64>,
+    full_every_seconds: Option<i64>,
+    verify_every_seconds: Option<i64>,
+}
+
+#[derive(Debug, Serialize)]
+struct PeriodView {
+    from: String,
+    until: String,
 }
 
 /// The restore point of a run.
@@ -88,7 +103,8 @@ pub(super) async fn run(target: &Target) -> anyhow::Result<Outcome> {
         Output::Json => print_line(format_args!("{:#}", json!(status))),
         Output::Table => print_line(status.describe()),
     }
-    Ok(if status.warnings.is_empty() { Outcome::Done } else { Outcome::Unhealthy })
+    let is_protected = status.settings.destination.is_some() && status.warnings.is_empty();
+    Ok(if is_protected { Outcome::Done } else { Outcome::Unhealthy })
 }
 
 pub(super) async fn fetch(target: &Target) -> anyhow::Result<StatusView> {
@@ -100,10 +116,13 @@ impl StatusView {
     pub fn new(response: BackupStatusResponse) -> Self {
         let BackupStatusResponse { state, nodes, warnings, now } = response;
         let state = state.unwrap_or_default();
+        let periods = restorable(&state, &nodes);
+        let full_every_seconds = full_interval(&state).map(|nanos| nanos / SECOND);
+        let verify_every_seconds = state.target.as_ref().map(|_| verify_interval(&state) / SECOND);
         let progress = state.progress.unwrap_or_default();
         let coordinator = nodes.iter().find_map(|(node, report)| Some((*node, report.coordinator.as_ref()?)));
-        let saved = progress.point.as_ref().and_then(|point| point.time);
-        let current_as_of = coordinator.and_then(|(_, report)| report.current_as_of).or(saved);
+        let current_as_of = periods.last().map(|(_, until)| *until);
+        let period = |(from, until)| PeriodView { from: format_time(from), until: format_time(until) };
         let failures = coordinator.iter().flat_map(|(_, report)| &report.failures);
         Self {
             settings: SettingsView {
@@ -112,10 +131,14 @@ impl StatusView {
                 every_seconds: state.schedule.and_then(|schedule| schedule.every).map(|every| every.seconds),
                 continuous: state.schedule.is_some_and(|schedule| schedule.continuous),
                 keep_seconds: state.schedule.and_then(|schedule| schedule.keep).map(|keep| keep.seconds),
+                full_every_seconds,
+                verify_every_seconds,
             },
             coordinator: coordinator.map(|(node, _)| node),
-            current_as_of: current_as_of.map(time),
-            age_seconds: now.zip(current_as_of).map(|(now, then)| (now.seconds - then.seconds).max(0)),
+            current_as_of: current_as_of.map(format_time),
+            age_seconds: now.zip(current_as_of).map(|(now, then)| (now.seconds - then / SECOND).max(0)),
+            restorable: periods.into_iter().map(period).collect(),
+            last_verified: progress.verification.and_then(|verification| verification.finished).map(time),
             newest_point: progress.point.map(|point| point.id),
             last_run: progress.run_point.map(PointView::new),
             run_pending: state.requested_run > progress.finished_run.max(state.cancelled_run),
@@ -146,10 +169,13 @@ impl StatusView {
         if self.settings.destination.is_none() {
             return lines.concat();
         }
-        lines.push(match (&self.current_as_of, self.age_seconds) {
-            (Some(time), Some(age)) => format!("Restorable:  everything before {time} ({age} s ago)"),
-            _ => "Restorable:  nothing yet".to_string(),
+        let periods: Vec<String> = self.restorable.iter().map(|it| format!("{} to {}", it.from, it.until)).collect();
+        let spacing = if self.settings.continuous { "" } else { ", at the time of each backup" };
+        lines.push(match self.age_seconds {
+            Some(age) => format!("Restorable:  {} ({age} s ago){spacing}", periods.join("\n             ")),
+            None => "Restorable:  nothing".to_string(),
         });
+        lines.push(format!("Last check:  {}", self.last_verified.as_deref().unwrap_or("none yet")));
         if let Some(run) = &self.last_run {
             lines.push(format!("Last run:    {} ({})", run.id, run.describe_size()));
         }
@@ -176,7 +202,8 @@ impl SettingsView {
         let schedule = self.every_seconds.map_or("none; backups run on request".to_string(), |every| {
             let continuous = if self.continuous { "continuous, and " } else { "" };
             let kept = self.keep_seconds.map_or("until pruned by hand".to_string(), |it| format!("for {}", period(it)));
-            format!("{continuous}every {}; kept {kept}", period(every))
+            let [full, verify] = [self.full_every_seconds, self.verify_every_seconds].map(|it| period(it.unwrap_or(0)));
+            format!("{continuous}every {}; full every {full}; verified every {verify}; kept {kept}", period(every))
         });
         format!("Destination: {destination} ({encryption})\nSchedule:    {schedule}")
     }

@@ -30,12 +30,14 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repository = args.source.open().await?;
     // This also rejects `--all` if there is no point, which must not pass as a successful check.
     let selected = repository.find_point(&args.point.map_or(PointSelector::Latest, PointSelector::Id)).await?;
-    let points = if args.all { repository.all_points().await? } else { vec![selected] };
+    let points = if args.all { repository.all_points().await? } else { vec![selected.clone()] };
     let (bar, progress) = byte_progress(Some(0))?;
     let lengthened = bar.clone();
-    let verified = repository.verify(&points, Arc::new(move |bytes| lengthened.inc_length(bytes)), progress).await;
+    let verify = repository.verify(&points, Arc::new(move |bytes| lengthened.inc_length(bytes)), progress);
+    let has_failed = |verified: &Result<Verified, Error>| verified.as_ref().is_ok_and(|it| it.fault_count > 0);
+    let verified = repository.with_lease(points.first().unwrap_or(&selected), verify, has_failed).await;
     bar.finish_and_clear();
-    let verified = verified?;
+    let verified = verified??;
     match args.output {
         Output::Json => print_json(&points, &verified),
         Output::Table => print_text(&points, &verified),
@@ -76,4 +78,7 @@ fn print_text(points: &[PointRef], verified: &Verified) {
             format!("{} of {} points can be restored. The newest is {newest}.", verified.restorable.len(), points.len())
         }
     });
+    if points.last().is_some_and(|last| !verified.restorable.contains(&last.id)) {
+        print_line("`bristlecone backup run --full` stores a new backup that needs no older object.");
+    }
 }

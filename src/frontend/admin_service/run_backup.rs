@@ -13,7 +13,7 @@ pub(crate) async fn run_backup(
     request: RunBackupRequest,
     deadline: Instant,
 ) -> Result<RunBackupResponse> {
-    let (target, notes) = admin.backup.check_destination(&request.destination, deadline).await?;
+    let (target, notes) = admin.backup.check_destination(&request.destination, false, deadline).await?;
     let run = change::Kind::RequestRun(RequestRun { target: Some(target), full: request.full });
     Ok(RunBackupResponse { run: admin.meta.call(call(run), deadline).await?.backup_run, notes })
 }

@@ -1,20 +1,17 @@
 //! Has the chunks of a new base stored, and then stores its manifest.
 
-use std::time::Duration;
-
 use bristlecone_machine::time::timestamp;
-use bristlecone_proto::backup::{Base, BaseProgress, CopyChunk, GroupBase, State, call};
+use bristlecone_proto::backup::{Base, BaseProgress, CopyChunk, GroupBase, Reply, State, call};
 use futures::StreamExt;
 use futures::stream;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::ledger::Ledger;
-use super::{Attempt, RETRY_PAUSE, Session, Step, UPLOAD_TIMEOUT};
+use super::{Attempt, RETRY_PAUSE, Session, Step};
 use crate::metadata::backup::saved_chunks;
 
 /// The groups that are copied at once. Each node also limits its own uploads.
 const CONCURRENT_GROUPS: usize = 16;
-const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Session<'_> {
     pub(super) async fn upload_bases(&self) {
@@ -31,7 +28,7 @@ impl Session<'_> {
 
     async fn upload_base(&self, upload: &BaseProgress) {
         // A node may have joined since the destination was checked, and would leave its chunks where no one finds them.
-        while !self.note(Step::Base, self.check_destination().await) {
+        while !self.note(Step::Base, self.check_members().await) {
             sleep(RETRY_PAUSE).await;
         }
         let groups: Vec<u64> = upload.groups.keys().copied().collect();
@@ -42,11 +39,6 @@ impl Session<'_> {
             let outcome = self.store_manifest(upload).await;
             self.note_upload(Step::Base, outcome).await;
         }
-    }
-
-    async fn check_destination(&self) -> Attempt {
-        let probed = self.agent.probe_members(&self.target.uri, Instant::now() + PROBE_TIMEOUT).await;
-        probed.map(drop).map_err(|rejection| rejection.message)
     }
 
     /// Copies a group's remaining chunks. It retries on its own, so that one group's failure does not delay the others.
@@ -61,10 +53,9 @@ impl Session<'_> {
 
     async fn copy_chunk(&self, copy: CopyChunk) -> Attempt {
         let (base_id, group_id) = (copy.base_id.clone(), copy.group_id);
-        let node = self.leader(group_id).await?;
-        let reply = self.ask(node, call::Kind::CopyChunk(copy), UPLOAD_TIMEOUT).await?;
-        let copied = reply.copied.filter(|copied| copied.chunk.is_some());
-        let copied = copied.ok_or_else(|| format!("node {node} sent an unexpected response"))?;
+        let accept = |reply: Reply| reply.copied.filter(|copied| copied.chunk.is_some());
+        let copied = self.upload(group_id, call::Kind::CopyChunk(copy), accept).await?;
+        let copied = copied.ok_or("a replica sent an unexpected response")?;
         self.update(|ledger| ledger.add_chunk(&base_id, group_id, copied));
         Ok(())
     }

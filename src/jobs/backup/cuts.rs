@@ -3,8 +3,8 @@
 //! # Contract
 //! A hold lasts for one round trip to the slowest leader (`bristlecone_raft`, `hold.rs`). None is attempted unless a
 //! survey has just found a leader for every group, quickly enough. Each miss allows a longer hold, so that a busy
-//! cluster still gets its restore points, and each failed hold doubles the pause before the next attempt. An idle
-//! cluster is held only to end a run or a base.
+//! cluster still gets its restore points, and each failed hold doubles the pause before the next attempt. The limit
+//! that worked is kept until the leaders respond much faster. An idle cluster is held only to end a run or a base.
 
 use std::time::Duration;
 
@@ -30,12 +30,19 @@ const FIRST_HOLD_LIMIT: Duration = Duration::from_millis(100);
 /// Timeout for a release, which includes the proposal in flight and a read barrier.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The attempts that have failed since the last cut.
+/// What earlier attempts at a cut have shown.
 #[derive(Debug, Default)]
 struct Misses {
-    /// Rounds that held nothing, because a leader responded too slowly.
+    /// How often the limit of a hold is doubled, because a leader responded too slowly.
     slow_surveys: u32,
+    /// The holds that have failed since the last cut.
     failed_holds: u32,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Round {
+    Done,
+    Repeat,
 }
 
 impl Session<'_> {
@@ -44,9 +51,12 @@ impl Session<'_> {
         loop {
             let (began, state, failed_before) = (Instant::now(), self.state(), misses.failed_holds);
             let outcome = self.round(&state, &mut misses).await;
+            if outcome == Ok(Round::Repeat) {
+                continue;
+            }
             // Between runs, the survey only decides whether the log is still worth keeping.
             let is_needed = self.read(|ledger| ledger.is_active(&state, self.now()));
-            if !self.note(Step::Cut, if is_needed { outcome } else { Ok(()) }) {
+            if !self.note(Step::Cut, if is_needed { outcome.map(drop) } else { Ok(()) }) {
                 let doublings = if misses.failed_holds > failed_before { failed_before.min(16) } else { 0 };
                 sleep(PAUSE_MAX.min(PAUSE_MIN * (1 << doublings))).await;
                 continue;
@@ -57,14 +67,15 @@ impl Session<'_> {
                 biased;
                 () = sleep_until(began + self.agent.settings().point_interval()) => {}
                 () = self.until_state(is_changed) => {}
+                () = self.agent.flush_requested() => {}
                 () = self.until(needs_round) => sleep_until(began + PAUSE_MIN).await,
             }
         }
     }
 
-    async fn round(&self, state: &State, misses: &mut Misses) -> Attempt {
+    async fn round(&self, state: &State, misses: &mut Misses) -> Attempt<Round> {
         if !self.read(|ledger| ledger.has_chain() || ledger.is_active(state, self.now())) {
-            return Ok(());
+            return Ok(Round::Done);
         }
         if !self.clocks.is_trusted() {
             return Err("the clock of the coordinating node differs from the other members' clocks".to_string());
@@ -76,11 +87,16 @@ impl Session<'_> {
         });
         let wants_cut = must_cut || (is_continuous(state) && has_base && !self.confirm_idle(&survey).await?);
         if !wants_cut {
-            return Ok(());
+            return Ok(Round::Done);
         }
-        let (limit, (node, took)) = (misses.hold_limit(self.agent.settings().hold_timeout()), survey.slowest);
+        let (limit_max, (node, took)) = (self.agent.settings().hold_timeout(), survey.slowest);
+        let limit = misses.hold_limit(limit_max);
         if took > limit / 2 {
-            misses.slow_surveys = misses.slow_surveys.saturating_add(1);
+            if limit < limit_max {
+                // Not a failure: a second survey tells a distant leader from one that is about to stall.
+                misses.slow_surveys += 1;
+                return Ok(Round::Repeat);
+            }
             return Err(format!(
                 "node {node} took {} ms to respond, which is too slow for a pause of at most {} ms; check its load, \
                  its network and bristlecone.backupHoldTimeout",
@@ -91,9 +107,9 @@ impl Session<'_> {
         let meta_changes = self.meta_changes();
         let held = self.hold_all(&survey, limit).await;
         let (time, groups) = held.inspect_err(|_| misses.failed_holds = misses.failed_holds.saturating_add(1))?;
-        *misses = Misses::default();
+        misses.note_cut(took, limit);
         self.update(|ledger| ledger.add_cut(Cut { time, groups, run, is_repeat: false }, meta_changes));
-        Ok(())
+        Ok(Round::Done)
     }
 
     /// Gives up a log that costs too much, and starts a new base if one is needed.
@@ -177,6 +193,12 @@ impl Session<'_> {
 }
 
 impl Misses {
+    /// Records a cut within `limit`, whose survey `took` this long.
+    fn note_cut(&mut self, took: Duration, limit: Duration) {
+        self.failed_holds = 0;
+        self.slow_surveys = self.slow_surveys.saturating_sub(u32::from(took < limit / 8));
+    }
+
     /// Returns how long the next attempt may hold the groups.
     fn hold_limit(&self, limit_max: Duration) -> Duration {
         let doublings = self.slow_surveys.saturating_add(self.failed_holds).min(16);
@@ -187,6 +209,16 @@ impl Misses {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_limit_that_worked_is_kept_until_the_leaders_are_faster() {
+        let (mut misses, max) = (Misses { slow_surveys: 2, failed_holds: 0 }, Duration::from_secs(1));
+        let limits = [120, 120, 1, 1, 1].map(|took_ms| {
+            misses.note_cut(Duration::from_millis(took_ms), misses.hold_limit(max));
+            misses.hold_limit(max).as_millis()
+        });
+        assert_eq!(limits, [400, 400, 200, 100, 100]);
+    }
 
     #[test]
     fn each_miss_doubles_the_hold_up_to_its_limit() {

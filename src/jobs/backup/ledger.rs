@@ -9,13 +9,15 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::backup::{
-    BaseProgress, CopiedChunk, GroupProgress, NumberedChunk, PointSummary, Progress, SaveProgress, ShippedLog, State,
+    BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupProgress, NumberedChunk, PointSummary, Progress,
+    SaveProgress, ShippedLog, State, Verification,
 };
 use bristlecone_storage::runtime::UnixNanos;
 
 use super::survey::Positions;
+use crate::backup::Inventory;
 use crate::metadata::META_GROUP;
-use crate::metadata::backup::{end_chain, is_continuous};
+use crate::metadata::backup::{end_chain, full_interval, is_continuous};
 
 const SECOND: UnixNanos = 1_000_000_000;
 /// The most cuts that wait for the store: an hour's worth by default. Beyond that, every other one is dropped.
@@ -29,6 +31,10 @@ const OBJECT_WEIGHT_BYTES: u64 = 64 << 10;
 /// A log below this size is never a reason for a new base: between runs, and in continuous mode.
 const RUN_LOG_BYTES_MIN: u64 = 64 << 20;
 const CONTINUOUS_LOG_BYTES_MIN: u64 = 1 << 30;
+/// A chain ends after this many coordinators, because each of its points lists them.
+const WRITERS_MAX: usize = 256;
+/// The most damaged bases that are tracked. Nothing before them then counts as restorable.
+pub(super) const DAMAGE_MAX: usize = 8;
 
 /// The progress of the backups to one target.
 #[derive(Debug, Default)]
@@ -43,6 +49,8 @@ pub(super) struct Ledger {
     cuts: VecDeque<Cut>,
     newest: Option<NewestCut>,
     current_as_of: Option<UnixNanos>,
+    /// This coordinator's id in `progress.writers`, or 0.
+    writer: u64,
 }
 
 /// A consistent cut across all groups, which becomes a restore point once its log is stored.
@@ -129,7 +137,8 @@ impl Ledger {
     pub fn needs_base(&self, state: &State, now: UnixNanos) -> bool {
         let is_needed = self.newest_base().is_none()
             || self.wants_full(state)
-            || (is_continuous(state) && self.log_outweighs(0, 2, CONTINUOUS_LOG_BYTES_MIN));
+            || (is_continuous(state)
+                && (self.is_base_old(state, now) || self.log_outweighs(0, 2, CONTINUOUS_LOG_BYTES_MIN)));
         is_needed && !self.is_uploading() && self.is_active(state, now)
     }
 
@@ -151,7 +160,10 @@ impl Ledger {
             && !self.is_active(state, now)
             && self.last_run().is_some_and(|time| now.saturating_sub(time) > MANUAL_LOG_AGE_MAX);
         !self.is_uploading()
-            && (is_forgotten || self.wants_full(state) || self.log_outweighs(unshipped_bytes, 1, RUN_LOG_BYTES_MIN))
+            && (is_forgotten
+                || self.is_base_old(state, now)
+                || self.wants_full(state)
+                || self.log_outweighs(unshipped_bytes, 1, RUN_LOG_BYTES_MIN))
     }
 
     /// Returns the newest base whose manifest is stored.
@@ -167,7 +179,15 @@ impl Ledger {
         let every = state.schedule.map(|schedule| duration_nanos(schedule.every.as_ref()));
         // A last run in the future was taken with a wrong clock, and must not suspend the schedule.
         let is_due = |every: i64| self.last_run().is_none_or(|time| now.abs_diff(time) >= every.unsigned_abs());
-        self.is_pending(state, state.requested_run) || every.is_some_and(is_due)
+        let is_damaged = self.progress.damage.iter().any(is_open);
+        self.is_pending(state, state.requested_run) || every.is_some_and(|every| is_damaged || is_due(every))
+    }
+
+    /// A base does not count as old while a run waits for the store, so that the run is not started again.
+    fn is_base_old(&self, state: &State, now: UnixNanos) -> bool {
+        let is_settled = self.progress.upload.is_none() && self.cuts.iter().all(|cut| cut.run.is_none());
+        let finished = self.progress.base.as_ref().filter(|_| is_settled).and_then(|base| base.finished);
+        finished.zip(full_interval(state)).is_some_and(|(time, age)| now.abs_diff(nanos(&time)) >= age.unsigned_abs())
     }
 
     fn wants_full(&self, state: &State) -> bool {
@@ -216,7 +236,8 @@ impl Ledger {
         tracing::info!(base = id, "backup base started");
         self.unsaved_chunks.clear();
         let progress = self.edit();
-        let mut upload = BaseProgress { id, started: Some(timestamp(now)), ..BaseProgress::default() };
+        let first_writer = progress.writers.last().copied().unwrap_or(0);
+        let mut upload = BaseProgress { id, started: Some(timestamp(now)), first_writer, ..BaseProgress::default() };
         for (group, at) in start {
             upload.groups.insert(*group, GroupProgress { start: Some(*at), index: at.index, ..Default::default() });
             progress.shipped.entry(*group).or_insert(at.index);
@@ -252,8 +273,90 @@ impl Ledger {
     }
 }
 
+/// What the checks of the store have found.
+impl Ledger {
+    /// Records that no new point can use a base. All its points count as damaged until they are verified.
+    pub fn note_fault(&mut self, base_id: &str, reason: &str, state: &State, now: UnixNanos) {
+        if let Some(base) = self.progress.base.as_ref().filter(|base| base.id == base_id) {
+            let gap = Gap { from: base.previous_point, until: None, reason: reason.to_string() };
+            self.note_damage(base_id, gap, state, now);
+        } else if self.upload(base_id).is_some() {
+            self.break_chain(state, &format!("the new base cannot be used: {reason}"));
+        }
+    }
+
+    /// Records that the points of a base within `gap` cannot be restored. If new points use that base, it is given up.
+    pub fn note_damage(&mut self, base_id: &str, mut gap: Gap, state: &State, now: UnixNanos) {
+        match self.progress.point.as_ref().filter(|newest| newest.base_id != base_id) {
+            Some(newest) => gap.until = gap.until.or(newest.time),
+            None if gap.until.is_some() || self.progress.base.is_none() => {}
+            // The upload needs none of the older objects.
+            None if self.progress.upload.is_some() => self.edit().base = None,
+            None => self.break_chain(state, &format!("the stored backup cannot be continued: {}", gap.reason)),
+        }
+        let damage = &mut self.edit().damage;
+        if let Some(known) = damage.iter_mut().find(|known| known.base_id == base_id) {
+            if gap.until.is_none() && !is_open(known) {
+                known.found = Some(timestamp(now));
+            }
+            known.gap = Some(gap);
+        } else {
+            tracing::warn!(base = base_id, reason = gap.reason, "stored restore points cannot be restored");
+            damage.push(Damage { base_id: base_id.to_string(), gap: Some(gap), found: Some(timestamp(now)) });
+            damage.sort_by(|a, b| a.base_id.cmp(&b.base_id));
+        }
+        if let Some(excess) = damage.len().checked_sub(DAMAGE_MAX) {
+            damage.drain(..excess);
+            damage.iter_mut().take(1).filter_map(|oldest| oldest.gap.as_mut()).for_each(|gap| gap.from = None);
+        }
+    }
+
+    /// Forgets damage whose points have been read back or deleted.
+    pub fn clear_damage(&mut self, base_id: &str) {
+        self.edit().damage.retain(|damage| damage.base_id != base_id);
+    }
+
+    pub fn note_inventory(&mut self, inventory: &Inventory) {
+        let gap = |(from, until): &(i64, i64)| Gap {
+            from: Some(timestamp(*from)),
+            until: Some(timestamp(*until)),
+            reason: String::new(),
+        };
+        let interruptions: Vec<Gap> = inventory.interruptions.iter().map(gap).collect();
+        let oldest = inventory.oldest.map(timestamp);
+        self.is_dirty |= (oldest, &interruptions) != (self.progress.oldest, &self.progress.interruptions);
+        (self.progress.oldest, self.progress.interruptions) = (oldest, interruptions);
+    }
+
+    pub fn note_verified(&mut self, verification: Verification) {
+        self.edit().verification = Some(verification);
+    }
+
+    /// Makes the newest base count as not verified.
+    pub fn request_verification(&mut self) {
+        self.edit().verification.iter_mut().for_each(|last| last.base_id.clear());
+    }
+
+    pub fn note_foreign_point(&mut self, id: String, now: UnixNanos) {
+        self.edit().foreign_point = Some(ForeignPoint { id, found: Some(timestamp(now)) });
+    }
+}
+
 /// The log, and restore points.
 impl Ledger {
+    pub fn writer(&self) -> u64 {
+        self.writer
+    }
+
+    pub fn add_writer(&mut self, id: u64, state: &State) {
+        if self.progress.writers.len() >= WRITERS_MAX {
+            self.break_chain(state, "the metadata leader has changed too often since the last base");
+            self.progress.writers.drain(..WRITERS_MAX / 2);
+        }
+        self.writer = id;
+        self.edit().writers.push(id);
+    }
+
     pub fn ship_up_to(&mut self, positions: &Positions) {
         for (group, at) in positions {
             let index = self.ship_to.entry(*group).or_default();
@@ -338,16 +441,24 @@ impl Ledger {
     /// Records that `cut` is stored as the restore point `id`.
     pub fn add_point(&mut self, cut: &Cut, id: String, base_id: String) {
         self.cuts.retain(|queued| queued.time != cut.time);
-        if cut.is_repeat {
+        // The damage may have been found while the point was being stored.
+        if cut.is_repeat || self.progress.damage.iter().any(|damage| damage.base_id == base_id && is_open(damage)) {
             return;
         }
         self.current_as_of = Some(cut.time);
         let has_chain = self.newest_base().is_some();
         let progress = self.edit();
         if let Some(upload) = progress.upload.take_if(|upload| upload.id == base_id) {
-            progress.base = Some(upload);
+            let unneeded = progress.writers.iter().position(|id| *id == upload.first_writer).unwrap_or(0);
+            progress.writers.drain(..unneeded);
+            let previous_point = progress.point.as_ref().and_then(|point| point.time);
+            progress.base = Some(BaseProgress { previous_point, ..upload });
         }
         let time = Some(timestamp(cut.time));
+        progress.oldest = progress.oldest.or(time);
+        for gap in progress.damage.iter_mut().filter_map(|damage| damage.gap.as_mut()) {
+            gap.until = gap.until.or(time);
+        }
         if let Some(gap) = progress.gap.as_mut().filter(|gap| gap.until.is_none() && has_chain) {
             gap.until = time;
         }
@@ -386,6 +497,11 @@ impl Ledger {
     }
 }
 
+/// Returns whether the damage includes the newest restore point.
+fn is_open(damage: &Damage) -> bool {
+    damage.gap.as_ref().is_some_and(|gap| gap.until.is_none())
+}
+
 #[cfg(test)]
 mod tests {
     use bristlecone_machine::time::duration;
@@ -396,7 +512,7 @@ mod tests {
     const SHARD: u64 = 2;
 
     fn continuous() -> State {
-        let schedule = Schedule { every: Some(duration(3_600 * SECOND)), continuous: true, keep: None };
+        let schedule = Schedule { every: Some(duration(3_600 * SECOND)), continuous: true, ..Schedule::default() };
         State { schedule: Some(schedule), ..State::default() }
     }
 
@@ -469,6 +585,30 @@ mod tests {
         ledger.note_idle(6_000 * SECOND);
         assert!(ledger.cuts.len() <= CUTS_MAX);
         assert_eq!(ledger.current_as_of(), Some(0));
+    }
+
+    #[test]
+    fn a_damaged_base_is_given_up_without_its_replacement() {
+        let mut ledger = with_point();
+        upload(&mut ledger, "new", 7, 9);
+        ledger.note_fault("old", "unreadable", &continuous(), 0);
+        assert!(ledger.base_for(&cut(8, 5)).is_none());
+        ledger.add_point(&Cut { run: Some(1), ..cut(8, 5) }, String::new(), "old".into());
+        assert_eq!(ledger.progress().finished_run, 0, "a point that was in flight finishes no run");
+        ledger.add_cut(cut(9, 10), 0);
+        assert_eq!(store(&mut ledger), [(10, "new".into())]);
+        assert!(!ledger.progress().damage.iter().any(is_open));
+    }
+
+    #[test]
+    fn a_base_is_replaced_after_the_retention_or_a_week() {
+        let needs_base = |keep_days: Option<i64>, days: i64| {
+            let keep = keep_days.map(|days| duration(days * 86_400 * SECOND));
+            let schedule = continuous().schedule.map(|schedule| Schedule { keep, ..schedule });
+            with_point().needs_base(&State { schedule, ..State::default() }, days * 86_400 * SECOND)
+        };
+        assert!(!needs_base(None, 6) && needs_base(None, 7) && needs_base(Some(30), 7));
+        assert!(!needs_base(Some(2), 1) && needs_base(Some(2), 2));
     }
 
     #[test]

@@ -3,77 +3,106 @@
 use std::time::Duration;
 
 use bristlecone_machine::time::{nanos, timestamp};
-use bristlecone_proto::backup::{BaseProgress, GroupPosition, Point, ShipLog, ShippedLog, call};
+use bristlecone_proto::Feature;
+use bristlecone_proto::backup::{BaseProgress, GroupPosition, Point, Reply, ShipLog, ShippedLog, call};
 use bristlecone_storage::planted::{self, Bug};
 use futures::StreamExt;
 use futures::stream;
 use tokio::time::Instant;
 
 use super::ledger::{Cut, Ledger};
-use super::survey::replicas;
-use super::{Attempt, Session, Step, UPLOAD_TIMEOUT};
+use super::{Attempt, Session, Step};
 use crate::backup::{Error, PointSelector};
 use crate::metadata::group_name;
 
 const CONCURRENT_GROUPS: usize = 32;
 /// How often continuous backup checks that the store still has the objects that its points build on.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// Objects that fail for this long, in a store that otherwise works, count as lost.
+const UNREADABLE_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The recent checks of the chain.
+struct Checks {
+    passed: Instant,
+    /// Since when they have failed although the store works.
+    unreadable_since: Option<Instant>,
+}
 
 impl Session<'_> {
     pub(super) async fn ship_log(&self) {
         let has_work = |ledger: &Ledger| ledger.oldest_cut().is_some() || ledger.unshipped().next().is_some();
-        let mut checked = Instant::now();
+        let mut checks = Checks { passed: Instant::now(), unreadable_since: None };
         self.until(has_work).await;
-        self.stop_if_rolled_back().await;
+        while let Err(reason) = self.look_for_copy().await {
+            self.note_upload(Step::Log, Err(reason)).await;
+        }
         loop {
             self.until(has_work).await;
-            let shipped =
-                if planted::has(Bug::PointBeforeLog) { self.store_points(&mut checked).await } else { Ok(()) };
+            self.register_writer().await;
+            let shipped = if planted::has(Bug::PointBeforeLog) { self.store_points(&mut checks).await } else { Ok(()) };
             let shipped = shipped.and(self.ship_groups().await);
             // A group that failed may have got far enough for some of the cuts.
-            let stored = self.store_points(&mut checked).await;
+            let stored = self.store_points(&mut checks).await;
             self.note_upload(Step::Log, shipped.and(stored)).await;
         }
     }
 
-    /// Never returns if the cluster runs from copies of its disks that are older than its backups. It would store
-    /// other entries under the same indexes, which makes both its own points and the stored ones unusable.
-    async fn stop_if_rolled_back(&self) {
-        loop {
-            match self.find_point_ahead().await {
-                Ok(None) => return,
-                Ok(Some(id)) => {
-                    let reason = format!(
-                        "restore point {id} in {} has writes that this cluster lacks, so the cluster was started from \
-                         older copies of its disks; choose another destination with `bristlecone backup schedule --to`",
-                        self.target.uri
-                    );
-                    self.note(Step::Log, Err(reason));
-                    // Checking again would pass once new writes have overtaken the point.
-                    return std::future::pending().await;
-                }
-                Err(reason) => self.note_upload(Step::Log, Err(reason)).await,
-            }
+    /// Gives this session its writer id. It is saved before it is used, so later coordinators know it as their own.
+    async fn register_writer(&self) {
+        if self.has_writers() && self.read(Ledger::writer) == 0 {
+            let id = (self.agent.context().entropy.next() as u64).max(1);
+            self.update(|ledger| ledger.add_writer(id, &self.state()));
+            self.until_state(|state| state.progress.as_ref().is_some_and(|it| it.writers.contains(&id))).await;
         }
     }
 
-    /// Returns the id of the newest stored point, if it has an entry that this cluster has not committed.
-    async fn find_point_ahead(&self) -> Attempt<Option<String>> {
+    fn has_writers(&self) -> bool {
+        self.agent.context().meta.view().has_feature(Feature::BackupVerification)
+    }
+
+    /// Records it if another copy of this cluster has stored the newest point. Without writer ids, it then waits for
+    /// them, because the two logs would mix and make the points of both copies unusable.
+    async fn look_for_copy(&self) -> Attempt {
+        let Some(id) = self.find_foreign_point().await? else { return Ok(()) };
+        tracing::warn!(point = id, "another copy of this cluster has stored a restore point");
+        self.update(|ledger| ledger.note_foreign_point(id.clone(), self.now()));
+        if !self.has_writers() {
+            let reason = format!(
+                "restore point {id} in {} has writes that this cluster lacks, so the cluster was started from older \
+                 copies of its disks; choose another destination with `bristlecone backup schedule --to`",
+                self.target.uri
+            );
+            self.note(Step::Log, Err(reason));
+            // Checking again would pass once new writes have overtaken the point.
+            self.until_state(|_| self.has_writers()).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the id of the newest stored point, if it has an unknown writer or an entry that this cluster lacks.
+    async fn find_foreign_point(&self) -> Attempt<Option<String>> {
         let repository = self.repository()?;
-        let newest = async {
-            let name = repository.find_point(&PointSelector::Latest).await?;
-            repository.read_point(&name).await.map(|point| (name.id, point))
+        let name = match repository.find_point(&PointSelector::Latest).await {
+            Err(Error::NoMatch(_)) => return Ok(None),
+            found => found.map_err(|error| error.to_string())?,
         };
-        let (id, point) = match newest.await {
-            Ok((id, point)) if !point.is_inconsistent => (id, point),
-            Err(error @ Error::Store(_)) => return Err(error.to_string()),
+        let point = match repository.read_point(&name).await {
+            Ok(point) if !point.is_inconsistent => point,
+            Err(Error::Store(_) | Error::Refused(_)) => return self.check_own_access().await.map(|()| None),
             // A recovered point may have uncommitted entries, and an unreadable one must not prevent new backups.
             Ok(_) | Err(_) => return Ok(None),
         };
+        // The writers of points before this cluster's newest, or of those from a wrong clock, may have been forgotten.
+        let is_unknown = self.read(|ledger| {
+            let own_newest = ledger.progress().point.as_ref().and_then(|own| own.time);
+            own_newest.is_some_and(|time| (nanos(&time)..=self.now()).contains(&name.time))
+                && point.writers.last().is_some_and(|writer| !ledger.progress().writers.contains(writer))
+        });
         // Confirmed after the read, these positions include the points of all earlier coordinators.
         let own = self.survey(true).await?.positions();
         let own_index = |at: &GroupPosition| Some(own.get(&at.extent?.group_id)?.index);
-        Ok(point.groups.iter().any(|at| own_index(at).is_some_and(|index| index < at.index)).then_some(id))
+        let is_ahead = point.groups.iter().any(|at| own_index(at).is_some_and(|index| index < at.index));
+        Ok((is_unknown || is_ahead).then_some(name.id))
     }
 
     async fn ship_groups(&self) -> Attempt {
@@ -98,74 +127,58 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Has one segment stored. Returns `None` if no replica that responds has its first entry.
+    /// Has one segment stored. Returns `None` if no replica that can upload has its first entry.
     async fn ship_segment(&self, group_id: u64, after: u64, up_to: u64) -> Attempt<Option<ShippedLog>> {
-        let ship_from = |node| async move {
-            let call = call::Kind::ShipLog(ShipLog { target: Some(self.target.clone()), group_id, after, up_to });
-            let reply = self.ask(node, call, UPLOAD_TIMEOUT).await?;
-            reply.shipped.ok_or_else(|| format!("node {node} sent an unexpected response"))
-        };
-        let leader = self.leader(group_id).await?;
-        let segment = ship_from(leader).await?;
-        if !segment.is_purged {
-            return Ok(Some(segment));
-        }
+        let (target, writer) = (Some(self.target.clone()), self.read(Ledger::writer));
         // A leader that was filled by a snapshot lacks older entries, which another replica may still have.
-        let ctx = self.agent.context();
-        let view = ctx.meta.view();
-        for node in replicas(&view, group_id) {
-            if node != leader && (node == ctx.me || !ctx.peers.is_silent(node)) {
-                let segment = ship_from(node).await?;
-                if !segment.is_purged {
-                    return Ok(Some(segment));
-                }
-            }
-        }
-        Ok(None)
+        let accept = |reply: Reply| reply.shipped.filter(|segment| !segment.is_purged);
+        self.upload(group_id, call::Kind::ShipLog(ShipLog { target, group_id, after, up_to, writer }), accept).await
     }
 
-    /// Stores the cuts whose log is stored, oldest first. `checked` is when the chain was last found intact.
-    async fn store_points(&self, checked: &mut Instant) -> Attempt {
+    /// Stores the cuts whose log is stored, oldest first.
+    async fn store_points(&self, checks: &mut Checks) -> Attempt {
         let is_early = planted::has(Bug::PointBeforeLog);
         while let Some(cut) = self.read(|it| it.oldest_cut().filter(|cut| is_early || it.is_shipped(cut)).cloned()) {
             let Some(base) = self.read(|ledger| ledger.base_for(&cut).cloned()) else {
                 self.update(Ledger::drop_cut);
                 continue;
             };
-            if cut.run.is_some() || checked.elapsed() >= CHECK_INTERVAL {
-                if let Some(fault) = self.find_fault(&base).await? {
-                    self.update(|ledger| ledger.break_chain(&self.state(), &fault));
-                    continue;
+            let point = self.point_of(&cut, base);
+            // A run reports success only if all of its objects are really there.
+            if point.ends_run || checks.passed.elapsed() >= CHECK_INTERVAL {
+                // This needs every leader, which a point that is already taken must not wait for.
+                drop(self.look_for_copy().await);
+                if let Some(fault) = self.find_fault(&point, checks).await? {
+                    self.update(|ledger| ledger.note_fault(&point.base_id, &fault, &self.state(), self.now()));
+                    return Err(fault);
                 }
-                *checked = Instant::now();
+                checks.passed = Instant::now();
             }
-            self.store_point(&cut, base).await?;
+            let stored = self.repository()?.put_point(&point).await.map_err(|error| error.to_string())?;
+            metrics::counter!("backup_points").increment(1);
+            self.update(|ledger| ledger.add_point(&cut, stored.id, point.base_id));
         }
         Ok(())
     }
 
-    /// Returns why `base` is no longer usable, for example because a lifecycle rule has deleted some of its objects.
-    async fn find_fault(&self, base: &BaseProgress) -> Attempt<Option<String>> {
-        if self.read(|ledger| ledger.upload(&base.id).is_some()) {
-            return Ok(None);
+    /// Returns why `point` could not be restored, if only a new base remedies that. An error is worth a retry.
+    async fn find_fault(&self, point: &Point, checks: &mut Checks) -> Attempt<Option<String>> {
+        let since = checks.unreadable_since.take().unwrap_or_else(Instant::now);
+        let Err(error) = self.repository()?.check_point(point).await else { return Ok(None) };
+        self.check_own_access().await?;
+        let is_replaced = self.read(|ledger| ledger.newest_base().is_some_and(|base| base.id != point.base_id));
+        if matches!(error, Error::Store(_)) && !is_replaced && since.elapsed() < UNREADABLE_TIME_MAX {
+            checks.unreadable_since = Some(since);
+            return Err(error.to_string());
         }
-        let repository = self.repository()?;
-        // Skip points that a wrong clock has dated in the future, or each check would ask for another base.
-        let own_newest = self.read(|ledger| ledger.progress().point.as_ref()?.time).map_or(0, |time| nanos(&time));
-        let opened = match repository.find_point(&PointSelector::Time(own_newest.max(self.now()))).await {
-            Ok(point) if point.base_id == base.id => repository.open_point(&point).await.map(drop),
-            // Base ids sort by time, so an older one means that all points of `base` are gone.
-            Ok(point) if point.base_id < base.id => Err(Error::Missing(format!("the points of base {}", base.id))),
-            other => other.map(drop),
-        };
-        fault_of(opened)
+        // The store may have recovered just before the check of the access.
+        Ok(self.repository()?.check_point(point).await.err().map(|error| error.to_string()))
     }
 
-    async fn store_point(&self, cut: &Cut, base: BaseProgress) -> Attempt {
-        let repository = self.repository()?;
+    fn point_of(&self, cut: &Cut, base: BaseProgress) -> Point {
         let levels = cut.groups.values().filter_map(|position| position.cursor).map(|cursor| cursor.feature_level);
-        let point = Point {
-            cluster_id: repository.cluster_id().to_string(),
+        Point {
+            cluster_id: self.agent.context().meta.view().cluster.cluster_id.clone(),
             time: Some(timestamp(cut.time)),
             feature_level: levels.max().unwrap_or(0),
             base_id: base.id,
@@ -173,28 +186,7 @@ impl Session<'_> {
             groups: cut.groups.values().copied().collect(),
             is_inconsistent: false,
             ends_run: cut.run.is_some(),
-        };
-        let stored = repository.put_point(&point).await.map_err(|error| error.to_string())?;
-        // A run reports success only if all of its objects are really there.
-        if point.ends_run
-            && let Some(fault) = fault_of(repository.open_point(&stored).await.map(drop))?
-        {
-            self.update(|ledger| ledger.break_chain(&self.state(), &fault));
-            return Err(fault);
+            writers: self.read(|ledger| ledger.progress().writers.clone()),
         }
-        metrics::counter!("backup_points").increment(1);
-        self.update(|ledger| ledger.add_point(cut, stored.id, point.base_id));
-        Ok(())
-    }
-}
-
-/// Separates a fault in the stored backup, which only a new base remedies, from an error that is worth a retry.
-fn fault_of(opened: Result<(), Error>) -> Attempt<Option<String>> {
-    match opened {
-        Ok(()) => Ok(None),
-        Err(error) if error.is_fault_in_backup() || matches!(error, Error::NoMatch(_)) => {
-            Ok(Some(format!("the stored backup cannot be continued: {error}")))
-        }
-        Err(error) => Err(error.to_string()),
     }
 }

@@ -9,17 +9,21 @@
 //! | `cuts.rs` | Finds the leaders, decides when a new base is needed, and takes consistent cuts |
 //! | `log.rs` | Has the log stored up to the cuts, and then stores each cut as a restore point |
 //! | `base.rs` | Has the chunks of a new base stored, and then stores its manifest |
-//! | `upkeep.rs` | Saves the progress in the metadata, prunes, follows key changes, and publishes the status |
+//! | `verify.rs` | Lists the stored points, reads them back, and prunes |
+//! | `access.rs` | Moves the work away from nodes that cannot use the store |
+//! | `upkeep.rs` | Saves the progress in the metadata, follows key changes, and publishes the status |
 //!
 //! The metadata never claims more than the store holds. A new coordinator continues from it, and repeats at most a few
 //! uploads, under new names. Cuts that were not stored yet are lost with their coordinator.
 
+mod access;
 mod base;
 mod cuts;
 mod ledger;
 mod log;
 mod survey;
 mod upkeep;
+mod verify;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +36,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use self::access::Uploaders;
 use self::ledger::Ledger;
 use crate::backup::Repository;
 use crate::health::Clocks;
@@ -53,6 +58,11 @@ impl BackupJob {
     /// Creates the job. It takes and prunes restore points only while `clocks` trusts this node's clock.
     pub fn new(agent: Arc<BackupAgent>, clocks: Arc<Clocks>) -> Self {
         Self { agent, clocks }
+    }
+
+    /// Returns this node's agent.
+    pub fn agent(&self) -> Arc<BackupAgent> {
+        Arc::clone(&self.agent)
     }
 
     /// Runs until the node stops. The job is idle unless this node leads the meta group and a destination is set.
@@ -94,6 +104,7 @@ impl BackupJob {
             target,
             ledger: watch::Sender::new(Ledger::new(state.progress.clone().unwrap_or_default())),
             leaders: Mutex::default(),
+            uploaders: Mutex::default(),
             failures: Mutex::default(),
         };
         let is_replaced = |now: &State| now.target != state.target || now.cancelled_run != state.cancelled_run;
@@ -104,7 +115,8 @@ impl BackupJob {
             () = session.take_cuts() => {}
             () = session.ship_log() => {}
             () = session.upload_bases() => {}
-            () = session.prune() => {}
+            () = Box::pin(session.verify_and_prune()) => {}
+            () = Box::pin(session.watch_access()) => {}
             () = session.follow_key() => {}
             () = session.publish_status() => {}
         }
@@ -119,6 +131,7 @@ struct Session<'a> {
     ledger: watch::Sender<Ledger>,
     /// The node that last reported leading each group.
     leaders: Mutex<BTreeMap<u64, u64>>,
+    uploaders: Mutex<Uploaders>,
     failures: Mutex<BTreeMap<Step, Failure>>,
 }
 
@@ -128,6 +141,8 @@ enum Step {
     Cut,
     Log,
     Base,
+    Access,
+    Verify,
     Prune,
 }
 
@@ -202,12 +217,16 @@ impl Session<'_> {
 }
 
 impl Step {
+    const ALL: [Self; 6] = [Self::Cut, Self::Log, Self::Base, Self::Access, Self::Verify, Self::Prune];
+
     /// Returns the step's metric label and its description.
     fn names(self) -> (&'static str, &'static str) {
         match self {
             Self::Cut => ("point", "taking a restore point"),
             Self::Log => ("log", "storing the log"),
             Self::Base => ("base", "storing a base"),
+            Self::Access => ("access", "reaching the store from every node"),
+            Self::Verify => ("verify", "verifying"),
             Self::Prune => ("prune", "pruning"),
         }
     }

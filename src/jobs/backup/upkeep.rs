@@ -1,26 +1,22 @@
-//! Saves the progress, prunes old backups, follows a change of the key, and publishes the coordinator's status.
+//! Saves the progress, follows a change of the key, and publishes the coordinator's status.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::time::{nanos, timestamp};
-use bristlecone_proto::backup::{CoordinatorReport, SaveProgress, Target, change};
+use bristlecone_proto::backup::{CoordinatorReport, SaveProgress, State, Target, change};
+use bristlecone_storage::runtime::UnixNanos;
 use metrics::gauge;
 use tokio::time::{Instant, sleep};
 
 use super::ledger::Ledger;
 use super::{Attempt, Session, Step};
-use crate::backup::PruneOptions;
-use crate::metadata::backup::call;
-use crate::routing::{BackupAgent, overdue};
+use crate::metadata::backup::{call, restorable_periods};
+use crate::routing::{BackupAgent, damage_warnings, foreign_point_warning, overdue, verification_overdue};
 
 /// The shortest interval between saves, each of which is an entry in the meta group's log.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
-/// Pruning lists all restore points, so it runs only this often, unless the retention is shorter.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(3_600);
-const PRUNE_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 impl Session<'_> {
     /// Returns once a save fails, because the ledger may then differ from the metadata.
@@ -34,19 +30,6 @@ impl Session<'_> {
             }
             revision += 1;
             sleep(SAVE_INTERVAL).await;
-        }
-    }
-
-    pub(super) async fn prune(&self) {
-        loop {
-            sleep(self.agent.settings().point_interval()).await;
-            let Some(keep) = self.state().schedule.and_then(|schedule| Duration::try_from(schedule.keep?).ok()) else {
-                self.note(Step::Prune, Ok(()));
-                continue;
-            };
-            if self.is_pruning_due(keep) && !self.note(Step::Prune, self.prune_once(keep).await) {
-                sleep(PRUNE_RETRY_PAUSE.min(keep)).await;
-            }
         }
     }
 
@@ -69,35 +52,15 @@ impl Session<'_> {
 
     pub(super) async fn publish_status(&self) {
         loop {
-            let (now, current_as_of) = (self.now(), self.read(Ledger::current_as_of));
-            let age_nanos = current_as_of.map_or(0, |time| now.saturating_sub(time).max(0));
-            let is_overdue = overdue(&self.state(), current_as_of, self.agent.settings(), now).is_some();
-            set_gauges(age_nanos as f64 / 1e9, is_overdue);
+            let periods = self.read(|ledger| restorable_periods(ledger.progress(), ledger.current_as_of()));
+            let current_as_of = periods.last().map(|(_, until)| *until);
+            let failing: Vec<Step> = self.failures.lock().keys().copied().collect();
+            set_gauges(self.agent, &self.state(), current_as_of, &failing);
             let failures = self.failures.lock().values().cloned().collect();
             let current_as_of = current_as_of.map(timestamp);
             self.agent.set_coordinator_report(Some(CoordinatorReport { current_as_of, failures }));
             sleep(STATUS_INTERVAL).await;
         }
-    }
-
-    fn is_pruning_due(&self, keep: Duration) -> bool {
-        let (pruned, has_point) = self.read(|ledger| (ledger.progress().pruned, ledger.progress().point.is_some()));
-        let elapsed = pruned.map(|time| Duration::from_nanos(self.now().abs_diff(nanos(&time))));
-        has_point && self.clocks.is_trusted() && elapsed.is_none_or(|elapsed| elapsed >= PRUNE_INTERVAL.min(keep))
-    }
-
-    async fn prune_once(&self, keep: Duration) -> Attempt {
-        let (repository, now) = (self.repository()?, self.now());
-        let pruned = repository.prune(PruneOptions { now, keep, dry_run: false }, Arc::new(|_| {})).await;
-        let pruned = pruned.map_err(|error| error.to_string())?;
-        if pruned.objects > 0 {
-            tracing::info!(points = pruned.points, bases = pruned.bases, bytes = pruned.bytes, "old backups pruned");
-        }
-        if let Some(reason) = pruned.log_kept_because {
-            tracing::warn!(reason, "the stored log was not pruned");
-        }
-        self.update(|ledger| ledger.note_pruned(now));
-        Ok(())
     }
 
     async fn change(&self, change: change::Kind) -> Attempt {
@@ -109,10 +72,20 @@ impl Session<'_> {
 /// Clears the status of a node that no longer coordinates.
 pub(super) fn withdraw_status(agent: &BackupAgent) {
     agent.set_coordinator_report(None);
-    set_gauges(0.0, false);
+    set_gauges(agent, &State::default(), None, &[]);
 }
 
-fn set_gauges(age_seconds: f64, is_overdue: bool) {
-    gauge!("backup_point_age_seconds").set(age_seconds);
-    gauge!("backup_overdue").set(f64::from(u8::from(is_overdue)));
+fn set_gauges(agent: &BackupAgent, state: &State, current_as_of: Option<UnixNanos>, failing: &[Step]) {
+    let now = agent.context().clock.wall();
+    let age_seconds = |time: Option<UnixNanos>| time.map_or(0, |time| now.saturating_sub(time).max(0)) as f64 / 1e9;
+    let verified = state.progress.as_ref().and_then(|progress| progress.verification.as_ref()?.finished);
+    gauge!("backup_point_age_seconds").set(age_seconds(current_as_of));
+    gauge!("backup_overdue").set(u8::from(overdue(state, current_as_of, agent.settings(), now).is_some()));
+    gauge!("backup_damaged").set(u8::from(!damage_warnings(state, now).is_empty()));
+    gauge!("backup_shared").set(u8::from(foreign_point_warning(state, now).is_some()));
+    gauge!("backup_verification_age_seconds").set(age_seconds(verified.as_ref().map(nanos)));
+    gauge!("backup_verification_overdue").set(u8::from(verification_overdue(state, now).is_some()));
+    for step in Step::ALL {
+        gauge!("backup_failing", "step" => step.names().0).set(u8::from(failing.contains(&step)));
+    }
 }

@@ -6,6 +6,7 @@
 //! | `uploads.rs` | Stores log segments and chunks |
 //! | `retention.rs` | Keeps the log entries that are not stored yet |
 //! | `destination.rs` | Checks a destination from every member |
+//! | `flush.rs` | Has a last restore point stored when this node stops |
 //! | `status.rs` | Collects the members' reports, and derives warnings |
 //!
 //! # Contract
@@ -13,6 +14,7 @@
 //! lacks that key writes nothing.
 
 mod destination;
+mod flush;
 mod positions;
 mod retention;
 mod status;
@@ -26,9 +28,12 @@ use bristlecone_proto::node::{request, response};
 use bristlecone_raft::{Group, Groups};
 use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-pub use self::status::{current_as_of, overdue};
+pub use self::status::{
+    current_as_of, damage_warnings, foreign_point_warning, overdue, restorable, verification_overdue,
+};
 use self::uploads::Limits;
 use super::errors::unavailable;
 use super::{LocalStore, Result};
@@ -78,12 +83,18 @@ pub struct BackupAgent {
     limits: Limits,
     /// Set while this node coordinates backups.
     coordinator: Mutex<Option<CoordinatorReport>>,
+    flush_requests: Notify,
 }
 
 impl BackupAgent {
     /// Creates the agent. The caller must run [`BackupAgent::keep_unshipped_entries`].
     pub fn new(ctx: BackupContext) -> Self {
-        Self { limits: Limits::new(&ctx.memory.plan), ctx, coordinator: Mutex::default() }
+        Self {
+            limits: Limits::new(&ctx.memory.plan),
+            ctx,
+            coordinator: Mutex::default(),
+            flush_requests: Notify::new(),
+        }
     }
 
     /// Returns the agent's dependencies.
@@ -158,6 +169,7 @@ impl BackupAgent {
                 self.probe(&probe).await?;
                 reply.report = Some(self.report());
             }
+            call::Kind::Flush(_) => self.serve_flush().await?,
             call::Kind::Describe(_) => reply.report = Some(self.report()),
         }
         Ok(reply)

@@ -48,6 +48,7 @@ impl BackupAgent {
             group.keep_entries_after(self.shipped_index(group).filter(|_| fits));
         }
         metrics::gauge!("backup_unshipped_bytes").set(bytes as f64);
+        metrics::gauge!("backup_scheduled").set(u8::from(self.ctx.meta.view().backup.schedule.is_some()));
     }
 
     fn shipped_index(&self, group: &Group) -> Option<u64> {

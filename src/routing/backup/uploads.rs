@@ -16,8 +16,8 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
 use super::BackupAgent;
-use crate::backup::{self, CHUNK_BYTES, SEGMENT_BYTES, cut_chunk};
-use crate::memory::{Plan, Tenant};
+use crate::backup::{self, CHUNK_BYTES, ReadLimits, SEGMENT_BYTES, cut_chunk};
+use crate::memory::{Charge, Plan, Tenant};
 use crate::routing::Result;
 use crate::routing::errors::unavailable;
 
@@ -69,8 +69,15 @@ impl Limits {
 }
 
 impl BackupAgent {
+    /// Returns the limits for reading backups back on this node, and the charge for the memory that they allow.
+    pub fn read_limits(&self) -> (ReadLimits, Charge) {
+        let (fetched_bytes, bytes_per_second) = (self.limits.chunk_bytes, self.settings().verify_bytes_per_second);
+        let charge = self.ctx.memory.responses.charge(Tenant::NONE, fetched_bytes * (1 + COPIES));
+        (ReadLimits { fetched_bytes, decoded_objects: 1, bytes_per_second }, charge)
+    }
+
     pub(super) async fn ship_log(&self, call: ShipLog) -> Result<ShippedLog> {
-        let ShipLog { target, group_id, after, up_to } = call;
+        let ShipLog { target, group_id, after, up_to, writer } = call;
         let (repository, group) = (self.repository(&target.unwrap_or_default())?, self.replica(group_id)?);
         let first_index = after.saturating_add(1);
         group.wait_applied(first_index, APPLY_TIMEOUT).await.map_err(failure)?;
@@ -79,7 +86,8 @@ impl BackupAgent {
         let Some(entries) = entries else { return Ok(ShippedLog { is_purged: true, ..ShippedLog::default() }) };
         let (last_index, bytes) = (after + entries.len() as u64, entries.iter().map(Bytes::len).sum::<usize>());
         let _charge = self.ctx.memory.responses.charge(Tenant::NONE, bytes * COPIES);
-        let stored_bytes = repository.put_log(LogSegment { group_id, first_index, entries }).await.map_err(failure)?;
+        let stored_bytes =
+            repository.put_log(LogSegment { group_id, first_index, entries }, writer).await.map_err(failure)?;
         counter!("backup_stored_bytes", "kind" => "log").increment(stored_bytes);
         Ok(ShippedLog { is_purged: false, last_index, entry_bytes: bytes as u64, stored_bytes })
     }

@@ -9,11 +9,17 @@ const STORE: &[&str] = &["operation", "scheme"];
 pub(super) const METRICS: &[Metric] = &[
     gauge("backup_point_age_seconds", "The period whose writes a restore could lose now. 0 before the first backup."),
     gauge("backup_overdue", "1 while the backup is overdue."),
+    gauge("backup_scheduled", "1 if the cluster has a backup schedule."),
+    gauge("backup_failing", "1 while the latest attempt at a step of a backup has failed.").by(&["step"]),
+    gauge("backup_damaged", "1 while the newest restore point is damaged, and for a day after any damage was found."),
+    gauge("backup_shared", "1 for a day after a restore point of another copy of the cluster was found."),
+    gauge("backup_verification_age_seconds", "Time since the last verification finished. 0 before the first."),
+    gauge("backup_verification_overdue", "1 while the verification is overdue."),
     counter("backup_points", "Restore points that were stored."),
     counter("backup_gaps", "Interruptions of continuous backup."),
     counter("backup_failures", "Failed attempts at a step of a backup. A few are normal during an election.")
         .by(&["step"])
-        .zeroed(&[&["point", "log", "base", "prune"]]),
+        .zeroed(&[&["point", "log", "base", "access", "verify", "prune"]]),
     histogram("backup_pause_seconds", Seconds, "Time for which a restore point held this node's writes."),
     gauge("backup_unshipped_bytes", "Size of the log that this node keeps for the backup."),
     counter("backup_stored_bytes", "Bytes that this node uploaded.").by(&["kind"]).zeroed(&[&["log", "base"]]),

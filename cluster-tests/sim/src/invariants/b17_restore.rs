@@ -34,6 +34,13 @@ pub async fn check_points(repository: &Repository, writes: &[Write]) -> anyhow::
     Ok(points)
 }
 
+/// Checks that pruning has left a point that can be restored.
+pub async fn check_any_restorable(repository: &Repository) -> anyhow::Result<()> {
+    let verified = repository.verify(&repository.all_points().await?, no_progress(), no_progress()).await?;
+    ensure!(!verified.restorable.is_empty(), "violated: B-17: pruning left nothing to restore: {verified:?}");
+    Ok(())
+}
+
 /// Checks the closed accounts of a cluster that was restored from `point`.
 pub fn check_books(books: &BTreeMap<u64, Books>, point: &PointRef, writes: &[Write]) -> anyhow::Result<()> {
     let requested: Vec<Transfer> = books.values().flat_map(|books| books.requested.clone()).collect();

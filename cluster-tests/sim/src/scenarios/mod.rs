@@ -7,6 +7,7 @@
 mod api_keys;
 mod archival;
 mod backlogs;
+mod backup_upkeep;
 mod batch;
 mod bootstrap;
 mod callbacks;
@@ -97,6 +98,9 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("restore-under-faults", Some(Bug::EntryReplayedTwice)),
     ("point-across-slow-link", Some(Bug::PointWithoutHold)),
     ("point-while-log-fails", Some(Bug::PointBeforeLog)),
+    ("prune-in-corrupting-store", Some(Bug::PrunedWithoutReadBack)),
+    ("backup-in-restricted-store", None),
+    ("backup-between-distant-nodes", None),
     ("token-from-lost-timeline", Some(Bug::LostTimelineAccepted)),
     ("repair-with-power-cuts", Some(Bug::RepairDropsLogTail)),
     ("repair-from-stale-replica", Some(Bug::RepairLowersVote)),
@@ -185,6 +189,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             }
             "restore-under-faults" => restore::under_faults(seed).await,
             "point-across-slow-link" => restore::point_across_slow_link(&TestCluster::new(seed, 3).await?).await,
+            "prune-in-corrupting-store" => backup_upkeep::corrupting_store(&TestCluster::new(seed, 1).await?).await,
+            "backup-in-restricted-store" => backup_upkeep::restricted_store(&TestCluster::new(seed, 1).await?).await,
+            "backup-between-distant-nodes" => backup_upkeep::distant_nodes(&TestCluster::new(seed, 3).await?).await,
             "point-while-log-fails" => restore::point_while_log_fails(&TestCluster::new(seed, 1).await?).await,
             "token-from-lost-timeline" => restore::token_from_lost_timeline(&TestCluster::new(seed, 1).await?).await,
             "repair-with-power-cuts" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, true).await,

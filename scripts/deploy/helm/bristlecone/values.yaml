@@ -111,8 +111,14 @@ backup:
   every: 24h
   # Also store a restore point every few seconds.
   continuous: false
-  # Delete restore points that are older than this, such as 7d. By default, all are kept.
+  # Keep this period restorable, such as 7d, and delete older backups. By default, all are kept.
   keep: ""
+  # Store all rows again at this interval. By default 7d, or `keep` if that is shorter.
+  fullEvery: ""
+  # Read the backups back at this interval. By default 24h.
+  verifyEvery: ""
+  # Accept values that end continuous backup, or that delete most restore points. Set it for one upgrade only.
+  force: false
   # A Secret whose `key` is a file from `bristlecone backup generate-key`. It encrypts backups, and decrypts the one to
   # restore. Keep a copy outside Kubernetes: without it, the backups are worthless.
   existingKeySecret: ""

@@ -47,6 +47,15 @@ spec:
             {{- with $backup.keep }}
             - --keep={{ . }}
             {{- end }}
+            {{- with $backup.fullEvery }}
+            - --full-every={{ . }}
+            {{- end }}
+            {{- with $backup.verifyEvery }}
+            - --verify-every={{ . }}
+            {{- end }}
+            {{- if $backup.force }}
+            - --force
+            {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             requests: {cpu: 10m, memory: 64Mi}

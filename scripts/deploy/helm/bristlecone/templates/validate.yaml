@@ -100,8 +100,8 @@
 {{- fail "archival.default needs archival.uri" -}}
 {{- end -}}
 {{- with .Values.backup -}}
-{{- if and (not .uri) (or .continuous .keep (ne .every "24h")) -}}
-{{- fail "backup.every, backup.continuous and backup.keep need backup.uri" -}}
+{{- if and (not .uri) (or .continuous .keep .fullEvery .verifyEvery (ne .every "24h")) -}}
+{{- fail "backup.every, continuous, keep, fullEvery and verifyEvery need backup.uri" -}}
 {{- end -}}
 {{- end -}}
 {{- with .Values.restore -}}

@@ -1,0 +1,131 @@
+//! B-17: scenarios in which a cluster has to keep a usable backup in a store or a network that works against it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone::backup::{PointSelector, Repository};
+use bristlecone::blob::{Fault, ModelBlobs, Operation};
+use bristlecone_proto::admin::{BackupStatusRequest, BackupStatusResponse, RunBackupRequest, ScheduleBackupRequest};
+use tokio::time::sleep;
+
+use super::restore::first_point;
+use super::{TestCluster, until};
+use crate::backups::{self, no_progress};
+use crate::bank::Bank;
+use crate::invariants::b17_restore::check_any_restorable;
+use crate::nemesis::admin;
+
+const TASK_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// For several times the retention, the store corrupts every new chunk and log segment. Then it recovers.
+pub(super) async fn corrupting_store(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, bank, node) = (&cluster.world, Bank::new(&cluster.world), cluster.other(&[])?);
+    bank.start("journal", TASK_TIMEOUT).await?;
+    let repository = backups::schedule(world).await?;
+    let first = first_point(&repository).await?;
+    let request = ScheduleBackupRequest { continuous: true, keep_seconds: 15, ..Default::default() };
+    admin(world, &node).schedule_backup(request).await?;
+    let corruption = tokio::spawn(corrupt_new_objects(world.blobs.clone()));
+    for number in 0..15 {
+        bank.signal_through(cluster.api(&node), "journal", &format!("note-{number}")).await?;
+        sleep(Duration::from_secs(4)).await;
+        check_any_restorable(&repository).await?;
+    }
+    let warnings = status(cluster).await?.warnings;
+    ensure!(warnings.iter().any(|it| it.starts_with("backup damaged")), "the damage is not reported: {warnings:?}");
+    corruption.abort();
+    until("pruning to resume", async || {
+        repository.all_points().await.is_ok_and(|all| all.iter().all(|point| point.base_id != first.base_id))
+    })
+    .await?;
+    backups::destroy_cluster(world).await;
+    check_any_restorable(&repository).await
+}
+
+/// The store permits no deletion, and from time to time stops returning the objects that it has, as cold storage does.
+pub(super) async fn restricted_store(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, node) = (&cluster.world, cluster.other(&[])?);
+    restrict(&world.blobs, Fault::Deny);
+    let repository = backups::schedule(world).await?;
+    let pruning = ScheduleBackupRequest { continuous: true, keep_seconds: 3_600, ..Default::default() };
+    let refusal = admin(world, &node).schedule_backup(pruning.clone()).await.err().context("--keep was accepted")?;
+    ensure!(refusal.message().contains("permission to delete"), "{refusal}");
+    admin(world, &node).schedule_backup(ScheduleBackupRequest { force: true, ..pruning }).await?;
+    first_point(&repository).await?;
+
+    for (fault, full, is_turned_off) in [
+        (Fault::Deny, false, false),
+        (Fault::Fail, false, false),
+        (Fault::Fail, true, false),
+        (Fault::Deny, true, true),
+    ] {
+        restrict(&world.blobs, fault);
+        if is_turned_off {
+            admin(world, &node).schedule_backup(ScheduleBackupRequest { off: true, ..Default::default() }).await?;
+        }
+        let request = RunBackupRequest { destination: backups::URI.into(), full };
+        let started = admin(world, &node).run_backup(request).await?.into_inner();
+        ensure!(started.notes.iter().any(|note| note.contains("may not delete")), "{started:?}");
+        until("the backup", async || {
+            let progress = status(cluster).await.ok().and_then(|status| status.state?.progress);
+            progress.is_some_and(|progress| progress.finished_run >= started.run)
+        })
+        .await?;
+        check_newest(&repository).await?;
+    }
+    Ok(())
+}
+
+/// A round trip between the nodes is longer than the first limit of a hold. No restore point may fail for that.
+pub(super) async fn distant_nodes(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, bank, latency) = (&cluster.world, Bank::new(&cluster.world), Duration::from_millis(60));
+    bank.start("journal", TASK_TIMEOUT).await?;
+    for from in world.nodes() {
+        for to in world.nodes().iter().filter(|to| to.number != from.number) {
+            world.network.set_latency(&from.host, &to.host, latency..=latency);
+        }
+    }
+    let repository = backups::schedule(world).await?;
+    for number in 0..70 {
+        bank.signal_through(cluster.api(&cluster.other(&[])?), "journal", &format!("note-{number}")).await?;
+        let reports = status(cluster).await?.nodes.into_values().filter_map(|report| report.coordinator);
+        let failures: Vec<_> = reports.flat_map(|report| report.failures).collect();
+        ensure!(failures.is_empty(), "a step failed: {failures:?}");
+    }
+    ensure!(repository.all_points().await?.len() >= 3, "there are too few restore points");
+    Ok(())
+}
+
+async fn corrupt_new_objects(blobs: ModelBlobs) {
+    let mut seen: BTreeSet<String> = blobs.objects().into_keys().collect();
+    loop {
+        for (name, object) in blobs.objects() {
+            if [".chunk", ".log"].iter().any(|suffix| name.ends_with(suffix)) && seen.insert(name.clone()) {
+                blobs.insert(&name, object.iter().map(|byte| byte ^ 1).collect());
+            }
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Denies all deletions, and gives `fault` to every read of an object that exists now.
+fn restrict(blobs: &ModelBlobs, fault: Fault) {
+    let old = blobs.objects();
+    blobs.set_faults(move |call| match call.operation {
+        Operation::Delete => Some(Fault::Deny),
+        Operation::Get => old.contains_key(call.name).then_some(fault),
+        Operation::Put | Operation::List => None,
+    });
+}
+
+async fn check_newest(repository: &Repository) -> anyhow::Result<()> {
+    let newest = [repository.find_point(&PointSelector::Latest).await?];
+    let verified = repository.verify(&newest, no_progress(), no_progress()).await?;
+    ensure!(verified.restorable.len() == 1, "violated: B-17: a finished backup cannot be restored: {verified:?}");
+    Ok(())
+}
+
+async fn status(cluster: &TestCluster) -> anyhow::Result<BackupStatusResponse> {
+    Ok(admin(&cluster.world, &cluster.other(&[])?).backup_status(BackupStatusRequest {}).await?.into_inner())
+}

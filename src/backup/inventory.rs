@@ -1,0 +1,93 @@
+//! Condenses the list of restore points into a bounded sample, for checks that run inside a node.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bristlecone_storage::runtime::UnixNanos;
+use futures::TryStreamExt;
+
+use super::summary::RANGE_GAP_MAX;
+use super::{Error, PointRef, Repository};
+
+const BASES_MAX: usize = 1_000;
+const SAMPLES_MAX: usize = 64;
+const INTERRUPTIONS_MAX: usize = 16;
+
+/// The points that a cluster has stored, without those that were recovered from disks.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    /// The time of the oldest point.
+    pub oldest: Option<UnixNanos>,
+    /// The newest 1,000 bases that have points, by id.
+    pub bases: BTreeMap<String, BasePoints>,
+    /// The times of the points around each of the latest 16 interruptions of continuous backup, oldest first.
+    pub interruptions: VecDeque<(UnixNanos, UnixNanos)>,
+}
+
+/// The points of one base.
+#[derive(Debug, Default)]
+pub struct BasePoints {
+    /// About 64 evenly spaced points at most, from the first to the last.
+    pub samples: Vec<PointRef>,
+    /// The time of the point before the first.
+    pub previous: Option<UnixNanos>,
+    /// The time of the point after the last.
+    pub next: Option<UnixNanos>,
+    count: usize,
+    /// How often every other sample has been dropped.
+    halvings: u32,
+}
+
+impl Repository {
+    /// Lists the points that are not later than `until`. `point_interval` is that of continuous backup.
+    ///
+    /// # Errors
+    /// [`Error::Store`].
+    pub async fn inventory(&self, until: UnixNanos, point_interval: UnixNanos) -> Result<Inventory, Error> {
+        let (mut inventory, mut points, mut previous) = (Inventory::default(), self.points(), None);
+        while let Some(point) = points.try_next().await?.filter(|point| point.time <= until) {
+            if !point.is_inconsistent {
+                inventory.add(&point, previous.as_ref(), RANGE_GAP_MAX.max(point_interval.saturating_mul(3)));
+                previous = Some(point);
+            }
+        }
+        Ok(inventory)
+    }
+}
+
+impl Inventory {
+    fn add(&mut self, point: &PointRef, previous: Option<&PointRef>, gap_max: UnixNanos) {
+        self.oldest.get_or_insert(point.time);
+        if let Some(previous) = previous {
+            if let Some(base) = self.bases.get_mut(&previous.base_id) {
+                base.next = Some(point.time);
+            }
+            let is_continuous = !previous.ends_run || !point.ends_run;
+            if is_continuous && point.time - previous.time > gap_max && point.state != previous.state {
+                self.interruptions.push_back((previous.time, point.time));
+            }
+        }
+        let new = || BasePoints { previous: previous.map(|previous| previous.time), ..BasePoints::default() };
+        self.bases.entry(point.base_id.clone()).or_insert_with(new).add(point);
+        if self.bases.len() > BASES_MAX {
+            self.bases.pop_first();
+        }
+        if self.interruptions.len() > INTERRUPTIONS_MAX {
+            self.interruptions.pop_front();
+        }
+    }
+}
+
+impl BasePoints {
+    fn add(&mut self, point: &PointRef) {
+        // The last sample may be there only because it was the last point.
+        if !self.count.saturating_sub(1).is_multiple_of(1 << self.halvings) {
+            self.samples.pop();
+        }
+        if self.samples.len() >= SAMPLES_MAX {
+            self.samples = self.samples.drain(..).step_by(2).collect();
+            self.halvings += 1;
+        }
+        self.samples.push(point.clone());
+        (self.count, self.next) = (self.count + 1, None);
+    }
+}

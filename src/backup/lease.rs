@@ -1,0 +1,71 @@
+//! Leases, which keep pruning away from the points that a restore or a verification is reading.
+//!
+//! A reader without permission to write has no lease. It then at least learns that its point was pruned.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bristlecone_storage::runtime::UnixNanos;
+use bytes::Bytes;
+use futures::TryStreamExt;
+use tokio::time::{sleep, timeout};
+
+use super::{Error, PointRef, PruneOptions, Repository, names};
+
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(300);
+/// Long enough for an operator to start a reader again that was killed.
+const EXPIRES_AFTER: UnixNanos = 3_600 * 1_000_000_000;
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CONTENT: Bytes = Bytes::from_static(b"Bristlecone is reading this restore point.\n");
+
+impl Repository {
+    /// Runs `read` under a lease on `point` and all later points.
+    ///
+    /// # Errors
+    /// [`Error::NoMatch`] if the result `has_failed`, and the point was pruned all the same.
+    pub async fn with_lease<T>(
+        &self,
+        point: &PointRef,
+        read: impl Future<Output = T>,
+        has_failed: impl FnOnce(&T) -> bool,
+    ) -> Result<T, Error> {
+        let key = names::lease(&point.id, self.entropy.next());
+        drop(timeout(CALL_TIMEOUT, self.store.put(&key, CONTENT)).await);
+        let outcome = tokio::select! {
+            biased;
+            outcome = read => outcome,
+            never = self.keep_renewing(&key) => match never {},
+        };
+        drop(timeout(CALL_TIMEOUT, self.store.delete(&key)).await);
+        if has_failed(&outcome) && matches!(timeout(CALL_TIMEOUT, self.has_point(point)).await, Ok(Ok(false))) {
+            return Err(Error::NoMatch(format!(
+                "restore point {} was pruned while it was being read; `bristlecone backup list` shows the remaining \
+                 ones. With permission to write to the store, this command protects its point",
+                point.id
+            )));
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the time of the oldest point with a lease, and deletes the leases that have expired.
+    pub(super) async fn oldest_leased(&self, options: PruneOptions) -> Result<Option<UnixNanos>, Error> {
+        let (mut leases, mut oldest) = (self.objects(names::LEASES, None), None);
+        while let Some(lease) = leases.try_next().await? {
+            let Some(time) = names::leased_time(&lease.key) else { continue };
+            if options.now.saturating_sub(lease.modified) < EXPIRES_AFTER {
+                oldest.get_or_insert(time);
+            } else if !options.dry_run {
+                // It may belong to another user, and does no harm.
+                drop(self.store.delete(&lease.key).await);
+            }
+        }
+        Ok(oldest)
+    }
+
+    async fn keep_renewing(&self, key: &str) -> Infallible {
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            drop(self.store.put(key, CONTENT).await);
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Moves the work away from nodes that cannot use the store: uploads to other replicas, and the coordination to another
+//! voter of the meta group.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bristlecone_proto::backup::{NodeReport, Probe, Reply, call};
+use tokio::time::{Instant, sleep};
+
+use super::survey::replicas;
+use super::{Attempt, Session, Step, UPLOAD_TIMEOUT};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// While something fails, the members are checked once in this many point intervals.
+const CHECK_INTERVALS: u32 = 4;
+
+/// The nodes that should not upload.
+#[derive(Debug, Default)]
+pub(super) struct Uploaders {
+    /// An upload of theirs has failed since the last check, so they are asked last.
+    suspected: BTreeSet<u64>,
+    /// They failed the last check. They are not asked, because they might write to a place where no one looks.
+    excluded: BTreeSet<u64>,
+}
+
+impl Session<'_> {
+    pub(super) async fn watch_access(&self) {
+        loop {
+            sleep(self.agent.settings().point_interval() * CHECK_INTERVALS).await;
+            let is_failing = self.failures.lock().keys().any(|step| !matches!(step, Step::Cut | Step::Prune));
+            let is_needed = is_failing || !self.uploaders.lock().suspected.is_empty();
+            if is_needed && self.check_members().await.is_err() {
+                self.hand_over().await;
+            }
+        }
+    }
+
+    /// Sends `call` to one replica of a group after the other, until `accept` takes a reply. Returns `None` if it
+    /// declines the replies of all replicas that can upload.
+    pub(super) async fn upload<T>(
+        &self,
+        group_id: u64,
+        call: call::Kind,
+        accept: fn(Reply) -> Option<T>,
+    ) -> Attempt<Option<T>> {
+        let mut outcome = Ok(None);
+        for node in self.uploaders_of(group_id).await? {
+            match self.ask(node, call.clone(), UPLOAD_TIMEOUT).await.map(accept) {
+                Ok(None) => {}
+                Ok(accepted) => return Ok(accepted),
+                Err(reason) => {
+                    self.uploaders.lock().suspected.insert(node);
+                    outcome = outcome.and(Err(reason));
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Finds the members that cannot use the store. Fails if that includes this node, or most members.
+    pub(super) async fn check_members(&self) -> Attempt {
+        self.repository()?;
+        let access = self.agent.probe_members(&self.target.uri, Instant::now() + PROBE_TIMEOUT).await;
+        let access = access.map_err(|rejection| rejection.message)?;
+        let outcome = access.unable.values().next().map_or(Ok(()), |rejection| Err(rejection.message.clone()));
+        if access.is_outnumbered() {
+            return outcome;
+        }
+        *self.uploaders.lock() =
+            Uploaders { suspected: BTreeSet::new(), excluded: access.unable.into_keys().collect() };
+        self.note(Step::Access, outcome);
+        Ok(())
+    }
+
+    /// Checks that this node can write a new object and read it back.
+    pub(super) async fn check_own_access(&self) -> Attempt {
+        self.repository()?;
+        let probe = Probe { uri: self.target.uri.clone(), marker: String::new() };
+        self.ask(self.agent.context().me, call::Kind::Probe(probe), PROBE_TIMEOUT).await.map(drop)
+    }
+
+    /// Returns at least one replica. The leader comes first, unless it is suspected.
+    async fn uploaders_of(&self, group_id: u64) -> Attempt<Vec<u64>> {
+        let (ctx, leader) = (self.agent.context(), self.leader(group_id).await?);
+        let mut nodes = replicas(&ctx.meta.view(), group_id);
+        nodes.retain(|node| *node != leader && (*node == ctx.me || !ctx.peers.is_silent(*node)));
+        nodes.insert(0, leader);
+        let uploaders = self.uploaders.lock();
+        nodes.retain(|node| !uploaders.excluded.contains(node));
+        nodes.sort_by_key(|node| uploaders.suspected.contains(node));
+        if nodes.is_empty() {
+            return Err(format!("node {leader} cannot use the store, and no other replica can upload in its place"));
+        }
+        Ok(nodes)
+    }
+
+    /// Transfers the meta group's leadership if another member can use the store, and this node still cannot.
+    async fn hand_over(&self) {
+        let (ctx, key_id) = (self.agent.context(), &self.target.key_id);
+        let has_key = |report: &NodeReport| key_id.is_empty() || report.key_ids.contains(key_id);
+        let mut able = self.agent.ask_members(&self.target.uri, "", Instant::now() + PROBE_TIMEOUT).await.able;
+        let (group, voters) = (ctx.meta.group(), ctx.meta.group().status().voters);
+        able.retain(|node, report| has_key(report) && voters.contains(node));
+        // The choice is random, because a node that declines leadership may hand it back.
+        let chosen = able.keys().nth(ctx.entropy.next() as usize % able.len().max(1));
+        let Some(&node) = chosen.filter(|_| !able.contains_key(&ctx.me)) else { return };
+        let Err(reason) = self.check_own_access().await else { return };
+        tracing::warn!(reason, "this node cannot store backups; transferring the leadership of the metadata");
+        if let Err(error) = group.transfer_leader(node).await {
+            tracing::info!(node, %error, "leadership transfer failed; will retry");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Has a last restore point stored when a node stops, so that a cleanly stopped cluster is complete in its backup.
+
+use std::time::Duration;
+
+use bristlecone_machine::reply;
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::Feature;
+use bristlecone_proto::backup::{Flush, call};
+use tokio::time::{Instant, sleep};
+
+use super::BackupAgent;
+use crate::metadata::backup::is_continuous;
+use crate::routing::Result;
+use crate::routing::errors::unavailable;
+
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl BackupAgent {
+    /// Waits until continuous backup has every write that was acknowledged before this call. It gives up with a warning
+    /// after 5 s. It returns at once if there is no continuous backup, or that has no base.
+    pub async fn flush(&self) {
+        let (view, deadline) = (self.ctx.meta.view(), Instant::now() + FLUSH_TIMEOUT);
+        let has_base = view.backup.progress.as_ref().is_some_and(|progress| progress.base.is_some());
+        let is_understood = view.has_feature(Feature::BackupVerification) || self.members() == [self.ctx.me];
+        if !(is_continuous(&view.backup) && has_base && is_understood) {
+            return;
+        }
+        loop {
+            let coordinator = self.ctx.meta.group().leadership().borrow().leader.unwrap_or(self.ctx.me);
+            match self.ask(coordinator, call::Kind::Flush(Flush {}), deadline).await {
+                Ok(_) => return tracing::info!("last restore point stored"),
+                Err(it) if it.code == reply::code::UNAVAILABLE && Instant::now() < deadline => {
+                    sleep(POLL_INTERVAL).await
+                }
+                Err(rejection) => {
+                    let reason = rejection.message;
+                    return tracing::warn!(reason, "last restore point not stored; the backup may lack recent writes");
+                }
+            }
+        }
+    }
+
+    /// Waits until a node asks for a restore point. Only the coordinator may call this.
+    pub async fn flush_requested(&self) {
+        self.flush_requests.notified().await;
+    }
+
+    pub(super) async fn serve_flush(&self) -> Result<()> {
+        let (asked, deadline) = (self.ctx.clock.wall(), Instant::now() + FLUSH_TIMEOUT);
+        self.flush_requests.notify_one();
+        while Instant::now() < deadline {
+            let reported = self.coordinator.lock().as_ref().map(|report| report.current_as_of);
+            let stored_until = reported.ok_or_else(|| unavailable("it does not coordinate backups"))?;
+            if stored_until.is_some_and(|time| nanos(&time) >= asked) {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(unavailable("no restore point was stored in time"))
+    }
+}
