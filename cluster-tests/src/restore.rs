@@ -49,10 +49,10 @@ impl Cluster {
         command.envs(node.environment.iter().map(|(key, value)| (key, value))).output().expect("run the CLI")
     }
 
-    /// Ends the hold of a restored cluster.
+    /// Ends the hold of a restored cluster, without waiting for its source to be silent.
     pub async fn resume(&self) {
         until("the cluster to resume", RECOVERY_TIMEOUT, || async {
-            let output = self.cli(1, &["resume"]);
+            let output = self.cli(1, &["resume", "--force"]);
             if output.status.success() { Ok(()) } else { Err(output) }
         })
         .await;

@@ -21,6 +21,7 @@ mod scope;
 mod search;
 #[cfg(test)]
 mod tests;
+mod timelines;
 mod verify;
 mod write;
 
@@ -31,6 +32,7 @@ pub use history::{Batch, History};
 pub use namespaces::Description;
 pub use records::run_of;
 pub use search::{Hit, Page, Position, Search};
+pub use timelines::mark_if_discarded;
 pub use verify::Verified;
 
 use crate::blob::{self, Store};

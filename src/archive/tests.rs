@@ -85,7 +85,7 @@ fn record(run: &Run, history: HistoryLocation) -> Record {
         close_time: Some(time::timestamp(run.close_time)),
         ..Visibility::default()
     };
-    Record { visibility: Some(visibility), history: history.into() }
+    Record { visibility: Some(visibility), history: history.into(), timeline: 0 }
 }
 
 /// Encodes a batch whose events each have about `padding` bytes that do not compress.

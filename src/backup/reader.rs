@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bristlecone_proto::backup::{Chunk, LogSegment};
+use bristlecone_proto::backup::{Chunk, GroupPosition, LogSegment};
 use bristlecone_storage::state::{Batch, KeyRange, Op};
 use bytes::Bytes;
 use prost::Message;
@@ -109,6 +109,26 @@ impl Repository {
 }
 
 impl GroupReader {
+    /// Skips the chunks up to the one that has `key`, whose rows the caller has from an earlier reader of the same base.
+    /// Call this before [`GroupReader::next`].
+    pub fn skip_chunks_through(&mut self, key: &[u8]) {
+        self.skip(|part| matches!(part, Part::Chunk(chunk) if chunk.start_key.as_ref() <= key));
+    }
+
+    /// Continues from the [`GroupReader::position`] of an earlier reader of the same base, which had returned all
+    /// chunks. Call this before [`GroupReader::next`].
+    pub fn skip_to(&mut self, position: &GroupPosition) {
+        let is_complete = position.index >= self.plan.target.index;
+        self.skip(|part| is_complete || !matches!(part, Part::Segment(segment) if segment.last > position.index));
+        self.replay = Some(ChunkReplay::new(position, self.plan.chunks.clone()));
+    }
+
+    /// Returns how far the log has been replayed, or `None` after an error.
+    pub fn position(&self) -> Option<GroupPosition> {
+        let replay = self.replay.as_ref()?;
+        Some(GroupPosition { index: replay.index(), cursor: Some(replay.cursor()), ..self.plan.target })
+    }
+
     /// Returns the next rows, or `None` once all have been returned and verified. It is not cancel-safe.
     ///
     /// # Errors
@@ -140,6 +160,11 @@ impl GroupReader {
             (self.progress)(fetch.part.stored_bytes());
             return Ok(Some(rows));
         }
+    }
+
+    fn skip(&mut self, is_done: impl Fn(&Part) -> bool) {
+        (self.progress)(self.waiting.iter().filter(|part| is_done(part)).map(Part::stored_bytes).sum());
+        self.waiting.retain(|part| !is_done(part));
     }
 
     fn read_ahead(&mut self) {

@@ -6,6 +6,7 @@
 
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::backup::{Chunk, GroupPosition};
+use bristlecone_proto::raft::Cursor;
 use bristlecone_raft::Replay;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Op};
@@ -31,6 +32,11 @@ impl ChunkReplay {
     /// Returns the index of the last applied entry.
     pub(super) fn index(&self) -> u64 {
         self.replay.index()
+    }
+
+    /// Returns the cursor after the last applied entry.
+    pub(super) fn cursor(&self) -> Cursor {
+        self.replay.cursor()
     }
 
     /// Returns whether the replay has the same index and cursor as `position`. The cursor contains a hash of all

@@ -12,7 +12,7 @@ use prost::Message;
 
 use super::chunk::group_of;
 use super::{Cut, Error, KeyId, Keys, PointRef, frame, names, plan};
-use crate::blob::{self, Object, Store};
+use crate::blob::{self, BlobUri, Object, Store};
 
 /// The size at which a writer should end a log segment, before compression.
 pub const SEGMENT_BYTES: usize = 8 << 20;
@@ -24,6 +24,7 @@ const MILLISECOND: UnixNanos = 1_000_000;
 #[derive(Debug, Clone)]
 pub struct Repository {
     cluster_id: Arc<str>,
+    root_uri: BlobUri,
     /// The cluster's directory.
     pub(super) store: Store,
     keys: Option<Keys>,
@@ -35,7 +36,14 @@ impl Repository {
     /// Opens the directory of `cluster_id` in `root`, without any request. With `keys`, every object that is written
     /// is encrypted, and every object that is read must be.
     pub fn new(root: &Store, cluster_id: &str, keys: Option<Keys>, tasks: Tasks, entropy: Arc<dyn Entropy>) -> Self {
-        Self { cluster_id: cluster_id.into(), store: root.child(cluster_id), keys, tasks, entropy }
+        Self {
+            cluster_id: cluster_id.into(),
+            root_uri: root.uri().clone(),
+            store: root.child(cluster_id),
+            keys,
+            tasks,
+            entropy,
+        }
     }
 
     /// Returns the ids of the clusters that have a base in `root`, sorted.
@@ -59,6 +67,11 @@ impl Repository {
     /// Returns the id of the cluster that was backed up.
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
+    }
+
+    /// Returns the location that has the cluster's directory.
+    pub fn root_uri(&self) -> &BlobUri {
+        &self.root_uri
     }
 
     /// Returns the id of the key that encrypts new objects.

@@ -17,6 +17,7 @@ mod error;
 mod key;
 #[cfg(any(test, feature = "simulation"))]
 mod model;
+mod outage;
 mod store;
 mod stores;
 #[cfg(test)]
@@ -26,6 +27,7 @@ mod uri;
 pub use error::Error;
 #[cfg(any(test, feature = "simulation"))]
 pub use model::{Call, Fault, ModelBlobs};
+pub use outage::OutageRetry;
 pub use store::{OBJECT_BYTES_MAX, Object, Operation, Store};
 pub use stores::Stores;
 pub use uri::{BlobUri, Scheme};

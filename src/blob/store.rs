@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::backend::{Backend, DIRS_MAX};
-use super::{BlobUri, Error, key};
+use super::{BlobUri, Error, OutageRetry, key};
 
 /// The size of the largest object that can be written or read.
 pub const OBJECT_BYTES_MAX: u64 = 256 << 20;
@@ -23,7 +23,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
 /// Timeout of a whole probe. An operator or an RPC is waiting for it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The pauses before each retry. They bridge a dropped connection or a throttled request; outages are the caller's.
+/// The pauses before each retry. They bridge a dropped connection or a throttled request, but no outage.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
 /// The most objects that one listing request asks for.
 const PAGE_OBJECTS_MAX: usize = 1000;
@@ -69,6 +69,7 @@ pub struct Store {
     /// The path that [`Store::child`] has appended. Empty, or ends with `/`. It is validated with each key.
     dir: String,
     turns: Arc<Semaphore>,
+    outage_retry: Option<Arc<OutageRetry>>,
 }
 
 impl Operation {
@@ -101,6 +102,11 @@ impl Store {
     pub fn child(&self, dir: &str) -> Self {
         let dir = key::dir_prefix(dir);
         Self { uri: self.uri.join(&dir), dir: format!("{}{dir}", self.dir), ..self.clone() }
+    }
+
+    /// Makes the calls to this store and its children wait for the end of an outage.
+    pub fn with_outage_retry(self, retry: OutageRetry) -> Self {
+        Self { outage_retry: Some(Arc::new(retry)), ..self }
     }
 
     /// Creates or replaces an object, atomically and durably.
@@ -225,7 +231,7 @@ impl Store {
 
     /// Creates a store whose objects are below `root` in `backend`.
     pub(super) fn new(uri: BlobUri, backend: Arc<dyn Backend>, root: String) -> Self {
-        Self { uri, backend, root, dir: String::new(), turns: Arc::new(Semaphore::new(CALLS_MAX)) }
+        Self { uri, backend, root, dir: String::new(), turns: Arc::new(Semaphore::new(CALLS_MAX)), outage_retry: None }
     }
 
     pub(super) fn backend(&self) -> Arc<dyn Backend> {
@@ -271,7 +277,16 @@ impl Store {
         F: Future<Output = Result<T, Error>>,
     {
         let began = Instant::now();
-        let outcome = self.retry(attempt).await;
+        let outcome = loop {
+            let error = match self.retry(&attempt).await {
+                Ok(done) => break Ok(done),
+                Err(error) => error,
+            };
+            match &self.outage_retry {
+                Some(retry) if retry.pause(&error, began).await => {}
+                Some(_) | None => break Err(error),
+            }
+        };
         let (scheme, name) = (self.uri.scheme().as_str(), operation.label());
         let result = outcome.as_ref().map_or_else(Error::label, |_| "ok");
         metrics::counter!("object_store_requests", "scheme" => scheme, "operation" => name, "result" => result)

@@ -183,7 +183,10 @@ Examples:
   # See what one surviving disk of three holds
   bristlecone cluster recover --data-dir n1
 
-  # Start a new cluster from it
+  # The same for two disks of five, with the backups for the shards that they lack
+  bristlecone cluster recover --data-dir n1 --data-dir n2 --from s3://bucket/backups
+
+  # Start a new cluster from one disk
   bristlecone cluster recover --data-dir n1 --to recovered --confirm
   bristlecone backup restore --from file://$PWD/recovered --data-dir n1-new
   bristlecone start --data-dir n1-new --bootstrap

@@ -136,9 +136,7 @@ enum Server {
     StartDev(start_dev::Args),
 }
 
-/// Parses the process's arguments, runs the command and returns its exit code.
-///
-/// Commands that run a node end the process themselves, and do not return.
+/// Parses the process's arguments, runs the command and ends the process. Returns only if no command was run.
 pub fn run() -> ExitCode {
     let _flush = FlushOnDrop;
     let argv = start_dev::drop_unknown(start_dev::as_test_server(as_plugin(std::env::args_os().collect())));
@@ -168,11 +166,8 @@ pub fn run() -> ExitCode {
             1
         }
     };
-    if runs_node {
-        // The node's threads may still be running, so returning from `main` is not safe.
-        stdio::exit(code.into());
-    }
-    ExitCode::from(code)
+    // Other threads may still be using RocksDB, so returning from `main` is not safe.
+    stdio::exit(code.into())
 }
 
 /// Flushes pending log lines when the command returns or panics.

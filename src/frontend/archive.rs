@@ -82,7 +82,12 @@ impl Frontend {
             let archive = self.open_archive(namespace, &namespace.visibility_archival_uri).await?;
             archive.search(search).await.map_err(rejection)
         };
-        let page = self.within_limits(&LIST, call, namespace, read).await?;
+        let mut page = self.within_limits(&LIST, call, namespace, read).await?;
+        if let Some(restore) = &self.meta().cluster.restore {
+            for hit in &mut page.hits {
+                archive::mark_if_discarded(&mut hit.record, restore);
+            }
+        }
         let seal = |next: Position| {
             let (after, namespace_id) = (encode_position(&next), namespace.id.clone());
             self.tokens().seal(&ListPageToken { after, namespace_id, query_hash })

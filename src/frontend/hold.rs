@@ -1,18 +1,20 @@
 //! Decides which calls a held cluster accepts.
 //!
 //! # Contract
-//! The operator of a restored cluster may still discard it for another restore point. Until `cluster resume`, it
-//! therefore acknowledges no work of applications and workers. It serves reads, and the changes with which an operator
-//! prepares it. Polls wait as usual, and get no tasks but queries.
+//! A held cluster serves reads and rejects the work of applications; [`HoldKind`] says what else it accepts. Polls wait
+//! as usual, and get no tasks but queries. This check only spares the shards, which have the last word
+//! (`shard/actor/hold.rs`).
 
 use std::time::Duration;
 
-use bristlecone_machine::reply::{code, plain};
+use bristlecone_machine::reply::code;
+use bristlecone_proto::entity::Rejection;
 use tokio::time::{Instant, timeout};
 
 use super::rpcs::{Rpc, WhileHeld};
 use super::{Call, Frontend, Result};
 use crate::auth::Requirement;
+use crate::metadata::hold::HoldKind;
 
 /// How long a worker's result or heartbeat waits for the hold to end. A worker whose call is waiting reports right
 /// after the resume, before its activity times out, whereas a worker that backs off would be too late.
@@ -28,6 +30,9 @@ pub(super) fn applies(frontend: &Frontend, rpc: &Rpc) -> bool {
 /// # Errors
 /// `UNAVAILABLE`, which SDKs retry. The `temporal` CLI gets `FAILED_PRECONDITION`, so that it shows the message.
 pub(super) async fn check(frontend: &Frontend, while_held: WhileHeld, call: &Call, is_cli: bool) -> Result<()> {
+    if while_held == WhileHeld::Waits && frontend.meta().hold() == Some(HoldKind::Operator) {
+        return Ok(());
+    }
     frontend.metadata().catch_up().await?;
     if !is_cli && while_held == WhileHeld::Waits {
         let left = call.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
@@ -35,9 +40,7 @@ pub(super) async fn check(frontend: &Frontend, while_held: WhileHeld, call: &Cal
         let mut view = frontend.metadata().watch();
         drop(timeout(wait, view.wait_for(|view| !view.is_held())).await);
     }
-    if !frontend.meta().is_held() {
-        return Ok(());
-    }
+    let Some(hold) = frontend.meta().hold() else { return Ok(()) };
     let code = if is_cli { code::FAILED_PRECONDITION } else { code::UNAVAILABLE };
-    Err(plain(code, "the cluster was restored from a backup, and is held until `bristlecone cluster resume`"))
+    Err(Rejection { code, ..hold.rejection() })
 }

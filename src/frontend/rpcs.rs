@@ -71,7 +71,7 @@ impl Rpc {
 pub(super) enum WhileHeld {
     /// The default, for the work of applications.
     Rejected,
-    /// A worker's result or heartbeat, which waits briefly for the hold to end before it is rejected.
+    /// A worker's result or heartbeat. If the hold does not accept it, it waits briefly for the hold to end.
     Waits,
     /// A poll, or a change with which an operator prepares the cluster.
     Accepted,

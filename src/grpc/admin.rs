@@ -64,7 +64,10 @@ admin_rpcs! {
     ClusterStatus(ClusterStatusRequest) -> ClusterStatusResponse: ClusterRead, cluster_status(request);
     UpgradeStatus(UpgradeStatusRequest) -> UpgradeStatusResponse: ClusterRead, upgrade_status();
     FinalizeUpgrade(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse: ClusterAdmin, finalize_upgrade(deadline);
-    ResumeCluster(ResumeClusterRequest) -> ResumeClusterResponse: ClusterAdmin, resume_cluster(deadline);
+    ResumeCluster(ResumeClusterRequest) -> ResumeClusterResponse: ClusterAdmin,
+        resume_cluster(request, deadline), audit [force, allow_outbound];
+    HoldCluster(HoldClusterRequest) -> HoldClusterResponse: ClusterAdmin,
+        hold_cluster(request, deadline), audit [read_only];
     DrainNode(DrainNodeRequest) -> DrainNodeResponse: ClusterAdmin, drain_node(request, deadline), audit [node_id];
     UndrainNode(UndrainNodeRequest) -> UndrainNodeResponse: ClusterAdmin,
         undrain_node(request, deadline), audit [node_id];

@@ -15,7 +15,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
 use super::view::MetaView;
-use super::{api_keys, backup, deployments, endpoints, feature_level, peer_credentials, rules, size};
+use super::{api_keys, backup, deployments, endpoints, feature_level, hold, peer_credentials, rules, size};
 
 /// Maximum number of members in a cluster, not counting removed ones.
 const MEMBERS_MAX: usize = 256;
@@ -29,6 +29,7 @@ const NAMESPACES_MAX: usize = 12_000;
 /// # Errors
 /// Returns the rejection for the client if the change is invalid, conflicts with `view`, or exceeds a limit.
 pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<(BatchBuilder, MetaReply), Rejection> {
+    hold::check_writable(view, &call)?;
     let mut rows = BatchBuilder::new();
     let mut reply = MetaReply { cluster: Some(view.cluster.clone()), ..MetaReply::default() };
     match call {
@@ -40,7 +41,9 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::RaiseFeatureLevel(raise) => {
             reply.cluster = Some(feature_level::raise(view, &mut rows, &raise)?);
         }
-        meta_call::Kind::Resume(_) => reply.cluster = Some(resume(view, &mut rows, now)),
+        meta_call::Kind::Resume(_) => reply.cluster = Some(hold::resume(view, &mut rows, now)),
+        meta_call::Kind::Hold(wanted) => reply.cluster = Some(hold::begin(view, &mut rows, wanted, now)),
+        meta_call::Kind::AllowOutbound(_) => reply.cluster = Some(hold::allow_outbound(view, &mut rows)),
         meta_call::Kind::Initialize(_) if view.is_initialized() => {}
         meta_call::Kind::Initialize(founding) => reply.cluster = Some(initialize(&mut rows, founding)),
         meta_call::Kind::AllocateNode(request) => reply.member = Some(allocate_node(view, &mut rows, request, now)?),
@@ -144,16 +147,6 @@ fn initialize(rows: &mut BatchBuilder, founding: record::Founding) -> record::Cl
     }
     for namespace in founding.namespaces {
         create_namespace(rows, namespace);
-    }
-    cluster
-}
-
-/// Ends the hold of a restored cluster, and returns the cluster record. Idempotent.
-fn resume(view: &MetaView, rows: &mut BatchBuilder, now: UnixNanos) -> record::Cluster {
-    let mut cluster = view.cluster.clone();
-    if let Some(restore) = cluster.restore.as_mut().filter(|_| view.is_held()) {
-        restore.resumed = Some(timestamp(now));
-        rows.put_row(META_SLOT, &Key::Cluster, &cluster);
     }
     cluster
 }

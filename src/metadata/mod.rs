@@ -13,6 +13,7 @@ mod deletions;
 pub mod deployments;
 pub mod endpoints;
 pub mod feature_level;
+pub mod hold;
 mod namespaces;
 pub mod peer_credentials;
 pub mod placement;

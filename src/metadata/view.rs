@@ -12,6 +12,7 @@ use anyhow::Context;
 use bristlecone_machine as machine;
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_machine::versioning::Route;
+use bristlecone_proto::backup::ClusterDescription;
 use bristlecone_proto::node::{QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
@@ -24,6 +25,7 @@ use prost::Message;
 
 use super::concurrency::ConcurrencyLimits;
 use super::deployments::{Deployments, QueueRouting, is_in_ramp};
+use super::hold::HoldKind;
 use super::namespaces::Namespaces;
 use super::{DELETED_INFIX, rules};
 use crate::telemetry;
@@ -112,10 +114,30 @@ impl MetaView {
         !self.cluster.cluster_id.is_empty()
     }
 
-    /// Returns whether the cluster was restored from a backup and has not been resumed. A held cluster does nothing on
-    /// its own initiative. The hold never returns once it has ended, so a stale view errs on the safe side.
+    /// Returns why the cluster is held, if it is.
+    pub fn hold(&self) -> Option<HoldKind> {
+        HoldKind::of(&self.cluster)
+    }
+
+    /// Returns whether the cluster is held, and so does nothing on its own initiative.
     pub fn is_held(&self) -> bool {
-        self.cluster.restore.as_ref().is_some_and(|restore| restore.resumed.is_none())
+        self.hold().is_some()
+    }
+
+    /// Returns whether the cluster is a clone that may not reach other systems.
+    pub fn is_isolated(&self) -> bool {
+        self.cluster.restore.as_ref().is_some_and(|restore| restore.is_clone && !restore.allows_outbound)
+    }
+
+    /// Describes the cluster for its restore points.
+    pub fn description(&self) -> ClusterDescription {
+        let restore = self.cluster.restore.clone().unwrap_or_default();
+        ClusterDescription {
+            name: self.cluster.name.clone(),
+            source_cluster_id: restore.source_cluster_id,
+            source_point_id: restore.point_id,
+            is_clone: restore.is_clone,
+        }
     }
 
     /// Returns whether the cluster was restored as a copy for testing, which must not use any archive.

@@ -50,6 +50,7 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
         token_key: token_key.into(),
         feature_level: founding.members.iter().map(|member| member.feature_level_max).min().unwrap_or_default(),
         restore: None,
+        hold: None,
     });
     founding
 }

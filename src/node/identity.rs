@@ -58,9 +58,10 @@ pub const KEYRING_FILE: &str = "peer-keys";
 const MARKERS: [&str; 2] = ["founding", "join"];
 
 /// Appended to every startup error about corrupt data.
-pub const REPLACE_ADVICE: &str = "to replace this node, run `bristlecone cluster remove` on it and join with an empty \
-                                  data directory, but keep this one until the cluster is healthy (see \
-                                  docs/durability.md)";
+pub const REPLACE_ADVICE: &str = "keep this directory. If this is the only node, or the others have no quorum without \
+                                  it, save its data with `bristlecone cluster recover`. Otherwise, to replace this \
+                                  node, run `bristlecone cluster remove` on it and join with an empty data directory \
+                                  (see docs/disaster-recovery.md)";
 
 /// Returns the message with which a node exits after it has left its cluster or was removed from it.
 pub fn removed_message(node_id: u64) -> String {

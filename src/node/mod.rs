@@ -52,7 +52,7 @@ use tonic::service::Routes;
 
 pub use config::{NodeConfig, Role, TestService};
 pub use env::{Env, SystemEntropy, Tuning};
-pub(crate) use identity::DataDir;
+pub use identity::DataDir;
 pub use peer_tls::{PeerCertificates, PeerTlsOptions};
 pub use repair::{Restart, StoreFiles};
 pub use resources::Resources;

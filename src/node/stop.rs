@@ -22,8 +22,8 @@ use super::{Env, Node, failure, reconciler};
 use crate::frontend::Frontend;
 use crate::grpc::ApiService;
 use crate::in_flight::{InFlight, wait_until};
-use crate::shard::Paused;
 use crate::routing::BackupAgent;
+use crate::shard::Paused;
 
 // All deadlines count from the end of the shutdown delay, so a step that finishes early leaves more time for the next.
 const TRANSFERRED_BY: Duration = Duration::from_secs(4);

@@ -29,7 +29,8 @@ pub(super) fn faults(view: &ClusterView, status: &ClusterStatusResponse, criteri
     let nodes = view.current_members().filter_map(|node| node_fault(view, status, node));
     let reported = reports(status).flat_map(|report| reported_faults(view, status, report));
     let groups = view.groups.iter().flat_map(|group| [leadership_faults(view, group), replica_faults(view, group)]);
-    lost.chain(nodes).chain(reported)
+    lost.chain(nodes)
+        .chain(reported)
         .chain(under_replication(view, criteria))
         .chain(groups.flatten())
         .chain(stuck_moves(view))

@@ -87,7 +87,7 @@ kinds! {
         "Read the log of the shard's leader, and check the disks of that node and of the target, and the network \
          between them. The move continues by itself. To abandon it, stop the target. See docs/cluster.md.";
     HELD: "held", Warning, None,
-        "Make sure that the cluster that was backed up is stopped, and then resume this one. That cannot be undone. \
+        "Ask the person who held or restored the cluster. Resume it only if no other cluster runs its workflows. \
          See docs/restore.md.";
     ARCHIVAL: "archival", Warning, None,
         "Check that every node can write to the archive. Closed runs stay on disk until they are archived. See \

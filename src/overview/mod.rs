@@ -16,8 +16,8 @@ mod warnings;
 use bristlecone_proto::admin::problem::Severity;
 use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 
-pub use moves::MoveView;
 pub use checks::{REMOVABLE_AFTER, silence};
+pub use moves::MoveView;
 pub use summary::summarize;
 pub use view::{ClusterView, GroupView, NodeView, ReplicaView, RestoreView, shard_status};
 

@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::{Criteria, checks, kinds, severity_name, warnings};
 use crate::health::quorum::{Redundancy, is_far_behind};
+use crate::metadata::hold::HoldKind;
 use crate::metadata::{META_GROUP, placement, voters_wanted};
 
 /// The cluster status. This is the JSON output of `cluster status`.
@@ -43,7 +44,7 @@ pub struct ClusterView {
     pub failures_tolerated: usize,
     /// Workflows, schedules and standalone activities in quarantine. They do not make the cluster unhealthy.
     pub quarantined_workflows: u64,
-    /// The cluster was restored and has not been resumed. That does not make it unhealthy.
+    /// The cluster runs no workflows until it is resumed. That does not make it unhealthy.
     pub held: bool,
     /// `None` if the cluster was not restored from a backup.
     pub restored_from: Option<RestoreView>,
@@ -211,7 +212,7 @@ impl ClusterView {
             under_replicated: groups.iter().any(|group| group.under_replicated),
             failures_tolerated: groups.iter().map(|group| group.failures_tolerated).min().unwrap_or(0),
             quarantined_workflows: groups.iter().map(|group| group.quarantined_workflows).sum(),
-            held: cluster.restore.as_ref().is_some_and(|restore| restore.resumed.is_none()),
+            held: status.cluster.as_ref().and_then(HoldKind::of).is_some(),
             restored_from: cluster.restore.map(|restore| RestoreView {
                 cluster_id: restore.source_cluster_id,
                 point: restore.point_id,

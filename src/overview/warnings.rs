@@ -16,7 +16,7 @@ const DISK_LOW_BYTES: u64 = 50 << 30;
 
 /// Returns the warnings about the whole cluster, and then those about each node.
 pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Vec<Finding> {
-    let mut found = Vec::from_iter(hold(view));
+    let mut found = Vec::from_iter(hold(view, status));
     let archival = view.archival_warnings.iter().cloned();
     found.extend(archival.map(|warning| kinds::ARCHIVAL.found(warning).command("archive status")));
     let count = view.quarantined_workflows;
@@ -39,7 +39,14 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
     found
 }
 
-fn hold(view: &ClusterView) -> Option<Finding> {
+fn hold(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
+    if let Some(hold) = status.cluster.as_ref()?.hold {
+        let summary = format!("held: an operator stopped all workflows at {}", hold.since.unwrap_or_default());
+        return Some(match hold.is_read_only {
+            true => kinds::HELD.found(format!("{summary}, and made the cluster read-only for a move")),
+            false => kinds::HELD.found(summary).command("cluster resume"),
+        });
+    }
     let time = &view.restored_from.as_ref().filter(|_| view.held)?.time;
     let summary =
         format!("held: the cluster was restored to {time}, and runs no workflows until `bristlecone cluster resume`");

@@ -5,10 +5,13 @@
 //! The whole log is replayed, including entries that are not known to be committed: the lost replicas may have
 //! committed them, and a client may have been told so.
 //!
+//! A backup has only committed entries. It replaces exactly those replicas that end before it, by their cursors: a
+//! longer log may have a tail that was never committed, and clocks say nothing about an idle group.
+//!
 //! Every acknowledged write was on a majority of the voters. The best replica therefore has them all if the voters that
 //! are missing could not have formed a majority on their own.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -24,6 +27,7 @@ use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Direction, StateStore};
 use prost::Message;
 
+use super::Backup;
 use super::disk::Disk;
 use super::overlay::Overlay;
 use super::repair::Reach;
@@ -62,8 +66,13 @@ struct Replayed {
 }
 
 impl Recovered {
-    /// Adds a group. Its slots that no disk can supply stay empty.
-    pub fn add_group(&mut self, disks: &[Disk], extent: Extent) {
+    /// Adds a group. Its slots that neither a disk nor the backup can supply stay empty.
+    ///
+    /// # Errors
+    /// The backup is needed, and cannot be read.
+    pub fn add_group(&mut self, disks: &[Disk], backup: Option<Backup<'_>>, extent: Extent) -> anyhow::Result<()> {
+        let stored = backup.and_then(|backup| backup.plan.groups.iter().find(|it| it.group_id() == extent.group_id));
+        let stored_cursor = stored.and_then(|stored| stored.target.cursor).unwrap_or_default();
         let replicas = self.replicas(disks, &extent);
         let witnesses = replicas.iter().filter(|replica| replica.log.is_some_and(|log| log.lost_tail().is_none()));
         let witnesses: BTreeSet<u64> = witnesses.map(|replica| replica.disk.identity.node_id).collect();
@@ -86,6 +95,11 @@ impl Recovered {
                     continue;
                 }
             };
+            match progress(&replayed.cursor).cmp(&progress(&stored_cursor)) {
+                Ordering::Less => continue,
+                Ordering::Equal if stored.is_some() && replica.disk.diverged.contains(&extent.group_id) => continue,
+                Ordering::Equal | Ordering::Greater => {}
+            }
             let is_complete = replica.last == newest && report.count_voters(&replayed.membership, &witnesses);
             let last_write = replayed.cursor.time;
             self.reach.extend(slots.iter().map(|slot| (*slot, Reach { last_write, is_complete })));
@@ -94,19 +108,28 @@ impl Recovered {
             cursor.time = cursor.time.max(last_write);
             cursor.feature_level = cursor.feature_level.max(replayed.cursor.feature_level);
             report.sources.push(Source {
-                data_dir: replica.disk.dir.clone(),
-                node_id: replica.disk.identity.node_id,
+                data_dir: Some(replica.disk.dir.clone()),
+                node_id: Some(replica.disk.identity.node_id),
                 slots: slots.len(),
                 last_write,
                 uncommitted_entries: replayed.uncommitted,
                 is_complete,
             });
         }
+        if let Some((backup, stored)) = backup.zip(stored).filter(|_| !missing.is_empty()) {
+            let (slots, last_write) = (std::mem::take(&mut missing), backup.plan.name.time);
+            self.rows.merge(Overlay::of(&(backup.load)(stored)?, &slots));
+            self.reach.extend(slots.iter().map(|slot| (*slot, Reach { last_write, is_complete: false })));
+            cursor.time = cursor.time.max(stored_cursor.time).max(last_write);
+            cursor.feature_level = cursor.feature_level.max(stored_cursor.feature_level);
+            report.sources.push(Source { slots: slots.len(), last_write, ..Source::default() });
+        }
         report.lost_slots = missing;
         let position = GroupPosition { extent: Some(extent), index: newest.index.max(1), cursor: Some(cursor) };
         self.rows.set_position(position);
         self.positions.push(position);
         self.groups.push(report);
+        Ok(())
     }
 
     /// Returns the ways to read a group, best first. A disk's flushed rows rank below the same rows with their log.
@@ -196,6 +219,11 @@ fn read_state(store: &dyn StateStore, extent: &Extent) -> anyhow::Result<Option<
     ensure!(is_same, "its slots differ from those in the metadata");
     let state = store.get(&keys::group_state(extent.group_id))?.context("its applied state is missing")?;
     Ok(Some(GroupState::decode(state)?))
+}
+
+/// Orders the states of a group. An epoch begins after all committed decisions of earlier epochs.
+fn progress(cursor: &Cursor) -> impl Ord + use<> {
+    (cursor.term, cursor.restart, cursor.number)
 }
 
 /// Orders log ids as Raft does. A longer log from an older term ranks lower, because its tail was never committed.

@@ -3,6 +3,7 @@
 //! # Contract
 //! - The disks are only read, so a recovery can be repeated, and the old cluster can still be started instead.
 //! - Every write that any readable survivor had is included, unless a later leader had replaced it (`group`).
+//! - Slots that no disk has, or that are newer in a backup, come from that backup.
 //! - Shards may end at different moments. `repair` makes sure that no workflow waits for a lost message, and lists the
 //!   workflows that an operator should look at.
 //! - The point is written last. An interrupted recovery leaves nothing that can be restored.
@@ -17,11 +18,12 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_machine::time::{nanos, timestamp};
-use bristlecone_proto::backup::{Base, GroupBase, GroupPosition, Point};
+use bristlecone_proto::backup::{Base, ClusterDescription, GroupBase, GroupPosition, Point};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::Shard;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::{Tasks, UnixNanos};
+use bristlecone_storage::state::StateStore;
 use bristlecone_storage::state::keys::META_SLOT;
 use futures::TryStreamExt;
 
@@ -31,8 +33,20 @@ pub use report::{Finding, GroupReport, KnownBackup, Problem, Repairs, Report, So
 use self::group::Recovered;
 use self::overlay::Overlay;
 use self::repair::Repair;
-use crate::backup::{CHUNK_BYTES, Cut, PointRef, Progress, Repository, cut_chunk};
+use crate::backup::{CHUNK_BYTES, Cut, GroupPlan, PointRef, Progress, Repository, RestorePlan, cut_chunk};
 use crate::metadata::{META_GROUP, MetaView};
+
+/// A regular restore point of the cluster, which supplies what the disks lack.
+#[derive(Clone, Copy)]
+pub struct Backup<'a> {
+    /// The point.
+    pub plan: &'a RestorePlan,
+    /// Is called once for each group that is needed.
+    pub load: &'a LoadGroup<'a>,
+}
+
+/// Returns a store that has a group's rows at the point.
+pub type LoadGroup<'a> = dyn Fn(&GroupPlan) -> anyhow::Result<Arc<dyn StateStore>> + 'a;
 
 /// The recovered and repaired rows of a cluster, before they are written.
 #[derive(Debug)]
@@ -41,6 +55,7 @@ pub struct Recovery {
     rows: Arc<Overlay>,
     positions: Vec<GroupPosition>,
     feature_level: u32,
+    cluster: ClusterDescription,
     /// Above the sequence number of every message that the old cluster has sent.
     sequence_min: u64,
     /// Keeps the directories locked.
@@ -51,15 +66,15 @@ impl Recovery {
     /// Reads all rows on the disks, and works out what can be recovered. Blocks on the disks.
     ///
     /// # Errors
-    /// The disks are not from distinct nodes of one cluster, or none of them has readable metadata.
-    pub fn plan(disks: Vec<Disk>, now: UnixNanos) -> anyhow::Result<Self> {
+    /// The disks are not from distinct nodes of one cluster, there is no readable metadata, or the backup cannot be read.
+    pub fn plan(disks: Vec<Disk>, backup: Option<Backup<'_>>, now: UnixNanos) -> anyhow::Result<Self> {
         let cluster_id = common_cluster(&disks)?;
         let warnings = disks.iter().flat_map(Disk::problems).collect();
         let mut recovered = Recovered { warnings, ..Recovered::default() };
-        let meta = read_metadata(&mut recovered, &disks)?;
+        let meta = read_metadata(&mut recovered, &disks, backup)?;
         for shard in meta.shards() {
             let Shard { group_id, generation, first_slot, end_slot, .. } = **shard;
-            recovered.add_group(&disks, Extent { group_id, generation, first_slot, end_slot });
+            recovered.add_group(&disks, backup, Extent { group_id, generation, first_slot, end_slot })?;
         }
         let Recovered { mut rows, reach, positions, groups, warnings } = recovered;
         let cursors = || positions.iter().filter_map(|position| position.cursor);
@@ -67,10 +82,10 @@ impl Recovery {
         // Sequence numbers start at the time of an entity's creation, and rise more slowly than the clock.
         let latest = cursors().map(|cursor| cursor.time).fold(now, i64::max);
         let sequence_min = if planted::has(Bug::SendSequenceReused) { 0 } else { latest.cast_unsigned() };
-        let backup = known_backup(&meta);
+        let (backup, cluster) = (known_backup(&meta), meta.description());
         let repairs = Repair::new(&mut rows, meta, &reach, sequence_min).run(feature_level)?;
         let report = Report { cluster_id, groups, warnings, backup, repairs };
-        Ok(Self { report, rows: Arc::new(rows), positions, feature_level, sequence_min, _disks: disks })
+        Ok(Self { report, rows: Arc::new(rows), positions, feature_level, cluster, sequence_min, _disks: disks })
     }
 
     /// Returns what is recovered, and what may be lost.
@@ -106,6 +121,7 @@ impl Recovery {
         }
         let point = Point {
             cluster_id: self.report.cluster_id.clone(),
+            cluster: Some(self.cluster.clone()),
             time,
             feature_level: self.feature_level,
             manifest_id: to.put_base(&base).await?,
@@ -120,7 +136,10 @@ impl Recovery {
 }
 
 /// Returns the id of the cluster that all disks belong to.
-fn common_cluster(disks: &[Disk]) -> anyhow::Result<String> {
+///
+/// # Errors
+/// They are not from distinct nodes of one cluster.
+pub fn common_cluster(disks: &[Disk]) -> anyhow::Result<String> {
     let first = disks.first().context("there is no data directory to recover from")?;
     for (count, disk) in disks.iter().enumerate() {
         let (dir, identity) = (disk.dir.display(), &disk.identity);
@@ -138,13 +157,17 @@ fn common_cluster(disks: &[Disk]) -> anyhow::Result<String> {
     Ok(first.identity.cluster_id.clone())
 }
 
-fn read_metadata(recovered: &mut Recovered, disks: &[Disk]) -> anyhow::Result<MetaView> {
+fn read_metadata(recovered: &mut Recovered, disks: &[Disk], backup: Option<Backup<'_>>) -> anyhow::Result<MetaView> {
     let first_slot = u32::from(META_SLOT);
-    recovered.add_group(disks, Extent { group_id: META_GROUP, generation: 1, first_slot, end_slot: first_slot + 1 });
+    recovered.add_group(
+        disks,
+        backup,
+        Extent { group_id: META_GROUP, generation: 1, first_slot, end_slot: first_slot + 1 },
+    )?;
     let meta = MetaView::load(&recovered.rows, 0).context("cannot read the metadata")?;
     ensure!(
         meta.is_initialized(),
-        "no disk has the cluster's metadata; add the directory of another node, or restore a backup{}",
+        "no disk has the cluster's metadata; add the directory of another node, or the backups with --from{}",
         recovered.warnings.iter().flat_map(|warning| ["\n", warning]).collect::<String>()
     );
     Ok(meta)

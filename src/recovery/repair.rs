@@ -10,6 +10,7 @@
 //! | a child, or its parent's knowledge of it | the parent gets a failure, or the child is listed | `children` |
 //! | a signal or cancellation request | it is sent again from the sender's history | `signals` |
 //! | the close of a scheduled workflow | the schedule asks with `ScheduledWatch` | `schedules` |
+//! | a scheduled workflow, or the target of a signal | the schedule or sender is listed | `schedules`, `signals` |
 //! | the completion of a Nexus operation, or its handler | it is sent again, or the caller is listed | `nexus` |
 //! | the record of having sent a message | the sequence is raised; the receiver of a signal is listed | here |
 //! | a namespace, or a rise in the feature level | it is added to the metadata | `metadata` |
@@ -63,6 +64,7 @@ pub(super) struct Repair<'a> {
     reach: &'a BTreeMap<Slot, Reach>,
     /// Nothing that happened before this time is missing from a recovered slot.
     horizon: UnixNanos,
+    has_lost_slots: bool,
     /// Above the sequence number of every lost message.
     sequence_min: u64,
     inboxes: signals::Inboxes,
@@ -84,6 +86,7 @@ impl<'a> Repair<'a> {
             meta,
             reach,
             horizon,
+            has_lost_slots: reach.range(..SLOTS).count() < usize::from(SLOTS),
             sequence_min,
             inboxes: BTreeMap::new(),
             operations: nexus::Operations::default(),
@@ -142,12 +145,18 @@ impl<'a> Repair<'a> {
             return Ok(());
         };
         let id = self.id(&namespace.to_string(), &listed.workflow_id);
-        if id.kind() == EntityKind::Schedule || listed.close_time.is_some_and(|time| nanos(&time) < self.horizon) {
+        let is_old = listed.close_time.is_some_and(|time| nanos(&time) < self.horizon);
+        if id.kind() == EntityKind::Schedule || (is_old && !self.has_lost_slots) {
             return Ok(());
         }
         self.guarded(&id, |this| {
             let Some(run) = this.load_run(&id, &listed.run_id)? else { return Ok(()) };
             let entity = this.load_entity(&id)?;
+            // A slot that is lost altogether had children of any age.
+            this.list_lost_children(&entity, &run)?;
+            if is_old {
+                return Ok(());
+            }
             this.check_nexus(&entity, &run)?;
             if id.kind() != EntityKind::Workflow {
                 return Ok(());
@@ -185,6 +194,12 @@ impl<'a> Repair<'a> {
     fn load_current(&self, id: &EntityId) -> Result<Option<Run>> {
         let record = loader::record(&*self.rows, slot_of(id), id)?;
         record.map_or(Ok(None), |record| self.load_run(id, &record.current_run_id))
+    }
+
+    /// Returns whether the entity has the run `first_run_id`, or a current run that continues it.
+    fn has_chain(&self, id: &EntityId, first_run_id: &str) -> Result<bool> {
+        let continues = self.load_current(id)?.is_some_and(|run| run.started.first_execution_run_id == first_run_id);
+        Ok(continues || self.load_run(id, first_run_id)?.is_some())
     }
 
     /// Returns whether the entity may lack what happened to it at `time`.

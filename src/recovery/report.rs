@@ -37,9 +37,9 @@ pub struct GroupReport {
     pub first_slot: u32,
     /// One past its last slot.
     pub end_slot: u32,
-    /// The disks that supply its slots, best first. There are several only if a disk is partly corrupt.
+    /// What supplies its slots, best first. There are several only if a disk is partly corrupt.
     pub sources: Vec<Source>,
-    /// The slots that no disk can supply. They come back empty.
+    /// The slots that nothing can supply. They come back empty.
     pub lost_slots: Vec<Slot>,
     /// The number of voters, according to the newest replica; 0 if that is unreadable.
     pub voters: usize,
@@ -47,16 +47,16 @@ pub struct GroupReport {
     pub surviving_voters: usize,
 }
 
-/// A disk that supplies some or all of a group's slots.
-#[derive(Debug, Clone, Serialize)]
+/// A disk or a backup that supplies some or all of a group's slots.
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct Source {
-    /// The data directory.
-    pub data_dir: PathBuf,
+    /// The data directory, or `None` for the backup.
+    pub data_dir: Option<PathBuf>,
     /// The node that it belongs to.
-    pub node_id: u64,
+    pub node_id: Option<u64>,
     /// The number of slots.
     pub slots: usize,
-    /// The time of the last write that the disk has, or 0 if there was none.
+    /// The time of the last write that the disk has, or 0 if there was none. For the backup, the time of its point.
     #[serde(serialize_with = "time")]
     pub last_write: UnixNanos,
     /// The entries that the node did not know to be committed. They are included.
@@ -107,8 +107,12 @@ pub struct Finding {
 pub enum Problem {
     /// The rows of the workflow, or of one that it deals with, cannot be decoded.
     Unreadable,
-    /// Its child no longer exists. It gets a child workflow failure.
+    /// Its child no longer exists. If it is open, it gets a child workflow failure.
     ChildLost,
+    /// It is a schedule, and a workflow that it has started no longer exists.
+    ScheduledRunLost,
+    /// It has signalled a workflow that no longer exists.
+    SignalLost,
     /// It waits for a Nexus operation whose handler or completion may have been lost.
     NexusOperationMayHang,
     /// Its parent does not wait for it, and may start it again.

@@ -10,6 +10,7 @@ mod concurrency;
 mod decide;
 mod erasure;
 mod hand_over;
+mod hold;
 mod isolate;
 mod meters;
 mod purge;
@@ -130,10 +131,10 @@ pub struct Actor {
     size_warnings: SizeWarnings,
     meters: Meters,
 
-    /// The cluster is held after a restore, so the actor only responds to callers. It fires no timers, offers no tasks,
+    /// The cluster is held, so the actor only responds to callers. It fires no timers, offers no tasks,
     /// sends no messages and purges no runs.
     is_held: bool,
-    /// Wakes an idle actor when the metadata changes, which may lift the hold or change the routing of tasks.
+    /// Wakes an idle actor when the metadata changes, which may begin or end a hold, or change the routing of tasks.
     meta_changes: watch::Receiver<Arc<MetaView>>,
     /// When the epoch began.
     began: Instant,
@@ -157,6 +158,10 @@ impl Actor {
             self.monitor.iteration_began();
             if *self.stop.borrow() && self.inherited_starts.is_empty() {
                 return self.persist_soft_starts().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
+            }
+            if self.is_newly_held() {
+                self.persist_all_task_starts();
+                return self.commit().await.err().unwrap_or(EpochEndReason::Held);
             }
             if self.is_held && !self.ctx.meta.borrow().is_held() {
                 self.is_held = false;

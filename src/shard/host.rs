@@ -137,14 +137,14 @@ impl Host {
         counter!("sharditem_created_count", "service_name" => "history").increment(1);
         let reason = actor.run().await;
         counter!("sharditem_removed_count", "service_name" => "history").increment(1);
-        if reason != EpochEndReason::LeadershipTransfer {
+        if !matches!(reason, EpochEndReason::LeadershipTransfer | EpochEndReason::Held) {
             counter!("shard_closed_count", "service_name" => "history").increment(1);
         }
         self.leads.send_replace(false);
         self.channels.monitor.epoch_ended(self.group.id(), reason);
         tracing::info!(group = self.group.id(), %reason, "shard epoch ended");
         let outcome = match reason {
-            EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader => {
+            EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader | EpochEndReason::Held => {
                 CallError::NotLeader { hint: self.group.leadership().borrow().leader }
             }
             EpochEndReason::Unknown | EpochEndReason::Storage => CallError::Unknown,

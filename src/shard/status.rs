@@ -104,7 +104,7 @@ impl Monitor {
             due_runs.end();
         }
         match reason {
-            EpochEndReason::NotLeader | EpochEndReason::LeadershipTransfer => {}
+            EpochEndReason::NotLeader | EpochEndReason::LeadershipTransfer | EpochEndReason::Held => {}
             EpochEndReason::Unknown | EpochEndReason::Storage => {
                 metrics::counter!("shard_epochs_failed", "group" => group_id.to_string()).increment(1);
                 progress.failures.push_back(Instant::now());
@@ -168,6 +168,9 @@ pub enum EpochEndReason {
     /// The actor was stopped so that another node can lead.
     #[error("leadership transfer requested")]
     LeadershipTransfer,
+    /// An operator has held the cluster.
+    #[error("cluster held")]
+    Held,
 }
 
 #[cfg(test)]

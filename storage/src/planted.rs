@@ -65,6 +65,10 @@ pub enum Bug {
     EntryReplayedTwice,
     /// A restored cluster accepts a workflow task token that the original cluster issued.
     LostTimelineAccepted,
+    /// A hold is acknowledged before every shard has confirmed it.
+    HoldNotFenced,
+    /// Only frontends enforce a hold, so one with stale metadata still passes writes on.
+    HeldShardAcceptsWrites,
     /// A new leader does not load pending deadlines.
     DeadlinesForgotten,
     /// A rejected activity completion is reported as successful.
@@ -196,6 +200,8 @@ impl Bug {
         Self::PrunedWithoutReadBack,
         Self::EntryReplayedTwice,
         Self::LostTimelineAccepted,
+        Self::HoldNotFenced,
+        Self::HeldShardAcceptsWrites,
         Self::DeadlinesForgotten,
         Self::DoubleCompletion,
         Self::SnapshotCutShort,

@@ -5,18 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::backup::{PointRef, Progress, Repository};
-use bristlecone::blob::Stores;
-use bristlecone::node::{Role, restore};
+use bristlecone::backup::{GroupPlan, PointRef, Progress, Repository, RestorePlan};
+use bristlecone::blob::{Fault, Stores};
+use bristlecone::node::{DataDir, Role, restore};
 use bristlecone_proto::admin::{ResumeClusterRequest, ScheduleBackupRequest};
+use bristlecone_proto::record::RestoredData;
 use bristlecone_storage::runtime::Tasks;
-use bristlecone_storage::state::StateStore;
+use bristlecone_storage::state::{Direction, KeyRange, Limit, Read, StateStore};
 use bristlecone_storage::vfs::Vfs;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::nemesis::admin;
-use crate::node::{DATA, Seeded};
+use crate::node::{DATA, Seeded, SimNode};
 use crate::rng::Rng;
 use crate::run::{is_formed, until};
 use crate::world::World;
@@ -50,19 +52,43 @@ pub async fn destroy_cluster(world: &World) {
 
 /// Restores `point` on three new machines, and waits until they have formed a cluster, which is held.
 pub async fn restore_cluster(world: &World, repository: &Repository, point: &PointRef) -> anyhow::Result<()> {
-    let plan = repository.open_point(point).await?;
     let machines = [(); 3].map(|()| world.add_machine());
-    for machine in &machines {
-        let (vfs, store): (Arc<dyn Vfs>, Arc<dyn StateStore>) = (Arc::new(machine.disk.clone()), machine.store());
-        let target = restore::Target { vfs: &vfs, dir: Path::new(DATA), tasks: &Tasks::single_threaded() };
-        restore::restore(target, |_| Ok(store), repository, &plan, restore::Options::default(), no_progress()).await?;
+    let (mut rng, points) = (Rng::of(world.options.seed, "interruptions"), repository.all_points().await?);
+    for (number, machine) in machines.iter().enumerate() {
+        // All but the first machine begin with attempts that fail, at any point, and lose their power after each.
+        for _ in 0..3 * number {
+            let plan = repository.open_point(rng.pick(&points).unwrap_or(point)).await?;
+            let bytes: u64 = plan.groups.iter().map(GroupPlan::stored_bytes).sum();
+            let (read, mut total) = watch::channel(0);
+            let progress: Progress = Arc::new(move |bytes| read.send_modify(|total| *total += bytes));
+            world.blobs.set_fault(Some(Fault::Delay(rng.millis(1..=6_000))));
+            let limit = rng.below(bytes);
+            let is_finished = tokio::select! {
+                biased;
+                _ = total.wait_for(|total| *total >= limit) => false,
+                outcome = restore_machine(machine, repository, &plan, progress) => outcome.map(|()| true)?,
+            };
+            if is_finished {
+                // This is the state just before the last step.
+                let dir = DataDir::existing(Arc::new(machine.disk.clone()), Path::new(DATA));
+                dir.write_restored(&RestoredData { is_complete: false, ..dir.restored()?.unwrap_or_default() })?;
+            } else if rng.per_mille(500) {
+                machine.store().flush()?;
+            }
+            world.blobs.set_fault(None);
+            machine.crash(true);
+        }
+        restore_machine(machine, repository, &repository.open_point(point).await?, no_progress()).await?;
+        // The restored files must survive a loss of power.
+        machine.crash(true);
+        let all = Limit { rows: usize::MAX, bytes: usize::MAX };
+        let rows = |machine: &SimNode| machine.store().page(&KeyRange::all(), Direction::Forward, all);
+        ensure!(rows(machine)? == rows(&machines[0])?, "violated: B-17: an interrupted restore has other rows");
         let seeds = machines.iter().map(|seed| format!("{}:7234", seed.host)).collect();
         let shards = world.options.shards;
         *machine.role.lock() = Some(Role::JoinOrBootstrap { seeds, expect: 3, shards, replication_factor: 3 });
     }
     for machine in &machines {
-        // The restored files must survive a loss of power.
-        machine.crash(true);
         world.start(machine);
     }
     ensure!(
@@ -73,10 +99,21 @@ pub async fn restore_cluster(world: &World, repository: &Repository, point: &Poi
     Ok(())
 }
 
-/// Ends the hold of a restored cluster, and waits until every node knows.
+async fn restore_machine(
+    machine: &SimNode,
+    repository: &Repository,
+    plan: &RestorePlan,
+    progress: Progress,
+) -> anyhow::Result<()> {
+    let (vfs, store): (Arc<dyn Vfs>, Arc<dyn StateStore>) = (Arc::new(machine.disk.clone()), machine.store());
+    let target = restore::Target { vfs: &vfs, dir: Path::new(DATA), tasks: &Tasks::single_threaded() };
+    restore::restore(target, |_| Ok(store), repository, plan, restore::Options::default(), progress).await.map(drop)
+}
+
+/// Ends the hold of a cluster, and waits until every node knows.
 pub async fn resume(world: &World) -> anyhow::Result<()> {
     for node in world.nodes() {
-        admin(world, &node).resume_cluster(ResumeClusterRequest {}).await?;
+        admin(world, &node).resume_cluster(ResumeClusterRequest { force: true, allow_outbound: false }).await?;
     }
     Ok(())
 }

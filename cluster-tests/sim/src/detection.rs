@@ -40,6 +40,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::PurgedBeforeArchived | Bug::FailedUploadIgnored | Bug::ArchiveNotChecked => &["B-16"],
         Bug::PointWithoutHold | Bug::PointBeforeLog | Bug::EntryReplayedTwice | Bug::LostTimelineAccepted => &["B-17"],
         Bug::PrunedWithoutReadBack => &["B-17"],
+        Bug::HoldNotFenced | Bug::HeldShardAcceptsWrites => &["B-34"],
         Bug::RepairDropsLogTail | Bug::RepairLowersVote | Bug::RepairKeepsDivergedRows => &["B-19"],
         Bug::CallsForgotten | Bug::CallbackTimeoutIgnored => &["B-23"],
         Bug::NexusTimeoutMeansStarted => &["B-22"],

@@ -52,7 +52,10 @@ pub async fn leave(world: Arc<World>, node: Arc<SimNode>) {
             view.state_of(*node_id) == State::Leaving && view.shards().any(|shard| shard.replicas.contains(node_id))
         };
         if let Some((node_id, asked)) = node.id().zip(newest_running(&world)).filter(|call| !is_moving(call)) {
-            drop(timeout(CALL_TIMEOUT, admin(&world, &asked).leave_node(LeaveNodeRequest { node_id, force: true })).await);
+            drop(
+                timeout(CALL_TIMEOUT, admin(&world, &asked).leave_node(LeaveNodeRequest { node_id, force: true }))
+                    .await,
+            );
         }
         sleep(Duration::from_secs(1)).await;
     }

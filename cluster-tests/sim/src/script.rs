@@ -315,7 +315,7 @@ pub fn child(id: &str) -> Command {
     command(CommandType::StartChildWorkflowExecution, attributes)
 }
 
-fn continue_as_new(script: &str, left: u64) -> Command {
+pub fn continue_as_new(script: &str, left: u64) -> Command {
     let words = script.split_whitespace().filter(|word| !word.starts_with('R'));
     let rest: Vec<String> = words.map(str::to_string).chain([format!("R{left}")]).collect();
     let attributes = ContinueAsNewWorkflowExecutionCommandAttributes {

@@ -9,7 +9,9 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution, payloads};
 use bristlecone_cluster_tests::archival::terminate;
+use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect, shard_of};
+use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::callback::v1 as api_callback;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, Callback, WorkflowType, callback};
@@ -26,6 +28,8 @@ use rustls::pki_types::PrivateKeyDer;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tonic::Code;
+
+use crate::{assert_error, assert_success, json, wait_cli_error, wait_cli_success};
 
 const SECRET: &str = "secret-4711";
 const SETTINGS: &str = "
@@ -110,6 +114,61 @@ async fn callbacks_arrive_or_fail_visibly() {
     assert!(!logs.contains(SECRET));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what_it_is() {
+    let (receiver, port) = Receiver::start().await;
+    let base = format!("http://127.0.0.1:{port}");
+    let (mut source, store) = (Cluster::start("clone-source", 1).await, ObjectStore::directory());
+    let backups = Backups::in_store(&store);
+    create_endpoint(&source, &base).await;
+    backups.run(&source, &[]).await;
+    let settings = source.node(1).dir.with_file_name("dynamic.yaml");
+    std::fs::write(&settings, SETTINGS).expect("written");
+    let mut clone = Cluster::unstarted("clone-isolated", 1);
+    clone.node(1).flags.push(format!("--dynamic-config={}", settings.display()));
+    assert_success(&clone.restore(1, &["--from", &backups.uri, "--clone"]));
+    clone.start_all();
+    clone.wait_healthy().await;
+    wait_cli_success(&clone, 1, &["resume"]).await;
+
+    let api = Api::new(&clone.addresses());
+    close_workflow(&api, "w", &[format!("{base}/done")]).await;
+    let start = external_operation();
+    api.call(start, |mut client, it| async move { client.start_nexus_operation_execution(it).await })
+        .await
+        .expect("started");
+    wait_for_callback(&api, 0, |info| format!("{info:?}").contains("--allow-outbound")).await;
+    until("a refused Nexus call", RECOVERY_TIMEOUT, || async {
+        let request = DescribeNexusOperationExecutionRequest {
+            namespace: NAMESPACE.into(),
+            operation_id: "o".into(),
+            ..Default::default()
+        };
+        let found =
+            api.call(request, |mut client, it| async move { client.describe_nexus_operation_execution(it).await });
+        ensure!(format!("{:?}", found.await?).contains("--allow-outbound"));
+        Ok(())
+    })
+    .await;
+    assert!(receiver.0.lock().accepted.is_empty());
+    assert_error(&clone.command(1, "backup", &["run", "--to", &backups.uri]), "the original's backups");
+
+    wait_cli_error(&source, 1, &["resume", "--allow-outbound"], "--clone").await;
+    wait_cli_success(&clone, 1, &["resume", "--allow-outbound"]).await;
+    receiver.wait_for("/done").await;
+    receiver.wait_for("/s/o").await;
+    backups.run(&clone, &[]).await;
+    let listed = json(&backups.offline(&["list", "-o", "json"]), 0);
+    let find = |is_clone: bool| listed["clusters"].as_array()?.iter().find(|it| it["clone"] == is_clone);
+    let (original, copy) = find(false).zip(find(true)).expect("both are listed");
+    assert_eq!(copy["restored_from"], original["id"]);
+    let dir = clone.node(1).dir.join("new").display().to_string();
+    assert_error(&backups.offline(&["restore", "--data-dir", &dir]), "a clone for testing");
+    let restore = ["restore", "--data-dir", &dir, "--cluster", copy["id"].as_str().expect("an id")];
+    assert_error(&backups.offline(&restore), "the backup of a clone");
+    assert_success(&backups.offline(&[&restore[..], &["--clone"]].concat()));
+}
+
 async fn an_activity_reports_its_result(api: &Api, receiver: &Receiver, base: &str) {
     let start = StartActivityExecutionRequest {
         namespace: NAMESPACE.into(),
@@ -138,7 +197,7 @@ async fn an_activity_reports_its_result(api: &Api, receiver: &Receiver, base: &s
     assert_eq!(body, "42");
 }
 
-async fn an_operation_reports_to_a_worker(cluster: &Cluster, api: &Api, base: &str) {
+async fn create_endpoint(cluster: &Cluster, base: &str) {
     let variant = Some(endpoint_target::Variant::External(endpoint_target::External { url: base.into() }));
     let spec = nexus::EndpointSpec {
         name: "external".into(),
@@ -153,6 +212,22 @@ async fn an_operation_reports_to_a_worker(cluster: &Cluster, api: &Api, base: &s
         }
     })
     .await;
+}
+
+fn external_operation() -> StartNexusOperationExecutionRequest {
+    StartNexusOperationExecutionRequest {
+        namespace: NAMESPACE.into(),
+        operation_id: "o".into(),
+        request_id: "o".into(),
+        endpoint: "external".into(),
+        service: "s".into(),
+        operation: "o".into(),
+        ..Default::default()
+    }
+}
+
+async fn an_operation_reports_to_a_worker(cluster: &Cluster, api: &Api, base: &str) {
+    create_endpoint(cluster, base).await;
     let handler = callback::NexusHandler {
         task_queue_name: "q".into(),
         service: "notifications".into(),
@@ -160,17 +235,11 @@ async fn an_operation_reports_to_a_worker(cluster: &Cluster, api: &Api, base: &s
         source_context: payloads(&"my context").payloads.pop(),
     };
     let start = StartNexusOperationExecutionRequest {
-        namespace: NAMESPACE.into(),
-        operation_id: "o".into(),
-        request_id: "o".into(),
-        endpoint: "external".into(),
-        service: "s".into(),
-        operation: "o".into(),
         completion_callbacks: vec![Callback {
             variant: Some(callback::Variant::NexusHandler(handler)),
             links: Vec::new(),
         }],
-        ..Default::default()
+        ..external_operation()
     };
     let send =
         || api.call(start.clone(), |mut client, it| async move { client.start_nexus_operation_execution(it).await });

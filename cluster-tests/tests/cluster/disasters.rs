@@ -2,6 +2,8 @@
 
 mod drill;
 mod lost_quorum;
+mod partial_loss;
+mod planned;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
@@ -16,8 +18,16 @@ use crate::{assert_success, stdout};
 
 const PAGE: &str = include_str!("../../../docs/disaster-recovery.md");
 /// The sections that have commands. A test runs all commands of each.
-const SECTIONS: [&str; 6] =
-    ["One disk is lost", "The quorum is lost", "Restore a backup", "Check the result", "Resume", "Rehearse"];
+const SECTIONS: [&str; 8] = [
+    "One disk is lost",
+    "The quorum is lost",
+    "Restore a backup",
+    "Stop a mistake",
+    "Move a cluster",
+    "Check the result",
+    "Resume",
+    "Rehearse",
+];
 
 /// A shell block of the runbook.
 #[derive(Debug, Default)]
@@ -65,7 +75,8 @@ impl Operator {
         let binary = server_binary().canonicalize().expect("the binary exists");
         std::os::unix::fs::symlink(binary, programs.join("bristlecone")).expect("writable");
         let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
-        let seeds: Vec<String> = (1..=3).map(|number| cluster.node(number).location.internal.clone()).collect();
+        let seeds: Vec<String> =
+            cluster.numbers().into_iter().map(|number| cluster.node(number).location.internal.clone()).collect();
         let mut operator = Self { variables: BTreeMap::new() };
         operator.set("PATH", path).set("SEEDS", seeds.join(",")).set("TEMPORAL_ADDRESS", cluster.address(1));
         operator

@@ -92,7 +92,7 @@ async fn exercise(store: &ObjectStore, backups: &str, mistake: Mistake) {
     until("the metric", RECOVERY_TIMEOUT, || async { scrape::metric(port, &written).await.ok_or(&written) }).await;
 
     store.stop();
-    let unreachable = run(store, &["backup", "list", "--from", backups]);
+    let unreachable = run(store, &["backup", "list", "--from", backups, "--retry-for", "1s"]);
     assert_error(&unreachable, "check the endpoint and the network path");
     store.start();
     cluster.kill_all();

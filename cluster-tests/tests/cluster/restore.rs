@@ -1,6 +1,8 @@
 //! A backup is restored into clusters of other sizes, and anything doubtful is refused without losing data.
 
 mod held;
+mod interrupted;
+mod live_source;
 
 use std::fs;
 use std::path::{Path, PathBuf};

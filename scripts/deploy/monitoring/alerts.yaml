@@ -62,7 +62,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: A restored cluster runs no workflows until it is resumed.
+          summary: A held cluster runs no workflows until it is resumed.
           runbook_url: docs/runbook.md#bristleconeheld
 
       # --- Nodes and replication

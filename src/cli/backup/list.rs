@@ -1,9 +1,10 @@
 //! `bristlecone backup list`: shows the backups in an object store, and the times that can be restored.
 
+use bristlecone_proto::backup::ClusterDescription;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::source::Source;
+use super::source::{Source, describe_origin, description};
 use crate::backup::{BaseSummary, Error, PointRef, Summary, TimeRange, format_time};
 use crate::cli::Outcome;
 use crate::cli::cluster::{Output, table};
@@ -27,9 +28,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         let summary = repository.summary().await?;
         is_faulty |= summary.bases.iter().any(|base| base.incomplete_points > 0);
         let points: Vec<&PointRef> = summary.points.iter().filter(|point| args.all || point.ends_run).collect();
+        let cluster = description(repository, summary.points.last()).await;
         match args.output {
-            Output::Json => clusters.push(cluster_json(repository.cluster_id(), &summary, &points)),
-            Output::Table => print_cluster(repository.cluster_id(), &summary, &points),
+            Output::Json => clusters.push(cluster_json(repository.cluster_id(), cluster.as_ref(), &summary, &points)),
+            Output::Table => print_cluster(repository.cluster_id(), cluster.as_ref(), &summary, &points),
         }
     }
     match args.output {
@@ -40,11 +42,14 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     Ok(if is_faulty { Outcome::Unhealthy } else { Outcome::Done })
 }
 
-fn cluster_json(id: &str, summary: &Summary, points: &[&PointRef]) -> Value {
+fn cluster_json(id: &str, cluster: Option<&ClusterDescription>, summary: &Summary, points: &[&PointRef]) -> Value {
     let range =
         |it: &TimeRange| json!({ "from": format_time(it.from), "until": format_time(it.until), "points": it.points });
     json!({
         "id": id,
+        "name": cluster.map(|it| &it.name),
+        "restored_from": cluster.map(|it| &it.source_cluster_id).filter(|source| !source.is_empty()),
+        "clone": cluster.map(|it| it.is_clone),
         "bytes": total_bytes(summary),
         "log_bytes": summary.log_bytes,
         "latest": summary.points.last().map(point_json),
@@ -70,9 +75,10 @@ fn base_json(base: &BaseSummary) -> Value {
     })
 }
 
-fn print_cluster(id: &str, summary: &Summary, points: &[&PointRef]) {
+fn print_cluster(id: &str, cluster: Option<&ClusterDescription>, summary: &Summary, points: &[&PointRef]) {
     let (total, log) = (HumanBytes(total_bytes(summary)), HumanBytes(summary.log_bytes));
     print_line(format_args!("Cluster {id}: {total}, of which the log is {log}"));
+    print_line(format_args!("Identity: {}", describe_origin(cluster)));
     match summary.points.last() {
         Some(point) => print_line(format_args!("Newest restore point: {} ({})", point.id, format_time(point.time))),
         None => print_line("No restore point."),

@@ -10,7 +10,8 @@ mod source;
 mod status;
 mod verify;
 
-pub(super) use self::source::byte_progress;
+pub(super) use self::restore::open_store;
+pub(super) use self::source::{Retry, byte_progress};
 use super::Outcome;
 use super::cluster::client::Target;
 
@@ -33,7 +34,8 @@ pub(super) enum Command {
     Verify(verify::Args),
     /// Restore a backup into an empty data directory, from which a new cluster is started. Needs no running cluster.
     ///
-    /// The new cluster can have any size. It runs no workflows until `cluster resume`.
+    /// The new cluster can have any size. It runs no workflows until `cluster resume`. If the command is interrupted,
+    /// run it again: it continues where it stopped.
     #[command(after_help = restore::HELP)]
     Restore(restore::Args),
     /// Delete the backups that are older than a duration. Needs no running cluster.

@@ -12,12 +12,13 @@ use bristlecone_storage::vfs::{RealVfs, Vfs};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
-use super::source::{Source, byte_progress};
+use super::source::{Source, byte_progress, describe_origin};
 use crate::backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
 use crate::cli::Outcome;
 use crate::cli::cluster::Output;
 use crate::cli::output::print_line;
 use crate::node::restore::{self, Occupant, Options, Share, Summary, Target, describe_data};
+use crate::stdio;
 
 /// Continuous backup leaves at most this much time between points.
 const POINT_INTERVAL: Duration = Duration::from_secs(10);
@@ -54,7 +55,8 @@ pub(in crate::cli) struct Args {
     /// With --member: the --replication-factor that the nodes will be started with [default: 3].
     #[arg(long, value_name = "R", requires = "member", value_parser = clap::value_parser!(u8).range(1..))]
     replication_factor: Option<u8>,
-    /// Make a copy for testing, which rejects the original's task tokens and never uses an archive.
+    /// Make a copy for testing, which rejects the original's task tokens, never uses an archive, and makes no outbound
+    /// calls until `cluster resume --allow-outbound`.
     #[arg(long)]
     clone: bool,
     /// Succeed without doing anything if the directory already holds a node, or this restore.
@@ -83,6 +85,12 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 
     let _lock = vfs.lock(&args.data_dir)?;
     let options = args.options();
+    if target.interrupted(&plan, options)?.is_some() {
+        stdio::report(format_args!(
+            "continuing the interrupted restore in {0}; to start over, delete {0}",
+            args.data_dir.display()
+        ));
+    }
     let (bar, progress) = byte_progress(Some(options.groups(&plan).into_iter().map(GroupPlan::stored_bytes).sum()))?;
     let restore = restore::restore(target, open_store, &repository, &plan, options, progress);
     let outcome = repository.with_lease(&plan.name, Box::pin(restore), Result::is_err).await;
@@ -165,6 +173,7 @@ impl Args {
         let gap = self.gap(point).map(|gap| format!(" ({} before --to)", format_gap(gap))).unwrap_or_default();
         let mut lines = vec![
             format!("restored point {} of cluster {} into {dir}", point.id, plan.point.cluster_id),
+            format!("cluster: {}", describe_origin(plan.point.cluster.as_ref())),
             format!("time: {}{gap}", format_time(point.time)),
             format!("shards: {} of {}", self.options().groups(plan).len() - 1, plan.groups.len() - 1),
             format!("namespaces: {}", summary.namespaces),
@@ -217,7 +226,8 @@ fn warnings(plan: &RestorePlan, summary: Summary, uncovered: Option<Duration>) -
     warnings
 }
 
-fn open_store(dir: &Path) -> anyhow::Result<Arc<dyn StateStore>> {
+/// Opens a store for loading a backup.
+pub(in crate::cli) fn open_store(dir: &Path) -> anyhow::Result<Arc<dyn StateStore>> {
     let store = RocksStore::open(dir, RocksOptions { memtable_bytes: MEMTABLE_BYTES, ..RocksOptions::small() });
     Ok(Arc::new(store.with_context(|| format!("cannot open {}", dir.display()))?))
 }

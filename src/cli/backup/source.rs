@@ -2,14 +2,18 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::bail;
+use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_proto::backup::ClusterDescription;
 use bristlecone_storage::runtime::Tasks;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::backup::{Error, Keys, PointSelector, Progress, Repository, format_time};
-use crate::blob::{BlobUri, Store, Stores};
+use crate::backup::{Error, Keys, PointRef, PointSelector, Progress, Repository, format_time};
+use crate::blob::{self, BlobUri, OutageRetry, Store, Stores};
 use crate::node::SystemEntropy;
+use crate::stdio;
 
 /// Where the backups are, and how to decrypt them.
 #[derive(Debug, clap::Args)]
@@ -23,6 +27,26 @@ pub(in crate::cli) struct Source {
     /// The file with the keys that the backups are encrypted with.
     #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
     key_file: Option<PathBuf>,
+    #[command(flatten)]
+    retry: Retry,
+}
+
+/// How long to wait for an object store.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Retry {
+    /// While the object store is unavailable, retry each request for this long.
+    #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = parse_retry_time)]
+    retry_for: Duration,
+}
+
+impl Retry {
+    /// Opens a store whose requests wait for the end of an outage, and say so on standard error.
+    pub(in crate::cli) fn open(&self, uri: &BlobUri) -> Result<Store, blob::Error> {
+        let retry = OutageRetry::new(self.retry_for, |error, left| {
+            stdio::report(format_args!("the object store is unavailable; retrying for {} s: {error}", left.as_secs()));
+        });
+        Ok(Stores::system().open(uri)?.with_outage_retry(retry))
+    }
 }
 
 impl Source {
@@ -41,7 +65,7 @@ impl Source {
     /// Opens the backups of the cluster that `--cluster` names, or of all clusters.
     pub(in crate::cli) async fn open_all(&self) -> anyhow::Result<Vec<Repository>> {
         let keys = self.key_file.as_deref().map(Keys::load).transpose()?;
-        let root = Stores::system().open(&self.from)?;
+        let root = self.retry.open(&self.from)?;
         let open = |id: &String| Repository::new(&root, id, keys.clone(), Tasks::threaded(), Arc::new(SystemEntropy));
         Ok(self.cluster_ids(&root).await?.iter().map(open).collect())
     }
@@ -67,21 +91,45 @@ pub(in crate::cli) fn byte_progress(total: Option<u64>) -> anyhow::Result<(Progr
     Ok((bar, Arc::new(move |bytes| advanced.inc(bytes))))
 }
 
-/// Returns a line for each cluster, the most recent first. An id alone does not tell a cluster from its predecessors.
+/// Returns what `point` says about its cluster. That is nothing if it is unreadable, or from an earlier version.
+pub(super) async fn description(repository: &Repository, point: Option<&PointRef>) -> Option<ClusterDescription> {
+    repository.read_point(point?).await.ok()?.cluster
+}
+
+/// Says what a cluster is called and where it came from.
+pub(super) fn describe_origin(cluster: Option<&ClusterDescription>) -> String {
+    let Some(ClusterDescription { name, source_cluster_id: source, source_point_id: point, is_clone }) = cluster else {
+        return "name and origin unknown".to_string();
+    };
+    match is_clone {
+        true => format!("{name:?}, a clone for testing, of cluster {source} at point {point}"),
+        false if source.is_empty() => format!("{name:?}, an original"),
+        false => format!("{name:?}, restored from cluster {source} at point {point}"),
+    }
+}
+
+/// Returns a line for each cluster: the most recent first, but clones last.
 async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> {
     let mut choices = Vec::new();
     for repository in repositories {
         let newest = match repository.find_point(&PointSelector::Latest).await {
-            Ok(point) => Some(point.time),
+            Ok(point) => Some(point),
             Err(Error::NoMatch(_)) => None,
             Err(error) => return Err(error),
         };
-        choices.push((newest, repository.cluster_id()));
+        let cluster = description(repository, newest.as_ref()).await;
+        let (origin, is_clone) = (describe_origin(cluster.as_ref()), cluster.is_some_and(|cluster| cluster.is_clone));
+        choices.push((!is_clone, newest.map(|point| point.time), repository.cluster_id(), origin));
     }
     choices.sort_unstable();
-    let lines = choices.into_iter().rev().map(|(newest, id)| match newest {
-        Some(time) => format!("\n  {id}  newest point: {}", format_time(time)),
+    let lines = choices.into_iter().rev().map(|(_, newest, id, origin)| match newest {
+        Some(time) => format!("\n  {id}  newest point: {}  {origin}", format_time(time)),
         None => format!("\n  {id}  no restore point"),
     });
     Ok(lines.collect())
+}
+
+fn parse_retry_time(text: &str) -> Result<Duration, &'static str> {
+    let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
+    nanos.map(Duration::from_nanos).ok_or("expected a duration, such as 0s or 30m")
 }

@@ -5,6 +5,7 @@ mod check;
 pub(super) mod client;
 mod drain;
 mod health;
+mod hold;
 mod join;
 mod leave;
 mod members;
@@ -69,9 +70,15 @@ pub(super) enum Command {
     /// Its replicas are recreated on other nodes. Node ids are never reused, so a replacement joins with a new id.
     #[command(after_help = help::CLUSTER_REMOVE)]
     Remove(remove::Args),
-    /// Let a cluster that was restored from a backup run workflows. This cannot be undone.
+    /// Stop running workflows until `cluster resume`, to contain a mistake or to move the cluster.
     ///
-    /// Stop the cluster that was backed up first. Otherwise both run the same workflows.
+    /// No task is dispatched and no timer fires, and applications' writes get UNAVAILABLE. Reads and backups continue.
+    /// See docs/disaster-recovery.md.
+    Hold(hold::Args),
+    /// Let a cluster that was held, or restored from a backup, run workflows.
+    ///
+    /// After a restore, stop the cluster that was backed up first. The command refuses if that still responds or stores
+    /// restore points, which can take 20 seconds to find out.
     Resume(resume::Args),
     /// Rebuild a cluster that has lost its quorum for good, from the disks that survive. Needs no running cluster.
     ///
@@ -110,6 +117,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Undrain(args) => drain::undrain(args).await,
             Command::Leave(args) => leave::run(args).await,
             Command::Remove(args) => remove::run(args).await,
+            Command::Hold(args) => hold::run(args).await,
             Command::Resume(args) => resume::run(args).await,
             Command::Recover(args) => recover::run(args).await,
             Command::Upgrade(command) => upgrade::run(command).await,

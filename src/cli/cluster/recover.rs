@@ -1,5 +1,6 @@
 //! `bristlecone cluster recover`: turns the disks that survive a lost quorum into a backup.
 
+mod backup;
 mod text;
 
 use std::path::{Path, PathBuf};
@@ -10,21 +11,32 @@ use anyhow::{Context, ensure};
 use bristlecone_storage::runtime::{Clock, SystemClock, Tasks};
 use indicatif::ProgressBar;
 use serde_json::json;
+use tokio::runtime::Handle;
 
+use self::backup::Download;
 use super::Output;
-use crate::backup::{Keys, PointRef, Repository};
-use crate::blob::{BlobUri, Stores};
+use crate::backup::{GroupPlan, Keys, PointRef, PointSelector, Repository};
+use crate::blob::BlobUri;
 use crate::cli::Outcome;
-use crate::cli::backup::byte_progress;
+use crate::cli::backup::{Retry, byte_progress};
 use crate::cli::output::print_line;
 use crate::node::SystemEntropy;
-use crate::recovery::{Disk, Recovery};
+use crate::recovery::{Backup, Disk, Recovery, common_cluster};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
     /// The data directory of a stopped node. Repeat the flag for every disk that has survived.
     #[arg(long, value_name = "DIR", required = true)]
     data_dir: Vec<PathBuf>,
+    /// The cluster's backups. They supply the shards that no disk has, or that are older on the disks.
+    #[arg(long, value_name = "URI")]
+    from: Option<BlobUri>,
+    /// Use this restore point of --from [default: the newest].
+    #[arg(long, value_name = "ID", requires = "from")]
+    point: Option<String>,
+    /// Where to keep the shards of --from while the command runs [default: the system's temporary directory].
+    #[arg(long, value_name = "DIR", requires = "from")]
+    temp_dir: Option<PathBuf>,
     /// Where to write the recovered data: a local directory, or an s3://, gs:// or az:// URI.
     #[arg(long, value_name = "DIR|URI", value_parser = destination)]
     to: Option<BlobUri>,
@@ -34,9 +46,11 @@ pub(in crate::cli) struct Args {
     /// Recover although some slots are on none of the disks. All workflows in those slots are lost.
     #[arg(long)]
     accept_lost_slots: bool,
-    /// Encrypt the recovered data with the first key in this file; see `backup generate-key`.
+    /// The keys of --from. The first also encrypts the recovered data; see `backup generate-key`.
     #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
     key_file: Option<PathBuf>,
+    #[command(flatten)]
+    retry: Retry,
     /// Output format. JSON lists all affected workflows.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
@@ -44,15 +58,26 @@ pub(in crate::cli) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let keys = args.key_file.as_deref().map(Keys::load).transpose()?;
-    args.check_destination()?;
+    args.check_outside("--to", args.to.as_ref().and_then(BlobUri::directory).as_deref())?;
+    args.check_outside("--temp-dir", args.temp_dir.as_deref())?;
     let (tasks, dirs) = (Tasks::threaded(), args.data_dir.clone());
+    let disks = tasks.blocking(move || dirs.iter().map(|dir| Disk::system(dir)).collect::<anyhow::Result<Vec<_>>>());
+    let disks = disks.await?;
+    let cluster_id = common_cluster(&disks)?;
+    let open = |uri| -> anyhow::Result<Repository> {
+        Ok(Repository::new(&args.retry.open(uri)?, &cluster_id, keys.clone(), tasks.clone(), Arc::new(SystemEntropy)))
+    };
+    let mut download = None;
+    if let Some(from) = &args.from {
+        let point = args.point.clone().map_or(PointSelector::Latest, PointSelector::Id);
+        let temp_dir = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
+        let opened = Download::open(open(from)?, &point, &temp_dir).await;
+        download = Some(Arc::new(opened.with_context(|| format!("cannot use the backups in {from}"))?));
+    }
     let spinner = ProgressBar::new_spinner().with_message("Reading all rows");
     spinner.enable_steady_tick(Duration::from_millis(200));
-    let plan = move || {
-        let disks = dirs.iter().map(|dir| Disk::system(dir)).collect::<anyhow::Result<_>>()?;
-        Recovery::plan(disks, SystemClock.wall())
-    };
-    let recovery = tasks.blocking(plan).await;
+    let shared = download.as_ref().map(Arc::clone);
+    let recovery = tasks.blocking(move || plan(disks, shared.as_deref())).await;
     spinner.finish_and_clear();
     let recovery = recovery?;
     let report = recovery.report();
@@ -65,9 +90,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             ensure!(
                 lost == 0 || args.accept_lost_slots,
                 "{lost} slots are on none of these disks, and nothing was written; add the --data-dir of another node, \
-                 or pass --accept-lost-slots to lose their workflows"
+                 or the backups with --from, or pass --accept-lost-slots to lose their workflows"
             );
-            Some(write(&recovery, to, keys, &tasks).await.with_context(|| format!("cannot write to {to}"))?)
+            Some(write(&recovery, &open(to)?, &tasks).await.with_context(|| format!("cannot write to {to}"))?)
         }
         None => None,
     };
@@ -82,23 +107,28 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 }
 
 impl Args {
-    /// Rejects a destination inside a surviving data directory, which must not change.
-    fn check_destination(&self) -> anyhow::Result<()> {
-        let Some(to) = self.to.as_ref().and_then(BlobUri::directory) else { return Ok(()) };
+    /// Rejects a place to write to that is inside a surviving data directory, which must not change.
+    fn check_outside(&self, flag: &str, place: Option<&Path>) -> anyhow::Result<()> {
+        let Some(to) = place else { return Ok(()) };
         let existing = to.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
         for dir in &self.data_dir {
             let resolved = dir.canonicalize().with_context(|| format!("cannot access {}", dir.display()))?;
-            ensure!(!existing.starts_with(resolved), "--to is inside {}; choose another place", dir.display());
+            ensure!(!existing.starts_with(resolved), "{flag} is inside {}; choose another place", dir.display());
         }
         Ok(())
     }
 }
 
-async fn write(recovery: &Recovery, to: &BlobUri, keys: Option<Keys>, tasks: &Tasks) -> anyhow::Result<PointRef> {
-    let (root, cluster_id) = (Stores::system().open(to)?, &recovery.report().cluster_id);
-    let repository = Repository::new(&root, cluster_id, keys, tasks.clone(), Arc::new(SystemEntropy));
+/// Works out what can be recovered. Must run on a blocking thread.
+fn plan(disks: Vec<Disk>, download: Option<&Download>) -> anyhow::Result<Recovery> {
+    let Some(download) = download else { return Recovery::plan(disks, None, SystemClock.wall()) };
+    let load = |group: &GroupPlan| Handle::current().block_on(download.load(group));
+    Recovery::plan(disks, Some(Backup { plan: &download.plan, load: &load }), SystemClock.wall())
+}
+
+async fn write(recovery: &Recovery, to: &Repository, tasks: &Tasks) -> anyhow::Result<PointRef> {
     let (bar, progress) = byte_progress(None)?;
-    let point = recovery.write(&repository, tasks, &progress).await;
+    let point = recovery.write(to, tasks, &progress).await;
     bar.finish_and_clear();
     point
 }

@@ -1,30 +1,86 @@
-//! `bristlecone cluster resume`: ends the hold of a cluster that was restored from a backup.
+//! `bristlecone cluster resume`: ends the hold of a cluster.
 
+use std::time::Duration;
+
+use anyhow::bail;
 use bristlecone_proto::admin::ResumeClusterRequest;
+use bristlecone_proto::record::Restore;
+use futures::future::join_all;
 use serde_json::json;
+use tokio::time::timeout;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use super::client::{self, Admin, Target, rpc_error, with_deadline};
 use crate::cli::output::print_line;
+use crate::metadata::hold::HoldKind;
+use crate::stdio;
+
+/// Includes the time for which the server watches the source's backups.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
+/// A node of the source that does not respond in this time counts as stopped.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
+    /// Resume although another cluster may run the same workflows.
+    #[arg(long)]
+    force: bool,
+    /// Let a clone deliver callbacks, call external Nexus endpoints, and store backups beside the original's. This also
+    /// works on a clone that has been resumed, and cannot be undone.
+    #[arg(long)]
+    allow_outbound: bool,
     #[command(flatten)]
     target: Target,
 }
 
-pub(super) async fn run(Args { target }: Args) -> anyhow::Result<Outcome> {
-    let mut admin = target.connect(REQUEST_TIMEOUT).await?;
-    let response = admin.resume_cluster(ResumeClusterRequest {}).await.map_err(rpc_error)?.into_inner();
-    let (was_held, is_restored) = (response.was_held, response.restore.is_some());
-    match target.output {
-        Output::Json => print_line(format_args!("{:#}", json!({ "was_held": was_held, "restored": is_restored }))),
-        Output::Table if was_held => print_line(
-            "the cluster was resumed\nBackups are off after a restore; turn them on with `bristlecone backup schedule`.",
-        ),
-        Output::Table if is_restored => print_line("the cluster has already been resumed"),
-        Output::Table => print_line("this cluster was not restored from a backup, so it is not held"),
+pub(super) async fn run(Args { force, allow_outbound, target }: Args) -> anyhow::Result<Outcome> {
+    let mut admin = target.connect(RESUME_TIMEOUT).await?;
+    let restore = client::status(&mut admin).await?.cluster.and_then(|cluster| cluster.restore);
+    let takes_over = restore.filter(|restore| restore.resumed.is_none() && !restore.is_clone);
+    if let Some(restore) = takes_over.as_ref().filter(|_| !force) {
+        check_source_nodes(&target, restore).await?;
+    }
+    let request = with_deadline(ResumeClusterRequest { force, allow_outbound }, RESUME_TIMEOUT);
+    let response = admin.resume_cluster(request).await.map_err(rpc_error)?.into_inner();
+    for note in &response.notes {
+        stdio::report(format_args!("warning: {note}"));
+    }
+    if target.output == Output::Json {
+        let shown = json!({ "was_held": response.was_held, "restored": response.restore.is_some() });
+        print_line(format_args!("{shown:#}"));
+        return Ok(Outcome::Done);
+    }
+    print_line(if response.was_held { "the cluster was resumed" } else { "the cluster is not held" });
+    match response.restore.filter(|restore| restore.is_clone) {
+        Some(clone) if clone.allows_outbound => print_line("This clone makes outbound calls."),
+        Some(_) => print_line("This clone makes no outbound calls until you pass --allow-outbound."),
+        None if takes_over.is_some() => {
+            print_line("Backups are off after a restore; turn them on with `bristlecone backup schedule`.");
+        }
+        None => {}
     }
     Ok(Outcome::Done)
+}
+
+/// Fails if a node of the source responds and accepts writes. The server looks for new restore points, but a source
+/// that is idle or has lost one group's quorum stores none. Only the operator has the credentials to ask its nodes.
+async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Result<()> {
+    let (connection, source) = (target.resolve()?, &restore.source_cluster_id);
+    let running = async |address: &String| {
+        let mut admin = Admin::new(connection.connector.channel(address, Some(SOURCE_TIMEOUT)).ok()?);
+        let cluster = timeout(SOURCE_TIMEOUT, client::status(&mut admin)).await.ok()?.ok()?.cluster?;
+        // The new cluster may have the same addresses.
+        (cluster.cluster_id == *source && HoldKind::of(&cluster) != Some(HoldKind::ReadOnly)).then(|| address.clone())
+    };
+    let found: Vec<String> =
+        join_all(restore.source_addresses.iter().map(running)).await.into_iter().flatten().collect();
+    if !found.is_empty() {
+        bail!(
+            "cluster {source}, from which this one was restored, is still running at {}. Both would run the same \
+             workflows. Stop it for good and repeat the command, or pass --force",
+            found.join(", ")
+        );
+    }
+    Ok(())
 }

@@ -191,11 +191,12 @@ impl<'a> Round<'a> {
         let uris = [&self.namespace.history_archival_uri, &self.namespace.visibility_archival_uri];
         let [history_uri, visibility_uri] = uris.map(|uri| uri.parse::<BlobUri>().ok());
         let location = if history_uri == visibility_uri { HistoryLocation::Here } else { HistoryLocation::Elsewhere };
+        let timeline = self.archiver.ctx.metadata.view().cluster.restore.as_ref().map_or(0, |restore| restore.timeline);
         let (mut records, mut uploaded) = (Vec::new(), Vec::new());
         // The records could be read when the round began, so a run without one was deleted meanwhile.
         for (Candidate { run, closed }, visibility) in batch.iter().zip(found).filter(|(_, found)| found.is_some()) {
             let history = if closed.archived.history { location } else { HistoryLocation::None };
-            records.push(Record { visibility, history: history.into() });
+            records.push(Record { visibility, history: history.into(), timeline });
             let archived = ArchiveParts { visibility: true, ..closed.archived };
             uploaded.push(Candidate { run: run.clone(), closed: Closed { archived, is_uploaded: true, ..*closed } });
         }

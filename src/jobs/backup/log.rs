@@ -179,6 +179,7 @@ impl Session<'_> {
         let levels = cut.groups.values().filter_map(|position| position.cursor).map(|cursor| cursor.feature_level);
         Point {
             cluster_id: self.agent.context().meta.view().cluster.cluster_id.clone(),
+            cluster: Some(self.agent.context().meta.view().description()),
             time: Some(timestamp(cut.time)),
             feature_level: levels.max().unwrap_or(0),
             base_id: base.id,

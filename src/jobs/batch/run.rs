@@ -167,6 +167,8 @@ impl Run<'_> {
         let mut attempt = 0;
         let reason = loop {
             self.rate_limiter.acquire().await;
+            // A held cluster rejects the operation, which must not use up its retries.
+            drop(self.frontend.metadata().watch().wait_for(|view| !view.is_held()).await);
             let rejection = match self.executor.operate(&target).await {
                 Ok(()) => return (target, true),
                 Err(OperationError::Permanent(reason)) => break reason,

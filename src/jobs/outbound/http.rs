@@ -138,6 +138,9 @@ impl HttpClient {
         timeout: Duration,
         response_bytes_max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
+        if self.meta.borrow().is_isolated() {
+            return Err(forbidden("this cluster is a clone; see `bristlecone cluster resume --allow-outbound`"));
+        }
         let (head, body) = request.into_parts();
         let url = Url::parse(&head.uri.to_string()).map_err(|error| forbidden(&format!("invalid URL: {error}")))?;
         let (settings, allows_loopback) = match source {

@@ -3,17 +3,19 @@
 //! # Contract
 //! The directory gets rows and a description of them, the `restored` file, but no identity and no Raft groups. The rows
 //! depend only on the point and on [`Options::is_clone`], so directories that are restored separately are replicas of
-//! each other. `first_start.rs` creates the cluster.
+//! each other. The exception is the cluster record, which `first_start.rs` replaces when it creates the cluster.
 //!
 //! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
 //! | the point is checked | unchanged | restore again |
-//! | `restored` is written as incomplete | some rows | no node starts; the next restore discards the rows |
+//! | `restored` is written as incomplete | some rows | no node starts; a restore of the same base continues |
+//! | `restored` names the point | some rows are rewritten | only a restore of the same point continues |
 //! | `restored` is written as complete | all rows | a first start; another restore is refused |
 //! | the first start creates groups | all rows, and no identity | the next first start discards only the groups |
 //! | `identity` is written | rows that the node may not need | any start deletes those, and then `restored` |
 
 pub(super) mod first_start;
+mod load;
 mod rewrite;
 
 use std::ops::Range;
@@ -27,18 +29,17 @@ use bristlecone_proto::raft::{Cursor, Extent};
 use bristlecone_proto::record::{Restore, RestoredData, restored_data};
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::keys::Slot;
-use bristlecone_storage::state::{Batch, Direction, KeyRange, Limit, StateStore};
+use bristlecone_storage::state::{Direction, KeyRange, Limit, StateStore};
 use bristlecone_storage::vfs::Vfs;
 use futures::{StreamExt, TryStreamExt, stream};
 
+pub use self::load::Loader;
 pub use self::rewrite::Summary;
 use super::identity::DataDir;
-use crate::backup::{GroupPlan, Progress, Repository, RestorePlan, Rows};
+use crate::backup::{GroupPlan, Progress, Repository, RestorePlan};
 use crate::metadata::META_GROUP;
 
-/// Sorted rows are collected up to this size, and then become one file of the store.
-const LOAD_BYTES: usize = 24 << 20;
-/// The number of groups that are restored at a time. Each needs about twice [`LOAD_BYTES`] of memory.
+/// The number of groups that are restored at a time.
 const CONCURRENT_GROUPS: usize = 2;
 /// The subdirectory in which files are written before the store takes them over.
 const STAGING_DIR: &str = "restoring";
@@ -59,7 +60,7 @@ pub struct Target<'a> {
 pub struct Options {
     /// Restores only one first member's shards, instead of all.
     pub share: Option<Share>,
-    /// Makes a copy for testing, which accepts none of the source's tokens and has no archive.
+    /// Makes a copy for testing, which accepts none of the source's tokens and reaches no other system.
     pub is_clone: bool,
 }
 
@@ -83,11 +84,11 @@ pub enum Occupant {
     Restore(Restore),
 }
 
-/// Restores the point of `plan`. `open_store` is called with the store's directory, once that is known to be empty.
+/// Restores the point of `plan`. `open_store` is called with the store's directory, unless the restore is refused.
 ///
 /// # Errors
 /// The directory is not empty, in which case it is unchanged; the backup cannot be read; or storage failed. No node can
-/// start on what a failed restore has written, and the restore can be repeated.
+/// start on what a failed restore has written, and the next restore continues from it if it can.
 pub async fn restore(
     target: Target<'_>,
     open_store: impl FnOnce(&Path) -> anyhow::Result<Arc<dyn StateStore>>,
@@ -98,26 +99,41 @@ pub async fn restore(
 ) -> anyhow::Result<Summary> {
     target.require_vacant()?;
     let dir = target.data_dir()?;
-    let restored = describe(plan, options);
-    dir.begin_restore(&restored)?;
+    let (mut restored, interrupted) = (describe(plan, options), target.interrupted(plan, options)?);
+    if interrupted.is_none() {
+        dir.begin_restore(&restored)?;
+    }
     let staging = target.dir.join(STAGING_DIR);
+    if target.vfs.exists(&staging)? {
+        target.vfs.remove_dir_all(&staging)?;
+    }
     target.vfs.create_dir_all(&staging)?;
     let store = open_store(&dir.state())?;
     // A store that keeps no files in the directory may still have the rows of an earlier attempt.
-    if !store.page(&KeyRange::all(), Direction::Forward, Limit { rows: 1, bytes: 1 })?.rows.is_empty() {
+    let first_row = Limit { rows: 1, bytes: 1 };
+    if interrupted.is_none() && !store.page(&KeyRange::all(), Direction::Forward, first_row)?.rows.is_empty() {
         first_start::delete(&*store, &[KeyRange::all()])?;
     }
+    restored.continues_to = interrupted.map_or_else(|| base_of(plan), |earlier| earlier.continues_to);
+    dir.write_restored(&restored)?;
 
     let loader = Loader { repository, store: &store, tasks: target.tasks, staging: &staging, progress };
-    let loads: Vec<_> = options.groups(plan).into_iter().map(|group| loader.restore_group(group)).collect();
-    stream::iter(loads).buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await?;
-    let description = restored.clone();
-    let summary = loader.write(move |store| {
-        let summary = rewrite::metadata(store, &description)?;
-        store.flush()?;
-        Ok(summary)
-    });
-    let summary = summary.await?;
+    let groups = options.groups(plan);
+    let (meta, shards) = groups.split_first().context("the point has no groups")?;
+    let summary = restore_metadata(&loader, meta, restored.clone()).await?;
+    let loads: Vec<_> = shards.iter().map(|shard| loader.load_group(shard)).collect();
+    let loaded = stream::iter(loads).buffer_unordered(CONCURRENT_GROUPS).try_collect::<()>().await;
+    // After a failure, this saves the progress.
+    loaded.and(loader.flush().await)?;
+
+    // No further log entry can be replayed on rewritten rows.
+    restored.continues_to.clone_from(&plan.name.id);
+    dir.write_restored(&restored)?;
+    for shard in shards {
+        let slots = slots_of(&shard.target.extent.unwrap_or_default())?;
+        loader.with_store(move |store| rewrite::leave_sticky_queues(store, slots)).await?;
+    }
+    loader.flush().await?;
     target.vfs.remove_dir_all(&staging)?;
     dir.write_restored(&RestoredData { is_complete: true, ..restored })?;
     Ok(summary)
@@ -155,6 +171,18 @@ impl Target<'_> {
             Some(Occupant::Restore(restore)) => describe_data(Some(&restore)),
         };
         bail!("{} is not empty: it holds {contents}. Restore into an empty directory", self.dir.display())
+    }
+
+    /// Returns the interrupted restore in the directory, if a restore of `plan` continues from it.
+    ///
+    /// # Errors
+    /// The directory is unreadable or corrupt.
+    pub fn interrupted(&self, plan: &RestorePlan, options: Options) -> anyhow::Result<Option<RestoredData>> {
+        let share = |data: &RestoredData| Vec::from_iter(data.groups.iter().map(|it| (it.extent, it.is_loaded)));
+        Ok(self.data_dir()?.restored()?.filter(|earlier| {
+            [&base_of(plan), &plan.name.id].contains(&&earlier.continues_to)
+                && share(earlier) == share(&describe(plan, options))
+        }))
     }
 
     fn data_dir(&self) -> anyhow::Result<DataDir> {
@@ -210,64 +238,20 @@ fn describe(plan: &RestorePlan, options: Options) -> RestoredData {
         is_inconsistent: plan.point.is_inconsistent,
         ..Restore::default()
     };
-    RestoredData { restore: Some(restore), groups, feature_level, is_complete: false }
+    RestoredData { restore: Some(restore), groups, feature_level, is_complete: false, continues_to: String::new() }
 }
 
-/// Copies groups from a backup into a store.
-struct Loader<'a> {
-    repository: &'a Repository,
-    store: &'a Arc<dyn StateStore>,
-    tasks: &'a Tasks,
-    staging: &'a Path,
-    progress: Progress,
+/// Identifies the chunks that a point builds on.
+fn base_of(plan: &RestorePlan) -> String {
+    format!("{}/{}", plan.point.base_id, plan.point.manifest_id)
 }
 
-impl Loader<'_> {
-    async fn restore_group(&self, group: &GroupPlan) -> anyhow::Result<()> {
-        self.copy_rows(group).await?;
-        if group.group_id() == META_GROUP {
-            return Ok(());
-        }
-        let slots = slots_of(&group.target.extent.unwrap_or_default())?;
-        self.write(move |store| rewrite::leave_sticky_queues(store, slots)).await
-    }
-
-    async fn copy_rows(&self, group: &GroupPlan) -> anyhow::Result<()> {
-        let mut reader = self.repository.read_group(group, Arc::clone(&self.progress));
-        let mut sorted: Vec<Batch> = Vec::new();
-        while let Some(rows) = reader.next().await? {
-            match rows {
-                Rows::Chunk(chunk) => {
-                    sorted.push(chunk);
-                    if sorted.iter().map(|chunk| chunk.bytes().len()).sum::<usize>() >= LOAD_BYTES {
-                        self.load(group, std::mem::take(&mut sorted)).await?;
-                    }
-                }
-                Rows::Replayed(batches) => {
-                    self.load(group, std::mem::take(&mut sorted)).await?;
-                    self.write(move |store| Ok(store.write(&batches)?)).await?;
-                }
-            }
-        }
-        self.load(group, sorted).await
-    }
-
-    async fn load(&self, group: &GroupPlan, sorted: Vec<Batch>) -> anyhow::Result<()> {
-        if sorted.is_empty() {
-            return Ok(());
-        }
-        let file = self.staging.join(format!("{}.sst", group.group_id()));
-        self.write(move |store| Ok(store.load(&sorted, &file)?)).await
-    }
-
-    /// Runs `work` on a blocking thread.
-    async fn write<R: Send + 'static>(
-        &self,
-        work: impl FnOnce(&dyn StateStore) -> anyhow::Result<R> + Send + 'static,
-    ) -> anyhow::Result<R> {
-        let store = Arc::clone(self.store);
-        self.tasks.blocking(move || work(&*store)).await.context("cannot write the restored rows")
-    }
+/// Restores the meta group. It is small, and rewriting it cannot be repeated, so every attempt starts it anew.
+async fn restore_metadata(loader: &Loader<'_>, group: &GroupPlan, restored: RestoredData) -> anyhow::Result<Summary> {
+    loader.discard(group).await?;
+    loader.load_group(group).await?;
+    let from = loader.repository.root_uri().to_string();
+    loader.with_store(move |store| rewrite::metadata(store, &restored, from)).await
 }
 
 #[cfg(test)]

@@ -11,6 +11,10 @@ use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, StateStore};
 use bytes::Bytes;
 use prost::Message;
 
+use crate::metadata::MetaView;
+
+/// The most earlier restores that a cluster remembers.
+const EARLIER_RESTORES_MAX: usize = 64;
 /// The changes of a scan are written whenever they reach this size.
 const BATCH_BYTES: usize = 4 << 20;
 
@@ -26,12 +30,22 @@ pub struct Summary {
 /// Keeps what users have configured, and deletes the source's members, placement, credentials and backup settings.
 ///
 /// The cluster record loses its id, which marks the metadata as not yet initialized. It is held from the start, so a
-/// node that has not applied the initial metadata yet runs no workflows either.
+/// node that has not applied the initial metadata yet runs no workflows either. `from` is the backup's URI.
 ///
 /// # Errors
-/// Storage failed, or a row is not valid metadata.
-pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyhow::Result<Summary> {
-    let restore = restored.restore.clone().unwrap_or_default();
+/// Storage failed, a row is not valid metadata, or the backup of a clone would become a regular cluster.
+pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData, from: String) -> anyhow::Result<Summary> {
+    let (source, mut restore) = (MetaView::load(store, 0)?, restored.restore.clone().unwrap_or_default());
+    ensure!(
+        restore.is_clone || !source.is_clone(),
+        "this is the backup of a clone for testing, of cluster {}. Choose the real cluster with --cluster, or pass \
+         --clone to make another clone",
+        source.description().source_cluster_id
+    );
+    // The source knows nothing of the place to which `cluster recover` has written.
+    let own_uri = || source.backup.target.clone().unwrap_or_default().uri;
+    restore.source_backup_uri = if restore.is_inconsistent { own_uri() } else { from };
+    restore.source_addresses = source.present_members().map(|member| member.api_address.clone()).collect();
     let (mut summary, mut has_cluster) = (Summary::default(), false);
     each_row(store, keys::one_slot(META_SLOT), |key, value, changes| {
         let (_, row) = Key::parse(key).context("metadata row")?;
@@ -127,13 +141,18 @@ fn each_row(
 
 fn new_cluster(source: Cluster, restore: &Restore, feature_level: u32) -> Cluster {
     // Workflows must not go back to request ids that an earlier restore has retired.
-    let request_id_version = source.restore.map_or(0, |earlier| earlier.request_id_version);
+    let Restore { request_id_version, mut earlier, timeline, point_time, resumed, .. } =
+        source.restore.unwrap_or_default();
+    if timeline != 0 {
+        earlier.push(Restore { timeline, point_time, resumed: resumed.or(restore.point_time), ..Restore::default() });
+        earlier.drain(..earlier.len().saturating_sub(EARLIER_RESTORES_MAX));
+    }
     Cluster {
         name: source.name,
         next_group_id: source.next_group_id,
         token_key: if restore.is_clone { Bytes::new() } else { source.token_key },
         feature_level: feature_level.max(source.feature_level),
-        restore: Some(Restore { request_id_version, ..restore.clone() }),
+        restore: Some(Restore { request_id_version, earlier, ..restore.clone() }),
         ..Cluster::default()
     }
 }

@@ -6,12 +6,13 @@
 //! | waits for the child | has closed, and reported it | `AwaitChild` fetches the outcome |
 //! | has recorded the start | does not exist | the parent gets a failure; listed |
 //! | has recorded the start | waits for that | `ParentRecorded` is sent again |
+//! | has closed, and left the child running | does not exist | listed |
 //! | has closed | missed the parent close policy | `ParentClosed` is sent again |
 //! | does not know the child | has run | it continues; listed |
 //! | does not know the child | has not run | it is terminated, so that the parent can start it again; listed |
 
 use bristlecone_machine::entity::ReceiptKey;
-use bristlecone_machine::time::RealTime;
+use bristlecone_machine::time::{RealTime, nanos};
 use bristlecone_machine::workflow::time_skipping::inherited_offset;
 use bristlecone_machine::{Entity, Limits, Row, Run, StepContext};
 use bristlecone_proto::entity::input::Kind;
@@ -60,6 +61,31 @@ impl Repair<'_> {
             } else {
                 // No child is left to send this, so the parent sends it to itself.
                 self.send(&parent.id, &run.id, &parent.id, Kind::ChildClosed(lost(run, child, first_run_id)))?;
+                self.list(&parent.id, Problem::ChildLost, &child.workflow_id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists a closed run if a child that should have outlived it no longer exists. Nothing else would show that.
+    pub(super) fn list_lost_children(&mut self, parent: &Entity, run: &Run) -> Result {
+        let Some(closed) = run.head.close_time.map(|time| run.real_time(nanos(&time)).0) else { return Ok(()) };
+        let outlives = [ParentClosePolicy::Abandon, ParentClosePolicy::RequestCancel];
+        for (_, child) in run.children.iter().filter(|(_, child)| outlives.contains(&child.parent_close_policy())) {
+            let id = self.id(&child.namespace_id, &child.workflow_id);
+            if !self.may_lack(&id, closed) {
+                continue;
+            }
+            let is_lost = if child.first_run_id.is_empty() {
+                // The run closed before it got the reply. The step that closed it has sent nothing.
+                let is_start = |kind: &Kind| matches!(kind, Kind::StartChild(start) if start.initiated_event_id == child.initiated_event_id);
+                child.initiated_event_id < run.head.last_batch_id
+                    && !outbox(parent).any(|(_, kind)| is_start(kind))
+                    && self.load_current(&id)?.is_none()
+            } else {
+                !self.has_chain(&id, &child.first_run_id)?
+            };
+            if is_lost {
                 self.list(&parent.id, Problem::ChildLost, &child.workflow_id);
             }
         }

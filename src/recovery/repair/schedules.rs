@@ -1,5 +1,6 @@
 //! Makes each schedule check the workflows that it waits for, which may have been lost or may have closed unnoticed.
 
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, ScheduledWatch};
 use bristlecone_proto::record::ScheduleHead;
@@ -9,6 +10,7 @@ use prost::Message;
 
 use super::{Repair, Result, slot_of};
 use crate::loader;
+use crate::recovery::report::Problem;
 
 impl Repair<'_> {
     /// Repairs the schedule, if this is the row of a schedule's head.
@@ -16,6 +18,7 @@ impl Repair<'_> {
         let Key::Entity { namespace, workflow, row: EntityRow::ScheduleHead } = &key else { return Ok(()) };
         let id = self.id(&namespace.to_string(), workflow);
         let Ok(mut head) = ScheduleHead::decode(value) else { return Ok(()) };
+        self.guarded(&id, |this| this.list_lost_runs(&id, &head))?;
         for running in &mut head.running {
             // The overlap policy sends these again if it still needs them.
             (running.cancel_sent, running.terminate_sent) = (false, false);
@@ -31,6 +34,18 @@ impl Repair<'_> {
             }
         }
         self.put(slot_of(&id), &key, &head);
+        Ok(())
+    }
+
+    /// Lists the schedule for each of its recent actions whose workflow is lost. It will not take them again.
+    fn list_lost_runs(&mut self, schedule: &EntityId, head: &ScheduleHead) -> Result {
+        for action in &head.recent_actions {
+            let (Some(started), Some(time)) = (&action.start_workflow_result, &action.actual_time) else { continue };
+            let id = self.id(&schedule.namespace_id, &started.workflow_id);
+            if self.may_lack(&id, nanos(time)) && !self.has_chain(&id, &started.run_id)? {
+                self.list(schedule, Problem::ScheduledRunLost, &started.workflow_id);
+            }
+        }
         Ok(())
     }
 

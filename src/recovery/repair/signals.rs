@@ -25,7 +25,7 @@ use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{MARGIN_NANOS, Repair, Result, slot_of};
-use crate::loader::LoadError;
+use crate::loader::{self, LoadError};
 use crate::recovery::report::Problem;
 
 /// How many runs of a target's chain are searched for a signal, newest first.
@@ -75,6 +75,12 @@ impl Repair<'_> {
         let at_risk: BTreeSet<String> = at_risk.map(|sent| sent.target.encoded_id.clone()).collect();
         delivered.retain(|sent| at_risk.contains(&sent.target.encoded_id));
         for sent in delivered {
+            if matches!(sent.message, Kind::SignalExternal(_))
+                && self.may_lack(&sent.target, sent.confirmed)
+                && loader::record(&*self.rows, slot_of(&sent.target), &sent.target)?.is_none()
+            {
+                self.list(&entity.id, Problem::SignalLost, &sent.target.encoded_id);
+            }
             let Some(problem) = self.match_with_inbox(&run.id, &sent)? else { continue };
             if self.may_lack(&sent.target, sent.confirmed) {
                 self.list(&sent.target, problem, &entity.id.encoded_id);

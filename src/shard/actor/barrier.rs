@@ -4,7 +4,7 @@ use bristlecone_machine::reply;
 
 use super::Actor;
 use crate::shard::background::Event;
-use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, is_wake};
+use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, is_wake, reject};
 use crate::shard::{CallError, EntityKey};
 
 impl Actor {
@@ -12,6 +12,9 @@ impl Actor {
     pub(super) fn fence(&mut self, key: &EntityKey, message: ShardMessage) {
         if !self.passed_barrier {
             return self.await_barrier(key, message);
+        }
+        if self.is_newly_held() {
+            return reject(message, CallError::NotLeader { hint: None });
         }
         self.pending.fence(self.ctx.metadata.group().applied());
         if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {

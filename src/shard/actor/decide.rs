@@ -75,6 +75,7 @@ impl Actor {
         if matches!(&message.body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Fence(_)))) {
             return self.fence(&key, message);
         }
+        let Some(message) = self.pass_hold(&key, message) else { return };
         self.passed_barrier |= planted::has(Bug::StaleShardFinal);
         if !self.passed_barrier && !self.namespace_accepts(&message) {
             return self.await_barrier(&key, message);

@@ -27,7 +27,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("cluster_moves_remaining_bytes", "Estimated bytes that the snapshots of those moves have yet to send.")
         .transient(),
     gauge("cluster_unreachable_nodes", "Members that have been silent for two seconds.").transient(),
-    gauge("cluster_held", "1 while a restored cluster waits for `cluster resume`.").transient(),
+    gauge("cluster_held", "1 while a held or restored cluster waits for `cluster resume`.").transient(),
     gauge("cluster_feature_level", "The cluster's feature level, as this node knows it."),
     gauge("node_feature_level_min", "The lowest feature level that this node supports."),
     gauge("node_feature_level_max", "The highest feature level that this node supports."),

@@ -15,6 +15,7 @@ mod clock_jump;
 mod concurrency;
 mod deployments;
 mod hand_over;
+mod hold;
 mod isolated_leader;
 mod metadata;
 mod moves;
@@ -102,6 +103,9 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("backup-in-restricted-store", None),
     ("backup-between-distant-nodes", None),
     ("token-from-lost-timeline", Some(Bug::LostTimelineAccepted)),
+    ("hold-with-stale-leader", Some(Bug::HoldNotFenced)),
+    ("hold-with-stale-frontend", Some(Bug::HeldShardAcceptsWrites)),
+    ("holds-and-move-under-load", None),
     ("repair-with-power-cuts", Some(Bug::RepairDropsLogTail)),
     ("repair-from-stale-replica", Some(Bug::RepairLowersVote)),
     ("repair-diverged-leader", Some(Bug::RepairKeepsDivergedRows)),
@@ -194,6 +198,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "backup-between-distant-nodes" => backup_upkeep::distant_nodes(&TestCluster::new(seed, 3).await?).await,
             "point-while-log-fails" => restore::point_while_log_fails(&TestCluster::new(seed, 1).await?).await,
             "token-from-lost-timeline" => restore::token_from_lost_timeline(&TestCluster::new(seed, 1).await?).await,
+            "hold-with-stale-leader" => hold::stale_leader(&TestCluster::new(seed, 1).await?).await,
+            "hold-with-stale-frontend" => hold::stale_frontend(&TestCluster::new(seed, 1).await?).await,
+            "holds-and-move-under-load" => hold::move_under_load(&TestCluster::new(seed, 3).await?).await,
             "repair-with-power-cuts" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, true).await,
             "repair-from-stale-replica" => repair::from_stale_replica(&repair::cluster(seed, 1).await?, false).await,
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,

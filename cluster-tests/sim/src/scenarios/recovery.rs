@@ -16,7 +16,7 @@ use bristlecone::recovery::{Disk, Problem, Recovery, Report};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{Command, RequestCancelExternalWorkflowExecutionCommandAttributes};
-use bristlecone_proto::temporal::api::enums::v1::{CommandType, EventType};
+use bristlecone_proto::temporal::api::enums::v1::{CommandType, EventType, ParentClosePolicy};
 use bristlecone_proto::temporal::api::schedule::v1::{
     Schedule, ScheduleAction, SchedulePatch, SchedulePolicies, TriggerImmediatelyRequest, schedule_action,
 };
@@ -43,10 +43,23 @@ use crate::wire::Service;
 use crate::{backups, script};
 
 /// The workflows on the stale shard. `schedule` is a schedule.
-const STALE: [&str; 9] =
-    ["waiter", "lost-child", "receiver", "resender", "forgetter", "hasty", "closed-child", "schedule", "caller"];
+const STALE: [&str; 13] = [
+    "waiter",
+    "lost-child",
+    "receiver",
+    "resender",
+    "forgetter",
+    "hasty",
+    "closed-child",
+    "schedule",
+    "caller",
+    "abandoned",
+    "left-behind",
+    "lost-target",
+    "lost-run",
+];
 /// The workflows on the fresh shard.
-const FRESH: [&str; 11] = [
+const FRESH: [&str; 15] = [
     "awaited",
     "loser",
     "sender",
@@ -58,6 +71,10 @@ const FRESH: [&str; 11] = [
     "last",
     "handler",
     "stranded",
+    "abandoner",
+    "continuer",
+    "mourner",
+    "fresh-schedule",
 ];
 /// Long enough for all messages to be delivered, and shorter than the retention of their receipts.
 const SETTLE: Duration = Duration::from_secs(3);
@@ -109,7 +126,8 @@ pub(super) async fn from_one_disk(cluster: &TestCluster) -> anyhow::Result<()> {
 async fn recover(cluster: &TestCluster, survivor: &SimNode) -> anyhow::Result<Report> {
     let (vfs, store): (Arc<dyn Vfs>, Arc<dyn StateStore>) = (Arc::new(survivor.disk.clone()), survivor.store());
     let before = survivor.disk.last_change();
-    let recovery = Recovery::plan(vec![Disk::open(&vfs, Path::new(DATA), |_| Ok(store))?], survivor.clock.wall())?;
+    let recovery =
+        Recovery::plan(vec![Disk::open(&vfs, Path::new(DATA), |_| Ok(store))?], None, survivor.clock.wall())?;
     let repository = backups::repository(&cluster.world, &recovery.report().cluster_id)?;
     let point = recovery.write(&repository, &Tasks::single_threaded(), &backups::no_progress()).await?;
     ensure!(survivor.disk.last_change() == before, "violated: B-18: the surviving disk was changed");
@@ -141,7 +159,7 @@ impl Cast {
             self.complete(&self.poll(role).await?, vec![nexus::schedule("async")]).await?;
             nexus::start_next(&self.api, &self.tenant, handler).await?;
         }
-        self.create_schedule().await?;
+        self.create_schedule("schedule", "scheduled").await?;
         let mut tasks = BTreeMap::new();
         for role in ["resender", "forgetter", "hasty", "loser", "sender"] {
             tasks.insert(role, self.poll(role).await?);
@@ -162,6 +180,19 @@ impl Cast {
         self.complete(&tasks["loser"], vec![script::child(&self.ids["lost-child"])]).await?;
         self.complete(&tasks["resender"], vec![script::signal(&self.ids["listener"], "forgotten")]).await?;
         self.complete(&tasks["forgetter"], vec![script::child(&self.ids["orphan"])]).await?;
+        let endings = [
+            ("abandoner", "abandoned", script::complete("done")),
+            ("continuer", "left-behind", script::continue_as_new("", 0)),
+        ];
+        for (parent, child, ending) in endings {
+            self.start(parent).await?;
+            self.complete(&self.poll(parent).await?, vec![abandoned_child(&self.ids[child])]).await?;
+            self.complete(&self.poll(parent).await?, vec![ending]).await?;
+        }
+        self.start("lost-target").await?;
+        self.start("mourner").await?;
+        self.complete(&self.poll("mourner").await?, vec![script::signal(&self.ids["lost-target"], "lost")]).await?;
+        self.create_schedule("fresh-schedule", "lost-run").await?;
         sleep(SETTLE).await;
         Ok(())
     }
@@ -169,7 +200,11 @@ impl Cast {
     fn check_report(&self, report: &Report) -> anyhow::Result<()> {
         let listed = report.repairs.workflows.iter().map(|found| (found.problem, found.workflow_id.as_str()));
         let expected = [
+            (Problem::ChildLost, "abandoner"),
+            (Problem::ChildLost, "continuer"),
             (Problem::ChildLost, "loser"),
+            (Problem::ScheduledRunLost, "fresh-schedule"),
+            (Problem::SignalLost, "mourner"),
             (Problem::NexusOperationMayHang, "stranded"),
             (Problem::Orphaned, "orphan"),
             (Problem::SignalMayRepeat, "listener"),
@@ -237,9 +272,9 @@ impl Cast {
     }
 
     /// Creates a schedule that runs one workflow at once, and no other.
-    async fn create_schedule(&self) -> anyhow::Result<()> {
+    async fn create_schedule(&self, role: &str, starts: &str) -> anyhow::Result<()> {
         let StartWorkflowExecutionRequest { workflow_id, workflow_type, task_queue, .. } =
-            self.tenant.start(&self.ids["scheduled"]);
+            self.tenant.start(&self.ids[starts]);
         let workflow = NewWorkflowExecutionInfo { workflow_id, workflow_type, task_queue, ..Default::default() };
         let schedule = Schedule {
             action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
@@ -249,7 +284,7 @@ impl Cast {
         let trigger_immediately = Some(TriggerImmediatelyRequest::default());
         let request = CreateScheduleRequest {
             namespace: self.tenant.name.clone(),
-            schedule_id: self.ids["schedule"].clone(),
+            schedule_id: self.ids[role].clone(),
             schedule: Some(schedule),
             initial_patch: Some(SchedulePatch { trigger_immediately, ..Default::default() }),
             request_id: "create".into(),
@@ -274,7 +309,7 @@ impl Cast {
 /// Returns an id for `role` in a shard that `node` leads.
 fn id_on(node: &SimNode, tenant: &Tenant, role: &str) -> anyhow::Result<String> {
     let view = internals(node)?.meta.view();
-    let kind = if role == "schedule" { EntityKind::Schedule } else { EntityKind::Workflow };
+    let kind = if role.ends_with("schedule") { EntityKind::Schedule } else { EntityKind::Workflow };
     let shard = |id: &String| view.shard_of(slot_of(&tenant.id, &kind.encode(id)));
     let mut ids = (0..1_000).map(|number| format!("{role}-{number}"));
     ids.find(|id| shard(id).is_some_and(|shard| leads(node, shard.group_id))).context("the node leads no shard")
@@ -290,4 +325,12 @@ fn cancel(workflow_id: &str) -> Command {
         attributes: Some(Attributes::RequestCancelExternalWorkflowExecutionCommandAttributes(request)),
         ..Command::default()
     }
+}
+
+fn abandoned_child(id: &str) -> Command {
+    let mut command = script::child(id);
+    if let Some(Attributes::StartChildWorkflowExecutionCommandAttributes(child)) = &mut command.attributes {
+        child.set_parent_close_policy(ParentClosePolicy::Abandon);
+    }
+    command
 }

@@ -68,7 +68,10 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     let recover =
         operator.set("DATA", cluster.node(1).data_dir()).output("bristlecone cluster recover --data-dir $DATA");
     let advice = assert_success(&recover);
-    assert!(advice.contains(&store.uri("backups")), "the dry run does not mention the backup: {advice}");
+    assert!(
+        advice.contains(&store.uri("backups")) && !advice.contains("backup restore"),
+        "the dry run does not mention the backup: {advice}"
+    );
     cluster.numbers().into_iter().for_each(|number| cluster.node(number).wipe());
 
     let [list, restore, start] = section("Restore a backup");

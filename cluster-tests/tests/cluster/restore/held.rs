@@ -26,7 +26,7 @@ use bytes::Bytes;
 use tonic::{Code, Status};
 
 use super::{WORKFLOWS, back_up, backup_uri, join_restored, start_workflows};
-use crate::{assert_success, json, stdout, wait_cli_done, wait_cli_success};
+use crate::{assert_success, json, stdout, wait_cli_done, wait_cli_error, wait_cli_success};
 
 const HOUR: prost_types::Duration = prost_types::Duration { seconds: 3_600, nanos: 0 };
 const SCHEDULED_RUNS: &str = "WorkflowType = 'Scheduled'";
@@ -54,7 +54,7 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     let uri = backup_uri(&mut source);
     let tokens = fill_and_back_up(&source, &uri).await;
     let source_status = until("the status", RECOVERY_TIMEOUT, || source.status()).await;
-    assert!(stdout(&wait_cli_success(&source, 1, &["resume"]).await).contains("was not restored"));
+    assert!(stdout(&wait_cli_success(&source, 1, &["resume"]).await).contains("is not held"));
     source.kill_all();
 
     let (mut cluster, port) = (Cluster::unstarted("restore-held", 1), free_port());
@@ -83,7 +83,7 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     check_held(&cluster, &tokens).await;
     check_jobs_held(&cluster).await;
     cluster.resume().await;
-    assert!(stdout(&wait_cli_success(&cluster, 1, &["resume"]).await).contains("already been resumed"));
+    assert!(stdout(&wait_cli_success(&cluster, 1, &["resume"]).await).contains("is not held"));
     check_resumed(&api, &tokens).await;
     archival::wait_purged(&api, "w-0", "").await;
     archival::wait_purged(&api, "w-1", "").await;
@@ -120,7 +120,7 @@ async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
     let uri = backup_uri(&mut source);
     let tokens = fill_and_back_up(&source, &uri).await;
     let clone = Cluster::restored("restore-clone", 1, &["--from", &uri, "--clone"]).await;
-    clone.resume().await;
+    wait_cli_success(&clone, 1, &["resume"]).await;
     let api = Api::new(&clone.addresses());
     let completed = complete_activity(&api, &tokens.activity_before_point).await;
     assert_eq!(completed.expect_err("another key").code(), Code::InvalidArgument);
@@ -131,6 +131,60 @@ async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
         NamespaceConfig { history_archival_state: enabled, history_archival_uri: archive, ..Default::default() };
     let rejection = archival::update(&api, config).await.expect_err("a clone");
     assert!(rejection.message().contains("--clone"), "{rejection}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operators_hold_accepts_results_and_repairs_until_it_is_read_only() {
+    let mut cluster = Cluster::start("hold", 1).await;
+    let (uri, api) = (backup_uri(&mut cluster), Api::new(&cluster.addresses()));
+    let tokens = fill_and_back_up(&cluster, &uri).await;
+    let operation = start_batch_operation_request::Operation::TerminationOperation(Default::default());
+    call!(
+        api,
+        start_batch_operation,
+        StartBatchOperationRequest {
+            job_id: "mistake".into(),
+            reason: "a mistake".into(),
+            visibility_query: "TaskQueue = 'backlog'".into(),
+            max_operations_per_second: 5.0,
+            operation: Some(operation),
+        }
+    )
+    .expect("started");
+    let terminated = || api.count("TaskQueue = 'backlog' AND ExecutionStatus = 'Terminated'");
+    let wait_terminated = async |count: i64| {
+        until("terminations", RECOVERY_TIMEOUT, || async {
+            ensure!(terminated().await? >= count);
+            Ok(())
+        })
+        .await;
+    };
+    wait_terminated(1).await;
+    wait_cli_success(&cluster, 1, &["hold"]).await;
+    let before = terminated().await.expect("counted");
+    assert!(stdout(&wait_cli_success(&cluster, 1, &["health"]).await).contains("an operator stopped"));
+    let once = Api::once(&cluster.address(1)).with_timeouts(Duration::from_secs(3), Duration::ZERO);
+    let (task, activity) = tokio::join!(poll_workflow_task(&once, "lost"), async {
+        call!(once, poll_activity_task_queue, PollActivityTaskQueueRequest { task_queue: Some(queue("overdue")) })
+    });
+    assert!(task.is_err() && activity.unwrap_or_default().task_token.is_empty(), "a task was dispatched");
+    assert_eq!(terminated().await.expect("counted"), before, "the batch job continued");
+    once.start("new", "W", "q", &(), "new").await.expect_err("held");
+    complete_activity(&api, &tokens.activity_before_point).await.expect("it was running");
+    archival::terminate(&api, "waiting", "").await;
+
+    wait_cli_success(&cluster, 1, &["hold", "--read-only"]).await;
+    wait_cli_success(&cluster, 1, &["hold"]).await;
+    complete_activity(&once, &tokens.activity_after_point).await.expect_err("read-only");
+    let lost = Some(execution("lost", ""));
+    call!(once, terminate_workflow_execution, TerminateWorkflowExecutionRequest { workflow_execution: lost })
+        .expect_err("read-only");
+    let config = NamespaceConfig { workflow_execution_retention_ttl: Some(HOUR), ..Default::default() };
+    assert!(archival::update(&api, config).await.expect_err("read-only").message().contains("read-only"));
+    wait_cli_error(&cluster, 1, &["resume"], "pass --force").await;
+    cluster.resume().await;
+    until("the withheld task", RECOVERY_TIMEOUT, || poll_workflow_task(&api, "lost")).await;
+    wait_terminated(WORKFLOWS).await;
 }
 
 /// Creates a backlog, a schedule, and a workflow with a sticky queue and three activities, and takes a backup.

@@ -2,7 +2,6 @@
 
 use std::fmt::Display;
 
-use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::keys::Slot;
 
 use super::Args;
@@ -11,9 +10,6 @@ use crate::cli::cluster::table;
 use crate::metadata::META_GROUP;
 use crate::recovery::{Finding, GroupReport, Problem, Repairs, Report};
 
-const SECOND: UnixNanos = 1_000_000_000;
-/// A restore point is recommended if it is at most this much older than the newest surviving write.
-const RECENT_POINT: UnixNanos = 60 * SECOND;
 /// The most workflows that the table shows.
 const FINDINGS_SHOWN: usize = 20;
 
@@ -37,14 +33,13 @@ pub(super) fn report(report: &Report) -> String {
 
 /// Names the better alternatives, and gives the command that writes the recovered data.
 pub(super) fn dry_run(args: &Args, report: &Report) -> String {
-    let dirs: String = args.data_dir.iter().map(|dir| format!(" --data-dir {}", quoted(dir.display()))).collect();
     let to = args.to.as_ref().map_or_else(|| "recovered".to_string(), quoted);
     let accept = if report.lost_slots() > 0 { " --accept-lost-slots" } else { "" };
     format!(
         "\n{}This was a dry run, and nothing was written. To recover from these disks:\n  \
-         bristlecone cluster recover{dirs} --to {to}{}{accept} --confirm",
+         {} --to {to}{accept} --confirm",
         advice(args, report).iter().flat_map(|line| [line.as_str(), "\n\n"]).collect::<String>(),
-        key_flag(args),
+        command(args),
     )
 }
 
@@ -69,17 +64,21 @@ pub(super) fn next_steps(args: &Args, point: &PointRef) -> String {
 }
 
 fn groups(report: &Report) -> String {
-    let mut rows = table(&["GROUP", "SLOTS", "DISK", "LAST WRITE", "UNCOMMITTED", "VOTERS", "ACKNOWLEDGED WRITES"]);
+    let mut rows = table(&["GROUP", "SLOTS", "SOURCE", "LAST WRITE", "UNCOMMITTED", "VOTERS", "ACKNOWLEDGED WRITES"]);
     for group in &report.groups {
         let name = if group.group_id == META_GROUP { "metadata".to_string() } else { group.group_id.to_string() };
         for source in &group.sources {
             rows.add_row([
                 name.clone(),
                 slots(group, source.slots),
-                source.data_dir.display().to_string(),
+                source.data_dir.as_ref().map_or_else(|| "backup".to_string(), |dir| dir.display().to_string()),
                 if source.last_write == 0 { "never".to_string() } else { format_time(source.last_write) },
                 source.uncommitted_entries.to_string(),
-                format!("{} of {}", group.surviving_voters, group.voters),
+                if group.voters == 0 {
+                    "-".to_string()
+                } else {
+                    format!("{} of {}", group.surviving_voters, group.voters)
+                },
                 if source.is_complete { "all present" } else { "may be missing" }.to_string(),
             ]);
         }
@@ -133,7 +132,9 @@ fn mismatch(finding: &Finding) -> String {
     let other = &finding.other;
     match finding.problem {
         Problem::Unreadable => "could not be checked, because rows cannot be decoded".to_string(),
-        Problem::ChildLost => format!("its child {other} is lost, and will be reported to it as failed"),
+        Problem::ChildLost => format!("its child {other} is lost; if it still waits, it will get a failure"),
+        Problem::ScheduledRunLost => format!("is a schedule, and its workflow {other} is lost"),
+        Problem::SignalLost => format!("has signalled {other}, which is lost"),
         Problem::NexusOperationMayHang => format!("may never get the outcome of its Nexus operation on {other}"),
         Problem::Orphaned => format!("its parent {other} does not wait for it, and may start it again"),
         Problem::SignalMayRepeat => format!("may receive a signal from {other} a second time"),
@@ -153,25 +154,26 @@ fn advice(args: &Args, report: &Report) -> Vec<String> {
         return Vec::new();
     }
     let wait = "If a missing node can come back with its disk, wait for it instead: nothing is lost that way.";
-    let backup = report.backup.as_ref().map(|backup| {
-        let (uri, time) = (quoted(&backup.uri), format_time(backup.time));
-        let older = (report.last_write() - backup.time).max(0);
-        let command = format!("bristlecone backup restore --from {uri} --data-dir DIR{}", key_flag(args));
-        if older <= RECENT_POINT || report.lost_slots() > 0 {
-            format!(
-                "Recommended: restore the backup instead. It is consistent across all shards, and reaches at least \
-                 {time}, {} s before the newest write on these disks:\n  {command}",
-                older / SECOND
-            )
-        } else {
-            format!(
-                "The backup in {uri} reaches at least {time}, {} s before the newest write on these disks. Prefer it \
-                 if `bristlecone backup list` shows a point that is recent enough.",
-                older / SECOND
-            )
-        }
+    let backup = report.backup.as_ref().filter(|_| args.from.is_none()).map(|backup| {
+        format!(
+            "Recommended: add the backups, which reach at least {}. They supply only what these disks lack, whereas \
+             restoring them would discard every later write:\n  {} --from {}",
+            format_time(backup.time),
+            command(args),
+            quoted(&backup.uri)
+        )
     });
     [Some(wait.to_string()), backup].into_iter().flatten().collect()
+}
+
+/// Returns the command of a dry run with the same sources.
+fn command(args: &Args) -> String {
+    let mut words = vec!["bristlecone cluster recover".to_string()];
+    words.extend(args.data_dir.iter().map(|dir| format!("--data-dir {}", quoted(dir.display()))));
+    words.extend(args.from.iter().map(|uri| format!("--from {}", quoted(uri))));
+    words.extend(args.point.iter().map(|id| format!("--point {}", quoted(id))));
+    words.extend(args.temp_dir.iter().map(|dir| format!("--temp-dir {}", quoted(dir.display()))));
+    words.join(" ") + &key_flag(args)
 }
 
 fn key_flag(args: &Args) -> String {

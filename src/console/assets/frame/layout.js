@@ -108,7 +108,7 @@ function healthNotice(error) {
       'This page may be out of date, and keeps trying to reconnect. Every other node serves the console too.');
   }
   if (held) {
-    return notice('warning', h('strong', null, 'The cluster is held after a restore. '), 'No workflow runs. ', link);
+    return notice('warning', h('strong', null, 'The cluster is held. '), 'No workflow runs. ', link);
   }
   return unreadyReason && notice('danger', h('strong', null, `Node ${nodeId} is not ready: `),
     `${unreadyReason}. Pages may fail or be out of date. `, link);

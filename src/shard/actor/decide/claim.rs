@@ -21,6 +21,11 @@ impl Actor {
         if claim.task.query_id != 0 {
             return self.claim_query(key, claim);
         }
+        if self.is_held {
+            // An earlier epoch made the offer. This one offers the task again when the hold ends.
+            let outcome = Outcome::Stale;
+            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+        }
         self.backlog.on_poll(&claim.queue);
         if !self.admit_claim(key, &claim, &mut input) {
             let outcome = Outcome::NoPlace;

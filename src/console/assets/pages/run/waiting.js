@@ -12,7 +12,7 @@ import { at, name, say } from './phrase.js';
  * @property {number} [skipped] How far time skipping has moved the run's clock ahead of `now`.
  * @property {object} [description] The response of `DescribeWorkflowExecution`.
  * @property {string} [quarantine] Why the workflow is quarantined. There is no description then.
- * @property {boolean} [held] Whether the cluster is held after a restore.
+ * @property {boolean} [held] Whether the cluster is held.
  * @property {object} [start] The attributes of the first event.
  * @property {object} [taskFailure] The attributes of the event that ended the last workflow task, if that failed.
  * @property {import('./spans.js').Span[]} [open] The open spans. Unset until the whole history has been read.
@@ -100,8 +100,8 @@ export function requiredVersion({ versioningInfo: versioning }) {
 
 const HELD = {
   kind: 'held',
-  text: say`The cluster was restored from a backup and is held, so no task starts and no timer fires.`,
-  remedy: 'When the restore has been checked, run `bristlecone cluster resume`.',
+  text: say`The cluster is held, so no task starts and no timer fires.`,
+  remedy: 'Ask the person who held or restored it to run `bristlecone cluster resume`.',
 };
 
 function quarantined(cause) {

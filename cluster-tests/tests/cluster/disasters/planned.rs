@@ -1,0 +1,66 @@
+//! A cluster under load is held and resumed, and is then moved.
+
+use std::time::Duration;
+
+use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::load::Load;
+use bristlecone_cluster_tests::object_store::ObjectStore;
+use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::worker::Worker;
+use bristlecone_cluster_tests::{Cluster, within};
+
+use super::{Operator, section};
+use crate::wait_cli_error;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
+    let (mut old, store) = (Cluster::start("move-from", 3).await, ObjectStore::directory());
+    let mut new = Cluster::first_members("move-to", 3);
+    let mut operator = Operator::new(&mut new);
+    operator.set("BACKUPS", store.uri("backups")).set("TEMPORAL_ADDRESS", old.address(1));
+    operator.set("BRISTLECONE_SET", "bristlecone.backupPointInterval=300ms");
+    let worker = Worker::python(&old.address(2), "q").await;
+    let load = Load::start("held", &old.addresses(), &["q"; 3]);
+    load.wait_for(3).await;
+    for step in section::<2>("Stop a mistake") {
+        operator.repeat(&step).await;
+    }
+    load.wait_for(3).await;
+    load.finish(&old.addresses()).await;
+    worker.stop().await;
+
+    let [first_backup, last_backup, restore, start] = section("Move a cluster");
+    let writers = [1, 2, 3].map(|number| tokio::spawn(start_until_held(Api::once(&old.address(number)), number)));
+    operator.repeat(&first_backup).await;
+    operator.repeat(&last_backup).await;
+    for number in new.numbers() {
+        operator.set("NEW", new.node(number).dir.join("new")).run(&restore);
+        operator.start(&start, new.node(number));
+    }
+    operator.set("TEMPORAL_ADDRESS", new.address(1)).check_the_result().await;
+    operator.resume().await;
+    let api = Api::new(&new.addresses());
+    for writer in writers {
+        for id in within("a rejection", RECOVERY_TIMEOUT, writer).await.expect("it ran") {
+            api.signal(&id, "moved", &(), "moved").await.expect("it was acknowledged");
+        }
+    }
+    assert!(api.count("TaskQueue = 'unpolled'").await.expect("counted") > 0);
+    wait_cli_error(&old, 1, &["resume"], "held read-only for a move").await;
+    old.assert_no_node_exited();
+}
+
+/// Starts workflows until the cluster is read-only, and returns those that were acknowledged.
+async fn start_until_held(api: Api, writer: usize) -> Vec<String> {
+    let mut started = Vec::new();
+    loop {
+        let id = format!("{writer}-{}", started.len());
+        match api.start(&id, "W", "unpolled", &(), &id).await {
+            Ok(_) => started.push(id),
+            Err(status) if status.message().contains("read-only") => return started,
+            Err(_) => {}
+        }
+        sleep_for(Duration::from_millis(20)).await;
+    }
+}

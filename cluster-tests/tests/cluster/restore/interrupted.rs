@@ -1,0 +1,102 @@
+//! A restore waits for its object store, and does not repeat the work of an attempt that failed.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::backup::Backups;
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::node::server_binary;
+use bristlecone_cluster_tests::object_store::ObjectStore;
+use bristlecone_cluster_tests::{Cluster, within};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+
+use super::{back_up, backup_uri, files_with_extension};
+use crate::{assert_error, assert_success, stderr};
+
+/// This many workflows with an input of 1 MiB fill more than one chunk.
+const LARGE_WORKFLOWS: i64 = 20;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
+    let (store, mut source) = (ObjectStore::s3().await, Cluster::unstarted("restore-outage", 1));
+    let backups = Backups::in_store(&store);
+    backups.prepare(&mut source);
+    source.start_all();
+    source.wait_healthy().await;
+    backups.run(&source, &[]).await;
+    source.kill_all();
+    let data_dir = source.node(1).dir.join("new").display().to_string();
+    for arguments in [&["restore", "--data-dir", &data_dir][..], &["verify"]] {
+        store.stop();
+        assert_error(&backups.offline(&[arguments, &["--retry-for", "0s"]].concat()), "cannot list");
+        let mut command = Command::new(server_binary());
+        command.arg("backup").args(arguments).args(["--from", &backups.uri]).envs(store.env());
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn().expect("runs");
+        let mut messages = BufReader::new(child.stderr.take().expect("piped")).lines();
+        let message = within("a message", RECOVERY_TIMEOUT, messages.next_line()).await.expect("readable");
+        assert!(message.as_ref().is_some_and(|line| line.contains("unavailable; retrying")), "{message:?}");
+        store.start();
+        assert!(within("the command", RECOVERY_TIMEOUT, child.wait()).await.expect("it ran").success());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
+    let mut source = Cluster::unstarted("restore-interrupted", 1);
+    source.node(1).flags.push("--shards=1".into());
+    source.start_all();
+    source.wait_healthy().await;
+    let (uri, api) = (backup_uri(&mut source), Api::new(&source.addresses()));
+    let dir = source.node(1).dir.join("backups");
+    // Returns the shard's objects, oldest first.
+    let objects = |extension| {
+        let mut files = files_with_extension(&dir, extension);
+        files.retain(|file| ["/log/2/", "/2-"].iter().any(|group| file.to_string_lossy().contains(group)));
+        files.sort_by_key(|file| file.metadata().and_then(|it| it.modified()).expect("readable"));
+        files
+    };
+    for id in (0..LARGE_WORKFLOWS).map(|number| number.to_string()) {
+        api.start(&id, "W", "q", &"x".repeat(1 << 20), &id).await.expect("started");
+    }
+    let write_and_back_up = async |id: &str| {
+        api.start(id, "W", "q", &(), id).await.expect("started");
+        back_up(&source, &uri).await;
+    };
+    for id in ["in the base", "in the first segment", "in the second", "in the third"] {
+        write_and_back_up(id).await;
+    }
+    let (chunks, logs) = (objects("chunk"), objects("log"));
+    assert!(chunks.len() > 1 && logs.len() > 2, "{chunks:?} {logs:?}");
+    let all = [chunks.as_slice(), &logs].concat();
+    source.kill_all();
+
+    // Each attempt fails at a later object, and would fail earlier if it read the loaded ones again.
+    let (mut cluster, mut loaded) = (Cluster::unstarted("restore-continued", 1), 0);
+    for failing in [1, all.len() - 2, all.len() - 1] {
+        flip_last_bit(&all[failing..=failing]);
+        let name = all[failing].file_name().expect("a file").display();
+        assert_error(&cluster.restore(1, &["--from", &uri]), &format!("{name} is corrupt"));
+        flip_last_bit(&all[loaded..=failing]);
+        loaded = failing;
+    }
+    let output = cluster.restore(1, &["--from", &uri]);
+    assert_success(&output);
+    assert!(stderr(&output).contains("continuing the interrupted restore"), "{output:?}");
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    assert_eq!(api.count("").await.expect("counted"), LARGE_WORKFLOWS + 4);
+    assert_eq!(api.list("").await.expect("listed").len() as i64, LARGE_WORKFLOWS + 4);
+}
+
+/// Corrupts intact files, and repairs those that it has corrupted before.
+fn flip_last_bit(files: &[PathBuf]) {
+    for file in files {
+        let mut bytes = fs::read(file).expect("readable");
+        *bytes.last_mut().expect("not empty") ^= 1;
+        fs::write(file, bytes).expect("writable");
+    }
+}

@@ -1,0 +1,33 @@
+//! `bristlecone cluster hold`: stops a running cluster's workflows.
+
+use bristlecone_proto::admin::HoldClusterRequest;
+use serde_json::json;
+
+use super::super::Outcome;
+use super::Output;
+use super::client::{Target, call_with_retries};
+use crate::cli::output::print_line;
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Args {
+    /// Also reject operators' changes and the results of activities, so that the next backup has everything that the
+    /// cluster will ever acknowledge. Use this to move a cluster.
+    #[arg(long)]
+    read_only: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(Args { read_only, target }: Args) -> anyhow::Result<Outcome> {
+    let response = call_with_retries(&target, async |admin| admin.hold_cluster(HoldClusterRequest { read_only }).await);
+    let hold = response.await?.hold.unwrap_or_default();
+    let since = hold.since.unwrap_or_default().to_string();
+    match target.output {
+        Output::Json => print_line(format_args!("{:#}", json!({ "since": since, "read_only": hold.is_read_only }))),
+        Output::Table if hold.is_read_only => {
+            print_line("the cluster is held read-only; take its last backup with `bristlecone backup run`");
+        }
+        Output::Table => print_line("the cluster is held, and runs no workflows until `bristlecone cluster resume`"),
+    }
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,68 @@
+//! Downloads the groups that a recovery takes from a backup.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use bristlecone_storage::runtime::{Entropy, Tasks};
+use bristlecone_storage::state::StateStore;
+
+use crate::backup::{GroupPlan, PointSelector, Repository, RestorePlan};
+use crate::cli::backup::open_store;
+use crate::node::SystemEntropy;
+use crate::node::restore::Loader;
+
+const OTHER_POINT: &str = "`bristlecone backup verify --all` finds the newest intact point; pass that as --point";
+
+/// A restore point, and a temporary store for its rows.
+pub(super) struct Download {
+    pub plan: RestorePlan,
+    repository: Repository,
+    store: Arc<dyn StateStore>,
+    /// Is dropped after the store.
+    dir: TemporaryDir,
+}
+
+/// A directory that is deleted on drop.
+struct TemporaryDir(PathBuf);
+
+impl Download {
+    /// Opens a point, and creates an empty store in a new subdirectory of `parent`.
+    pub async fn open(repository: Repository, point: &PointSelector, parent: &Path) -> anyhow::Result<Self> {
+        let point = repository.find_point(point).await?;
+        ensure!(!point.is_inconsistent, "point {} is itself recovered; pass the regular backups as --from", point.id);
+        let plan = repository.open_point(&point).await.map_err(|error| with_remedy(error.into()))?;
+        let dir = parent.join(format!("bristlecone-recover-{:032x}", SystemEntropy.next()));
+        let created = DirBuilder::new().mode(0o700).create(&dir);
+        created.with_context(|| format!("cannot create {}; choose another --temp-dir", dir.display()))?;
+        let dir = TemporaryDir(dir);
+        Ok(Self { plan, repository, store: open_store(&dir.0.join("state"))?, dir })
+    }
+
+    /// Adds a group's rows to the store, and returns that.
+    pub async fn load(&self, group: &GroupPlan) -> anyhow::Result<Arc<dyn StateStore>> {
+        let Self { repository, store, dir, .. } = self;
+        let loader =
+            Loader { repository, store, tasks: &Tasks::threaded(), staging: &dir.0, progress: Arc::new(|_| ()) };
+        let loaded = loader.load_group(group).await.map_err(with_remedy);
+        loaded.with_context(|| format!("cannot download group {} into --temp-dir", group.group_id()))?;
+        Ok(Arc::clone(store))
+    }
+}
+
+impl Drop for TemporaryDir {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_dir_all(&self.0) {
+            crate::stdio::report(format_args!("warning: cannot delete {}: {error}", self.0.display()));
+        }
+    }
+}
+
+fn with_remedy(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref::<crate::backup::Error>() {
+        Some(fault) if fault.is_fault_in_backup() => anyhow::anyhow!("{fault}. {OTHER_POINT}"),
+        Some(_) | None => error,
+    }
+}

@@ -1,0 +1,122 @@
+//! The hold, during which a cluster runs no workflows, and the isolation of a clone.
+//!
+//! # Contract
+//! A hold can begin at any time, so a stale view may lack it. It is in force once every shard has been fenced
+//! (`shard::freshness`). From then on the shards enforce it, whatever the frontends know.
+
+use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::time::timestamp;
+use bristlecone_proto::Feature;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::node::meta_call::Kind;
+use bristlecone_proto::record::{Cluster, Hold};
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::BatchBuilder;
+use bristlecone_storage::state::keys::{Key, META_SLOT};
+
+use super::MetaView;
+
+/// Why a cluster is held. Each kind rejects everything that the ones before it do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HoldKind {
+    /// An operator has stopped the workflows. Work that is already running outside of the cluster may still report.
+    Operator,
+    /// The cluster was restored and may yet be discarded, so it accepts only the changes that prepare it.
+    Restored,
+    /// The cluster is being moved. It accepts no change, because its last backup might lack it.
+    ReadOnly,
+}
+
+impl HoldKind {
+    /// Returns the strictest hold on `cluster`, if it has any.
+    pub fn of(cluster: &Cluster) -> Option<Self> {
+        let restored = cluster.restore.as_ref().filter(|restore| restore.resumed.is_none()).map(|_| Self::Restored);
+        restored.max(cluster.hold.map(|hold| if hold.is_read_only { Self::ReadOnly } else { Self::Operator }))
+    }
+
+    /// Returns the `UNAVAILABLE` for a call that this hold does not accept.
+    pub fn rejection(self) -> Rejection {
+        let state = match self {
+            Self::Operator => "is held by an operator",
+            Self::Restored => "was restored from a backup, and is held",
+            Self::ReadOnly => "is held read-only by an operator",
+        };
+        reply::plain(code::UNAVAILABLE, format!("the cluster {state} until `bristlecone cluster resume`"))
+    }
+}
+
+/// Checks that all members understand holds and the permission of a clone. `what` names the caller's request.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` if the feature level is too low.
+pub fn check_level(view: &MetaView, what: &str) -> Result<(), Rejection> {
+    if view.has_feature(Feature::OperatorHold) {
+        return Ok(());
+    }
+    Err(reply::failed_precondition(format!(
+        "{what} needs feature level {}, but the cluster is at level {}; run `bristlecone cluster upgrade finalize`",
+        Feature::OperatorHold.level(),
+        view.cluster.feature_level
+    )))
+}
+
+/// Rejects a change to what a restore keeps, while the cluster is read-only. A leaked API key can still be revoked.
+pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejection> {
+    let is_restored = matches!(
+        call,
+        Kind::PutNamespace(_)
+            | Kind::DeleteNamespace(_)
+            | Kind::UndeleteNamespace(_)
+            | Kind::CreateApiKey(_)
+            | Kind::UpdateQueueConfig(_)
+            | Kind::ChangeConcurrencyLimit(_)
+            | Kind::CreateRule(_)
+            | Kind::DeleteRule(_)
+            | Kind::Deployment(_)
+            | Kind::CreateEndpoint(_)
+            | Kind::UpdateEndpoint(_)
+            | Kind::DeleteEndpoint(_)
+    );
+    if is_restored && view.hold() == Some(HoldKind::ReadOnly) {
+        // These calls come from operators, whose tools show the message only if it is final.
+        return Err(reply::failed_precondition(HoldKind::ReadOnly.rejection().message));
+    }
+    Ok(())
+}
+
+/// Begins a hold, or makes the current one read-only.
+pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, wanted: Hold, now: UnixNanos) -> Cluster {
+    change(view, rows, |cluster| {
+        let hold = cluster.hold.get_or_insert(Hold { since: Some(timestamp(now)), ..wanted });
+        hold.is_read_only |= wanted.is_read_only;
+    })
+}
+
+/// Ends any hold.
+pub(super) fn resume(view: &MetaView, rows: &mut BatchBuilder, now: UnixNanos) -> Cluster {
+    change(view, rows, |cluster| {
+        cluster.hold = None;
+        if let Some(restore) = &mut cluster.restore {
+            restore.resumed.get_or_insert(timestamp(now));
+        }
+    })
+}
+
+/// Lets a clone reach other systems.
+pub(super) fn allow_outbound(view: &MetaView, rows: &mut BatchBuilder) -> Cluster {
+    change(view, rows, |cluster| {
+        if let Some(restore) = &mut cluster.restore {
+            restore.allows_outbound = true;
+        }
+    })
+}
+
+/// Writes the cluster record if `edit` changes it, and returns it.
+fn change(view: &MetaView, rows: &mut BatchBuilder, edit: impl FnOnce(&mut Cluster)) -> Cluster {
+    let mut cluster = view.cluster.clone();
+    edit(&mut cluster);
+    if cluster != view.cluster {
+        rows.put_row(META_SLOT, &Key::Cluster, &cluster);
+    }
+    cluster
+}

@@ -1,0 +1,140 @@
+//! Copies groups from a backup into a store, continuing from what an interrupted attempt has left there.
+//!
+//! # Contract
+//! The store itself records the progress, so the record and the rows cannot disagree after a crash. Chunks are loaded
+//! whole and in key order, so the group's last key tells which are done. Replayed mutations are not idempotent, and
+//! are written together with their log position, in the group's state row. The first start deletes those rows.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use bristlecone_proto::backup::GroupPosition;
+use bristlecone_proto::raft::{GroupState, LogId};
+use bristlecone_raft::extent_keys;
+use bristlecone_storage::runtime::Tasks;
+use bristlecone_storage::state::{Batch, BatchBuilder, Direction, KeyRange, Limit, StateStore, keys};
+use prost::Message;
+use tokio::time::Instant;
+
+use super::first_start;
+use crate::backup::{GroupPlan, GroupReader, Progress, Repository, Rows};
+
+/// Sorted rows are collected up to this size, and then become one file of the store.
+const LOAD_BYTES: usize = 24 << 20;
+/// A restore that is killed repeats about this much of its replay.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Copies groups from a backup into a store. Each group in progress needs about 50 MiB of memory.
+pub struct Loader<'a> {
+    /// The backup.
+    pub repository: &'a Repository,
+    /// Has no rows, except from earlier loads of the same base.
+    pub store: &'a Arc<dyn StateStore>,
+    /// Runs the writes to the store.
+    pub tasks: &'a Tasks,
+    /// An empty directory on the store's file system.
+    pub staging: &'a Path,
+    /// Also gets the sizes of the objects that need not be read again.
+    pub progress: Progress,
+}
+
+impl Loader<'_> {
+    /// Brings a group's rows to the point of its plan.
+    ///
+    /// # Errors
+    /// The backup cannot be read, or storage failed. The rows must not be used then, but another call continues.
+    pub async fn load_group(&self, group: &GroupPlan) -> anyhow::Result<()> {
+        let mut reader = self.open_reader(group).await?;
+        let (mut sorted, mut flushed): (Vec<Batch>, _) = (Vec::new(), Instant::now());
+        loop {
+            match reader.next().await {
+                Ok(Some(Rows::Chunk(chunk))) => {
+                    sorted.push(chunk);
+                    if sorted.iter().map(|chunk| chunk.bytes().len()).sum::<usize>() >= LOAD_BYTES {
+                        self.load_chunks(group, &mut sorted).await?;
+                    }
+                }
+                Ok(Some(Rows::Replayed(batches))) => {
+                    self.load_chunks(group, &mut sorted).await?;
+                    self.advance(reader.position().context("the backup reader has failed")?, batches).await?;
+                }
+                end @ (Ok(None) | Err(_)) => {
+                    self.load_chunks(group, &mut sorted).await?;
+                    end?;
+                    return self.advance(group.target, Vec::new()).await;
+                }
+            }
+            if flushed.elapsed() >= FLUSH_INTERVAL {
+                self.flush().await?;
+                flushed = Instant::now();
+            }
+        }
+    }
+
+    /// Deletes a group's rows and its progress.
+    pub(super) async fn discard(&self, group: &GroupPlan) -> anyhow::Result<()> {
+        let ranges = [rows_of(group), KeyRange::one(keys::group_state(group.group_id()))];
+        self.with_store(move |store| first_start::delete(store, &ranges)).await
+    }
+
+    pub(super) async fn flush(&self) -> anyhow::Result<()> {
+        self.with_store(|store| Ok(store.flush()?)).await
+    }
+
+    /// Runs `work` on a blocking thread.
+    pub(super) async fn with_store<R: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn StateStore) -> anyhow::Result<R> + Send + 'static,
+    ) -> anyhow::Result<R> {
+        let store = Arc::clone(self.store);
+        self.tasks.blocking(move || work(&*store)).await
+    }
+
+    /// Returns a reader of what the store still lacks.
+    async fn open_reader(&self, group: &GroupPlan) -> anyhow::Result<GroupReader> {
+        let (target, rows, state_key) = (group.target, rows_of(group), keys::group_state(group.group_id()));
+        let read_progress = self.with_store(move |store| {
+            let state = store.get(&state_key)?.map(GroupState::decode).transpose()?;
+            Ok((state, store.page(&rows, Direction::Reverse, Limit { rows: 1, bytes: 1 })?.rows.pop()))
+        });
+        let (state, last_row) = read_progress.await?;
+        let reached = state.map(|state| GroupPosition {
+            index: state.applied.unwrap_or_default().index,
+            cursor: state.cursor,
+            ..target
+        });
+        let mut reader = self.repository.read_group(group, Arc::clone(&self.progress));
+        match (reached, last_row) {
+            (Some(reached), _) if reached.index < target.index || reached == target => reader.skip_to(&reached),
+            // The earlier attempt has passed this point, or replayed other entries.
+            (Some(_), _) => self.discard(group).await?,
+            (None, Some((key, _))) => reader.skip_chunks_through(&key),
+            (None, None) => {}
+        }
+        Ok(reader)
+    }
+
+    async fn load_chunks(&self, group: &GroupPlan, sorted: &mut Vec<Batch>) -> anyhow::Result<()> {
+        if sorted.is_empty() {
+            return Ok(());
+        }
+        let (sorted, file) = (std::mem::take(sorted), self.staging.join(format!("{}.sst", group.group_id())));
+        self.with_store(move |store| Ok(store.load(&sorted, &file)?)).await
+    }
+
+    /// Atomically writes replayed mutations and the position that they lead to.
+    async fn advance(&self, to: GroupPosition, mut batches: Vec<Batch>) -> anyhow::Result<()> {
+        let applied = Some(LogId { index: to.index, ..LogId::default() });
+        let state = GroupState { applied, membership: None, cursor: to.cursor };
+        let mut progress = BatchBuilder::new();
+        progress.put(&keys::group_state(to.extent.unwrap_or_default().group_id), &state.encode_to_vec());
+        batches.push(progress.finish()?);
+        self.with_store(move |store| Ok(store.write(&batches)?)).await
+    }
+}
+
+fn rows_of(group: &GroupPlan) -> KeyRange {
+    extent_keys(&group.target.extent.unwrap_or_default())
+}
