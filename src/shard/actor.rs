@@ -159,9 +159,8 @@ impl Actor {
             if *self.stop.borrow() && self.inherited_starts.is_empty() {
                 return self.persist_soft_starts().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
             }
-            if self.is_newly_held() {
-                self.persist_all_task_starts();
-                return self.commit().await.err().unwrap_or(EpochEndReason::Held);
+            if self.is_newly_held() && self.inherited_starts.is_empty() {
+                return self.persist_soft_starts().await.err().unwrap_or(EpochEndReason::Held);
             }
             if self.is_held && !self.ctx.meta.borrow().is_held() {
                 self.is_held = false;

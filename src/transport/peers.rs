@@ -41,7 +41,7 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// Nodes broadcast their clock twice a second, so a peer heard from within this time is very likely alive.
 const RECENT_WINDOW: Duration = Duration::from_secs(1);
 /// A peer that has been silent for this long is presumed down.
-const DOWN_AFTER: Duration = Duration::from_secs(2);
+pub const DOWN_AFTER: Duration = Duration::from_secs(2);
 
 /// A peer that cannot be reached is dialled again, and that attempt fails, within this time.
 const REDIAL_WINDOW: Duration = Duration::from_secs(4);

@@ -81,7 +81,13 @@ impl Stolen {
     /// Returns a Hello with a huge incarnation, which would make members reject the real node.
     pub fn hello(&self, node_id: u64) -> Hello {
         let cluster_id = self.0.cluster_id.clone();
-        let claimed = Hello { cluster_id, node_id, incarnation: 1 << 40, feature_level_max: 1, ..Hello::default() };
+        let claimed = Hello {
+            cluster_id,
+            node_id,
+            incarnation: 1 << 40,
+            feature_level_max: bristlecone_proto::FEATURE_LEVEL_MAX,
+            ..Hello::default()
+        };
         Hello { protocol: 1, lane: CALLS_LANE, ..claimed }
     }
 }
