@@ -47,7 +47,8 @@ pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
     loop {
         // Call this on every pass, because checking a shard also starts the timer that detects a stuck leader.
         let failure = failure(&ctx);
-        let reason = match missing_quorum(&ctx).or(missing_link(&ctx, &mut failing_links)) {
+        let missing = missing_quorum(&ctx).into_iter().chain(missing_link(&ctx, &mut failing_links));
+        let reason = match missing.reduce(|effect, cause| format!("{effect}; {cause}")) {
             None => {
                 quorum_seen = Instant::now();
                 None
