@@ -1,8 +1,8 @@
 //! Changes a namespace's archival settings, by Temporal's rules.
 //!
 //! # Contract
-//! Histories and visibility records each have a state and a URI. The state may change at any time. Only `RelocateArchive`
-//! changes a URI once it is set, because readers know only the current one. Enabling archival without a URI sets
+//! Histories and visibility records each have a state and a URI. The state may change at any time. Once a URI is set,
+//! only `RelocateArchive` changes it, because readers know only the current one. Enabling archival without a URI sets
 //! the default URI.
 //!
 //! A URI is checked when it is set and whenever archival to it is enabled. Disabling needs no store, so it works during

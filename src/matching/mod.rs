@@ -165,7 +165,10 @@ impl Queues {
                 Some(change) = connections.recv() => {
                     match change {
                         Change::Connected => {}
-                        Change::Lost(node) => { self.check_unconfirmed(node, meta.borrow().has_feature(Feature::DeliveryChecks)); }
+                        Change::Lost(node) => {
+                            let can_ask = meta.borrow().has_feature(Feature::DeliveryChecks);
+                            self.check_unconfirmed(node, can_ask);
+                        }
                         Change::Unsent(notices) => {
                             self.undo_unsent(notices);
                             continue;

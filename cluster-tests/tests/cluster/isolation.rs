@@ -531,7 +531,7 @@ pub fn rewrite_rows(cluster: &mut Cluster, mut change: impl FnMut(Key<'_>, &[u8]
     })
 }
 
-/// Shows `edit` each key and value in the store of the stopped node 1. Writes its batch, and returns the batch's length.
+/// Shows `edit` each key and value in the store of the stopped node 1. Writes the batch, and returns its length.
 pub fn edit_rows(cluster: &mut Cluster, mut edit: impl FnMut(&mut BatchBuilder, &[u8], &[u8])) -> usize {
     let store = RocksStore::open(&cluster.node(1).data_dir().join("state"), RocksOptions::small()).expect("stopped");
     let mut batch = BatchBuilder::new();

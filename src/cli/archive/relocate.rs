@@ -37,7 +37,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let namespaces = admin.relocate_archive(request).await.map_err(rpc_error)?.into_inner().namespaces;
     match args.target.output {
         Output::Json => {
-            let to_json = |it: &NamespaceArchive| json!({ "namespace": it.namespace, "history_uri": it.history_uri, "visibility_uri": it.visibility_uri });
+            let to_json = |it: &NamespaceArchive| {
+                json!({
+                    "namespace": it.namespace,
+                    "history_uri": it.history_uri,
+                    "visibility_uri": it.visibility_uri,
+                })
+            };
             print_line(format_args!("{:#}", json!({ "namespaces": Vec::from_iter(namespaces.iter().map(to_json)) })));
         }
         Output::Table => {

@@ -1,8 +1,8 @@
 //! `RelocateArchive` replaces a prefix in the archival URIs of all namespaces.
 //!
 //! # Contract
-//! The old URI is never contacted. Namespaces change one at a time, and a repeated call changes those that remain. A run
-//! that the new URI lacks is uploaded when its retention ends.
+//! The old URI is never contacted. Namespaces change one at a time, and a repeated call changes those that remain.
+//! A run that the new URI lacks is uploaded when its retention ends.
 
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 //! # Contract
 //! | The epoch ends because | Its soft starts, including those of speculative tasks |
 //! | --- | --- |
-//! | the shard is paused for a transfer or a stop | are persisted first |
+//! | the shard is paused for a transfer or a stop, or a hold begins | are persisted first |
 //! | a commit failed, and this node leads next | are *inherited*: restored when their entities are loaded, then persisted |
 //! | another node was elected, or this one crashed | are lost. A worker's token stays valid until its run changes |
 

@@ -54,8 +54,10 @@ pub async fn check_during(
     for id in (0..WORKFLOWS).map(|number| number.to_string()) {
         let events = history(client("reader".into()), tenant, &id).await?;
         let ends = [EventType::WorkflowTaskTimedOut, EventType::WorkflowTaskFailed];
-        let is_lost = |pair: &&[HistoryEvent]| matches!(pair, [before, end] if before.event_type() == EventType::WorkflowTaskStarted && ends.contains(&end.event_type()));
-        let lost = events.windows(2).find(is_lost);
+        let mut pairs = events.iter().zip(events.iter().skip(1));
+        let lost = pairs.find(|(before, end)| {
+            before.event_type() == EventType::WorkflowTaskStarted && ends.contains(&end.event_type())
+        });
         ensure!(lost.is_none(), "violated: B-27: a task of workflow {id} did not complete: {lost:?}");
         let last = events.last().map(HistoryEvent::event_type);
         let is_done =
