@@ -137,8 +137,9 @@ impl Session<'_> {
 
     /// Stores the cuts whose log is stored, oldest first.
     async fn store_points(&self, checks: &mut Checks) -> Attempt {
-        let is_early = planted::has(Bug::PointBeforeLog);
-        while let Some(cut) = self.read(|it| it.oldest_cut().filter(|cut| is_early || it.is_shipped(cut)).cloned()) {
+        let is_early = |cut: &Cut| planted::has(Bug::PointBeforeLog) && cut.run.is_none();
+        while let Some(cut) = self.read(|it| it.oldest_cut().filter(|cut| is_early(cut) || it.is_shipped(cut)).cloned())
+        {
             let Some(base) = self.read(|ledger| ledger.base_for(&cut).cloned()) else {
                 self.update(Ledger::drop_cut);
                 continue;
