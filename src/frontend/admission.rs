@@ -229,7 +229,8 @@ impl AdmittedCall {
         let freshness = Freshness::before(policy.metadata, &frontend, name).await.map_err(adapt)?;
         let waits_in = name
             .filter(|_| policy.long_poll != LongPoll::Never)
-            .and_then(|name| frontend.meta().namespace(name).cloned());
+            .and_then(|name| frontend.meta().namespace(name).cloned())
+            .filter(|namespace| !namespace.is_deleted());
         let deleted = async {
             let Some(namespace) = &waits_in else { return std::future::pending().await };
             frontend.metadata().deletions().wait(&namespace.record.id).await;

@@ -82,7 +82,9 @@ pub async fn run(world: &Arc<World>) {
             world.start(node);
         }
         if !until(world, || is_formed(world)).await {
-            return world.report_violation("B-12: the cluster did not recover from a graceful shutdown".to_string());
+            let reason = |node: &Arc<SimNode>| Some((node.number, node.up()?.internals.health.unready_reason()?));
+            let unready: Vec<_> = world.nodes().iter().filter_map(reason).collect();
+            return world.report_violation(format!("B-12: no recovery from a graceful shutdown; unready: {unready:?}"));
         }
     }
     let stranded = || {
