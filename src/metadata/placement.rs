@@ -230,7 +230,9 @@ impl Plan<'_> {
         }
         let target = self.best_target(actual).filter(|node| !self.is_last_resort(*node))?;
         let leads = |node: u64| node == actual.leader || node == shard.preferred_leader;
-        let source = shard.replicas.iter().copied().max_by_key(|node| (self.load(*node).replicas, !leads(*node)))?;
+        // Among equals, take the node after the leader, so that shards with different leaders relieve different nodes.
+        let rank = |node: &u64| (self.load(*node).replicas, !leads(*node), actual.leader.wrapping_sub(*node));
+        let source = shard.replicas.iter().copied().max_by_key(rank)?;
         let is_better = self.load(source).replicas >= self.load(target).replicas + 2;
         (is_better && (may_move_leader || !leads(source))).then_some(Move { source, target })
     }

@@ -60,7 +60,10 @@ impl Subject for DiskSubject {
 
     /// Simulates a crash by copying the files while the store is still open.
     fn crash(&mut self) -> bool {
-        self.rocks().db.wait_for_compact(&WaitForCompactOptions::default()).expect("compactions end");
+        // No file may change during the copy.
+        let store = self.store.take().expect("the store is open");
+        drop(store.reclaimer);
+        store.db.cancel_all_background_work(true);
         let from = self.state();
         self.generation += 1;
         std::fs::create_dir(self.state()).expect("the directory is new");
