@@ -49,7 +49,9 @@ async fn idle_period(world: &World, rng: &mut Rng) -> Result<(), String> {
     } else {
         world.trace.line("all nodes are cut off from each other");
         for node in &nodes {
-            peers_of(world, node).iter().for_each(|peer| world.network.cut(&node.host, &peer.host));
+            for peer in peers_of(world, node) {
+                world.network.cut(&node.host, &peer.host);
+            }
         }
         sleep(rng.millis(0..=60_000)).await;
     }
@@ -57,7 +59,9 @@ async fn idle_period(world: &World, rng: &mut Rng) -> Result<(), String> {
     if is_ready(node) {
         return Err(format!("node {} is still ready without a working link", node.number));
     }
-    nodes.iter().for_each(|node| heal(world, node));
+    for node in &nodes {
+        heal(world, node);
+    }
     until(world, || is_formed(world)).await.then_some(()).ok_or("the nodes did not become ready again".into())
 }
 
