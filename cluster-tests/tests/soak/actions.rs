@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_proto::record::member::State;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
@@ -65,6 +67,14 @@ impl Soak {
             let (id, seconds) = (self.cluster.id_of(number).await.to_string(), timeout.as_secs().to_string());
             commands.push(self.cluster.spawn_cli(server, &["leave", &id, "--timeout", &seconds]));
         }
+        // A fault before this would rightly get the commands refused.
+        until("the nodes to begin leaving", timeout, || async {
+            let members = self.cluster.status().await?.members;
+            let active = members.iter().filter(|member| member.state() == State::Active).count();
+            ensure!(active == staying.len() + 1, "{active} members are active");
+            Ok(())
+        })
+        .await;
         self.disturb_moves(&staying).await;
         for (number, mut command) in leaving.into_iter().zip(commands) {
             let status = until("`cluster leave`", timeout, || {

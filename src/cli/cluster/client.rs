@@ -8,6 +8,7 @@ use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
 use prost::Message;
+use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 use super::super::Outcome;
@@ -104,6 +105,25 @@ pub(in crate::cli) async fn retry<T>(
         outcome = call(admin).await;
     }
     outcome.map(Response::into_inner)
+}
+
+/// Makes an idempotent call that waits for a change, and repeats it while the cluster is unavailable, for at most
+/// `timeout`. `call` gets the remaining time.
+pub(super) async fn wait_with_retries<T>(
+    timeout: Duration,
+    mut call: impl AsyncFnMut(Duration) -> Result<Response<T>, Status>,
+) -> anyhow::Result<T> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match call(deadline - Instant::now()).await {
+            // The next attempt needs some time too.
+            Err(status) if is_unavailable(&status) && Instant::now() + 2 * RETRY_PAUSE < deadline => {
+                crate::stdio::report(format_args!("{}; will retry", status.message().trim_end_matches("; retry")));
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            outcome => return outcome.map(Response::into_inner).map_err(rpc_error),
+        }
+    }
 }
 
 fn is_transient(status: &Status) -> bool {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bristlecone_proto::admin::{DrainNodeRequest, UndrainNodeRequest};
 
 use super::super::Outcome;
-use super::client::{REQUEST_TIMEOUT, Target, find, print_change, rpc_error, status, with_deadline};
+use super::client::{REQUEST_TIMEOUT, Target, find, print_change, rpc_error, status, wait_with_retries, with_deadline};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
@@ -30,12 +30,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let timeout = Duration::from_secs(args.timeout);
     let mut admin = args.target.connect(timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    let left = admin
-        .drain_node(with_deadline(DrainNodeRequest { node_id }, timeout))
-        .await
-        .map_err(rpc_error)?
-        .into_inner()
-        .leaderships_left;
+    let drain = async |time| admin.drain_node(with_deadline(DrainNodeRequest { node_id }, time)).await;
+    let left = wait_with_retries(timeout, drain).await?.leaderships_left;
     Ok(print_change(args.target.output, node_id, "is drained and leads no groups", left, "leaderships"))
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bristlecone_proto::admin::LeaveNodeRequest;
 
 use super::super::Outcome;
-use super::client::{Target, find, print_change, rpc_error, status, with_deadline};
+use super::client::{Target, find, print_change, status, wait_with_retries, with_deadline};
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
@@ -25,11 +25,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let timeout = Duration::from_secs(args.timeout);
     let mut admin = args.target.connect(timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    let left = admin
-        .leave_node(with_deadline(LeaveNodeRequest { node_id, force: args.force }, timeout))
-        .await
-        .map_err(rpc_error)?
-        .into_inner()
-        .replicas_left;
+    let request = LeaveNodeRequest { node_id, force: args.force };
+    let leave = async |time| admin.leave_node(with_deadline(request, time)).await;
+    let left = wait_with_retries(timeout, leave).await?.replicas_left;
     Ok(print_change(args.target.output, node_id, "has left the cluster", left, "replicas"))
 }

@@ -19,6 +19,10 @@ pub(crate) async fn leave_node(
     deadline: Instant,
 ) -> Result<LeaveNodeResponse> {
     let node_id = request.node_id;
+    // The response to an earlier attempt may have been lost.
+    if admin.meta.view().member(node_id).is_some_and(|member| member.state() == State::Removed) {
+        return Ok(LeaveNodeResponse { replicas_left: 0 });
+    }
     if admin.member_state(node_id)? != State::Leaving {
         admin.require_other_active_member(node_id)?;
         let keeps_replication_factor = !request.force;
