@@ -97,7 +97,9 @@ impl Queues {
             for batch in starts.chunks(CHECK_BATCH) {
                 let is_checked = is_stopping || (can_ask && queues.request_check(node, batch, deadline).await);
                 if !is_checked || planted::has(Bug::DeliveriesNotChecked) {
-                    batch.iter().for_each(|delivery| queues.undo_soft_start(delivery));
+                    for delivery in batch {
+                        queues.undo_soft_start(delivery);
+                    }
                 }
             }
         });

@@ -13,7 +13,7 @@ use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::mode::skip;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::restore::restore_command;
-use bristlecone_cluster_tests::{Cluster, archival};
+use bristlecone_cluster_tests::{Cluster, Node, archival};
 
 use crate::assert_success;
 use crate::repair::{flip_manifest, wait_repaired};
@@ -42,7 +42,7 @@ async fn nodes_and_commands_sync_what_they_write() {
     flip_manifest(cluster.node(3));
     trace.start(&mut cluster, 3);
     wait_repaired(&mut cluster, 3, 1).await;
-    futures::future::join_all(cluster.running_nodes().map(|node| node.stop())).await;
+    futures::future::join_all(cluster.running_nodes().map(Node::stop)).await;
 
     trace.run(&restore_command(&trace.root.join("restored"), &["--from", &backups.uri]));
     trace.run(Command::new(server_binary()).args(["cert", "init", "--dir"]).arg(trace.root.join("certs")));

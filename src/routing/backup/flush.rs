@@ -31,7 +31,7 @@ impl BackupAgent {
             match self.ask(coordinator, call::Kind::Flush(Flush {}), deadline).await {
                 Ok(_) => return tracing::info!("last restore point stored"),
                 Err(it) if it.code == reply::code::UNAVAILABLE && Instant::now() < deadline => {
-                    sleep(POLL_INTERVAL).await
+                    sleep(POLL_INTERVAL).await;
                 }
                 Err(rejection) => {
                     let reason = rejection.message;
