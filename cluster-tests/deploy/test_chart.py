@@ -242,7 +242,9 @@ def test_an_upgrade_first_checks_the_running_cluster_and_the_new_configuration(n
     validate, volumes = blocked_by("bristlecone-validate", values | {"upgradeChecks": {"health": False}})
     assert validate["args"] == ["config", "validate", *before["template"]["spec"]["containers"][0]["args"][1:]]
     assert volumes["admin"]["secret"]["secretName"] == "new-key"
-    assert "id.test" in namespace.get(f"configmaps/{volumes['config']['configMap']['name']}")["data"]["auth.toml"]
+    assert volumes["config"]["configMap"]["name"] == "bristlecone-validate"
+    # Helm has deleted that ConfigMap when it gave up on the job.
+    assert "id.test" in namespace.helm("get", "hooks", "bristlecone")
     assert "id.test" not in namespace.get("configmaps/bristlecone")["data"]["auth.toml"]
     assert namespace.get("statefulsets/bristlecone")["spec"] == before
 
