@@ -309,12 +309,20 @@ fn replicas_converged(world: &World) -> bool {
     })
 }
 
-/// Waits for a condition. Returns `false` on timeout or after a violation.
+/// Waits for a condition. Returns `false` on timeout or after a violation. The timeout is extended by the time for
+/// which this run delays the largest snapshot that is sent meanwhile.
 pub(crate) async fn until(world: &World, holds: impl Fn() -> bool) -> bool {
-    let since = Instant::now();
+    let (since, mut sent_kib) = (Instant::now(), 0);
+    let pause = world.options.snapshot_pause_per_kib;
     while !holds() {
-        if since.elapsed() > RECOVERY_TIMEOUT || world.ledger.has_failed() {
+        if since.elapsed() > RECOVERY_TIMEOUT + pause * sent_kib || world.ledger.has_failed() {
             return false;
+        }
+        if !pause.is_zero() {
+            let groups =
+                world.nodes().into_iter().filter_map(|node| node.up()).flat_map(|up| up.internals.groups.list());
+            let snapshots = groups.flat_map(|group| group.status().snapshots.into_values());
+            sent_kib = snapshots.map(|snapshot| (snapshot.sent_bytes >> 10) as u32).fold(sent_kib, u32::max);
         }
         sleep(Duration::from_millis(50)).await;
     }
