@@ -19,7 +19,9 @@ use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::mode::setting;
 use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, until};
 use bristlecone_proto::record::member::State;
-use bristlecone_proto::temporal::api::workflowservice::v1::ListArchivedWorkflowExecutionsRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    GetWorkflowExecutionHistoryRequest, ListArchivedWorkflowExecutionsRequest,
+};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -204,11 +206,18 @@ async fn verify_archive(api: &Api, transfers: u64) {
             .call(request.clone(), async |mut client, request| client.list_archived_workflow_executions(request).await);
         let page = page.await.expect("the archive is listed");
         for run in page.executions.into_iter().filter_map(|info| info.execution) {
-            let id = run.workflow_id;
+            let id = run.workflow_id.clone();
             if id == "go-transfer-1" {
                 archival::wait_purged(api, &id, &run.run_id).await;
             }
-            let events = api.history(&id, &run.run_id).await.unwrap_or_else(|status| panic!("{id}: {status}"));
+            let read = GetWorkflowExecutionHistoryRequest {
+                namespace: NAMESPACE.into(),
+                execution: Some(run),
+                ..Default::default()
+            };
+            let read = api.call(read, async |mut client, read| client.get_workflow_execution_history(read).await);
+            let history = read.await.unwrap_or_else(|status| panic!("{id}: {status}")).history;
+            let events = history.unwrap_or_default().events;
             let received = check_history(&events).and_then(|()| result::<u32>(events.last().context("no events")?));
             assert!(matches!(received, Ok(2)), "{id}: {received:?}");
             assert!(ids.insert(id.clone()), "{id} is listed twice");
