@@ -5,8 +5,8 @@
 //! another. The shard's leader carries the move out (`src/node/reconciler/membership.rs`), and the next one is planned
 //! only once that leader reports the result. A silent member keeps its replicas, but gets no new ones.
 //!
-//! The policy is in three places: [`Plan::needed_move`] says which replicas must move, [`Plan::best_target`] ranks the
-//! nodes, and [`Plan::balancing_move`] evens out the rest. Applying the changes repeatedly converges.
+//! The policy is in three places: `Plan::needed_move` says which replicas must move, `Plan::best_target` ranks the
+//! nodes, and `Plan::balancing_move` evens out the rest. Applying the changes repeatedly converges.
 
 mod leaders;
 #[cfg(test)]
