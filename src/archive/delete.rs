@@ -25,7 +25,7 @@ use super::{Archive, Error, REQUESTS_MAX, Record, Result, Run, scope, unless_mis
 const OBJECTS_MAX: usize = 1_000_000;
 const TOMBSTONE: &[u8] = b"This run was deleted from the archive, and must not be archived again.\n";
 
-/// What an archive has of a workflow or a run.
+/// The archived objects and records of a workflow or a run.
 #[derive(Debug, Default)]
 pub struct Deletion {
     /// The runs that have an object or a record, by id and close time.

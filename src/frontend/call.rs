@@ -64,7 +64,7 @@ pub struct Call {
     /// Set if this node cannot confirm that the caller's API key is not revoked. The call then gets this error, or the
     /// pending response of a long poll.
     pub(super) unconfirmed_key: Option<Box<Rejection>>,
-    /// What the attempts of a long poll have learned.
+    /// The run that the attempts of a long poll have found.
     pub(super) progress: Progress,
 }
 

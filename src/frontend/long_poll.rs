@@ -53,7 +53,7 @@ pub(super) trait LongPollRequest: RpcRequest + Clone {
     }
 }
 
-/// What a long poll waits for, and until when.
+/// The kind of a long poll, and the end of its wait.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Wait {
     /// A client waits for a change. If the wait lasts until its deadline, it expects an error there.
@@ -62,7 +62,7 @@ pub(super) enum Wait {
     Task(Instant),
 }
 
-/// What the attempts of a long poll have learned.
+/// The run that the attempts of a long poll have found.
 #[derive(Debug, Clone)]
 pub(super) struct Found {
     pub run_id: String,

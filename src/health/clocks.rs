@@ -227,8 +227,12 @@ impl Clocks {
 
     /// Returns how far the median clock is ahead of ours, in nanoseconds, if the skew exceeds the limit.
     pub fn excessive_skew(&self) -> Option<i64> {
-        // On a starved cluster all readings can be late. Every node would then seem to be ahead, and none would lead.
-        let is_delay = |median: &i64| (-nanos(READING_TTL)..0).contains(median) && self.is_starved();
+        let is_delay = |median: &i64| {
+            // On a starved cluster all readings can be late. Every node would then seem to be ahead, and none would
+            // lead. And a process that was suspended first receives the readings that have waited for it.
+            let starved = if self.is_starved() { nanos(READING_TTL) } else { CLOCK_SKEW_NANOS_MAX };
+            (-starved.saturating_add(nanos(self.stall_detector.longest_delay()))..0).contains(median)
+        };
         self.median_offset().filter(|median| median.abs() > CLOCK_SKEW_NANOS_MAX && !is_delay(median))
     }
 
@@ -342,6 +346,19 @@ mod tests {
         assert!(own.is_starved(), "its peers still are");
         run(&peer, 140, 1);
         assert_eq!((own.is_starved(), own.excessive_skew()), (false, Some(-SECOND)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn readings_that_waited_for_a_suspended_process_do_not_count_as_skew() {
+        let clocks = Clocks::new(Arc::new(Fixed(10 * SECOND)));
+        clocks.stall_detector.record_delay(Duration::ZERO);
+        tokio::time::advance(Duration::from_secs(10)).await;
+        (2..=3).for_each(|node| clocks.record_reading(node, ClockReading::default()));
+        assert_eq!(clocks.excessive_skew(), None, "before the detector has run");
+        clocks.stall_detector.record_delay(Duration::from_secs(10));
+        assert_eq!(clocks.excessive_skew(), None);
+        (0..20).for_each(|_| clocks.stall_detector.record_delay(Duration::ZERO));
+        assert_eq!(clocks.excessive_skew(), Some(-10 * SECOND));
     }
 
     #[derive(Debug, Default)]

@@ -44,6 +44,7 @@ pub struct StallDetector {
 struct State {
     /// The most recent delays, oldest first.
     late: VecDeque<Duration>,
+    sampled_at: Option<Instant>,
     /// The median delay after each recent sample, oldest first.
     medians: VecDeque<Duration>,
     /// The end and the length of the latest cooldown.
@@ -58,6 +59,7 @@ impl StallDetector {
             state.late.pop_front();
         }
         state.late.push_back(late);
+        state.sampled_at = Some(Instant::now());
         if state.medians.len() == PEAK_SAMPLES {
             state.medians.pop_front();
         }
@@ -70,6 +72,13 @@ impl StallDetector {
     /// Returns the median of the recent delays, or zero until the window is full.
     pub fn median_delay(&self) -> Duration {
         self.state.lock().medians.back().copied().unwrap_or_default()
+    }
+
+    /// Returns the longest recent delay, including that of a sample which is overdue.
+    pub fn longest_delay(&self) -> Duration {
+        let state = self.state.lock();
+        let overdue = state.sampled_at.map(|at| at.elapsed().saturating_sub(SAMPLE_INTERVAL));
+        state.late.iter().copied().chain(overdue).max().unwrap_or_default()
     }
 
     /// Returns the highest median delay of the last 30 seconds.

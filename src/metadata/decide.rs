@@ -332,8 +332,8 @@ impl MetaView {
     /// # Errors
     /// `FAILED_PRECONDITION` if they are fewer than the replication factor.
     pub fn check_replication_without(&self, node_id: u64, is_up: impl Fn(u64) -> bool) -> Result<(), Rejection> {
-        let staying = self.members().filter(|member| matches!(member.state(), State::Active | State::Draining));
-        let left = staying.filter(|member| member.node_id != node_id && is_up(member.node_id)).count();
+        let others = self.members().map(|member| member.node_id).filter(|other| *other != node_id);
+        let left = others.filter(|other| self.keeps_replicas(*other) && is_up(*other)).count();
         let factor = self.cluster.replication_factor;
         if left >= factor as usize {
             return Ok(());

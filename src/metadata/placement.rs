@@ -29,7 +29,7 @@ use super::view::MetaView;
 /// snapshot transfers.
 const MOVES_PER_NODE_MAX: usize = 2;
 
-/// What the nodes report.
+/// The state that the nodes report.
 #[derive(Debug, Default, Clone)]
 pub struct Observed {
     /// The members that respond.

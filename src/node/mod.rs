@@ -500,7 +500,7 @@ pub struct Internals {
     pub queues: Queues,
     /// The node's health.
     pub health: Arc<Health>,
-    /// What the node knows of its own and its peers' clocks and delays.
+    /// The clocks and delays of this node and its peers.
     pub clocks: Arc<Clocks>,
     /// Status reports and leadership transfer.
     pub control: Arc<ClusterControl>,

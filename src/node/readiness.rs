@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::node::StatusReply;
-use bristlecone_proto::record::member::State;
 use bristlecone_raft::Group;
 use bristlecone_storage::planted::{self, Bug};
 use futures::future::join_all;
@@ -23,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use super::reconciler::ReconcilerContext;
 use crate::health::quorum::Redundancy;
-use crate::metadata::{META_GROUP, MetaView, group_name};
+use crate::metadata::{META_GROUP, group_name};
 use crate::transport::DOWN_AFTER;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
@@ -142,7 +141,7 @@ fn is_reached_by(ctx: &ReconcilerContext, node: u64) -> bool {
 fn one_way_link(ctx: &ReconcilerContext, reports: &BTreeMap<u64, Option<StatusReply>>) -> Option<String> {
     reports.iter().find_map(|(&node, report)| match report {
         Some(report) => link_fault(ctx, node).filter(|_| report.node.as_ref().is_some_and(|peer| peer.ready)),
-        // A node that nobody reaches declines leadership, because it cannot confirm its clock.
+        // A node that no peer reaches declines leadership, because it cannot confirm its clock.
         None => (is_reached_by(ctx, node) && !ctx.clocks.declines_leadership(node))
             .then(|| format!("it gets no response from node {node}, which is running")),
     })
@@ -154,13 +153,13 @@ async fn lag(ctx: &ReconcilerContext) -> Option<String> {
     if !ctx.health.is_caught_up() || view.cluster.cluster_id.is_empty() {
         return Some("its metadata is not current yet".to_string());
     }
-    let must_vote = stays(&view, ctx.me);
+    let must_vote = view.keeps_replicas(ctx.me);
     let factor = usize::try_from(view.cluster.replication_factor).unwrap_or(usize::MAX);
     let mut groups = vec![META_GROUP];
     for shard in view.shards() {
         if shard.replicas.contains(&ctx.me) {
             groups.push(shard.group_id);
-        } else if must_vote && view.members().filter(|member| stays(&view, member.node_id)).count() <= factor {
+        } else if must_vote && view.members().filter(|member| view.keeps_replicas(member.node_id)).count() <= factor {
             // With so few members, each one needs a replica of every shard.
             return Some(format!("{} lacks a replica", group_name(shard.group_id)));
         }
@@ -204,9 +203,4 @@ async fn replica_lag(
     // Beyond three, the meta group gains voters only in pairs.
     let has_room = group_id != META_GROUP || led.voters.len() < 3;
     (must_vote && has_room && !led.voters.contains(&ctx.me)).then(|| format!("its replica of {name} does not vote yet"))
-}
-
-/// Returns whether a node is a member that keeps its replicas.
-fn stays(view: &MetaView, node: u64) -> bool {
-    view.member(node).is_some_and(|member| matches!(member.state(), State::Active | State::Draining))
 }

@@ -37,7 +37,7 @@ pub struct GroupReport {
     pub first_slot: u32,
     /// One past its last slot.
     pub end_slot: u32,
-    /// What supplies its slots, best first. There are several only if a disk is partly corrupt.
+    /// The sources of its slots, best first. There are several only if a disk is partly corrupt.
     pub sources: Vec<Source>,
     /// The slots that nothing can supply. They come back empty.
     pub lost_slots: Vec<Slot>,

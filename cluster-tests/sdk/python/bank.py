@@ -189,7 +189,7 @@ async def main(address: str, *accounts: str) -> None:
     commands = {"open": bank.open, "wait": bank.wait, "stop": bank.stop, "audit": bank.audit}
     while words := (await asyncio.to_thread(sys.stdin.readline)).split():
         await commands[words[0]](*map(int, words[1:]))
-        print("ok", flush=True)
+        print("reply: ok", flush=True)
 
 
 if __name__ == "__main__":

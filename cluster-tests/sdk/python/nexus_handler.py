@@ -82,7 +82,7 @@ async def main() -> None:
         )
         for client in clients
     ]
-    print("ready", flush=True)
+    print("reply: ready", flush=True)
     await asyncio.gather(*(worker.run() for worker in workers))
 
 

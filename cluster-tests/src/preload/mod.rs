@@ -91,6 +91,12 @@ impl FakeDns {
     }
 }
 
+/// Makes the node's next processes abort if they run static destructors. RocksDB's own crash only now and then, when
+/// another thread still uses it.
+pub fn forbid_static_destructors(node: &mut Node) {
+    preload(node, "#include <stdlib.h>\n__attribute__((destructor)) static void end(void) { abort(); }\n", "UNUSED");
+}
+
 /// Compiles `code` and preloads it into `node`, replacing any earlier library. Returns the path of the control file,
 /// which the library reads from the environment variable `variable`.
 fn preload(node: &mut Node, code: &str, variable: &str) -> PathBuf {

@@ -178,6 +178,8 @@ async fn read_from(store: &ObjectStore, signals: usize) {
     let mut verify = Command::new(server_binary());
     verify.args(["archive", "verify", "--from", &uri, "-o", "json"]).envs(store.env());
     assert_eq!(json(&verify.output().expect("run the CLI"), 0)["namespaces"][0]["histories"], 1);
+    store.stop();
+    assert_error(&verify.args(["--retry-for", "2s"]).output().expect("run the CLI"), "unavailable; retrying");
 
     store.pause();
     wait_for_outage(&api, &request, "did not respond in time").await;

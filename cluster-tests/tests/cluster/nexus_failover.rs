@@ -1,18 +1,16 @@
 //! A Go workflow calls a Python Nexus handler in another namespace while nodes are killed.
 
 use std::collections::BTreeMap;
-use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, check_history, result};
-use bristlecone_cluster_tests::mode::{is_full, tool};
-use bristlecone_cluster_tests::{Cluster, until, within};
+use bristlecone_cluster_tests::mode::is_full;
+use bristlecone_cluster_tests::program::Program;
+use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::CountWorkflowExecutionsRequest;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of workflows that start just before each kill, and again just after it.
@@ -20,7 +18,6 @@ const ORDERS_PER_BATCH: usize = 5;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_operation_has_one_outcome_while_nodes_are_killed() {
-    let (caller, python) = (tool("BRISTLECONE_GO_PROGRAMS").join("nexus"), tool("BRISTLECONE_PYTHON"));
     let mut cluster = Cluster::unstarted("nexus-failover", 3);
     for number in cluster.numbers() {
         // Shorter timeouts, so that the test does not wait long for tasks that were lost with their node.
@@ -33,10 +30,11 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
     }
     cluster.start_all();
     cluster.wait_healthy().await;
-    let (addresses, handler) =
-        (cluster.addresses(), concat!(env!("CARGO_MANIFEST_DIR"), "/sdk/python/nexus_handler.py"));
-    let (mut caller, mut python) = (Command::new(caller), Command::new(python));
-    let _workers = tokio::join!(ready(caller.args(&addresses)), ready(python.arg(handler).args(&addresses)));
+    let addresses = cluster.addresses();
+    let others = [addresses[1].as_str(), &addresses[2]];
+    let mut caller = Program::go("nexus", &addresses[0], &others);
+    let mut handler = Program::python("nexus_handler", &addresses[0], &others);
+    tokio::join!(caller.reply(), handler.reply());
 
     let api = Api::new(&addresses).with_timeouts(Duration::from_secs(5), TIMEOUT);
     let mut orders = Vec::new();
@@ -67,17 +65,6 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
         Ok(())
     })
     .await;
-}
-
-/// Starts a worker program, and waits until it reports that it is ready.
-async fn ready(command: &mut Command) -> Child {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().expect("spawn");
-    let mut lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
-    let first = within("a worker program", TIMEOUT, lines.next_line()).await.expect("read its output");
-    assert_eq!(first.as_deref(), Some("ready"));
-    // Keep reading, so that the program's log does not hit a closed pipe.
-    tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
-    child
 }
 
 /// Waits until a restarted node sees all nodes ready. Waiting for balanced leaders could take another minute, because a

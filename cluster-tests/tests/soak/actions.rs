@@ -1,4 +1,4 @@
-//! What the operator does to the cluster, and what goes wrong meanwhile.
+//! The operator's actions, and the faults during them.
 
 use std::time::Duration;
 

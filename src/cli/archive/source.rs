@@ -4,7 +4,8 @@ use anyhow::bail;
 use bristlecone_storage::runtime::Tasks;
 
 use crate::archive::Archive;
-use crate::blob::{BlobUri, Store, Stores};
+use crate::blob::{BlobUri, Store};
+use crate::cli::backup::Retry;
 
 /// The location of an archive.
 #[derive(Debug, clap::Args)]
@@ -15,6 +16,8 @@ pub(super) struct Source {
     /// The namespace's visibility archival URI, if it differs from that of its histories.
     #[arg(long, value_name = "URI")]
     visibility_from: Option<String>,
+    #[command(flatten)]
+    retry: Retry,
 }
 
 /// The stores that [`Source`] names.
@@ -37,8 +40,7 @@ pub(super) struct Namespace {
 impl Source {
     /// Opens the stores. The URIs are parsed only here, because clap would repeat a rejected one with its secrets.
     pub fn open(&self) -> anyhow::Result<Location> {
-        let stores = Stores::system();
-        let open = |uri: &str| stores.open(&uri.parse::<BlobUri>()?);
+        let open = |uri: &str| self.retry.open(&uri.parse::<BlobUri>()?);
         let histories = open(&self.from)?;
         let records = self.visibility_from.as_deref().map(open).transpose()?;
         let records = records.filter(|records| records.uri() != histories.uri());

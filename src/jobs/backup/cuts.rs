@@ -30,7 +30,7 @@ const FIRST_HOLD_LIMIT: Duration = Duration::from_millis(100);
 /// Timeout for a release, which includes the proposal in flight and a read barrier.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What earlier attempts at a cut have shown.
+/// The results of earlier attempts at a cut.
 #[derive(Debug, Default)]
 struct Misses {
     /// How often the limit of a hold is doubled, because a leader responded too slowly.

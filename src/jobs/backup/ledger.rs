@@ -273,7 +273,7 @@ impl Ledger {
     }
 }
 
-/// What the checks of the store have found.
+/// The results of the checks of the store.
 impl Ledger {
     /// Records that no new point can use a base. All its points count as damaged until they are verified.
     pub fn note_fault(&mut self, base_id: &str, reason: &str, state: &State, now: UnixNanos) {

@@ -85,7 +85,7 @@ pub(crate) fn may_start_workflow_task(draft: &Draft<'_>, run: &Run, worker_versi
     target.version == worker_version
 }
 
-/// Returns whether a workflow task queue has neither a current nor a ramping version. Nobody has then chosen another
+/// Returns whether a workflow task queue has neither a current nor a ramping version. No user has then chosen another
 /// version than that of a worker that asks for a task in a response, and there may be no unversioned worker.
 pub(crate) fn is_unrouted(draft: &Draft<'_>, queue: &str) -> bool {
     let route = Route::of_tasks(draft.ctx().namespaces, &draft.id().namespace_id, TaskKind::Workflow, queue, "");

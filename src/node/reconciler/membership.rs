@@ -18,7 +18,7 @@ pub(super) const LAG_MAX: u64 = 100;
 
 type Nodes = BTreeSet<u64>;
 
-/// What the leader of a group knows.
+/// The state of a group, as its leader sees it.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Situation {
     /// The leader's own status.

@@ -25,7 +25,7 @@ use crate::routing::errors::unavailable;
 const UNENCRYPTED: &str = "backups are not encrypted, and they contain all payloads and the key that signs task \
                            tokens; start the nodes with --backup-key-file to encrypt them";
 
-/// What the members can do with a destination.
+/// The members' access to a destination.
 #[derive(Debug, Default)]
 pub struct Access {
     /// The reports of the members that can use it.

@@ -140,13 +140,14 @@ impl RocksStore {
         let mut persisted_reads = ReadOptions::default();
         persisted_reads.set_read_tier(ReadTier::Persisted);
         let db = Arc::new(db);
-        let buffer_bytes = if matches!(mode, Mode::ReadOnly) { 0 } else { options.buffer_bytes() };
+        let is_writable = !matches!(mode, Mode::ReadOnly);
+        let buffer_bytes = if is_writable { options.buffer_bytes() } else { 0 };
         let failed = |error: io::Error| io_error(directory, &error);
         let writer = BufferedWriter::start(Arc::clone(&db), buffer_bytes).map_err(failed)?;
         Ok(Self {
             _throttle: CompactionThrottle::start(Arc::clone(&db), writer.written_rows()).map_err(failed)?,
             writer,
-            reclaimer: Reclaimer::start(Arc::clone(&db), directory.to_owned()).map_err(failed)?,
+            reclaimer: Reclaimer::start(Arc::clone(&db), directory.to_owned(), is_writable).map_err(failed)?,
             db,
             sst: tuned,
             cache,

@@ -58,6 +58,6 @@ func main() {
 			log.Fatal(err)
 		}
 	}
-	fmt.Println("ready")
+	fmt.Println("reply: ready")
 	_, _ = io.Copy(io.Discard, os.Stdin)
 }

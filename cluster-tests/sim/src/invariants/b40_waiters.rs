@@ -81,7 +81,7 @@ impl Waiters {
 
 async fn wait(world: Arc<World>, kind: Kind, client: &'static str) {
     let mut rng = Rng::of(world.options.seed, &format!("{client} waits for {kind:?}"));
-    // A corrupt row is reported to whoever reads it.
+    // A corrupt row is reported to its reader.
     let may_be_corrupt = world.options.faults.contains(&Fault::BitFlip);
     let mut token = Bytes::new();
     sleep(rng.millis(0..=20_000)).await;

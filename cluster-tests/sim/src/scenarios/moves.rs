@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone::metadata::META_GROUP;
-use bristlecone::overview::ClusterView;
-use bristlecone_proto::admin::ClusterStatusRequest;
+use bristlecone::overview::{ClusterView, REMOVABLE_AFTER};
+use bristlecone_proto::admin::{ClusterStatusRequest, RemoveNodeRequest};
 use tokio::time::{Instant, sleep};
 
 use super::metadata::register;
@@ -92,6 +92,23 @@ pub(super) async fn stale_leader(seed: u64) -> anyhow::Result<()> {
         sleep(Duration::from_millis(50)).await;
     }
     world.network.heal_both(&stale.host, &meta_leader.host);
+    moves::settle(world).await.context("violated: moves")
+}
+
+/// Without `--force`, a dead node is removed only after minutes, and only if enough other nodes run.
+pub(super) async fn guarded_removal(seed: u64) -> anyhow::Result<()> {
+    let (cluster, _) = with_slow_snapshots(seed, false, 0).await?;
+    let (world, (_, [_, meta_leader, dead])) = (&cluster.world, cluster.roles().await?);
+    let request = RemoveNodeRequest { node_id: dead.id().context("no id")?, ..Default::default() };
+    let remove = async || admin(world, &meta_leader).remove_node(request).await;
+    world.drop_node(dead.number);
+    for (wait, reason) in [(Duration::from_secs(10), "may come back"), (REMOVABLE_AFTER, "replication factor")] {
+        sleep(wait).await;
+        let outcome = remove().await;
+        ensure!(outcome.as_ref().is_err_and(|status| status.message().contains(reason)), "violated: {outcome:?}");
+    }
+    join(&cluster).await?;
+    remove().await.context("violated: the removal is refused although a replacement has joined")?;
     moves::settle(world).await.context("violated: moves")
 }
 

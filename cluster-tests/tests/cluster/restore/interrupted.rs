@@ -9,6 +9,7 @@ use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::object_store::ObjectStore;
+use bristlecone_cluster_tests::preload::forbid_static_destructors;
 use bristlecone_cluster_tests::{Cluster, within};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -75,6 +76,7 @@ async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
 
     // Each attempt fails at a later object, and would fail earlier if it read the loaded ones again.
     let (mut cluster, mut loaded) = (Cluster::unstarted("restore-continued", 1), 0);
+    forbid_static_destructors(cluster.node(1));
     for failing in [1, all.len() - 2, all.len() - 1] {
         flip_last_bit(&all[failing..=failing]);
         let name = all[failing].file_name().expect("a file").display();

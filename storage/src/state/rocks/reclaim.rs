@@ -5,13 +5,14 @@
 //! holds the large values of all slots, so it is freed only when the other values have been copied out of it. The disk
 //! may be nearly full, so that happens in rounds which each use at most half of the free space.
 //!
-//! Work that a restart interrupts is left to RocksDB's own compactions.
+//! A marker file exists while there is work. After a restart the ranges are unknown, so all keys are compacted.
 
 use std::ffi::CStr;
+use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ use super::tuning::BLOB_GC_SHARE;
 use crate::state::range::KeyRange;
 use crate::vfs::{RealVfs, Vfs};
 
+/// The marker file. It is not synced, because losing it only leaves the space to RocksDB's own compactions.
+const MARKER: &str = "RECLAIMING";
 /// How often to check whether the views that predate a deletion have closed.
 const VIEW_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Blob files are rewritten if at least this percentage of the store is garbage in them.
@@ -39,10 +42,15 @@ pub(super) struct Reclaimer {
 type Deletion = (KeyRange, u64);
 
 impl Reclaimer {
-    /// Starts the thread for the database in `directory`.
-    pub fn start(db: Arc<DB>, directory: PathBuf) -> io::Result<Self> {
+    /// Starts the thread for the database in `directory`. If that `is_writable`, interrupted work continues.
+    pub fn start(db: Arc<DB>, directory: PathBuf, is_writable: bool) -> io::Result<Self> {
         let (sender, requests) = mpsc::channel();
         let worker = Worker { db: Arc::clone(&db), directory };
+        if is_writable && worker.directory.join(MARKER).exists() {
+            for part in divide_keys(worker.stored_bytes(), PART_BYTES_MAX) {
+                drop(sender.send((part, 0)));
+            }
+        }
         let thread = thread::Builder::new().name("state-reclaim".into()).spawn(move || worker.run(&requests))?;
         Ok(Self { db, thread: Some((sender, thread)) })
     }
@@ -73,13 +81,15 @@ struct Worker {
 
 impl Worker {
     fn run(&self, requests: &mpsc::Receiver<Deletion>) {
-        let mut waiting: Vec<Deletion> = Vec::new();
+        let (mut waiting, marker): (Vec<Deletion>, _) = (Vec::new(), self.directory.join(MARKER));
         loop {
             match requests.recv_timeout(if waiting.is_empty() { Duration::MAX } else { VIEW_CHECK_INTERVAL }) {
                 Ok(deletion) => waiting.extend(requests.try_iter().chain([deletion])),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
+            // A full disk, which may refuse even this file, is no reason not to free space.
+            drop(fs::write(&marker, []));
             // A compaction keeps the rows that an open view can see.
             let oldest_view = self.property(c"rocksdb.oldest-snapshot-sequence");
             let is_due = |(_, deleted): &mut Deletion| oldest_view == 0 || oldest_view >= *deleted;
@@ -90,14 +100,20 @@ impl Worker {
             for (range, _) in due {
                 self.compact(&range, 0.0);
             }
-            if let Err(error) = self.rewrite_blob_files() {
-                tracing::warn!(%error, "failed to free the disk space of a removed replica");
+            let outcome = self.rewrite_blob_files();
+            match (requests.try_recv(), outcome) {
+                // The compactions were cancelled.
+                (Err(TryRecvError::Disconnected), _) => return,
+                (Ok(deletion), _) => waiting.push(deletion),
+                (_, Err(error)) => tracing::warn!(%error, "failed to free the disk space of a removed replica"),
+                (_, Ok(())) if waiting.is_empty() => drop(fs::remove_file(&marker)),
+                (_, Ok(())) => {}
             }
         }
     }
 
     fn rewrite_blob_files(&self) -> io::Result<()> {
-        let bytes = self.property(c"rocksdb.live-sst-files-size") + self.property(c"rocksdb.live-blob-file-size");
+        let bytes = self.stored_bytes();
         let mut garbage = self.property(c"rocksdb.live-blob-file-garbage-size");
         if garbage * 100 <= bytes * GARBAGE_PERCENT_MIN {
             return Ok(());
@@ -137,12 +153,16 @@ impl Worker {
 
     /// Returns the number and size of each blob file, oldest first.
     fn blob_files(&self) -> io::Result<Vec<(u64, u64)>> {
-        let describe = |entry: std::fs::DirEntry| {
+        let describe = |entry: fs::DirEntry| {
             Some((entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?, entry.metadata().ok()?.len()))
         };
-        let mut files: Vec<(u64, u64)> = std::fs::read_dir(&self.directory)?.flatten().filter_map(describe).collect();
+        let mut files: Vec<(u64, u64)> = fs::read_dir(&self.directory)?.flatten().filter_map(describe).collect();
         files.sort_unstable();
         Ok(files)
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        self.property(c"rocksdb.live-sst-files-size") + self.property(c"rocksdb.live-blob-file-size")
     }
 
     fn property(&self, name: &CStr) -> u64 {

@@ -445,9 +445,9 @@ fn settled_disk_usage(subject: &DiskSubject) -> u64 {
 
 /// As on a node that gives up one of three shards, every file has rows both inside and outside the range.
 #[test]
-fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close() {
-    for (count, bytes) in [(12_000, 1000), (1_200, 10_000)] {
-        let subject = DiskSubject::new();
+fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close_or_after_a_restart() {
+    for (count, bytes, restarts) in [(12_000, 1000, false), (1_200, 10_000, false), (1_200, 10_000, true)] {
+        let mut subject = DiskSubject::new();
         let store = subject.store();
         for number in 0..count {
             let key = format!("{}{number:06}", number % 3);
@@ -462,9 +462,15 @@ fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close() {
         store.write(&[batch(|batch| batch.delete_range(&range))]).expect("the write succeeds");
         store.reclaim(&range).expect("the range is empty");
         let kept = rows(store).expect("nothing is corrupt");
-        drop(view);
-        let began = Instant::now();
-        while settled_disk_usage(&subject) > before / 10 * 7 {
+        if restarts {
+            // The open view keeps the work from beginning before the restart.
+            std::mem::forget(view);
+            subject.crash();
+        } else {
+            drop(view);
+        }
+        let (store, began) = (subject.store(), Instant::now());
+        while settled_disk_usage(&subject) > before / 10 * 7 || subject.state().join("RECLAIMING").exists() {
             assert!(began.elapsed() < Duration::from_secs(60), "the space of {bytes}-byte rows was not freed");
             std::thread::park_timeout(Duration::from_millis(20));
         }
