@@ -65,6 +65,11 @@ impl Group {
         outcome
     }
 
+    /// Delays new proposals for `time`, whatever holds come and go meanwhile.
+    pub fn pause_proposals(&self, time: Duration) {
+        self.inner.gate.state.send_modify(|state| state.paused_until = Some(Instant::now() + time));
+    }
+
     /// Ends a hold, and returns how long it kept the gate closed. Returns `None` if the hold is unknown or released.
     pub fn release(&self, id: u64) -> Option<Duration> {
         let mut closed_for = None;
@@ -139,6 +144,7 @@ struct State {
     unknown: Option<EpochId>,
     /// The latest hold.
     hold: Option<Hold>,
+    paused_until: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -212,7 +218,8 @@ impl Drop for Pass<'_> {
 
 impl State {
     fn closed_until(&self) -> Option<Instant> {
-        self.hold.as_ref().filter(|hold| !hold.is_released && Instant::now() < hold.until).map(|hold| hold.until)
+        let held_until = self.hold.as_ref().filter(|hold| !hold.is_released).map(|hold| hold.until);
+        held_until.max(self.paused_until).filter(|until| Instant::now() < *until)
     }
 }
 

@@ -84,9 +84,7 @@ impl Archive {
     /// # Errors
     /// The store failed, or a records object is corrupt. Plan the deletion again to finish it.
     pub async fn delete(&self, deletion: &Deletion) -> Result<()> {
-        let tombstone =
-            |run| Ok((names::run_key(&self.namespace_id, run, names::DELETED)?, Bytes::from_static(TOMBSTONE)));
-        self.put_all(deletion.runs.values().map(tombstone).collect::<Result<_>>()?).await?;
+        self.put_tombstones(deletion).await?;
         let mut candidates = Candidates::covering(self, Some(deletion.close_times()), scope::close_times(None)).await?;
         let mut replacements = Vec::new();
         while let Some(batch) = next_batch(&mut candidates).await? {
@@ -102,6 +100,16 @@ impl Archive {
         }
         let deletes = stream::iter(&deletion.keys).map(|key| self.store.delete(key));
         Ok(deletes.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?)
+    }
+
+    /// Keeps the runs of `deletion`, which may be that of another archive, from being written to this one.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub async fn put_tombstones(&self, deletion: &Deletion) -> Result<()> {
+        let tombstone =
+            |run| Ok((names::run_key(&self.namespace_id, run, names::DELETED)?, Bytes::from_static(TOMBSTONE)));
+        self.put_all(deletion.runs.values().map(tombstone).collect::<Result<_>>()?).await.map(drop)
     }
 
     /// Returns whether a run has a tombstone.

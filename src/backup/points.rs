@@ -2,7 +2,9 @@
 
 use std::future::ready;
 
+use bristlecone_proto::backup::Point;
 use bristlecone_storage::runtime::UnixNanos;
+use futures::future::try_join;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 
@@ -15,7 +17,7 @@ const POINTS_MAX: usize = 2_000_000;
 /// Chooses a restore point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PointSelector {
-    /// The newest point.
+    /// The point with the latest time. See also [`Repository::newest_point`].
     Latest,
     /// The newest point that is not later than this time.
     Time(UnixNanos),
@@ -63,6 +65,24 @@ impl Repository {
             (PointSelector::Latest, _) | (_, None) => "because no backup has finished".to_owned(),
         };
         Err(Error::NoMatch(format!("cluster {} has no restore point {missing}", self.cluster_id())))
+    }
+
+    /// Finds the point with the most recent writes. It has the latest time, unless a wrong clock has dated an older one
+    /// after `now`.
+    ///
+    /// # Errors
+    /// As for [`Repository::find_point`].
+    pub async fn newest_point(&self, now: UnixNanos) -> Result<PointRef, Error> {
+        let latest = self.find_point(&PointSelector::Latest).await?;
+        if latest.time > now
+            && !latest.is_inconsistent
+            && let Some(present) = self.last_point_until(now).await?
+            && let Ok((future, past)) = try_join(self.read_point(&latest), self.read_point(&present)).await
+        {
+            let entries = |point: &Point| point.groups.iter().map(|group| u128::from(group.index)).sum::<u128>();
+            return Ok(if entries(&past) > entries(&future) { present } else { latest });
+        }
+        Ok(latest)
     }
 
     /// Returns whether the next point shows that nothing was written between `point` and it.

@@ -87,8 +87,10 @@ pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejecti
 /// Begins a hold, or makes the current one read-only.
 pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, wanted: Hold, now: UnixNanos) -> Cluster {
     change(view, rows, |cluster| {
-        let hold = cluster.hold.get_or_insert(Hold { since: Some(timestamp(now)), ..wanted });
-        hold.is_read_only |= wanted.is_read_only;
+        // A restored cluster compares its point with the time at which the writes ended.
+        if cluster.hold.is_none_or(|hold| wanted.is_read_only && !hold.is_read_only) {
+            cluster.hold = Some(Hold { since: Some(timestamp(now)), ..wanted });
+        }
     })
 }
 

@@ -111,6 +111,12 @@ impl DataDir {
         self.dir.join("state")
     }
 
+    /// Returns the files and directories with fixed names that the next start will need, of those that exist now.
+    pub fn needed_files(&self) -> Vec<PathBuf> {
+        let paths = ["identity", KEYRING_FILE, "log", "log.mark", "state/CURRENT"].map(|name| self.dir.join(name));
+        paths.into_iter().filter(|path| self.vfs.exists(path).unwrap_or(true)).collect()
+    }
+
     /// Reads the identity. Returns `None` if no node has completed a first start here.
     ///
     /// # Errors

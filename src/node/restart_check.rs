@@ -6,11 +6,13 @@
 //! their files, so all would leave the load balancer together.
 
 use std::fmt::Debug;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_proto::node::FileProblems;
+use bristlecone_storage::vfs::Vfs;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
@@ -36,13 +38,14 @@ pub trait ConfigSource: Debug + Send + Sync {
 pub(super) async fn watch(config: NodeConfig, env: Env, node_id: u64, tls: NodeTls, health: Arc<Health>) {
     let Some(source) = config.source.clone() else { return };
     let data = config.data_dir.as_ref().map(|dir| Arc::new(DataDir::existing(Arc::clone(&env.vfs), dir)));
-    let has_keyring = data.as_ref().is_some_and(|data| matches!(data.keyring(), Ok(Some(_))));
+    let files = data.as_ref().map(|data| data.needed_files()).unwrap_or_default();
     let threads = Arc::new(Semaphore::new(HUNG_READS_MAX));
     loop {
         let (began, source, data) = (Instant::now(), Arc::clone(&source), data.clone());
+        let (files, vfs) = (files.clone(), Arc::clone(&env.vfs));
         let check = move || {
             let mut found = source.check();
-            let own = data.and_then(|data| check_data(&data, has_keyring).err());
+            let own = data.and_then(|data| check_data(&data, &*vfs, &files).err());
             found.errors.extend(own.map(|error| format!("{error:#}")));
             Ok(found)
         };
@@ -59,8 +62,10 @@ pub(super) async fn watch(config: NodeConfig, env: Env, node_id: u64, tls: NodeT
     }
 }
 
-fn check_data(data: &DataDir, has_keyring: bool) -> anyhow::Result<()> {
-    ensure!(data.identity()?.is_some(), "the file `identity` is missing from the data directory");
-    ensure!(!has_keyring || data.keyring()?.is_some(), "the file `peer-keys` is missing from the data directory");
-    Ok(())
+fn check_data(data: &DataDir, vfs: &dyn Vfs, files: &[PathBuf]) -> anyhow::Result<()> {
+    for file in files {
+        ensure!(vfs.exists(file)?, "{} is missing from the data directory", file.display());
+    }
+    data.identity()?;
+    data.keyring().map(drop)
 }

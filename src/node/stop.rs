@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::node::StopPhase;
+use bristlecone_proto::raft::GroupStatus;
 use bristlecone_raft::Group;
 use bristlecone_storage::planted::{self, Bug};
 use futures::future::{join, join_all};
@@ -21,7 +22,9 @@ use super::reconciler::ReconcilerContext;
 use super::{Env, Node, failure, reconciler};
 use crate::frontend::Frontend;
 use crate::grpc::ApiService;
+use crate::health::quorum::Redundancy;
 use crate::in_flight::{InFlight, wait_until};
+use crate::metadata::META_GROUP;
 use crate::routing::BackupAgent;
 use crate::shard::Paused;
 
@@ -94,6 +97,7 @@ async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running
     let calls_time = Duration::from_millis(service.frontend().settings().frontend.connections.drain_ms.unsigned_abs());
     let extended = began + calls_time.saturating_sub(CALLS_TIME_DEFAULT);
     announce(ctx, StopPhase::TransferringLeadership);
+    let backup = Arc::clone(&running.backup);
     let finish = async {
         step("transferring leadership", began + TRANSFERRED_BY, wait_until(|| transfers(ctx).is_empty())).await;
         if planted::has(Bug::PollsNotWithdrawn) {
@@ -110,6 +114,10 @@ async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running
         announce(ctx, StopPhase::Drained);
         // When several nodes stop together, the others need this node's vote to finish their calls.
         drop(timeout_at(extended + DRAINED_BY, wait_until(|| !is_other_draining(ctx))).await);
+        let ending = ending_shards(ctx);
+        if !ending.is_empty() {
+            step("storing the shards' last restore point", extended + DRAINED_BY, backup.flush(&ending)).await;
+        }
     };
     tokio::select! {
         biased;
@@ -133,7 +141,7 @@ async fn finish_calls(ctx: &ReconcilerContext, env: &Env, frontend: &Frontend, r
     // Skip this step if the node has removed itself from the cluster, because it then has no peers left.
     if ctx.meta.view().present_members().any(|member| member.node_id == ctx.me) {
         step("finishing task deliveries", began + DRAINED_BY, queues.flush()).await;
-        step("storing a last restore point", began + DRAINED_BY, running.backup.flush()).await;
+        step("storing a last restore point", began + DRAINED_BY, running.backup.flush(&[])).await;
     }
 }
 
@@ -155,6 +163,17 @@ fn transfers(ctx: &ReconcilerContext) -> Vec<(u64, u64)> {
     let view = ctx.meta.view();
     let transfer = |group: &Group| Some((group.id(), reconciler::successor(ctx, &view, group)?));
     ctx.groups.list().iter().filter(|group| group.leadership().borrow().is_local).filter_map(transfer).collect()
+}
+
+/// Returns the shards that other nodes go on serving, but that lose their quorum with this one.
+fn ending_shards(ctx: &ReconcilerContext) -> Vec<GroupStatus> {
+    let stays = |node| node != ctx.me && !ctx.peers.is_silent(node) && ctx.peers.stop_phase(node) == StopPhase::Running;
+    let is_ending = |shard: &GroupStatus| {
+        shard.voters.iter().any(|voter| stays(*voter))
+            && Redundancy::of_group(shard, |node| node == ctx.me || stays(node)).has_quorum()
+            && !Redundancy::of_group(shard, stays).has_quorum()
+    };
+    ctx.groups.list().iter().filter(|group| group.id() != META_GROUP).map(Group::status).filter(is_ending).collect()
 }
 
 fn is_other_draining(ctx: &ReconcilerContext) -> bool {

@@ -53,8 +53,11 @@ pub async fn leave(world: Arc<World>, node: Arc<SimNode>) {
         };
         if let Some((node_id, asked)) = node.id().zip(newest_running(&world)).filter(|call| !is_moving(call)) {
             drop(
-                timeout(CALL_TIMEOUT, admin(&world, &asked).leave_node(LeaveNodeRequest { node_id, force: true }))
-                    .await,
+                timeout(
+                    CALL_TIMEOUT,
+                    admin(&world, &asked).leave_node(LeaveNodeRequest { node_id, force: true, only_waits: false }),
+                )
+                .await,
             );
         }
         sleep(Duration::from_secs(1)).await;

@@ -381,6 +381,35 @@ async fn a_clean_stop_stores_a_last_restore_point() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_stop_one_by_one_acknowledge_no_write_after_the_last_restore_point() {
+    let (mut cluster, store) = (Cluster::start("backup-staggered", 3).await, ObjectStore::directory());
+    let backups = Backups::in_store(&store);
+    backups.schedule(&cluster, &["--continuous"]).await;
+    wait_status(&cluster, "the first run", |status| status["last_run"].is_object()).await;
+    let (api, acknowledged) = (Api::once(&cluster.address(3)), RefCell::new(Vec::new()));
+    let write = async {
+        for id in (0..100_000).map(|number| number.to_string()) {
+            if api.start(&id, "W", "unpolled", &(), &id).await.is_ok() {
+                acknowledged.borrow_mut().push(id);
+            }
+        }
+    };
+    let stop = async {
+        for number in [1, 2] {
+            assert!(cluster.node(number).stop().await.success());
+        }
+    };
+    tokio::select! {
+        () = write => panic!("the nodes do not stop"),
+        () = stop => cluster.kill_all(),
+    }
+    let restored = Cluster::restored("backup-staggered-2", 1, &["--from", &backups.uri]).await;
+    let (count, acknowledged) =
+        (Api::new(&restored.addresses()).count("").await.expect("counted"), acknowledged.take());
+    assert!(!acknowledged.is_empty() && count >= acknowledged.len() as i64, "{count} of {}", acknowledged.len());
+}
+
 async fn single_node(name: &str, flags: &[&str]) -> (Cluster, ObjectStore, Backups) {
     let (mut cluster, store) = (Cluster::unstarted(name, 1), ObjectStore::directory());
     let backups = Backups::in_store(&store);

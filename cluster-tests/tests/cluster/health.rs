@@ -97,6 +97,11 @@ async fn a_file_that_would_stop_a_restart_makes_the_cluster_unhealthy() {
             fs::write(path, content).expect("written");
         }
     }
+    for path in ["log.mark", "state/CURRENT"].map(|name| own(&mut cluster, name)) {
+        fs::rename(&path, format!("{path}.moved")).expect("moved");
+        wait_unhealthy(&cluster, 1, &path).await;
+        fs::rename(format!("{path}.moved"), &path).expect("moved back");
+    }
     wait_cli_success(&cluster, 1, &["health"]).await;
     let report = stdout(&cluster.command(1, "doctor", &[]));
     assert!(report.contains("limit.maxIDLenght"), "{report}");

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, payloads};
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, leader_of};
 use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
 use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::admin::LeaveNodeRequest;
+use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 
 use super::{assert_error, assert_success, json, status_with_leaders, wait_cli_success};
 
@@ -174,6 +176,14 @@ async fn nodes_join_and_leave_by_command() {
     assert_workflows_exist(&cluster, &written).await;
 
     let node = cluster.id_of(1).await;
+    cluster.node(1).kill();
+    super::wait_cli_error(&cluster, 2, &["leave", "n1"], "may come back").await;
+    cluster.node(1).start().expect("spawn the server");
+    cluster.wait_healthy().await;
+    // A command that has seen its leave begin must not begin it again after `undrain`.
+    let mut admin = AdminServiceClient::new(connect(&cluster.address(2)).await.expect("connected"));
+    let retry = admin.leave_node(LeaveNodeRequest { node_id: node, force: false, only_waits: true }).await;
+    assert!(retry.expect_err("the node is active").message().contains("was cancelled"));
     assert_success(&cluster.cli(2, &["leave", "n1"]));
     let ended = cluster.node(1).wait_for_exit(TIMEOUT).await;
     assert!(ended.success(), "{ended}");

@@ -67,3 +67,16 @@ async fn the_inventory_samples_each_base_evenly_and_finds_interruptions() {
     assert_eq!((inventory.oldest, sampled.previous, sampled.next), (Some(points[0].time), None, Some(next.time)));
     assert_eq!(inventory.interruptions, [(points[201].time, next.time)]);
 }
+
+#[tokio::test]
+async fn a_point_that_is_dated_in_the_future_does_not_hide_newer_writes() {
+    let mut source = Source::new(None);
+    let (base, _) = source.backup().await;
+    source.advance(24 * HOUR);
+    let misdated = source.round(&base).await;
+    source.advance(-23 * HOUR);
+    let now = START + 2 * HOUR;
+    assert_eq!(source.repository.newest_point(now).await.unwrap(), misdated);
+    let newest = source.round(&base).await;
+    assert_eq!(source.repository.newest_point(now).await.unwrap(), newest);
+}

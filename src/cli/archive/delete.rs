@@ -38,10 +38,18 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let namespace = args.source.open()?.namespace(&args.namespace).await?;
     let (mut run_ids, mut histories, mut records) = (BTreeSet::new(), 0, 0);
     // The records go first, so that none is left without its history.
-    for archive in namespace.records.iter().chain([&namespace.histories]) {
+    let archives: Vec<_> = namespace.records.iter().chain([&namespace.histories]).collect();
+    for archive in &archives {
         let deletion = archive.plan_deletion(&args.workflow_id, args.run_id.as_deref()).await?;
         if !args.dry_run {
-            archive.delete(&deletion).await.context("the deletion is incomplete; repeat the command")?;
+            let delete = async {
+                // The other part of a run may not have been uploaded yet.
+                for other in archives.iter().filter(|other| !std::ptr::eq(**other, *archive)) {
+                    other.put_tombstones(&deletion).await?;
+                }
+                archive.delete(&deletion).await
+            };
+            delete.await.context("the deletion is incomplete; repeat the command")?;
         }
         (histories, records) = (histories + deletion.histories, records + deletion.records);
         run_ids.extend(deletion.runs.into_values().map(|run| run.run_id));

@@ -1,6 +1,6 @@
 //! The flags that say where an archive is, and the search for a namespace in it.
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use bristlecone_storage::runtime::Tasks;
 
 use crate::archive::Archive;
@@ -53,7 +53,14 @@ impl Location {
     pub async fn namespaces(&self) -> anyhow::Result<Vec<Namespace>> {
         let mut namespaces: Vec<Namespace> = Vec::new();
         for store in std::iter::once(&self.histories).chain(&self.records) {
-            for archive in Archive::all(store, &self.tasks).await? {
+            let archives = Archive::all(store, &self.tasks).await?;
+            // An unmounted directory or a mistyped URI must not pass as an archive without runs.
+            ensure!(
+                !archives.is_empty(),
+                "there is no archive at {}; use the URI that `temporal operator namespace describe` shows",
+                store.uri()
+            );
+            for archive in archives {
                 let id = archive.namespace_id();
                 if namespaces.iter().all(|known| known.id() != id) {
                     let open = |store: &Store| Archive::new(store.clone(), self.tasks.clone(), id);
@@ -61,10 +68,6 @@ impl Location {
                     namespaces.push(Namespace { name: archive.describe().await?.name, histories, records });
                 }
             }
-        }
-        if namespaces.is_empty() {
-            let uri = self.histories.uri();
-            bail!("there is no archive at {uri}; use the URI that `temporal operator namespace describe` shows");
         }
         Ok(namespaces)
     }

@@ -4,7 +4,7 @@ use bristlecone_proto::backup::ClusterDescription;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use super::source::{Source, describe_origin, description};
+use super::source::{Source, describe_origin, description, point_or_newest};
 use crate::backup::{BaseSummary, Error, PointRef, Summary, TimeRange, format_time};
 use crate::cli::Outcome;
 use crate::cli::cluster::{Output, table};
@@ -28,10 +28,12 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         let summary = repository.summary().await?;
         is_faulty |= summary.bases.iter().any(|base| base.incomplete_points > 0);
         let points: Vec<&PointRef> = summary.points.iter().filter(|point| args.all || point.ends_run).collect();
-        let cluster = description(repository, summary.points.last()).await;
+        let newest = if summary.points.is_empty() { None } else { Some(point_or_newest(repository, None).await?) };
+        let (id, newest) = (repository.cluster_id(), newest.as_ref());
+        let cluster = description(repository, newest).await;
         match args.output {
-            Output::Json => clusters.push(cluster_json(repository.cluster_id(), cluster.as_ref(), &summary, &points)),
-            Output::Table => print_cluster(repository.cluster_id(), cluster.as_ref(), &summary, &points),
+            Output::Json => clusters.push(cluster_json(id, cluster.as_ref(), &summary, newest, &points)),
+            Output::Table => print_cluster(id, cluster.as_ref(), &summary, newest, &points),
         }
     }
     match args.output {
@@ -42,7 +44,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     Ok(if is_faulty { Outcome::Unhealthy } else { Outcome::Done })
 }
 
-fn cluster_json(id: &str, cluster: Option<&ClusterDescription>, summary: &Summary, points: &[&PointRef]) -> Value {
+fn cluster_json(
+    id: &str,
+    cluster: Option<&ClusterDescription>,
+    summary: &Summary,
+    newest: Option<&PointRef>,
+    points: &[&PointRef],
+) -> Value {
     let range =
         |it: &TimeRange| json!({ "from": format_time(it.from), "until": format_time(it.until), "points": it.points });
     json!({
@@ -52,7 +60,7 @@ fn cluster_json(id: &str, cluster: Option<&ClusterDescription>, summary: &Summar
         "clone": cluster.map(|it| it.is_clone),
         "bytes": total_bytes(summary),
         "log_bytes": summary.log_bytes,
-        "latest": summary.points.last().map(point_json),
+        "latest": newest.map(point_json),
         "points": points.iter().copied().map(point_json).collect::<Value>(),
         "ranges": summary.ranges().iter().map(range).collect::<Value>(),
         "bases": summary.bases.iter().map(base_json).collect::<Value>(),
@@ -75,11 +83,17 @@ fn base_json(base: &BaseSummary) -> Value {
     })
 }
 
-fn print_cluster(id: &str, cluster: Option<&ClusterDescription>, summary: &Summary, points: &[&PointRef]) {
+fn print_cluster(
+    id: &str,
+    cluster: Option<&ClusterDescription>,
+    summary: &Summary,
+    newest: Option<&PointRef>,
+    points: &[&PointRef],
+) {
     let (total, log) = (HumanBytes(total_bytes(summary)), HumanBytes(summary.log_bytes));
     print_line(format_args!("Cluster {id}: {total}, of which the log is {log}"));
     print_line(format_args!("Identity: {}", describe_origin(cluster)));
-    match summary.points.last() {
+    match newest {
         Some(point) => print_line(format_args!("Newest restore point: {} ({})", point.id, format_time(point.time))),
         None => print_line("No restore point."),
     }

@@ -11,7 +11,7 @@ mod status;
 mod verify;
 
 pub(super) use self::restore::open_store;
-pub(super) use self::source::{Retry, byte_progress};
+pub(super) use self::source::{Retry, byte_progress, point_or_newest};
 use super::Outcome;
 use super::cluster::client::Target;
 

@@ -12,7 +12,7 @@ use bristlecone_storage::vfs::{RealVfs, Vfs};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
-use super::source::{Source, byte_progress, describe_origin};
+use super::source::{Source, byte_progress, describe_origin, point_or_newest};
 use crate::backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
 use crate::cli::Outcome;
 use crate::cli::cluster::Output;
@@ -80,10 +80,19 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     }
     target.require_vacant()?;
     let repository = args.source.open().await?;
-    let plan = repository.open_point(&args.find_point(&repository).await?).await?;
-    let uncovered = args.uncovered_time(&repository, &plan.name).await?;
+    let point = args.find_point(&repository).await?;
+    repository.with_lease(&point, Box::pin(restore_point(&args, target, &repository, &point)), Result::is_err).await?
+}
 
-    let _lock = vfs.lock(&args.data_dir)?;
+async fn restore_point(
+    args: &Args,
+    target: Target<'_>,
+    repository: &Repository,
+    point: &PointRef,
+) -> anyhow::Result<Outcome> {
+    let plan = repository.open_point(point).await?;
+    let uncovered = args.uncovered_time(repository, point).await?;
+    let _lock = target.vfs.lock(&args.data_dir)?;
     let options = args.options();
     if target.interrupted(&plan, options)?.is_some() {
         stdio::report(format_args!(
@@ -92,10 +101,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         ));
     }
     let (bar, progress) = byte_progress(Some(options.groups(&plan).into_iter().map(GroupPlan::stored_bytes).sum()))?;
-    let restore = restore::restore(target, open_store, &repository, &plan, options, progress);
-    let outcome = repository.with_lease(&plan.name, Box::pin(restore), Result::is_err).await;
+    let outcome = restore::restore(target, open_store, repository, &plan, options, progress).await;
     bar.finish_and_clear();
-    let summary = outcome?.with_context(|| format!("cannot restore point {}", plan.name.id))?;
+    let summary = outcome.with_context(|| format!("cannot restore point {}", plan.name.id))?;
     let warnings = warnings(&plan, summary, uncovered);
     match args.output {
         Output::Json => print_line(format_args!("{:#}", args.to_json(&plan, summary, &warnings))),
@@ -128,11 +136,13 @@ impl Args {
     }
 
     async fn find_point(&self, repository: &Repository) -> anyhow::Result<PointRef> {
-        let by_time = self.to.map_or(PointSelector::Latest, PointSelector::Time);
-        let point = repository.find_point(&self.point.clone().map_or(by_time, PointSelector::Id)).await?;
+        let point = match self.to.filter(|_| self.point.is_none()) {
+            Some(time) => repository.find_point(&PointSelector::Time(time)).await?,
+            None => point_or_newest(repository, self.point.as_deref()).await?,
+        };
         if let Some(gap) = self.gap(&point).filter(|gap| *gap > POINT_INTERVAL) {
             ensure!(
-                repository.find_point(&PointSelector::Latest).await? != point,
+                point_or_newest(repository, None).await? != point,
                 "the backups end at {}, which is {} before --to: the cluster was idle, or its later writes were not \
                  backed up. To restore that point, pass --point {} instead",
                 format_time(point.time),

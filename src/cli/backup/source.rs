@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::bail;
 use bristlecone_machine::time::{Units, parse_duration};
 use bristlecone_proto::backup::ClusterDescription;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_storage::runtime::{Clock, SystemClock, Tasks};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::backup::{Error, Keys, PointRef, PointSelector, Progress, Repository, format_time};
@@ -108,11 +108,19 @@ pub(super) fn describe_origin(cluster: Option<&ClusterDescription>) -> String {
     }
 }
 
+/// Finds the point with this id, or else the newest.
+pub(in crate::cli) async fn point_or_newest(repository: &Repository, id: Option<&str>) -> Result<PointRef, Error> {
+    match id {
+        Some(id) => repository.find_point(&PointSelector::Id(id.into())).await,
+        None => repository.newest_point(SystemClock.wall()).await,
+    }
+}
+
 /// Returns a line for each cluster: the most recent first, but clones last.
 async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> {
     let mut choices = Vec::new();
     for repository in repositories {
-        let newest = match repository.find_point(&PointSelector::Latest).await {
+        let newest = match repository.newest_point(SystemClock.wall()).await {
             Ok(point) => Some(point),
             Err(Error::NoMatch(_)) => None,
             Err(error) => return Err(error),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use indicatif::{HumanBytes, HumanCount};
 use serde_json::json;
 
-use super::source::{Source, byte_progress};
-use crate::backup::{Error, PointRef, PointSelector, Verified};
+use super::source::{Source, byte_progress, point_or_newest};
+use crate::backup::{Error, PointRef, Verified};
 use crate::cli::Outcome;
 use crate::cli::cluster::Output;
 use crate::cli::output::print_line;
@@ -29,7 +29,7 @@ pub(in crate::cli) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repository = args.source.open().await?;
     // This also rejects `--all` if there is no point, which must not pass as a successful check.
-    let selected = repository.find_point(&args.point.map_or(PointSelector::Latest, PointSelector::Id)).await?;
+    let selected = point_or_newest(&repository, args.point.as_deref()).await?;
     let points = if args.all { repository.all_points().await? } else { vec![selected.clone()] };
     let (bar, progress) = byte_progress(Some(0))?;
     let lengthened = bar.clone();

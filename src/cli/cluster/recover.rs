@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 
 use self::backup::Download;
 use super::Output;
-use crate::backup::{GroupPlan, Keys, PointRef, PointSelector, Repository};
+use crate::backup::{GroupPlan, Keys, PointRef, Repository};
 use crate::blob::BlobUri;
 use crate::cli::Outcome;
 use crate::cli::backup::{Retry, byte_progress};
@@ -69,9 +69,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     };
     let mut download = None;
     if let Some(from) = &args.from {
-        let point = args.point.clone().map_or(PointSelector::Latest, PointSelector::Id);
         let temp_dir = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
-        let opened = Download::open(open(from)?, &point, &temp_dir).await;
+        let opened = Download::open(open(from)?, args.point.as_deref(), &temp_dir).await;
         download = Some(Arc::new(opened.with_context(|| format!("cannot use the backups in {from}"))?));
     }
     let spinner = ProgressBar::new_spinner().with_message("Reading all rows");

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::ensure;
+use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::ResumeClusterRequest;
 use bristlecone_proto::record::Restore;
 use futures::future::join_all;
@@ -63,24 +64,33 @@ pub(super) async fn run(Args { force, allow_outbound, target }: Args) -> anyhow:
     Ok(Outcome::Done)
 }
 
-/// Fails if a node of the source responds and accepts writes. The server looks for new restore points, but a source
-/// that is idle or has lost one group's quorum stores none. Only the operator has the credentials to ask its nodes.
+/// Fails if a node of the source responds, unless it was read-only before the restore point was taken. The server looks
+/// for new restore points, but a source that is idle or has lost one group's quorum stores none. Only the operator has
+/// the credentials to ask its nodes.
 async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Result<()> {
     let (connection, source) = (target.resolve()?, &restore.source_cluster_id);
-    let running = async |address: &String| {
+    let ask = async |address: &String| {
         let mut admin = Admin::new(connection.connector.channel(address, Some(SOURCE_TIMEOUT)).ok()?);
         let cluster = timeout(SOURCE_TIMEOUT, client::status(&mut admin)).await.ok()?.ok()?.cluster?;
         // The new cluster may have the same addresses.
-        (cluster.cluster_id == *source && HoldKind::of(&cluster) != Some(HoldKind::ReadOnly)).then(|| address.clone())
+        (cluster.cluster_id == *source).then(|| (address.clone(), cluster))
     };
-    let found: Vec<String> =
-        join_all(restore.source_addresses.iter().map(running)).await.into_iter().flatten().collect();
-    if !found.is_empty() {
-        bail!(
-            "cluster {source}, from which this one was restored, is still running at {}. Both would run the same \
-             workflows. Stop it for good and repeat the command, or pass --force",
-            found.join(", ")
-        );
-    }
+    let (read_only, running): (Vec<_>, Vec<_>) = (join_all(restore.source_addresses.iter().map(ask)).await)
+        .into_iter()
+        .flatten()
+        .partition(|(_, cluster)| HoldKind::of(cluster) == Some(HoldKind::ReadOnly));
+    ensure!(
+        running.is_empty(),
+        "cluster {source}, from which this one was restored, is still running at {}. Both would run the same \
+         workflows. Stop it for good and repeat the command, or pass --force",
+        running.into_iter().map(|(address, _)| address).collect::<Vec<_>>().join(", ")
+    );
+    let held_since = read_only.iter().filter_map(|(_, cluster)| cluster.hold?.since).map(|it| nanos(&it)).max();
+    ensure!(
+        held_since <= restore.point_time.as_ref().map(nanos),
+        "cluster {source} accepted writes after point {}, from which this one was restored. Run `bristlecone backup \
+         run` there and restore that point, or pass --force to lose those writes",
+        restore.point_id
+    );
     Ok(())
 }

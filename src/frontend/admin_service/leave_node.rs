@@ -1,6 +1,6 @@
 //! `LeaveNode` moves a live node's replicas to other nodes, then removes it from the cluster.
 
-use bristlecone_machine::reply::code;
+use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::admin::{LeaveNodeRequest, LeaveNodeResponse};
 use bristlecone_proto::node::{SetMemberState, meta_call};
 use bristlecone_proto::record::member::State;
@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::super::Result;
 use super::quorum::Survey;
+use super::remove_node::check_silence;
 use super::{Admin, POLL_INTERVAL, STATUS_TIMEOUT};
 use crate::metadata::{META_GROUP, placement};
 
@@ -23,13 +24,16 @@ pub(crate) async fn leave_node(
     if admin.meta.view().member(node_id).is_some_and(|member| member.state() == State::Removed) {
         return Ok(LeaveNodeResponse { replicas_left: 0 });
     }
-    if admin.member_state(node_id)? != State::Leaving {
+    if !request.only_waits && admin.member_state(node_id)? != State::Leaving {
         admin.require_other_active_member(node_id)?;
         let keeps_replication_factor = !request.force;
         if keeps_replication_factor {
             admin.meta.catch_up().await?;
             let survey = Survey::take(admin).await;
             admin.meta.view().check_replication_without(node_id, |other| survey.responds(other))?;
+            if !survey.responds(node_id) {
+                check_silence(node_id, &survey)?;
+            }
         }
         // The metadata leader checks again, because several nodes may be asked to leave at once.
         let change =
@@ -37,6 +41,9 @@ pub(crate) async fn leave_node(
         admin.meta.call(meta_call::Kind::SetMemberState(change), deadline).await?;
     }
     loop {
+        if is_staying(admin, node_id) && admin.meta.catch_up().await.is_ok() && is_staying(admin, node_id) {
+            return Err(reply::failed_precondition(format!("the leave of node {node_id} was cancelled")));
+        }
         let mut left = replicas_on(admin, node_id).await;
         if left == 0 {
             // Check the quorums too, because a leader stops listing the node as a voter before that change commits.
@@ -56,6 +63,10 @@ pub(crate) async fn leave_node(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+fn is_staying(admin: &Admin, node_id: u64) -> bool {
+    admin.meta.view().member(node_id).is_some_and(|member| !matches!(member.state(), State::Leaving | State::Removed))
 }
 
 /// Returns how many groups still depend on the node. This is the larger of two counts: the shards that the shard map

@@ -68,7 +68,7 @@ async fn remove(
     Ok(())
 }
 
-fn check_silence(node_id: u64, survey: &Survey) -> Result<()> {
+pub(super) fn check_silence(node_id: u64, survey: &Survey) -> Result<()> {
     let (silence, needed) = (survey.silence(node_id).as_secs(), REMOVABLE_AFTER.as_secs());
     if silence >= needed {
         return Ok(());

@@ -18,6 +18,8 @@ use crate::metadata::hold::{self, HoldKind};
 const MISSED_POINTS: u32 = 3;
 /// The longest wait for that.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// How far the source's clock may be ahead, in nanoseconds.
+const CLOCK_DIFFERENCE_MAX: i64 = 600 * 1_000_000_000;
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -79,7 +81,12 @@ async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<P
     let root = ctx.blobs.open(&restore.source_backup_uri.parse()?)?;
     // Only names are listed, so no key is needed.
     let source = Repository::new(&root, &restore.source_cluster_id, None, ctx.tasks.clone(), Arc::clone(&ctx.entropy));
-    let newest = || timeout(LIST_TIMEOUT, source.find_point(&PointSelector::Latest));
+    let newest = || {
+        // A point that a wrong clock has dated in the future must not hide new ones.
+        let present = PointSelector::Time(ctx.clock.wall().saturating_add(CLOCK_DIFFERENCE_MAX));
+        let source = &source;
+        timeout(LIST_TIMEOUT, async move { source.find_point(&present).await })
+    };
     let first = newest().await??;
     let age = Duration::from_nanos(ctx.clock.wall().saturating_sub(first.time).try_into().unwrap_or(0));
     let silence = admin.backup.settings().point_interval().saturating_mul(MISSED_POINTS).min(SILENCE_MAX);

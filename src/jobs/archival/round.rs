@@ -88,6 +88,7 @@ impl<'a> Round<'a> {
         if !planted::has(Bug::ArchiveNotChecked) {
             candidates = self.check_expired(candidates).await;
         }
+        candidates = self.skip_deleted(candidates).await;
         if self.wanted.history {
             candidates = self.upload_histories(candidates).await;
         }

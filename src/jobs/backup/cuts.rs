@@ -175,7 +175,7 @@ impl Session<'_> {
         let (id, leaders) = (self.agent.context().entropy.next() as u64, survey.by_leader());
         let wire_limit = i64::try_from(limit.as_nanos()).ok().map(duration);
         let holds = leaders.clone().into_iter().map(|(node, group_ids)| {
-            self.ask(node, call::Kind::Hold(Hold { id, group_ids, limit: wire_limit }), limit)
+            self.ask(node, call::Kind::Hold(Hold { id, group_ids, limit: wire_limit, is_last: false }), limit)
         });
         let held = join_all(holds).await;
         let time = self.now();

@@ -445,7 +445,8 @@ impl Ledger {
         if cut.is_repeat || self.progress.damage.iter().any(|damage| damage.base_id == base_id && is_open(damage)) {
             return;
         }
-        self.current_as_of = Some(cut.time);
+        let newest = self.newest.as_ref().filter(|newest| newest.cut.time == cut.time);
+        self.current_as_of = Some(newest.map_or(cut.time, |newest| newest.idle_until.max(cut.time)));
         let has_chain = self.newest_base().is_some();
         let progress = self.edit();
         if let Some(upload) = progress.upload.take_if(|upload| upload.id == base_id) {

@@ -153,7 +153,10 @@ async fn post(call: &Call<'_>, to: &callback::Nexus, completion: &Completion, ti
         Err(HttpError::Timeout) if planted::has(Bug::CallbackTimeoutIgnored) => return Ok(()),
         Err(error @ HttpError::Timeout) => (error, "request-timeout"),
         // An operator can allow the address, so this is retried too.
-        Err(error @ HttpError::Forbidden(_)) => (error, "address-not-allowed"),
+        Err(error @ HttpError::Forbidden(_)) => {
+            let failed = Failed::no_response(error.to_string(), "address-not-allowed");
+            return Err(Failed { is_destination_down: false, ..failed });
+        }
         Err(error @ (HttpError::Transport(_) | HttpError::ResponseTooLarge)) => (error, "unknown-error"),
     };
     Err(Failed::no_response(error.to_string(), outcome))

@@ -141,10 +141,11 @@ fn each_row(
 
 fn new_cluster(source: Cluster, restore: &Restore, feature_level: u32) -> Cluster {
     // Workflows must not go back to request ids that an earlier restore has retired.
-    let Restore { request_id_version, mut earlier, timeline, point_time, resumed, .. } =
+    let Restore { request_id_version, mut earlier, timeline, point_time, resumed, source_cluster_id, .. } =
         source.restore.unwrap_or_default();
     if timeline != 0 {
-        earlier.push(Restore { timeline, point_time, resumed: resumed.or(restore.point_time), ..Restore::default() });
+        let resumed = resumed.or(restore.point_time);
+        earlier.push(Restore { source_cluster_id, timeline, point_time, resumed, ..Restore::default() });
         earlier.drain(..earlier.len().saturating_sub(EARLIER_RESTORES_MAX));
     }
     Cluster {

@@ -61,12 +61,13 @@ impl BackupAgent {
             ("", None) => return Err(reply::invalid_argument("the cluster has no backup destination; pass --to URI")),
             (given, _) => given.parse::<BlobUri>().map_err(|e| reply::invalid_argument(e.to_string()))?.to_string(),
         };
-        if let Some(clone) = view.cluster.restore.as_ref().filter(|_| view.is_isolated())
-            && !self.open_store(&uri)?.list_dirs(&clone.source_cluster_id).await.map_err(unusable)?.is_empty()
-        {
-            return Err(reply::failed_precondition(format!(
-                "this cluster is a clone, and {uri} has the original's backups; choose another destination"
-            )));
+        let clone = view.cluster.restore.iter().filter(|_| view.is_isolated());
+        for ancestor in clone.flat_map(|it| it.earlier.iter().chain([it])).map(|it| &it.source_cluster_id) {
+            if !ancestor.is_empty() && !self.open_store(&uri)?.list_dirs(ancestor).await.map_err(unusable)?.is_empty() {
+                return Err(reply::failed_precondition(format!(
+                    "this cluster is a clone, and {uri} has the original's backups; choose another destination"
+                )));
+            }
         }
         let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == uri);
         let access = match self.probe_members(&uri, deadline).await {

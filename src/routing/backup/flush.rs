@@ -1,11 +1,14 @@
 //! Has a last restore point stored when a node stops, so that a cleanly stopped cluster is complete in its backup.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::Feature;
-use bristlecone_proto::backup::{Flush, call};
+use bristlecone_proto::backup::{Flush, Hold, call};
+use bristlecone_proto::raft::GroupStatus;
+use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::BackupAgent;
@@ -14,18 +17,30 @@ use crate::routing::Result;
 use crate::routing::errors::unavailable;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a shard is paused. This covers the flush and the rest of the shutdown.
+pub(super) const LAST_PAUSE: Duration = Duration::from_secs(7);
+const PAUSE_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl BackupAgent {
     /// Waits until continuous backup has every write that was acknowledged before this call. It gives up with a warning
     /// after 5 s. It returns at once if there is no continuous backup, or that has no base.
-    pub async fn flush(&self) {
+    ///
+    /// `ending` are the shards that lose their quorum with this node. They are paused first, so that their other voters
+    /// acknowledge no write after the last point.
+    pub async fn flush(&self, ending: &[GroupStatus]) {
         let (view, deadline) = (self.ctx.meta.view(), Instant::now() + FLUSH_TIMEOUT);
         let has_base = view.backup.progress.as_ref().is_some_and(|progress| progress.base.is_some());
         let is_understood = view.has_feature(Feature::BackupVerification) || self.members() == [self.ctx.me];
         if !(is_continuous(&view.backup) && has_base && is_understood) {
             return;
         }
+        let pauses = ending.iter().flat_map(|shard| &shard.voters).collect::<BTreeSet<_>>().into_iter().map(|voter| {
+            let group_ids = ending.iter().map(|shard| shard.group_id).collect();
+            let hold = Hold { group_ids, is_last: true, ..Hold::default() };
+            self.ask(*voter, call::Kind::Hold(hold), Instant::now() + PAUSE_CALL_TIMEOUT)
+        });
+        join_all(pauses).await;
         loop {
             let coordinator = self.ctx.meta.group().leadership().borrow().leader.unwrap_or(self.ctx.me);
             match self.ask(coordinator, call::Kind::Flush(Flush {}), deadline).await {

@@ -8,6 +8,7 @@ use bristlecone_raft::{Error, Group, Position};
 use futures::future::{join_all, try_join_all};
 
 use super::BackupAgent;
+use super::flush::LAST_PAUSE;
 use crate::metadata::group_name;
 use crate::routing::Result;
 use crate::routing::errors::unavailable;
@@ -30,6 +31,11 @@ impl BackupAgent {
     }
 
     pub(super) fn hold(&self, hold: &Hold) -> Result<()> {
+        if hold.is_last {
+            let groups = hold.group_ids.iter().filter_map(|id| self.ctx.groups.group(*id));
+            groups.for_each(|group| group.pause_proposals(LAST_PAUSE));
+            return Ok(());
+        }
         let limit = hold.limit.and_then(|limit| Duration::try_from(limit).ok()).unwrap_or_default().min(HOLD_MAX);
         for id in &hold.group_ids {
             self.replica(*id)?.hold(hold.id, limit).map_err(|error| hold_failure(*id, &error))?;

@@ -8,6 +8,7 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::archival::{
     self, SHORT_RETENTION, close_run, is_stored, wait_archived, wait_purged, wait_status,
 };
+use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::{Cluster, until};
@@ -78,6 +79,33 @@ async fn a_deleted_run_is_not_listed_and_not_archived_again() {
     archival::set_retention(&api, SHORT_RETENTION).await;
     join_all(runs.iter().map(|(id, run_id)| wait_purged(&api, id, run_id))).await;
     assert_only_archived(&api, &store, &kept).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_cluster_does_not_upload_a_deleted_run_again() {
+    let (mut cluster, api, root) = start("archive-restored").await;
+    let store = Directory::new(format!("{root}/east/team"));
+    let mut runs = archive_runs(&cluster, &api, &["first"]).await;
+    store.stop();
+    runs.extend([("deleted", close_run(&api, "deleted", &()).await), ("kept", close_run(&api, "kept", &()).await)]);
+    wait_status(&cluster, 1, "the backlog", |status| status["backlog"] == 2 && is_failing(status)).await;
+    let backups = Backups { uri: format!("{root}-backups"), key_file: None, environment: Vec::new() };
+    backups.run(&cluster, &[]).await;
+    store.start();
+    wait_archived(&cluster, 1).await;
+    cluster.kill_all();
+    let unmounted = offline(&store, &format!("delete -w deleted --all-runs --visibility-from {root}/unmounted"));
+    crate::assert_error(&unmounted, "there is no archive at");
+    crate::assert_success(&offline(&store, "delete -w deleted --all-runs"));
+
+    let mut restored = Cluster::unstarted("archive-restored-2", 1);
+    archival::configure(&mut restored, &root);
+    crate::assert_success(&restored.restore(1, &["--from", &backups.uri]));
+    restored.start_all();
+    crate::wait_cli_success(&restored, 1, &["resume"]).await;
+    wait_archived(&restored, 1).await;
+    runs.remove(1);
+    assert_only_archived(&Api::new(&restored.addresses()), &store, &runs).await;
 }
 
 /// Starts a node whose namespace archives to `east/team` below the returned URI.

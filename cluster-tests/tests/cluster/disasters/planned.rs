@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::object_store::ObjectStore;
@@ -11,7 +12,7 @@ use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, within};
 
 use super::{Operator, section};
-use crate::wait_cli_error;
+use crate::{wait_cli_error, wait_cli_success};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
@@ -49,6 +50,18 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
     assert!(api.count("TaskQueue = 'unpolled'").await.expect("counted") > 0);
     wait_cli_error(&old, 1, &["resume"], "held read-only for a move").await;
     old.assert_no_node_exited();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_point_from_before_the_source_was_read_only_is_not_resumed() {
+    let (old, store) = (Cluster::start("stale-from", 1).await, ObjectStore::directory());
+    let backups = Backups::in_store(&store);
+    wait_cli_success(&old, 1, &["hold"]).await;
+    backups.run(&old, &[]).await;
+    Api::new(&old.addresses()).start("late", "W", "q", &(), "late").await.expect("started");
+    wait_cli_success(&old, 1, &["hold", "--read-only"]).await;
+    let new = Cluster::restored("stale-to", 1, &["--from", &backups.uri]).await;
+    wait_cli_error(&new, 1, &["resume"], "accepted writes after point").await;
 }
 
 /// Starts workflows until the cluster is read-only, and returns those that were acknowledged.

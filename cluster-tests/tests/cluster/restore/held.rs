@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
+use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, leader_of};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape::{get, metric};
@@ -131,6 +132,12 @@ async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
         NamespaceConfig { history_archival_state: enabled, history_archival_uri: archive, ..Default::default() };
     let rejection = archival::update(&api, config).await.expect_err("a clone");
     assert!(rejection.message().contains("--clone"), "{rejection}");
+
+    let elsewhere = Backups { uri: format!("{uri}-of-clone"), key_file: None, environment: Vec::new() };
+    elsewhere.run(&clone, &[]).await;
+    let second = Cluster::restored("restore-clone-2", 1, &["--from", &elsewhere.uri, "--clone"]).await;
+    wait_cli_success(&second, 1, &["resume"]).await;
+    crate::assert_error(&second.command(1, "backup", &["run", "--to", &uri]), "has the original's backups");
 }
 
 #[tokio::test(flavor = "multi_thread")]

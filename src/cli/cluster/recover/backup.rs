@@ -9,8 +9,8 @@ use anyhow::{Context, ensure};
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::StateStore;
 
-use crate::backup::{GroupPlan, PointSelector, Repository, RestorePlan};
-use crate::cli::backup::open_store;
+use crate::backup::{GroupPlan, Repository, RestorePlan};
+use crate::cli::backup::{open_store, point_or_newest};
 use crate::node::SystemEntropy;
 use crate::node::restore::Loader;
 
@@ -29,9 +29,9 @@ pub(super) struct Download {
 struct TemporaryDir(PathBuf);
 
 impl Download {
-    /// Opens a point, and creates an empty store in a new subdirectory of `parent`.
-    pub async fn open(repository: Repository, point: &PointSelector, parent: &Path) -> anyhow::Result<Self> {
-        let point = repository.find_point(point).await?;
+    /// Opens a point, by default the newest, and creates an empty store in a new subdirectory of `parent`.
+    pub async fn open(repository: Repository, point: Option<&str>, parent: &Path) -> anyhow::Result<Self> {
+        let point = point_or_newest(&repository, point).await?;
         ensure!(!point.is_inconsistent, "point {} is itself recovered; pass the regular backups as --from", point.id);
         let plan = repository.open_point(&point).await.map_err(|error| with_remedy(error.into()))?;
         let dir = parent.join(format!("bristlecone-recover-{:032x}", SystemEntropy.next()));

@@ -1,4 +1,4 @@
-//! Looks for expired runs in the archive, before the cluster's copy of them is purged.
+//! Looks for runs in the archive: before the cluster's copy of an expired one is purged, and before a late upload.
 //!
 //! # Contract
 //! A part counts as archived only if it is read back intact now, or if an operator has deleted the run from the
@@ -6,10 +6,16 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_machine::ArchiveParts;
+use bristlecone_machine::time::UnixNanos;
 use futures::{StreamExt, stream};
 
 use super::{Candidate, RECORDS_BYTES, Round, UPLOADS_MAX};
 use crate::archive::{self, Archive};
+
+/// A run that has been due for this many nanoseconds may have been uploaded and deleted already: by a round that failed
+/// later, or by the cluster that this one was restored from. Other runs save the request.
+const LATE: UnixNanos = 2_000_000_000;
 
 impl Round<'_> {
     /// Corrects `closed.archived` of the expired runs, and returns the runs that are not delayed.
@@ -23,6 +29,20 @@ impl Round<'_> {
         }
         others.extend(expired);
         others
+    }
+
+    /// Counts the parts of runs that an operator has deleted from the archive as archived, and returns the runs that are
+    /// not delayed.
+    pub(super) async fn skip_deleted(&self, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
+        if self.wanted.history {
+            let uri = &self.namespace.history_archival_uri;
+            candidates = self.skip_deleted_part(uri, |parts| &mut parts.history, candidates).await;
+        }
+        if self.wanted.visibility {
+            let uri = &self.namespace.visibility_archival_uri;
+            candidates = self.skip_deleted_part(uri, |parts| &mut parts.visibility, candidates).await;
+        }
+        candidates
     }
 
     /// Returns whether the round has used the namespace's current URIs, states and retention. If not, its expired runs
@@ -76,35 +96,48 @@ impl Round<'_> {
             by_key.entry(candidate.run.records_key.clone()).or_default().push(candidate);
         }
         let checks = stream::iter(by_key).map(|(key, runs)| self.check_object(archive, key, runs));
-        let checked = checks.buffer_unordered(UPLOADS_MAX).concat().await;
-        let checks = stream::iter(checked).map(|it| self.check_deletion(archive, it)).buffer_unordered(UPLOADS_MAX);
-        checks.collect::<Vec<_>>().await.into_iter().flatten().collect()
+        checks.buffer_unordered(UPLOADS_MAX).concat().await
     }
 
     /// Checks the records object that `candidates` were written to.
     async fn check_object(&self, archive: &Archive, key: String, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
         let _memory = self.archiver.reserve(&self.namespace.visibility_archival_uri, RECORDS_BYTES / 2).await;
         match if self.is_delayed() { Ok(false) } else { archive.has_records_object(&key).await } {
-            Ok(is_intact) => candidates.iter_mut().for_each(|it| it.closed.archived.visibility = is_intact),
+            Ok(is_intact) => {
+                candidates.iter_mut().for_each(|it| it.closed.archived.visibility = is_intact);
+                if !is_intact {
+                    // The archive may have lost the description too.
+                    self.archiver.forget_description(&self.namespace.id);
+                }
+            }
             Err(error) => candidates.drain(..).for_each(|it| self.delay(&it.run, &error)),
         }
         candidates
     }
 
-    /// Keeps a missing record from being uploaded if its run was deleted from the archive.
-    async fn check_deletion(&self, archive: &Archive, mut candidate: Candidate) -> Option<Candidate> {
-        if candidate.closed.archived.visibility {
-            return Some(candidate);
-        }
-        if self.is_delayed() {
-            self.delay(&candidate.run, "");
-            return None;
-        }
-        let is_deleted = archive.is_deleted(&candidate.identity()).await;
-        candidate.closed.archived.visibility =
-            is_deleted.inspect_err(|error| self.delay(&candidate.run, error)).ok()?;
-        // The archive may have lost the description too.
-        self.archiver.forget_description(&self.namespace.id);
-        Some(candidate)
+    async fn skip_deleted_part(
+        &self,
+        uri: &str,
+        part: fn(&mut ArchiveParts) -> &mut bool,
+        candidates: Vec<Candidate>,
+    ) -> Vec<Candidate> {
+        let late = self.archiver.ctx.clock.wall().saturating_sub(LATE);
+        let (suspects, mut others): (Vec<_>, Vec<_>) = candidates
+            .into_iter()
+            .partition(|it| (it.closed.is_expired || it.run.due < late) && !*part(&mut { it.closed.archived }));
+        let Some(archive) = self.open(uri, &suspects).await else { return others };
+        let archive = &archive;
+        let check = |mut it: Candidate| async move {
+            if self.is_delayed() {
+                self.delay(&it.run, "");
+                return None;
+            }
+            let is_deleted = archive.is_deleted(&it.identity()).await;
+            *part(&mut it.closed.archived) = is_deleted.inspect_err(|error| self.delay(&it.run, error)).ok()?;
+            Some(it)
+        };
+        let checked: Vec<_> = stream::iter(suspects).map(check).buffer_unordered(UPLOADS_MAX).collect().await;
+        others.extend(checked.into_iter().flatten());
+        others
     }
 }
