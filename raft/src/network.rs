@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use crate::NodeId;
-use crate::config::RaftConfig;
+use crate::config::{RaftConfig, replication_time};
 use crate::frame::{self, AppendHead, AppendResponse, Kind, Quarantine, Status, TransferRequest, TransferResponse};
 use crate::pacing::{LastStall, Pace};
 use crate::pipeline::Pipeline;
@@ -38,6 +38,9 @@ use crate::snapshot::{SnapshotData, Snapshots};
 use crate::tombstone;
 use crate::transport::{Lane, Transport, TransportError};
 use crate::types::{self, LogId, Member, TypeConfig, Vote};
+
+/// With this many doublings, appends get through at 128 KB per second.
+const DOUBLINGS_MAX: u32 = 5;
 
 pub(crate) type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -62,6 +65,8 @@ pub(crate) struct Peer {
     /// The highest log id that the replica has acknowledged.
     acknowledged: Mutex<Option<LogId>>,
     quarantined: AtomicBool,
+    /// How often the time that an append gets for its bytes is doubled, because the link has been too slow for it.
+    doublings: AtomicU32,
     pub pace: Arc<Pace>,
 }
 
@@ -167,6 +172,22 @@ impl Link {
 }
 
 impl Peer {
+    /// Returns the time to allow for replicating `bytes`.
+    pub fn transfer_time(&self, bytes: usize) -> Duration {
+        replication_time(bytes) * (1 << self.doublings.load(Ordering::Relaxed))
+    }
+
+    /// Adapts [`Peer::transfer_time`] to an append that `took` this much of its `timeout`. Without that, a slow link would
+    /// carry the same entries for ever.
+    pub fn note_transfer(&self, took: Duration, timeout: Duration) {
+        let doublings = self.doublings.load(Ordering::Relaxed);
+        if took >= timeout {
+            self.doublings.store(DOUBLINGS_MAX.min(doublings + 1), Ordering::Relaxed);
+        } else if took < timeout / 8 && doublings > 0 {
+            self.doublings.store(doublings - 1, Ordering::Relaxed);
+        }
+    }
+
     pub fn is_quarantined(&self) -> bool {
         self.quarantined.load(Ordering::Acquire)
     }

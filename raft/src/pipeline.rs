@@ -22,12 +22,14 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use tokio::time::{Instant, Sleep};
 
 use crate::NodeId;
-use crate::config::replication_time;
 use crate::frame::{self, AppendResponse, Status};
 use crate::network::{Link, Peer, Rpc, decode_append_response, encode_append, quarantine_error, status_error};
 use crate::pacing::Pacer;
 use crate::transport::{Lane, TransportError};
 use crate::types::{LogId, TypeConfig};
+
+/// A smaller append says little about the speed of its link.
+const LARGE_BYTES: usize = 64 << 10;
 
 type Request = AppendEntriesRequest<TypeConfig>;
 type Outcome = Rpc<StreamAppendResult<TypeConfig>>;
@@ -173,7 +175,7 @@ where
         let frame = encode_append(self.link.shared.group, &request);
         let bytes = frame.len();
         self.bytes_in_flight += bytes;
-        let timeout = self.timeout + replication_time(self.bytes_in_flight);
+        let timeout = self.timeout + self.peer.transfer_time(self.bytes_in_flight);
         let previous = request.prev_log_id;
         let mut response = self.link.transport.call(self.to, self.lane, frame, timeout);
         if planted::has(Bug::StandbyCounted) && self.pacer.is_on_standby() {
@@ -199,6 +201,9 @@ where
         };
         let sent = self.in_flight.pop_front()?;
         self.bytes_in_flight -= sent.bytes;
+        if sent.bytes >= LARGE_BYTES && !matches!(response, Err(TransportError::Unreachable)) {
+            self.peer.note_transfer(if response.is_ok() { sent.sent_at.elapsed() } else { sent.timeout }, sent.timeout);
+        }
         let outcome = self.handle_response(&sent, response);
         let Ok(Ok(matched)) = outcome else {
             self.ended = true;

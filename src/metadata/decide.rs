@@ -362,6 +362,9 @@ fn set_member_state(
     }
     let mut member = (**known).clone();
     if member.state() != wanted {
+        if request.only_if_leaving && member.state() != State::Leaving {
+            return Err(reply::plain(reply::code::ABORTED, format!("node {} is no longer leaving", member.node_id)));
+        }
         check_concurrent_changes(view, &member, &request.relies_on)?;
         if request.keeps_replication_factor {
             view.check_replication_without(member.node_id, |_| true)?;
@@ -434,6 +437,7 @@ mod member_tests {
             state: state.into(),
             relies_on: relies_on.to_vec(),
             keeps_replication_factor: state == State::Leaving,
+            only_if_leaving: false,
         };
         let (rows, _) = decide(view, meta_call::Kind::SetMemberState(change), 0).map_err(|rejection| rejection.code)?;
         Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))

@@ -113,7 +113,7 @@ impl DataDir {
 
     /// Returns the files and directories with fixed names that the next start will need, of those that exist now.
     pub fn needed_files(&self) -> Vec<PathBuf> {
-        let paths = ["identity", KEYRING_FILE, "log", "log.mark", "state/CURRENT"].map(|name| self.dir.join(name));
+        let paths = ["identity", KEYRING_FILE, "log.mark", "state/CURRENT"].map(|name| self.dir.join(name));
         paths.into_iter().filter(|path| self.vfs.exists(path).unwrap_or(true)).collect()
     }
 

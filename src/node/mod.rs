@@ -407,7 +407,8 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     }
     env.tasks.spawn(feature_level::reconcile(Arc::clone(&reconciler), me.clone()));
     reconciler::spawn(&reconciler, &env, me, seeds, &fatal_sender);
-    env.tasks.spawn(restart_check::watch(config.clone(), env.clone(), identity.node_id, node_tls, Arc::clone(health)));
+    let (node_id, log) = (identity.node_id, reconciler.groups.log().clone());
+    env.tasks.spawn(restart_check::watch(config.clone(), env.clone(), node_id, node_tls, Arc::clone(health), log));
     repair::spawn_checks(&reconciler, &env);
     env.tasks.spawn_service("namespace deletion", namespace_deletion.run());
     env.tasks.spawn_service("worker deployments", crate::jobs::deployments::run(frontend.clone()));

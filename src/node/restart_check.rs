@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_proto::node::FileProblems;
+use bristlecone_storage::log::Log;
 use bristlecone_storage::vfs::Vfs;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
@@ -35,17 +36,17 @@ pub trait ConfigSource: Debug + Send + Sync {
 }
 
 /// Keeps the node's report on its files up to date; runs until the node stops.
-pub(super) async fn watch(config: NodeConfig, env: Env, node_id: u64, tls: NodeTls, health: Arc<Health>) {
+pub(super) async fn watch(config: NodeConfig, env: Env, node_id: u64, tls: NodeTls, health: Arc<Health>, log: Log) {
     let Some(source) = config.source.clone() else { return };
     let data = config.data_dir.as_ref().map(|dir| Arc::new(DataDir::existing(Arc::clone(&env.vfs), dir)));
     let files = data.as_ref().map(|data| data.needed_files()).unwrap_or_default();
     let threads = Arc::new(Semaphore::new(HUNG_READS_MAX));
     loop {
         let (began, source, data) = (Instant::now(), Arc::clone(&source), data.clone());
-        let (files, vfs) = (files.clone(), Arc::clone(&env.vfs));
+        let (files, log, vfs) = (files.clone(), log.clone(), Arc::clone(&env.vfs));
         let check = move || {
             let mut found = source.check();
-            let own = data.and_then(|data| check_data(&data, &*vfs, &files).err());
+            let own = data.and_then(|data| check_data(&data, &*vfs, &files, &log).err());
             found.errors.extend(own.map(|error| format!("{error:#}")));
             Ok(found)
         };
@@ -62,9 +63,14 @@ pub(super) async fn watch(config: NodeConfig, env: Env, node_id: u64, tls: NodeT
     }
 }
 
-fn check_data(data: &DataDir, vfs: &dyn Vfs, files: &[PathBuf]) -> anyhow::Result<()> {
+fn check_data(data: &DataDir, vfs: &dyn Vfs, files: &[PathBuf], log: &Log) -> anyhow::Result<()> {
     for file in files {
         ensure!(vfs.exists(file)?, "{} is missing from the data directory", file.display());
+    }
+    for file in log.segment_paths() {
+        // The log may have freed the segment meanwhile.
+        let is_missing = !vfs.exists(&file)? && log.segment_paths().contains(&file);
+        ensure!(!is_missing, "{} is missing from the data directory", file.display());
     }
     data.identity()?;
     data.keyring().map(drop)

@@ -103,7 +103,9 @@ async fn two_servers_form_a_cluster_and_one_learns_of_its_removal() {
     let leave = async {
         loop {
             // An election can fail the call.
-            drop(admin.leave_node(LeaveNodeRequest { node_id: joined.node_id, force: true, only_waits: false }).await);
+            drop(
+                admin.leave_node(LeaveNodeRequest { node_id: joined.node_id, force: true, ..Default::default() }).await,
+            );
         }
     };
     tokio::select! {

@@ -55,7 +55,7 @@ pub async fn leave(world: Arc<World>, node: Arc<SimNode>) {
             drop(
                 timeout(
                     CALL_TIMEOUT,
-                    admin(&world, &asked).leave_node(LeaveNodeRequest { node_id, force: true, only_waits: false }),
+                    admin(&world, &asked).leave_node(LeaveNodeRequest { node_id, force: true, ..Default::default() }),
                 )
                 .await,
             );

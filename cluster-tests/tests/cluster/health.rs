@@ -97,7 +97,7 @@ async fn a_file_that_would_stop_a_restart_makes_the_cluster_unhealthy() {
             fs::write(path, content).expect("written");
         }
     }
-    for path in ["log.mark", "state/CURRENT"].map(|name| own(&mut cluster, name)) {
+    for path in ["log.mark", "log/00000001.seg", "state/CURRENT"].map(|name| own(&mut cluster, name)) {
         fs::rename(&path, format!("{path}.moved")).expect("moved");
         wait_unhealthy(&cluster, 1, &path).await;
         fs::rename(format!("{path}.moved"), &path).expect("moved back");

@@ -10,6 +10,7 @@ use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::admin::LeaveNodeRequest;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::admin::leave_node_request::Step;
 
 use super::{assert_error, assert_success, json, status_with_leaders, wait_cli_success};
 
@@ -182,7 +183,7 @@ async fn nodes_join_and_leave_by_command() {
     cluster.wait_healthy().await;
     // A command that has seen its leave begin must not begin it again after `undrain`.
     let mut admin = AdminServiceClient::new(connect(&cluster.address(2)).await.expect("connected"));
-    let retry = admin.leave_node(LeaveNodeRequest { node_id: node, force: false, only_waits: true }).await;
+    let retry = admin.leave_node(LeaveNodeRequest { node_id: node, force: false, step: Step::Wait.into() }).await;
     assert!(retry.expect_err("the node is active").message().contains("was cancelled"));
     assert_success(&cluster.cli(2, &["leave", "n1"]));
     let ended = cluster.node(1).wait_for_exit(TIMEOUT).await;

@@ -164,6 +164,19 @@ async fn cluster_with(config: RaftConfig) -> Cluster {
     cluster
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_follower_catches_up_over_a_link_that_is_too_slow_for_the_first_timeout() {
+    let cluster = Cluster::of_three(79).await;
+    let (mut shard, [_, slow]) = lead(&cluster).await;
+    let began = Instant::now();
+    cluster.network.delay_responses(slow, cluster.config.append_timeout * 2);
+    shard.put(1, "a", &vec![7; 1 << 20]).await.expect("a decision");
+    while shard.group.status().matched[&slow] < shard.group.status().last_index {
+        assert!(began.elapsed() < Duration::from_secs(60), "the entry is sent for ever");
+        sleep(100 * MILLI).await;
+    }
+}
+
 /// Returns the leader of an idle group, and its followers. The first follower responds faster than the second.
 async fn lead(cluster: &Cluster) -> (Driver, [NodeId; 2]) {
     let shard = cluster.lead(1).await;

@@ -3,13 +3,10 @@
 use std::time::Duration;
 
 use bristlecone_proto::admin::LeaveNodeRequest;
-use tokio::time::Instant;
+use bristlecone_proto::admin::leave_node_request::Step;
 
 use super::super::Outcome;
 use super::client::{Target, find, print_change, status, wait_with_retries, with_deadline};
-
-/// The deadline of the call that begins the leave.
-const BEGIN_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
@@ -29,19 +26,14 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let timeout = Duration::from_secs(args.timeout);
     let mut admin = args.target.connect(timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    // After a first response, a retry only waits, so that it cannot restart a leave that `undrain` has cancelled.
-    let mut only_waits = false;
-    let leave = async |time: Duration| {
-        let (sent, mut request) = (Instant::now(), LeaveNodeRequest { node_id, force: args.force, only_waits });
-        if !only_waits {
-            let first = admin.leave_node(with_deadline(request, time.min(BEGIN_TIME))).await?;
-            if first.get_ref().replicas_left == 0 || time <= BEGIN_TIME {
-                return Ok(first);
-            }
-            (only_waits, request.only_waits) = (true, true);
+    let mut left = 0;
+    for step in [Step::Begin, Step::Wait] {
+        let request = LeaveNodeRequest { node_id, force: args.force, step: step.into() };
+        let leave = async |time| admin.leave_node(with_deadline(request, time)).await;
+        left = wait_with_retries(timeout, leave).await?.replicas_left;
+        if left == 0 {
+            break;
         }
-        admin.leave_node(with_deadline(request, time.saturating_sub(sent.elapsed()))).await
-    };
-    let left = wait_with_retries(timeout, leave).await?.replicas_left;
+    }
     Ok(print_change(args.target.output, node_id, "has left the cluster", left, "replicas"))
 }

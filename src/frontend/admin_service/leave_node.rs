@@ -1,6 +1,7 @@
 //! `LeaveNode` moves a live node's replicas to other nodes, then removes it from the cluster.
 
 use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::admin::leave_node_request::Step;
 use bristlecone_proto::admin::{LeaveNodeRequest, LeaveNodeResponse};
 use bristlecone_proto::node::{SetMemberState, meta_call};
 use bristlecone_proto::record::member::State;
@@ -24,7 +25,7 @@ pub(crate) async fn leave_node(
     if admin.meta.view().member(node_id).is_some_and(|member| member.state() == State::Removed) {
         return Ok(LeaveNodeResponse { replicas_left: 0 });
     }
-    if !request.only_waits && admin.member_state(node_id)? != State::Leaving {
+    if request.step() != Step::Wait && admin.member_state(node_id)? != State::Leaving {
         admin.require_other_active_member(node_id)?;
         let keeps_replication_factor = !request.force;
         if keeps_replication_factor {
@@ -36,8 +37,12 @@ pub(crate) async fn leave_node(
             }
         }
         // The metadata leader checks again, because several nodes may be asked to leave at once.
-        let change =
-            SetMemberState { node_id, state: State::Leaving.into(), keeps_replication_factor, relies_on: Vec::new() };
+        let change = SetMemberState {
+            node_id,
+            state: State::Leaving.into(),
+            keeps_replication_factor,
+            ..SetMemberState::default()
+        };
         admin.meta.call(meta_call::Kind::SetMemberState(change), deadline).await?;
     }
     loop {
@@ -45,12 +50,15 @@ pub(crate) async fn leave_node(
             return Err(reply::failed_precondition(format!("the leave of node {node_id} was cancelled")));
         }
         let mut left = replicas_on(admin, node_id).await;
+        if request.step() == Step::Begin {
+            return Ok(LeaveNodeResponse { replicas_left: left.max(1) });
+        }
         if left == 0 {
             // Check the quorums too, because a leader stops listing the node as a voter before that change commits.
             let survey = Survey::take(admin).await;
             left = u32::try_from(survey.groups_needing(node_id).len()).unwrap_or(u32::MAX);
-            if left == 0 {
-                match admin.remove(node_id, &survey, deadline).await {
+            if left == 0 && !is_staying(admin, node_id) {
+                match admin.remove(node_id, true, &survey, deadline).await {
                     Ok(()) => return Ok(LeaveNodeResponse { replicas_left: 0 }),
                     // Another node left concurrently, so the survey is stale. Take a new one.
                     Err(rejection) if rejection.code == code::ABORTED && Instant::now() + POLL_INTERVAL < deadline => {}

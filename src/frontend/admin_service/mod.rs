@@ -161,7 +161,13 @@ impl Admin {
     /// Permanently removes a member, unless a concurrent removal has made the survey stale. A running node is shut down
     /// gracefully first, because after its removal the other nodes reject its connections and it cannot finish its
     /// work.
-    async fn remove(&self, node_id: u64, survey: &quorum::Survey, deadline: Instant) -> Result<()> {
+    async fn remove(
+        &self,
+        node_id: u64,
+        only_if_leaving: bool,
+        survey: &quorum::Survey,
+        deadline: Instant,
+    ) -> Result<()> {
         if survey.responds(node_id) {
             let stopped_by = deadline.checked_sub(REMOVAL_RESERVE).unwrap_or(deadline);
             drop(timeout_at(stopped_by, self.retire(node_id, deadline)).await);
@@ -170,6 +176,7 @@ impl Admin {
             node_id,
             state: State::Removed.into(),
             relies_on: survey.others(node_id),
+            only_if_leaving,
             ..SetMemberState::default()
         };
         self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())

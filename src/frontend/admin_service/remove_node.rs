@@ -61,7 +61,7 @@ async fn remove(
         check_silence(node_id, &survey)?;
         admin.meta.view().check_replication_without(node_id, |other| survey.responds(other))?;
     }
-    admin.remove(node_id, &survey, deadline).await?;
+    admin.remove(node_id, false, &survey, deadline).await?;
     if !needing.is_empty() {
         tracing::warn!(peer = node_id, shards = ?needing, "removed a node although shards have no quorum without it");
     }

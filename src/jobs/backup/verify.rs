@@ -18,10 +18,12 @@ use tokio::time::{Instant, sleep};
 
 use super::ledger::{DAMAGE_MAX, Ledger};
 use super::{Attempt, Session, Step};
-use crate::backup::{BasePoints, Error, Inventory, PointRef, PruneOptions};
+use crate::backup::{BasePoints, Error, Inventory, PointRef, PointSelector, PruneOptions};
 use crate::metadata::backup::verify_interval;
 
 const LIST_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The oldest point is looked for once in this many point intervals.
+const OLDEST_CHECK_ROUNDS: u64 = 12;
 /// Pruning reads a base back, so it runs only this often, unless the retention is short.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
@@ -36,11 +38,14 @@ struct Backoff {
 impl Session<'_> {
     pub(super) async fn verify_and_prune(&self) {
         let (mut verifying, mut pruning, mut next_listing) = (Backoff::default(), Backoff::default(), Instant::now());
-        loop {
+        for round in 0_u64.. {
             let tick = self.agent.settings().point_interval();
             sleep(tick).await;
             let progress = self.read(|ledger| ledger.progress().clone());
             let Some(newest) = progress.point.as_ref().filter(|_| self.clocks.is_trusted()) else { continue };
+            if round % OLDEST_CHECK_ROUNDS == 0 && self.is_oldest_gone(&progress).await {
+                next_listing = Instant::now();
+            }
             let is_due = self.is_verification_due(&progress, newest, tick);
             if verifying.is_over() && (is_due || Instant::now() >= next_listing) {
                 let is_done = self.note(Step::Verify, self.verify(&progress, newest, is_due).await);
@@ -56,6 +61,12 @@ impl Session<'_> {
                 next_listing = Instant::now();
             }
         }
+    }
+
+    /// Returns whether someone else has pruned the backups.
+    async fn is_oldest_gone(&self, progress: &Progress) -> bool {
+        let (Some(oldest), Ok(repository)) = (&progress.oldest, self.repository()) else { return false };
+        matches!(repository.find_point(&PointSelector::Time(nanos(oldest))).await, Err(Error::NoMatch(_)))
     }
 
     fn is_verification_due(&self, progress: &Progress, newest: &PointSummary, tick: Duration) -> bool {

@@ -373,6 +373,11 @@ impl Log {
         self.owner.shared.busy_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
+    /// Returns the paths of the segment files that are in use.
+    pub fn segment_paths(&self) -> Vec<PathBuf> {
+        self.owner.shared.state.lock().segments.paths()
+    }
+
     /// Returns current statistics.
     pub fn stats(&self) -> LogStats {
         let Shared { state, files, .. } = &*self.owner.shared;

@@ -5,6 +5,7 @@
 //! Its group metadata is not needed either, because every later segment starts with a checkpoint of all groups.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::files::SegmentFile;
@@ -38,6 +39,10 @@ impl Segments {
 
     pub(super) fn file(&self, number: u64) -> Option<Arc<SegmentFile>> {
         self.used.get(&number)?.file.clone()
+    }
+
+    pub(super) fn paths(&self) -> Vec<PathBuf> {
+        self.used.values().filter_map(|segment| Some(segment.file.as_ref()?.path.clone())).collect()
     }
 
     pub(super) fn first(&self) -> Option<u64> {

@@ -76,7 +76,7 @@ pub(super) async fn replica_moves(cluster: &TestCluster) -> anyhow::Result<()> {
     world.add_node();
     until("the new node", async || is_formed(world)).await?;
     let request =
-        LeaveNodeRequest { node_id: leader.id().context("the node has no id")?, force: true, only_waits: false };
+        LeaveNodeRequest { node_id: leader.id().context("the node has no id")?, force: true, ..Default::default() };
     let has_left =
         async || admin(world, &other).leave_node(request).await.is_ok_and(|it| it.get_ref().replicas_left == 0);
     until("the node to leave", has_left).await?;
