@@ -1,7 +1,7 @@
 //! Detects when this process is starved of CPU or disk time.
 //!
 //! # Contract
-//! Four times a second, a task records how late it was woken or how long the log has been waiting for the disk,
+//! Four times a second, a task records how late it was woken or how long a write has been waiting for the disk,
 //! whichever is greater. A node that is consistently late while its peers are not is stalled, for example by a
 //! container limit, a noisy neighbour or a failing disk. A stalled node gives up leadership, because a slow leader
 //! delays every request, whereas a slow follower delays none. If all nodes are late, the cause is load, and leadership
@@ -16,6 +16,8 @@ use tokio::time::Instant;
 
 /// Interval between samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// A write to the state store may wait this long for its buffer, as it does under heavy load, without counting as late.
+pub const STORE_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Number of samples in the sliding window, which covers five seconds.
 const WINDOW_SAMPLES: usize = 20;
 /// A node is stalled if its median delay is at least `DELAY_MIN` and at least `PEER_FACTOR` times that of its peers.

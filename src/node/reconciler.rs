@@ -111,12 +111,13 @@ pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
     }
 }
 
-/// Measures stalls: how late a timer fires, or how long the log has been waiting for the disk, whichever is longer.
+/// Measures stalls: how late a timer fires, or how long the log or the state store has been waiting for the disk.
 async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
     loop {
         let due = Instant::now() + stall::SAMPLE_INTERVAL;
         sleep_until(due).await;
-        ctx.clocks.stall_detector.record_delay(due.elapsed().max(ctx.groups.log().busy_for()));
+        let store = ctx.shard_context.store.blocked_for().saturating_sub(stall::STORE_WAIT_MAX);
+        ctx.clocks.stall_detector.record_delay(due.elapsed().max(ctx.groups.log().busy_for()).max(store));
         ctx.groups.set_starved(ctx.clocks.is_starved());
     }
 }

@@ -62,7 +62,9 @@ impl BackupAgent {
             (given, _) => given.parse::<BlobUri>().map_err(|e| reply::invalid_argument(e.to_string()))?.to_string(),
         };
         let clone = view.cluster.restore.iter().filter(|_| view.is_isolated());
-        for ancestor in clone.flat_map(|it| it.earlier.iter().chain([it])).map(|it| &it.source_cluster_id) {
+        let ancestors: Vec<_> =
+            clone.flat_map(|it| it.earlier.iter().chain([it])).map(|it| &it.source_cluster_id).collect();
+        for ancestor in ancestors {
             if !ancestor.is_empty() && !self.open_store(&uri)?.list_dirs(ancestor).await.map_err(unusable)?.is_empty() {
                 return Err(reply::failed_precondition(format!(
                     "this cluster is a clone, and {uri} has the original's backups; choose another destination"

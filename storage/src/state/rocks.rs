@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use metrics::{Histogram, histogram};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::statistics::Ticker;
 use rocksdb::{
     Cache, DB, DBRawIterator, Env, ErrorKind, IngestExternalFileOptions, Options, ReadOptions, ReadTier, Snapshot,
@@ -60,7 +60,7 @@ pub use tuning::RocksOptions;
 
 /// A [`StateStore`] backed by RocksDB.
 pub struct RocksStore {
-    _throttle: CompactionThrottle,
+    throttle: CompactionThrottle,
     writer: BufferedWriter,
     reclaimer: Reclaimer,
     db: Arc<DB>,
@@ -70,6 +70,8 @@ pub struct RocksStore {
     persisted_reads: ReadOptions,
     /// Appends to the write buffer hold this lock in shared mode. Changes that bypass the buffer hold it exclusively.
     order: RwLock<()>,
+    /// When each write that has to wait began, oldest first.
+    blocked_writes: Mutex<Vec<Instant>>,
     /// The error that stopped the store.
     poisoned: OnceLock<String>,
     corruption: OnceLock<Error>,
@@ -145,7 +147,7 @@ impl RocksStore {
         let failed = |error: io::Error| io_error(directory, &error);
         let writer = BufferedWriter::start(Arc::clone(&db), buffer_bytes).map_err(failed)?;
         Ok(Self {
-            _throttle: CompactionThrottle::start(Arc::clone(&db), writer.written_rows()).map_err(failed)?,
+            throttle: CompactionThrottle::start(Arc::clone(&db), writer.written_rows()).map_err(failed)?,
             writer,
             reclaimer: Reclaimer::start(Arc::clone(&db), directory.to_owned(), is_writable).map_err(failed)?,
             db,
@@ -153,6 +155,7 @@ impl RocksStore {
             cache,
             persisted_reads,
             order: RwLock::new(()),
+            blocked_writes: Mutex::default(),
             poisoned: OnceLock::new(),
             corruption: OnceLock::new(),
             options,
@@ -265,6 +268,20 @@ impl RocksStore {
         self.writer.try_append(batches).map_err(|error| self.write_failed(error))
     }
 
+    fn write_blocking(&self, batches: &[Batch]) -> Result<()> {
+        if !self.writer.accepts(batches) {
+            // Drain before taking the lock, so that little is left to drain while writes are blocked.
+            self.drain()?;
+            let _exclusive = self.order.write();
+            return self.write_now(batches);
+        }
+        let _shared = self.order.read();
+        while !self.try_append(batches)? {
+            self.drain()?;
+        }
+        Ok(())
+    }
+
     /// Bypasses the write buffer. The caller holds `order` exclusively.
     fn write_now(&self, batches: &[Batch]) -> Result<()> {
         self.writer.write_through(batches).map_err(|error| self.write_failed(error))
@@ -323,18 +340,14 @@ impl StateStore for RocksStore {
     }
 
     fn write(&self, batches: &[Batch]) -> Result<()> {
-        self.check_running()?;
-        if !self.writer.accepts(batches) {
-            // Drain before taking the lock, so that little is left to drain while writes are blocked.
-            self.drain()?;
-            let _exclusive = self.order.write();
-            return self.write_now(batches);
+        if self.try_write(batches)? {
+            return Ok(());
         }
-        let _shared = self.order.read();
-        while !self.try_append(batches)? {
-            self.drain()?;
-        }
-        Ok(())
+        let began = Instant::now();
+        self.blocked_writes.lock().push(began);
+        let written = self.write_blocking(batches);
+        self.blocked_writes.lock().retain(|other| *other != began);
+        written
     }
 
     fn try_write(&self, batches: &[Batch]) -> Result<bool> {
@@ -375,7 +388,9 @@ impl StateStore for RocksStore {
             return self.flush_now();
         }
         self.flush_now()?;
-        self.db.ingest_external_file_opts(&how, paths).map_err(|error| self.write_failed(error))
+        let ingested =
+            self.throttle.exempting(&self.db, paths.len(), || self.db.ingest_external_file_opts(&how, paths));
+        ingested.map_err(|error| self.write_failed(error))
     }
 
     fn load(&self, batches: &[Batch], staging: &Path) -> Result<()> {
@@ -443,6 +458,10 @@ impl StateStore for RocksStore {
             unflushed: self.property(properties::SIZE_ALL_MEM_TABLES)? + self.writer.bytes_len() as u64,
             cache: self.cache.get_usage() as u64,
         })
+    }
+
+    fn blocked_for(&self) -> Duration {
+        self.blocked_writes.lock().first().map_or(Duration::ZERO, Instant::elapsed)
     }
 
     fn activity(&self) -> Result<Activity> {

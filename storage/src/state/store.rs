@@ -268,6 +268,11 @@ pub trait StateStore: Read + Sync + 'static {
     fn activity(&self) -> Result<Activity> {
         Ok(Activity::default())
     }
+
+    /// Returns how long the oldest write in progress has been waiting. Never blocks.
+    fn blocked_for(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// The flushes, compactions and block cache lookups of a store. Totals start when the store is opened.

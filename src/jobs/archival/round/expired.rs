@@ -121,7 +121,7 @@ impl Round<'_> {
         part: fn(&mut ArchiveParts) -> &mut bool,
         candidates: Vec<Candidate>,
     ) -> Vec<Candidate> {
-        let late = self.archiver.ctx.clock.wall().saturating_sub(LATE);
+        let late = self.archiver.ctx.time().saturating_sub(LATE);
         let (suspects, mut others): (Vec<_>, Vec<_>) = candidates
             .into_iter()
             .partition(|it| (it.closed.is_expired || it.run.due < late) && !*part(&mut { it.closed.archived }));

@@ -430,6 +430,20 @@ fn snapshots_replace_rows_at_every_level() {
     assert_eq!(rows(subject.store()), Ok(expected));
 }
 
+#[test]
+fn the_many_files_of_a_large_snapshot_do_not_stall_writes() {
+    let (mut source, target) = (DiskSubject::new(), DiskSubject::new());
+    let row = |number: u32| batch(|batch| batch.put(format!("k{number:06}").as_bytes(), &noise(number, 2_000)));
+    source.store().write(&(0..8_000).map(row).collect::<Vec<_>>()).expect("the write succeeds");
+    let scratch = source.scratch().expect("the store supports snapshots");
+    let files = source.store().view().export(&[KeyRange::new(&b"k"[..], &b"l"[..])], &scratch).expect("exported");
+    assert!(files.len() > throttle::L0_STOP as usize);
+    // Rows in level 0 keep the files that overlap them from going to a lower level.
+    target.store().write(&(0..8_000).step_by(10).map(row).collect::<Vec<_>>()).expect("the write succeeds");
+    target.store().ingest(&files, &Batch::default()).expect("the ingest succeeds");
+    assert!(!target.store().activity().expect("the store is running").is_stalled);
+}
+
 /// Returns incompressible bytes that differ for each `number`.
 fn noise(number: u32, bytes: usize) -> Vec<u8> {
     let words = (0u32..).map(|at| crc32c::crc32c(&[number.to_le_bytes(), at.to_le_bytes()].concat()));

@@ -3,6 +3,9 @@
 //! Every level-0 file contains rows of all slots, so each compaction rewrites the entire next level. Compacting more
 //! files together therefore reduces write amplification. However, a visibility query has to seek in every level-0
 //! file. The throttle lets files accumulate under heavy load and has them compacted a few seconds after it ends.
+//!
+//! RocksDB stops all writes while level 0 has too many files. The files of a snapshot usually go there, and compacting
+//! them can take minutes, so the throttle raises that limit by their number until they are gone.
 
 use std::io;
 use std::sync::Arc;
@@ -11,13 +14,18 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use rocksdb::DB;
+use parking_lot::Mutex;
+use rocksdb::{DB, properties};
 
 /// Number of level-0 files that triggers a compaction under normal load.
 pub(super) const L0_TRIGGER_NORMAL: i32 = 8;
 /// The compaction trigger under heavy load. Together, this many level-0 files are about as large as the next level.
 pub(super) const L0_TRIGGER_BUSY: i32 = 32;
 
+/// Writes slow down and stop only at multiples of the highest compaction trigger, so that level-0 files can accumulate
+/// while a large compaction runs.
+pub(super) const L0_SLOWDOWN: i32 = 2 * L0_TRIGGER_BUSY;
+pub(super) const L0_STOP: i32 = 3 * L0_TRIGGER_BUSY;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The load is heavy if this many rows are written per CPU core in one sample interval. That is equivalent to about 700
 /// workflow starts. Rows count before they are coalesced, because the store is flushed as the Raft log grows.
@@ -27,7 +35,11 @@ const COOLDOWN_SAMPLES: u32 = 3;
 
 /// A thread that samples the write load and adjusts the compaction trigger. Dropping this stops the thread.
 #[derive(Debug)]
-pub(super) struct CompactionThrottle(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
+pub(super) struct CompactionThrottle {
+    thread: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
+    /// How many level-0 files do not count towards the limits for writes.
+    exempt: Arc<Mutex<u64>>,
+}
 
 impl CompactionThrottle {
     /// Starts the thread. `written` counts the rows that are written to the store, from 0.
@@ -35,22 +47,49 @@ impl CompactionThrottle {
         let (stop, stopped) = mpsc::channel();
         let cores = thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
         let mut monitor = LoadMonitor { busy_rows: BUSY_ROWS * cores, written: 0, busy_for: 0 };
+        // The last process may have ended just after an ingest.
+        let exempt = Arc::new(Mutex::new(0));
+        set_exempt(&db, &mut exempt.lock(), level0_files(&db).saturating_sub(L0_TRIGGER_BUSY as u64));
+        let shared = Arc::clone(&exempt);
         let thread = thread::Builder::new().name("state-throttle".into()).spawn(move || {
             while stopped.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 monitor.sample(&db, written.load(Ordering::Relaxed));
+                let mut exempt = shared.lock();
+                let left = level0_files(&db).min(*exempt);
+                set_exempt(&db, &mut exempt, left);
             }
         })?;
-        Ok(Self(Some((stop, thread))))
+        Ok(Self { thread: Some((stop, thread)), exempt })
+    }
+
+    /// Runs `ingest`, which adds this many `files` to `db`, without letting them stall later writes.
+    pub fn exempting<T>(&self, db: &DB, files: usize, ingest: impl FnOnce() -> T) -> T {
+        let mut exempt = self.exempt.lock();
+        let raised = *exempt + files as u64;
+        set_exempt(db, &mut exempt, raised);
+        ingest()
     }
 }
 
 impl Drop for CompactionThrottle {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.0.take() {
+        if let Some((stop, thread)) = self.thread.take() {
             drop(stop);
             // Wait for the thread, because its database handle keeps the directory locked.
             drop(thread.join());
         }
+    }
+}
+
+fn level0_files(db: &DB) -> u64 {
+    db.property_int_value(properties::num_files_at_level(0)).ok().flatten().unwrap_or(0)
+}
+
+fn set_exempt(db: &DB, exempt: &mut u64, files: u64) {
+    if std::mem::replace(exempt, files) != files {
+        let [slowdown, stop] = [L0_SLOWDOWN, L0_STOP].map(|limit| (limit as u64 + files).to_string());
+        // RocksDB applies the options even if it cannot write its options file, and that file is never read.
+        drop(db.set_options(&[("level0_slowdown_writes_trigger", &slowdown), ("level0_stop_writes_trigger", &stop)]));
     }
 }
 
@@ -82,7 +121,7 @@ impl LoadMonitor {
 
 #[cfg(test)]
 mod tests {
-    use rocksdb::{WaitForCompactOptions, properties};
+    use rocksdb::WaitForCompactOptions;
 
     use super::super::{RocksOptions, tuning};
     use super::*;

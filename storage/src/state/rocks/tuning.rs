@@ -116,10 +116,8 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     tuned.set_write_buffer_size((options.memtable_bytes / 2 - options.buffer_bytes()).max(1 << 20));
     tuned.set_max_write_buffer_number(2);
     tuned.set_level_zero_file_num_compaction_trigger(throttle::L0_TRIGGER_NORMAL);
-    // Slow down writes only at twice the highest compaction trigger, so that level-0 files can accumulate while a large
-    // compaction runs.
-    tuned.set_level_zero_slowdown_writes_trigger(2 * throttle::L0_TRIGGER_BUSY);
-    tuned.set_level_zero_stop_writes_trigger(3 * throttle::L0_TRIGGER_BUSY);
+    tuned.set_level_zero_slowdown_writes_trigger(throttle::L0_SLOWDOWN);
+    tuned.set_level_zero_stop_writes_trigger(throttle::L0_STOP);
     tuned.set_memtable_prefix_bloom_ratio(0.02);
     tuned.set_max_background_jobs(options.background_jobs.max(2));
     tuned.set_bytes_per_sync(1 << 20);
