@@ -104,7 +104,9 @@ impl Round<'_> {
         let _memory = self.archiver.reserve(&self.namespace.visibility_archival_uri, RECORDS_BYTES / 2).await;
         match if self.is_delayed() { Ok(false) } else { archive.has_records_object(&key).await } {
             Ok(is_intact) => {
-                candidates.iter_mut().for_each(|it| it.closed.archived.visibility = is_intact);
+                for candidate in &mut candidates {
+                    candidate.closed.archived.visibility = is_intact;
+                }
                 if !is_intact {
                     // The archive may have lost the description too.
                     self.archiver.forget_description(&self.namespace.id);
