@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::archival::terminate;
 use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::load::Load;
@@ -56,9 +57,12 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
 async fn a_point_from_before_the_source_was_read_only_is_not_resumed() {
     let (old, store) = (Cluster::start("stale-from", 1).await, ObjectStore::directory());
     let backups = Backups::in_store(&store);
+    let api = Api::new(&old.addresses());
+    let run_id = api.start("late", "W", "q", &(), "late").await.expect("started");
     wait_cli_success(&old, 1, &["hold"]).await;
     backups.run(&old, &[]).await;
-    Api::new(&old.addresses()).start("late", "W", "q", &(), "late").await.expect("started");
+    // An ordinary hold accepts the writes of operators.
+    terminate(&api, "late", &run_id).await;
     wait_cli_success(&old, 1, &["hold", "--read-only"]).await;
     let new = Cluster::restored("stale-to", 1, &["--from", &backups.uri]).await;
     wait_cli_error(&new, 1, &["resume"], "accepted writes after point").await;
