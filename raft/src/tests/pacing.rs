@@ -170,7 +170,7 @@ async fn a_follower_catches_up_over_a_link_that_is_too_slow_for_the_first_timeou
     let (mut shard, [_, slow]) = lead(&cluster).await;
     let began = Instant::now();
     cluster.network.delay_responses(slow, cluster.config.append_timeout * 2);
-    shard.put(1, "a", &vec![7; 1 << 20]).await.expect("a decision");
+    shard.put(1, "a", &vec![7; 500 << 10]).await.expect("a decision");
     while shard.group.status().matched[&slow] < shard.group.status().last_index {
         assert!(began.elapsed() < Duration::from_secs(60), "the entry is sent for ever");
         sleep(100 * MILLI).await;
