@@ -100,6 +100,17 @@ pub fn owns(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId, run_id: &str
     Ok(indexed_workflow_id(rows, slot, &id.namespace_id, run_id)?.is_some_and(|listed| listed == id.encoded_id))
 }
 
+/// Returns whether a run exists and is in the entity's namespace.
+///
+/// # Errors
+/// Fails if the store cannot be read.
+pub fn is_in_namespace(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId, run_id: &str) -> Result<bool, Error> {
+    match head(rows, slot, run_id)? {
+        Some(head) if !head.namespace_id.is_empty() => Ok(head.namespace_id == id.namespace_id),
+        Some(_) | None => owns(rows, slot, id, run_id),
+    }
+}
+
 /// Reads the entity record. Returns `None` if it is absent or cannot be decoded.
 ///
 /// # Errors

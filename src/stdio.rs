@@ -43,6 +43,14 @@ pub fn report(message: impl std::fmt::Display) {
     }
 }
 
+/// Returns whether the queue for standard error is at least half full.
+pub fn is_stderr_half_full() -> bool {
+    STDERR.get().is_some_and(|stream| {
+        let state = stream.shared.state.lock();
+        state.lines >= QUEUE_LINES_MAX / 2 || state.bytes >= QUEUE_BYTES_MAX / 2
+    })
+}
+
 /// Waits until all queued lines are written, for at most two seconds.
 pub fn flush() {
     let deadline = Instant::now() + EXIT_WAIT;

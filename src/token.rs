@@ -15,12 +15,15 @@
 //! after the restore point could match a different history here, so only the tokens of activities and of Nexus
 //! completions are valid across timelines.
 
+use std::sync::Arc;
+
 use bristlecone_proto::entity::{
     ActivityTaskToken, HistoryPageToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken,
 };
 use bristlecone_storage::planted::{self, Bug};
 use bytes::{BufMut, Bytes, BytesMut};
 use hmac::{Hmac, KeyInit, Mac};
+use parking_lot::RwLock;
 use prost::Message;
 use sha2::Sha256;
 
@@ -118,17 +121,28 @@ impl Token for ActivityChangeToken {
 #[error("not a token of this cluster")]
 pub struct BadToken;
 
-/// Seals and opens tokens with a cluster's key.
+/// Seals and opens tokens with a cluster's keys. Clones share the keys.
 #[derive(Clone)]
 pub struct Tokens {
-    keyed: Hmac<Sha256>,
+    keys: Arc<RwLock<Keys>>,
     timeline: u64,
+}
+
+struct Keys {
+    signing: Hmac<Sha256>,
+    /// The other keys whose tokens are accepted.
+    others: Vec<Hmac<Sha256>>,
 }
 
 impl Tokens {
     /// Creates a signer from the cluster's token key.
     pub fn new(key: &[u8]) -> Self {
-        Self { keyed: Hmac::new_from_slice(key).expect("HMAC accepts keys of any length"), timeline: 0 }
+        Self { keys: Arc::new(RwLock::new(Keys { signing: keyed(key), others: Vec::new() })), timeline: 0 }
+    }
+
+    /// Signs with `signing` from now on, and accepts only the tokens of that key and of `others`.
+    pub fn set_keys<'a>(&self, signing: &[u8], others: impl Iterator<Item = &'a [u8]>) {
+        *self.keys.write() = Keys { signing: keyed(signing), others: others.map(keyed).collect() };
     }
 
     /// Sets the cluster's timeline, which is 0 if it was not restored from a backup.
@@ -173,7 +187,7 @@ impl Tokens {
         self.verify::<T>(sealed).is_some()
     }
 
-    /// Derives a key for another `purpose`. It differs for each cluster, timeline and purpose.
+    /// Derives a key for another `purpose`. It differs for each signing key, timeline and purpose.
     pub fn derive_key(&self, purpose: &str) -> [u8; 32] {
         // No token has format 0, so a token's signature never reveals part of a key.
         self.mac(0, 0, &self.timeline.to_be_bytes()).chain_update(purpose).finalize().into_bytes().into()
@@ -185,7 +199,11 @@ impl Tokens {
         if *kind != T::KIND {
             return None;
         }
-        self.mac(*format, *kind, body).verify_truncated_left(mac).ok()?;
+        let keys = self.keys.read();
+        let signed = |key: &Hmac<Sha256>| key.clone().chain_update([*format, *kind]).chain_update(body);
+        std::iter::once(&keys.signing)
+            .chain(&keys.others)
+            .find(|key| signed(key).verify_truncated_left(mac).is_ok())?;
         match *format {
             FORMAT => Some((0, body)),
             FORMAT_WITH_TIMELINE => body.split_first_chunk().map(|(id, message)| (u64::from_be_bytes(*id), message)),
@@ -194,8 +212,12 @@ impl Tokens {
     }
 
     fn mac(&self, format: u8, kind: u8, body: &[u8]) -> Hmac<Sha256> {
-        self.keyed.clone().chain_update([format, kind]).chain_update(body)
+        self.keys.read().signing.clone().chain_update([format, kind]).chain_update(body)
     }
+}
+
+fn keyed(key: &[u8]) -> Hmac<Sha256> {
+    Hmac::new_from_slice(key).expect("HMAC accepts keys of any length")
 }
 
 impl std::fmt::Debug for Tokens {

@@ -48,7 +48,12 @@ EVERYTHING = {
         "existingFilesSecret": "cloud-files",
         "existingClaim": "shared",
     },
-    "archival": {"uri": "s3://b/a", "allow": ["gs://b", "file:///mnt/bristlecone"], "default": ["history"]},
+    "archival": {
+        "uri": "s3://b/a",
+        "allow": ["gs://b", "file:///mnt/bristlecone"],
+        "default": ["history"],
+        "existingKeySecret": "archive-key",
+    },
     "backup": {"existingKeySecret": "backup-key"},
     "restore": {"from": "s3://b/backups?env=far", "time": "2026-03-14T09:26:00Z", "cluster": "old", "clone": True},
     "ui": {"enabled": True, "oidc": OIDC, "extraEnv": [{"name": "A", "value": "b"}]},

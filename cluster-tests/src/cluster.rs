@@ -119,7 +119,7 @@ impl Cluster {
             self.network.as_ref().map_or_else(Location::local, |network| network.location(self.nodes.len() + 1));
         let number = self.create(location, self.next_start_mode());
         if self.network.is_some() {
-            self.node(number).mount_disk()?;
+            self.node(number).mount_disk(crate::disk::SIZE)?;
         }
         Ok(number)
     }

@@ -8,13 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::{FallocateFlags, fallocate};
 
-/// Size in bytes. The image file is sparse.
-const SIZE: u64 = 4 << 30;
-/// Bytes left free by [`Disk::fill`]. This is far below the threshold at which a node considers its disk full, but
-/// enough for the writes that the node still makes after that.
-const FREE_BYTES_WHEN_FULL: u64 = 8 << 20;
+/// The usual size in bytes. The image file is sparse.
+pub const SIZE: u64 = 4 << 30;
 /// Issues EXT4_IOC_SHUTDOWN with EXT4_GOING_FLAGS_NOLOGFLUSH on each directory given as an argument.
 const SHUTDOWN_SCRIPT: &str = "
 import fcntl, os, struct, sys
@@ -32,14 +29,14 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Creates a file system in an image file next to `dir` and mounts it at `dir`.
+    /// Creates a file system of `bytes` in an image file next to `dir` and mounts it at `dir`.
     ///
     /// # Errors
     /// Fails without root, loop devices or `mkfs.ext4`.
-    pub fn new(dir: PathBuf) -> anyhow::Result<Self> {
+    pub fn new(dir: PathBuf, bytes: u64) -> anyhow::Result<Self> {
         fs::create_dir_all(&dir)?;
         let image = dir.with_extension("image");
-        File::create(&image)?.set_len(SIZE)?;
+        File::create(&image)?.set_len(bytes)?;
         // Reserve no blocks for root, because the nodes run as root.
         run("mkfs.ext4", &["-qFm0".as_ref(), image.as_ref()])?;
         let disk = Self { image, dir };
@@ -59,13 +56,13 @@ impl Disk {
         run("umount", &[self.dir.as_ref()]).and_then(|()| self.mount()).expect("remount the disk");
     }
 
-    /// Allocates nearly all free space.
+    /// Allocates all space that is free now.
     pub fn fill(&self) {
-        let space = statvfs(&self.dir).expect("disk is mounted");
-        let free = space.f_bavail * space.f_frsize;
-        let file = File::create(self.dir.join("filler")).expect("create the filler file");
-        fallocate(&file, FallocateFlags::empty(), 0, free.saturating_sub(FREE_BYTES_WHEN_FULL))
-            .expect("allocate the free space");
+        let file =
+            File::options().create(true).append(true).open(self.dir.join("filler")).expect("open the filler file");
+        for step in [64 << 20, 1 << 20, 4 << 10] {
+            while fallocate(&file, FallocateFlags::empty(), file.metadata().expect("open").len(), step).is_ok() {}
+        }
     }
 
     /// Undoes [`Disk::fill`].

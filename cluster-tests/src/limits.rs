@@ -1,4 +1,4 @@
-//! Throttles the CPU time or disk writes of a process.
+//! Limits the CPU time, disk writes or memory of a process.
 //!
 //! # Contract
 //! Uses cgroups v1, which requires root. Dropping a limit lifts it, and its processes keep running.
@@ -12,6 +12,7 @@ use anyhow::Context;
 
 const CPU: &str = "/sys/fs/cgroup/cpu";
 const DISK: &str = "/sys/fs/cgroup/blkio";
+const MEMORY: &str = "/sys/fs/cgroup/memory";
 /// CFS scheduling period, in microseconds.
 const PERIOD: u32 = 100_000;
 
@@ -43,6 +44,19 @@ impl Limit {
         let limit = Self::new(DISK)?;
         limit.set("blkio.throttle.write_iops_device", &format!("{device} {per_second}"))?;
         limit.set("blkio.throttle.write_bps_device", &format!("{device} {bytes_per_second}"))?;
+        Ok(limit)
+    }
+
+    /// Creates a limit on memory, above which the kernel kills the process.
+    ///
+    /// # Errors
+    /// Fails without root or the cgroups v1 `memory` controller.
+    pub fn memory(bytes: u64) -> anyhow::Result<Self> {
+        let limit = Self::new(MEMORY)?;
+        limit.set("memory.limit_in_bytes", &bytes.to_string())?;
+        limit.set("memory.swappiness", "0")?;
+        // Also count what the process has allocated before it is moved here. Newer kernels no longer can.
+        drop(limit.set("memory.move_charge_at_immigrate", "1"));
         Ok(limit)
     }
 

@@ -112,8 +112,8 @@ impl Node {
     ///
     /// # Errors
     /// See [`Disk::new`].
-    pub fn mount_disk(&mut self) -> anyhow::Result<()> {
-        self.data_dir = self.disk.insert(Disk::new(self.dir.join("disk"))?).dir.join("data");
+    pub fn mount_disk(&mut self, bytes: u64) -> anyhow::Result<()> {
+        self.data_dir = self.disk.insert(Disk::new(self.dir.join("disk"), bytes)?).dir.join("data");
         Ok(())
     }
 

@@ -44,6 +44,11 @@ pub enum Feature {
     ArchiveRepair,
     /// Asking a node which workflow tasks it received before a connection failed.
     DeliveryChecks,
+    /// Narrow roles and the last use of API keys, the callers of Nexus endpoints, the rotation of the token key, and
+    /// join tokens whose secrets are not in the metadata.
+    LeastPrivilege,
+    /// Counters of the bytes that each namespace stores, and the reports from which nodes enforce quotas.
+    Quotas,
 }
 
 impl Feature {
@@ -66,7 +71,9 @@ impl Feature {
             | Self::BackupVerification
             | Self::OperatorHold
             | Self::ArchiveRepair
-            | Self::DeliveryChecks => 2,
+            | Self::DeliveryChecks
+            | Self::LeastPrivilege
+            | Self::Quotas => 2,
         }
     }
 }

@@ -65,6 +65,8 @@ pub(crate) struct Inner {
     pub kept_for_backup: AtomicU64,
     /// Set when a leader reports that this replica lost acknowledged entries. The replica must then not vote.
     pub quarantined: AtomicBool,
+    /// See [`Group::refuse_entries`].
+    pub refuses_entries: AtomicBool,
     /// See [`crate::Groups::set_starved`].
     pub is_starved: Arc<AtomicBool>,
     /// Closed once the state machine has stopped writing rows.
@@ -313,6 +315,11 @@ impl Group {
     /// and must be replaced under a new node id.
     pub fn is_quarantined(&self) -> bool {
         self.inner.quarantined.load(Ordering::Acquire)
+    }
+
+    /// Says whether this replica, as a follower, rejects new entries, to save its disk. It still votes and follows.
+    pub fn refuse_entries(&self, refuses: bool) {
+        self.inner.refuses_entries.store(refuses, Ordering::Relaxed);
     }
 
     /// Marks this replica as quarantined, which stops it from voting and from starting elections.

@@ -41,7 +41,7 @@ use crate::hold::Gate;
 use crate::log_store::{LogStore, decode_vote};
 use crate::network::{Factory, Link};
 use crate::observer::Observer;
-use crate::purge::{LogGrowth, Purger};
+use crate::purge::{LogGrowth, Purger, limited_by_disk};
 use crate::runtime::NodeContext;
 use crate::shared::{AppliedState, Shared, group_rows, slots, storage};
 use crate::snapshot::Snapshots;
@@ -352,6 +352,7 @@ impl Node {
             gate: Gate::default(),
             kept_for_backup: AtomicU64::new(u64::MAX),
             quarantined: AtomicBool::new(false),
+            refuses_entries: AtomicBool::new(false),
             is_starved: Arc::clone(&self.is_starved),
             machine_ended,
         };
@@ -477,8 +478,13 @@ async fn flush_and_purge(groups: Groups) {
         groups.node.growth.due(env.config.flush_interval).await;
         let open = groups.list();
         purger.retain(&open);
+        let free = env.log.free_bytes();
+        let config = limited_by_disk(&env.config, free, open.len());
+        groups.node.growth.set_limit(config.flush_log_bytes);
         let applied: BTreeMap<GroupId, u64> = open.iter().map(|group| (group.id(), group.applied())).collect();
-        if applied != flushed && !planted::has(Bug::PurgeAboveFlushed) {
+        // A flush that fails would stop the node, whereas the log has its space already.
+        let fits = || env.state.usage().map_or(true, |usage| usage.unflushed < free);
+        if applied != flushed && fits() && !planted::has(Bug::PurgeAboveFlushed) {
             let store = env.state.clone();
             if let Err(error) = env.tasks.blocking(move || store.flush()).await {
                 env.observer.fatal(None, &error.to_string());
@@ -488,7 +494,7 @@ async fn flush_and_purge(groups: Groups) {
         }
         for group in &open {
             // If the group is stopping or busy, the next round tries again.
-            if let Err(error) = purger.purge(group, &env.config).await {
+            if let Err(error) = purger.purge(group, &config).await {
                 tracing::debug!(group = group.id(), %error, "failed to purge the log");
             }
         }

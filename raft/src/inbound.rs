@@ -1,5 +1,7 @@
 //! Handles requests from replicas on other nodes.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -74,6 +76,9 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     }
     if group.is_quarantined() {
         return Err(Status::Quarantined);
+    }
+    if !entries.is_empty() && group.inner.refuses_entries.load(Ordering::Relaxed) {
+        return Err(Status::Stopped);
     }
     let request = AppendEntriesRequest {
         vote,

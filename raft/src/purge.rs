@@ -39,7 +39,7 @@ const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct LogGrowth {
     bytes: AtomicU64,
-    limit: u64,
+    limit: AtomicU64,
     reached: Notify,
 }
 
@@ -61,13 +61,21 @@ struct Mark {
 
 impl LogGrowth {
     pub fn new(limit: u64) -> Arc<Self> {
-        Arc::new(Self { bytes: AtomicU64::new(0), limit, reached: Notify::new() })
+        Arc::new(Self { bytes: AtomicU64::new(0), limit: AtomicU64::new(limit), reached: Notify::new() })
+    }
+
+    pub fn set_limit(&self, limit: u64) {
+        self.limit.store(limit, Ordering::Relaxed);
+        if self.bytes.load(Ordering::Relaxed) >= limit {
+            self.reached.notify_one();
+        }
     }
 
     pub fn add(&self, bytes: usize) {
         let bytes = bytes as u64;
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before < self.limit && before + bytes >= self.limit {
+        let limit = self.limit.load(Ordering::Relaxed);
+        if before < limit && before + bytes >= limit {
             self.reached.notify_one();
         }
     }
@@ -104,6 +112,18 @@ impl Purger {
         purge_up_to(group, upto).await?;
         marks.retain(|mark| mark.index >= upto);
         Ok(())
+    }
+}
+
+/// Returns `config` with limits that keep the logs of this many `groups` within about half of the `free` bytes.
+pub(crate) fn limited_by_disk(config: &RaftConfig, free: u64, groups: usize) -> RaftConfig {
+    let share = (free / 8).max(1 << 20);
+    let each = share / groups.max(1) as u64;
+    RaftConfig {
+        flush_log_bytes: config.flush_log_bytes.min(share),
+        keep_log_bytes: config.keep_log_bytes.min(each),
+        keep_log_for_slow_bytes: config.keep_log_for_slow_bytes.min(each * 2),
+        ..config.clone()
     }
 }
 

@@ -136,7 +136,7 @@ impl Archive {
             return Ok(Vec::new());
         }
         let kept = records.into_iter().zip(removed).filter(|(_, removed)| !removed).map(|((_, record), _)| record);
-        let (objects, _) = encode_records(&self.namespace_id, &types, kept.collect())?;
+        let (objects, _) = encode_records(self, &types, kept.collect())?;
         let mut replacements = Vec::new();
         for (key, object) in objects {
             self.store.put(&key, object).await?;
@@ -152,7 +152,7 @@ impl Archive {
     /// Returns the search attribute types and the records of an object, or none if it is gone.
     async fn read_records(&self, name: RecordsName) -> Result<(BTreeMap<String, i32>, Vec<(Run, Record)>)> {
         let Some(object) = unless_missing(self.store.get(&name.key).await)? else { return Ok(Default::default()) };
-        let (object, mut records) = (RecordsObject::parse(&self.namespace_id, name, &object)?, Vec::new());
+        let (object, mut records) = (RecordsObject::parse(self, name, &object)?, Vec::new());
         object.for_each(|run, record| records.push((run, record)))?;
         Ok((object.search_attributes, records))
     }

@@ -94,7 +94,7 @@ impl Archive {
         if header_end > start.len() {
             start = self.store.get_range(key, 0..header_end as u64).await?;
         }
-        Ok(Some((Layout::parse(key, &self.namespace_id, &start)?, start)))
+        Ok(Some((Layout::parse(key, self, &start)?, start)))
     }
 }
 
@@ -145,8 +145,8 @@ impl History {
             Some(stored) => stored,
             None => self.archive.store.get_range(&self.key, range).await?,
         };
-        let key = self.key.clone();
-        self.archive.tasks.blocking(move || decode_batches(&key, &block, &stored, end)).await
+        let (key, archive) = (self.key.clone(), self.archive.clone());
+        self.archive.tasks.blocking(move || decode_batches(&key, &archive, &block, &stored, end)).await
     }
 
     /// Checks that the object at `key` is the history that the key names.
@@ -173,10 +173,10 @@ fn run_with_history(workflow_id: &str, key: &str) -> Option<Run> {
 }
 
 /// Decodes a block whose events must have the ids from its first up to `end`.
-fn decode_batches(key: &str, block: &Block, stored: &[u8], end: i64) -> Result<Vec<Batch>> {
+fn decode_batches(key: &str, archive: &Archive, block: &Block, stored: &[u8], end: i64) -> Result<Vec<Batch>> {
     let gap = |id| Error::corrupt(key, format!("its events are not consecutive at id {id}"));
     let (mut batches, mut next) = (Vec::new(), block.first_event_id);
-    for events in object::decode_block::<Batches>(key, block, stored)?.batches {
+    for events in object::decode_block::<Batches>(key, archive, block, stored)?.batches {
         let ids = next..object::end_of_batch(&events, next).ok_or_else(|| gap(next))?;
         next = ids.end;
         batches.push(Batch { ids, events });

@@ -35,6 +35,7 @@ pub use search::{Hit, Page, Position, Search};
 pub use timelines::mark_if_discarded;
 pub use verify::Verified;
 
+use crate::backup::Keys;
 use crate::blob::{self, Store};
 use crate::memory::Exhausted;
 
@@ -47,6 +48,7 @@ pub struct Archive {
     store: Store,
     tasks: Tasks,
     namespace_id: String,
+    keys: Option<Keys>,
 }
 
 /// Why an archive could not be read or written.
@@ -71,6 +73,14 @@ pub enum Error {
         /// The object's format version.
         version: u32,
     },
+    /// The key that an object is encrypted with is missing.
+    #[error("cannot decrypt archived object {key}: {reason}")]
+    Key {
+        /// The object's key, relative to the archive's URI.
+        key: String,
+        /// Which key is missing.
+        reason: String,
+    },
     /// The request cannot succeed, however often it is retried. For example, a history to be written has a gap.
     #[error("{0}")]
     Invalid(String),
@@ -85,7 +95,13 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Archive {
     /// Opens the archive of a namespace. `store` is the store at the namespace's archival URI.
     pub fn new(store: Store, tasks: Tasks, namespace_id: &str) -> Self {
-        Self { store, tasks, namespace_id: namespace_id.to_owned() }
+        Self { store, tasks, namespace_id: namespace_id.to_owned(), keys: None }
+    }
+
+    /// Encrypts new objects with `keys`, and decrypts those that are encrypted. Other objects stay readable.
+    #[must_use]
+    pub fn with_keys(self, keys: Option<Keys>) -> Self {
+        Self { keys, ..self }
     }
 
     /// Returns the id of the namespace.

@@ -3,13 +3,14 @@
 //! # Contract
 //! ```text
 //! bytes 0-3    "BCAR"
-//! bytes 4-7    format version, 1
+//! bytes 4-7    format version: 1, or 2 if the object is encrypted
 //! bytes 8-11   length of the header
 //! bytes 12-15  CRC-32C of bytes 0-11 and the header
 //! then         the header, an encoded `Header`
 //! then         the blocks that the header lists, each one zstd frame
 //! ```
-//! Integers are big-endian. The header has each block's checksum, so a block can be fetched and verified alone.
+//! Integers are big-endian. The header has each block's checksum, so a block can be fetched and verified alone. In
+//! an encrypted object, the header and each block are framed like the objects of a backup.
 
 use std::ops::Range;
 
@@ -17,10 +18,13 @@ use bristlecone_proto::archive::{Block, Header, header};
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 
-use super::{Error, Result};
+use super::{Archive, Error, Result};
+use crate::backup::{self, Keys, frame};
 
 const MAGIC: [u8; 4] = *b"BCAR";
-const VERSION: u32 = 1;
+const VERSION_PLAIN: u32 = 1;
+const VERSION_ENCRYPTED: u32 = 2;
+const HEADER_NAME: &str = "archive header";
 const PREFIX_BYTES: usize = 16;
 /// Maximum size of a header. That of a 50 MB history has about 4 KB.
 const HEADER_BYTES_MAX: usize = 1 << 20;
@@ -29,40 +33,52 @@ const BLOCK_BYTES_MAX: usize = 64 << 20;
 const ZSTD_LEVEL: i32 = 3;
 
 /// Builds an object.
-#[derive(Default)]
-pub(super) struct Builder {
+pub(super) struct Builder<'a> {
+    archive: &'a Archive,
     blocks: Vec<Block>,
-    stored: Vec<Vec<u8>>,
+    stored: Vec<Bytes>,
 }
 
-impl Builder {
+impl<'a> Builder<'a> {
+    pub fn new(archive: &'a Archive) -> Self {
+        Self { archive, blocks: Vec::new(), stored: Vec::new() }
+    }
+
     /// Compresses and appends a block.
     pub fn push(&mut self, contents: &impl Message, first_event_id: i64) -> Result<()> {
         let raw = contents.encode_to_vec();
         if raw.len() > BLOCK_BYTES_MAX {
             return Err(Error::Invalid(format!("{} bytes are too many for one block of an archive", raw.len())));
         }
-        let mut stored = zstd::bulk::compress(&raw, ZSTD_LEVEL)
-            .map_err(|error| Error::Invalid(format!("cannot compress a block of an archive: {error}")))?;
-        stored.shrink_to_fit();
+        let label = self.archive.keys.as_ref().map_or(0, |_| rand::random::<u64>() | 1);
+        let stored = match &self.archive.keys {
+            Some(keys) => encrypt(&block_name(label), &raw, keys)?,
+            None => zstd::bulk::compress(&raw, ZSTD_LEVEL)
+                .map(|stored| stored.into_boxed_slice().into())
+                .map_err(|error| Error::Invalid(format!("cannot compress a block of an archive: {error}")))?,
+        };
         self.blocks.push(Block {
             stored_bytes: stored.len() as u32,
             raw_bytes: raw.len() as u32,
             crc32c: crc32c::crc32c(&stored),
             first_event_id,
+            label,
         });
         self.stored.push(stored);
         Ok(())
     }
 
     /// Returns the complete object.
-    pub fn finish(self, namespace_id: &str, kind: header::Kind) -> Bytes {
-        let header = Header { namespace_id: namespace_id.to_owned(), blocks: self.blocks, kind: Some(kind) };
-        let header = header.encode_to_vec();
-        let stored_bytes: usize = self.stored.iter().map(Vec::len).sum();
+    pub fn finish(self, kind: header::Kind) -> Result<Bytes> {
+        let header = Header { namespace_id: self.archive.namespace_id.clone(), blocks: self.blocks, kind: Some(kind) };
+        let (version, header) = match &self.archive.keys {
+            Some(keys) => (VERSION_ENCRYPTED, encrypt(HEADER_NAME, &header.encode_to_vec(), keys)?),
+            None => (VERSION_PLAIN, header.encode_to_vec().into()),
+        };
+        let stored_bytes: usize = self.stored.iter().map(Bytes::len).sum();
         let mut object = Vec::with_capacity(PREFIX_BYTES + header.len() + stored_bytes);
         object.put_slice(&MAGIC);
-        object.put_u32(VERSION);
+        object.put_u32(version);
         object.put_u32(header.len() as u32);
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&object), &header);
         object.put_u32(checksum);
@@ -70,7 +86,7 @@ impl Builder {
         for block in self.stored {
             object.put_slice(&block);
         }
-        object.into()
+        Ok(object.into())
     }
 }
 
@@ -98,8 +114,8 @@ impl Layout {
         Ok(PREFIX_BYTES + header_bytes)
     }
 
-    /// Verifies and decodes the header at the start of an object, which must belong to the namespace.
-    pub fn parse(key: &str, namespace_id: &str, start: &[u8]) -> Result<Self> {
+    /// Verifies and decodes the header at the start of an object, which must belong to the archive's namespace.
+    pub fn parse(key: &str, archive: &Archive, start: &[u8]) -> Result<Self> {
         let corrupt = |reason: &str| Error::corrupt(key, reason);
         let end = Self::header_end(key, start)?;
         let (prefix, header) = start.get(..end).ok_or_else(|| corrupt("its header is cut off"))?.split_at(PREFIX_BYTES);
@@ -108,12 +124,13 @@ impl Layout {
             return Err(corrupt("its header has a wrong checksum"));
         }
         let (_magic, mut fields) = covered.split_at(MAGIC.len());
-        let version = fields.get_u32();
-        if version != VERSION {
-            return Err(Error::NewerFormat { key: key.to_owned(), version });
-        }
-        let header = Header::decode(header).map_err(|_| corrupt("its header does not decode"))?;
-        if header.namespace_id != namespace_id {
+        let header = match fields.get_u32() {
+            VERSION_PLAIN => Header::decode(header),
+            VERSION_ENCRYPTED => Header::decode(decrypt(key, HEADER_NAME, header, archive)?),
+            version => return Err(Error::NewerFormat { key: key.to_owned(), version }),
+        };
+        let header = header.map_err(|_| corrupt("its header does not decode"))?;
+        if header.namespace_id != archive.namespace_id {
             return Err(corrupt("it belongs to another namespace"));
         }
         let (mut blocks, mut bytes) = (Vec::new(), end as u64);
@@ -138,7 +155,12 @@ impl Layout {
 }
 
 /// Verifies, decompresses and decodes a block.
-pub(super) fn decode_block<M: Message + Default>(key: &str, block: &Block, stored: &[u8]) -> Result<M> {
+pub(super) fn decode_block<M: Message + Default>(
+    key: &str,
+    archive: &Archive,
+    block: &Block,
+    stored: &[u8],
+) -> Result<M> {
     if stored.len() != block.stored_bytes as usize {
         return Err(Error::corrupt(key, "it is cut off"));
     }
@@ -146,9 +168,30 @@ pub(super) fn decode_block<M: Message + Default>(key: &str, block: &Block, store
         return Err(Error::corrupt(key, "one of its blocks has a wrong checksum"));
     }
     let raw_bytes = block.raw_bytes as usize;
-    let raw = zstd::bulk::decompress(stored, raw_bytes).ok().filter(|raw| raw.len() == raw_bytes);
+    let raw = match block.label {
+        0 => zstd::bulk::decompress(stored, raw_bytes).ok().map(Bytes::from),
+        label => Some(decrypt(key, &block_name(label), stored, archive)?),
+    };
+    let raw = raw.filter(|raw| raw.len() == raw_bytes);
     let raw = raw.ok_or_else(|| Error::corrupt(key, "one of its blocks does not decompress"))?;
-    M::decode(Bytes::from(raw)).map_err(|_| Error::corrupt(key, "one of its blocks does not decode"))
+    M::decode(raw).map_err(|_| Error::corrupt(key, "one of its blocks does not decode"))
+}
+
+fn block_name(label: u64) -> String {
+    format!("archive block {label:016x}")
+}
+
+fn encrypt(name: &str, content: &[u8], keys: &Keys) -> Result<Bytes> {
+    frame::seal(name, content, Some(keys), rand::random()).map_err(|error| Error::Invalid(error.to_string()))
+}
+
+fn decrypt(key: &str, name: &str, stored: &[u8], archive: &Archive) -> Result<Bytes> {
+    let locked = |reason: String| Error::Key { key: key.to_owned(), reason };
+    let keys = archive.keys.as_ref().ok_or_else(|| locked("it is encrypted, and there is no key file".into()))?;
+    frame::open(name, stored, Some(keys)).map_err(|error| match error {
+        backup::Error::Key(reason) => locked(reason),
+        other => Error::corrupt(key, other.to_string()),
+    })
 }
 
 /// Returns the part of `object` in `range`, or `None` if the object ends earlier.

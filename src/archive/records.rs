@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::names::{self, RecordsName};
 use super::object::{self, Layout};
-use super::{Error, Record, Result, Run};
+use super::{Archive, Error, Record, Result, Run};
 
 /// Returns the run that a record describes, or `None` if the run is not closed.
 pub fn run_of(record: &Record) -> Option<Run> {
@@ -23,6 +23,7 @@ pub fn run_of(record: &Record) -> Option<Run> {
 pub(super) struct RecordsObject {
     /// The types of the custom search attributes when the records were archived.
     pub search_attributes: BTreeMap<String, i32>,
+    archive: Archive,
     name: RecordsName,
     block: Block,
     stored: Bytes,
@@ -37,8 +38,8 @@ struct EncodedRecords {
 
 impl RecordsObject {
     /// Checks the header of a whole object.
-    pub fn parse(namespace_id: &str, name: RecordsName, object: &Bytes) -> Result<Self> {
-        let layout = Layout::parse(&name.key, namespace_id, object)?;
+    pub fn parse(archive: &Archive, name: RecordsName, object: &Bytes) -> Result<Self> {
+        let layout = Layout::parse(&name.key, archive, object)?;
         layout.check_size(&name.key, object.len() as u64)?;
         let (Kind::Records(header), [(block, range)]) = (layout.kind, layout.blocks.as_slice()) else {
             return Err(Error::corrupt(&name.key, "it does not hold visibility records"));
@@ -49,7 +50,7 @@ impl RecordsObject {
             return Err(Error::corrupt(&name.key, "it holds records of another time"));
         }
         let stored = object::slice(object, range).unwrap_or_default();
-        Ok(Self { search_attributes: header.search_attributes, name, block: *block, stored })
+        Ok(Self { search_attributes: header.search_attributes, archive: archive.clone(), name, block: *block, stored })
     }
 
     /// Returns the memory that [`RecordsObject::for_each`] needs.
@@ -60,7 +61,7 @@ impl RecordsObject {
     /// Verifies and decodes the records one by one. This takes CPU time.
     pub fn for_each(&self, mut visit: impl FnMut(Run, Record)) -> Result<()> {
         let RecordsName { key, oldest, newest } = &self.name;
-        for encoded in object::decode_block::<EncodedRecords>(key, &self.block, &self.stored)?.records {
+        for encoded in object::decode_block::<EncodedRecords>(key, &self.archive, &self.block, &self.stored)?.records {
             // Decoding from a slice copies the payloads, so a record does not keep the whole block alive.
             let record = Record::decode(&*encoded).map_err(|_| Error::corrupt(key, "a record does not decode"))?;
             let run = run_of(&record).filter(|run| (*oldest..=*newest).contains(&run.close_time));

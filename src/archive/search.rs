@@ -136,7 +136,7 @@ impl Archive {
 
     async fn fetch_records(&self, name: RecordsName, bytes: u64) -> Result<Option<RecordsObject>> {
         let object = unless_missing(self.store.get_at_most(&name.key, bytes).await)?;
-        object.map(|object| RecordsObject::parse(&self.namespace_id, name, &object)).transpose()
+        object.map(|object| RecordsObject::parse(self, name, &object)).transpose()
     }
 }
 

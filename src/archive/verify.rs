@@ -107,12 +107,12 @@ impl Archive {
 
     async fn verify_records(&self, name: RecordsName, elsewhere: Option<&Archive>) -> Result<Verified> {
         let Some(object) = unless_missing(self.store.get(&name.key).await)? else { return Ok(Verified::default()) };
-        let namespace_id = self.namespace_id.clone();
+        let archive = self.clone();
         let decode = move || {
             let mut runs = Vec::new();
-            let records = RecordsObject::parse(&namespace_id, name.clone(), &object)?;
+            let records = RecordsObject::parse(&archive, name.clone(), &object)?;
             records.for_each(|run, record| runs.push((run, record.history())))?;
-            if names::records_key(&namespace_id, name.oldest, name.newest, &object) != name.key {
+            if names::records_key(&archive.namespace_id, name.oldest, name.newest, &object) != name.key {
                 return Err(Error::corrupt(&name.key, "its contents do not have the hash in its name"));
             }
             Ok(runs)
@@ -144,7 +144,7 @@ impl Archive {
 /// Turns an error that a retry would repeat, such as that of a corrupt object or one in cold storage, into `false`.
 fn unless_unreadable(outcome: Result<bool>) -> Result<bool> {
     match outcome {
-        Ok(_) | Err(Error::Store(blob::Error::Unavailable(_)) | Error::Exhausted(_)) => outcome,
+        Ok(_) | Err(Error::Store(blob::Error::Unavailable(_)) | Error::Exhausted(_) | Error::Key { .. }) => outcome,
         Err(Error::Store(_) | Error::Corrupt { .. } | Error::NewerFormat { .. } | Error::Invalid(_)) => Ok(false),
     }
 }

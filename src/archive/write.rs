@@ -19,7 +19,7 @@ const HISTORY_BLOCK_BYTES: usize = 256 << 10;
 const RECORDS_BYTES: usize = 1 << 20;
 
 /// The keys of records objects, by run id.
-type Keys = BTreeMap<String, String>;
+type ObjectKeys = BTreeMap<String, String>;
 
 impl Archive {
     /// Writes the namespace's name and search attributes, which readers need when there is no cluster.
@@ -32,7 +32,7 @@ impl Archive {
             version: namespace.version,
             search_attributes: namespace.search_attributes.clone(),
         };
-        let object = Builder::default().finish(&self.namespace_id, Kind::Namespace(header));
+        let object = Builder::new(self).finish(Kind::Namespace(header))?;
         self.store.put(&names::namespace_key(&self.namespace_id, namespace.version), object).await?;
         Ok(())
     }
@@ -46,8 +46,8 @@ impl Archive {
     /// The store failed, or [`Error::Invalid`] if the event ids do not count up from 1.
     pub async fn write_history(&self, run: Run, batches: Vec<Bytes>) -> Result<u64> {
         let key = names::run_key(&self.namespace_id, &run, names::HISTORY)?;
-        let namespace_id = self.namespace_id.clone();
-        let object = self.tasks.blocking(move || encode_history(&namespace_id, run, batches)).await?;
+        let archive = self.clone();
+        let object = self.tasks.blocking(move || encode_history(&archive, run, batches)).await?;
         let bytes = object.len() as u64;
         self.store.put(&key, object).await?;
         Ok(bytes)
@@ -65,11 +65,10 @@ impl Archive {
         &self,
         search_attributes: &BTreeMap<String, i32>,
         records: Vec<Record>,
-    ) -> Result<(u64, Keys)> {
-        let (namespace_id, types) = (self.namespace_id.clone(), search_attributes.clone());
-        let encode = move || {
-            Ok::<_, Error>((encode_listed(&namespace_id, &records)?, encode_records(&namespace_id, &types, records)?))
-        };
+    ) -> Result<(u64, ObjectKeys)> {
+        let (archive, types) = (self.clone(), search_attributes.clone());
+        let encode =
+            move || Ok::<_, Error>((encode_listed(&archive, &records)?, encode_records(&archive, &types, records)?));
         let (listed, (records, keys)) = self.tasks.blocking(encode).await?;
         // In this order, every record that exists can be found by its workflow id.
         Ok((self.put_all(listed).await? + self.put_all(records).await?, keys))
@@ -86,9 +85,9 @@ impl Archive {
     }
 }
 
-fn encode_history(namespace_id: &str, run: Run, batches: Vec<Bytes>) -> Result<Bytes> {
+fn encode_history(archive: &Archive, run: Run, batches: Vec<Bytes>) -> Result<Bytes> {
     let gap = |id| Error::Invalid(format!("the history of run {} cannot be read at event {id}", run.run_id));
-    let mut builder = Builder::default();
+    let mut builder = Builder::new(archive);
     let (mut block, mut block_bytes, mut block_id) = (Batches::default(), 0, 1);
     let (mut last_batch_id, mut next_event_id) = (0, 1);
     let mut batches = batches.into_iter().peekable();
@@ -105,23 +104,23 @@ fn encode_history(namespace_id: &str, run: Run, batches: Vec<Bytes>) -> Result<B
     if last_batch_id == 0 {
         return Err(gap(1));
     }
-    Ok(builder.finish(namespace_id, Kind::History(HistoryHeader { run: Some(run), next_event_id, last_batch_id })))
+    builder.finish(Kind::History(HistoryHeader { run: Some(run), next_event_id, last_batch_id }))
 }
 
-fn encode_listed(namespace_id: &str, records: &[Record]) -> Result<Vec<(String, Bytes)>> {
+fn encode_listed(archive: &Archive, records: &[Record]) -> Result<Vec<(String, Bytes)>> {
     let without_history = records.iter().filter(|record| record.history() != HistoryLocation::Here);
     let encode = |run: Run| -> Result<(String, Bytes)> {
-        let key = names::run_key(namespace_id, &run, names::LISTED)?;
-        Ok((key, Builder::default().finish(namespace_id, Kind::Listed(run))))
+        let key = names::run_key(&archive.namespace_id, &run, names::LISTED)?;
+        Ok((key, Builder::new(archive).finish(Kind::Listed(run))?))
     };
     without_history.filter_map(run_of).map(encode).collect()
 }
 
 pub(super) fn encode_records(
-    namespace_id: &str,
+    archive: &Archive,
     search_attributes: &BTreeMap<String, i32>,
     records: Vec<Record>,
-) -> Result<(Vec<(String, Bytes)>, Keys)> {
+) -> Result<(Vec<(String, Bytes)>, ObjectKeys)> {
     let mut sorted: BTreeMap<(UnixNanos, String), Record> = BTreeMap::new();
     for record in records {
         let run = run_of(&record).filter(|run| run.close_time >= 0);
@@ -129,7 +128,7 @@ pub(super) fn encode_records(
             run.ok_or_else(|| Error::Invalid("the record of a run that is not closed cannot be archived".into()))?;
         sorted.insert((run.close_time, run.run_id), record);
     }
-    let (mut objects, mut keys) = (Vec::new(), Keys::new());
+    let (mut objects, mut keys) = (Vec::new(), ObjectKeys::new());
     let mut sorted = sorted.into_iter().peekable();
     while let Some(((oldest, _), first)) = sorted.next() {
         let (mut newest, mut bytes, mut records) = (oldest, first.encoded_len(), vec![first]);
@@ -140,7 +139,7 @@ pub(super) fn encode_records(
             (newest, bytes) = (time, bytes + record.encoded_len());
             records.push(record);
         }
-        let mut builder = Builder::default();
+        let mut builder = Builder::new(archive);
         let runs: Vec<Run> = records.iter().filter_map(run_of).collect();
         builder.push(&Records { records }, 0)?;
         let header = RecordsHeader {
@@ -148,8 +147,8 @@ pub(super) fn encode_records(
             newest_close_time: newest,
             search_attributes: search_attributes.clone(),
         };
-        let object = builder.finish(namespace_id, Kind::Records(header));
-        let key = names::records_key(namespace_id, oldest, newest, &object);
+        let object = builder.finish(Kind::Records(header))?;
+        let key = names::records_key(&archive.namespace_id, oldest, newest, &object);
         keys.extend(runs.into_iter().map(|run| (run.run_id, key.clone())));
         objects.push((key, object));
     }

@@ -1,9 +1,10 @@
-//! The audit log: one record for each administrative call, each denied call and each sign-in to the console.
+//! The audit log: records of administrative and destructive calls, denied calls, and sign-ins to the console.
 //!
 //! # Contract
-//! - Recording never blocks and never fails a call. A record that is over a limit or cannot be written is dropped and
+//! - An audited call has two records. It proceeds only after the first is written and, in a file, synced. So a call that
+//!   took effect is never missing, although a crash can lose its outcome. Each tenant's calls are throttled.
+//! - Denials and sign-ins never delay a call. Each such [`Lane`] has its own limits, beyond which records are dropped and
 //!   counted in `audit_records_dropped`. The next record says how many were dropped before it.
-//! - Each [`Lane`] has its own limits, so a flood of calls displaces only records of equally trusted callers.
 //! - A record holds names and ids of bounded size, and nothing else from the request.
 
 mod file;
@@ -15,28 +16,44 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_storage::runtime::Clock;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 use self::file::AuditFile;
-use super::{Claims, Method, Requirement};
+use super::{Claims, Method};
 use crate::rate_limit::RateLimiter;
+use crate::stdio;
 
 /// The target of audit records in the node's log. Administrative calls have level `INFO`, and denials `WARN`.
 pub const AUDIT_TARGET: &str = "audit";
-/// Longest name or id in a record.
+/// Longest name in a record.
 const NAME_BYTES_MAX: usize = 256;
+/// Longest value in `ids`. It is the default limit for the length of an id.
+const ID_BYTES_MAX: usize = 1_000;
 /// Records that a rate-limited lane accepts at once.
 const BURST_RECORDS: u64 = 1_000;
 /// Sustained rate of each lane of denials.
 const DENIALS_PER_SECOND: f64 = 1.0;
 /// Sustained rate of successful sign-ins.
 const SIGN_INS_PER_SECOND: f64 = 1.0;
-/// Sustained rate of calls by namespace administrators.
-const NAMESPACE_CALLS_PER_SECOND: f64 = 20.0;
+/// Sustained rate of one tenant's audited calls.
+const TENANT_CALLS_PER_SECOND: f64 = 200.0;
+/// Long ids count as further calls, one for each this many bytes.
+const ID_BYTES_PER_CALL: usize = 256;
+/// The longest wait for that rate.
+const THROTTLE_TIME_MAX: Duration = Duration::from_secs(2);
+/// Beyond this many tenants, those that are not being throttled are forgotten.
+const TENANTS_MAX: usize = 10_000;
+/// The longest wait for the first record of a call to be written.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+const STDERR_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The audit log of one node.
 #[derive(Debug)]
@@ -45,14 +62,18 @@ pub struct AuditLog {
     file: Option<AuditFile>,
     clock: Arc<dyn Clock>,
     node: RwLock<String>,
-    /// Rate limits of all lanes except [`Lane::ClusterAdmin`].
+    /// Rate limits of all lanes except [`Lane::Calls`].
     rates: BTreeMap<Lane, RateLimiter>,
+    tenants: Mutex<BTreeMap<u64, Arc<RateLimiter>>>,
+    /// The number of the latest audited call. It starts at the time in microseconds, so a restart repeats none.
+    last_call: AtomicU64,
     dropped: Arc<Dropped>,
 }
 
-/// How a call ended.
+/// What a record says about its call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
+    Started,
     Ok,
     Failed,
     /// The caller disconnected first. The call may have taken effect.
@@ -63,6 +84,8 @@ pub(super) enum Outcome {
 /// A call to record.
 pub(super) struct Event<'a> {
     pub outcome: Outcome,
+    /// The number that the two records of an audited call share, or else 0.
+    pub call: u64,
     pub method: Method,
     pub claims: Option<&'a Claims>,
     pub remote: Option<SocketAddr>,
@@ -75,8 +98,7 @@ pub(super) struct Event<'a> {
 /// A class of records, by how much the callers that can cause them are trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Lane {
-    ClusterAdmin,
-    NamespaceAdmin,
+    Calls,
     SignIn,
     DeniedAuthenticated,
     DeniedAnonymous,
@@ -92,6 +114,7 @@ struct Record<'a> {
     time: String,
     node: String,
     outcome: &'static str,
+    call: u64,
     service: &'static str,
     method: &'static str,
     namespace: String,
@@ -112,13 +135,13 @@ impl AuditLog {
         let dropped = Arc::<Dropped>::default();
         let file = path.map(|path| AuditFile::open(path, Arc::clone(&dropped))).transpose()?;
         let rates = [
-            (Lane::NamespaceAdmin, NAMESPACE_CALLS_PER_SECOND),
             (Lane::SignIn, SIGN_INS_PER_SECOND),
             (Lane::DeniedAuthenticated, DENIALS_PER_SECOND),
             (Lane::DeniedAnonymous, DENIALS_PER_SECOND),
         ];
         let rates = rates.map(|(lane, rate)| (lane, RateLimiter::new(rate, Instant::now()).with_burst(BURST_RECORDS)));
-        Ok(Self { file, clock, node: RwLock::default(), rates: rates.into(), dropped })
+        let (last_call, tenants) = ((clock.wall() / 1_000).unsigned_abs().into(), Mutex::default());
+        Ok(Self { file, clock, node: RwLock::default(), rates: rates.into(), tenants, last_call, dropped })
     }
 
     /// Checks that this process could append to the file at `path`, without creating it.
@@ -148,6 +171,55 @@ impl AuditLog {
         }
     }
 
+    /// Writes the first record of a call, and returns the call's number.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if `tenant` makes too many calls, or `UNAVAILABLE` if the record cannot be written.
+    pub(super) async fn begin(&self, event: Event<'_>, tenant: Option<u64>) -> Result<u64, Rejection> {
+        if let Some(tenant) = tenant {
+            let id_bytes: usize = event.ids.iter().map(|(_, id)| id.len().min(ID_BYTES_MAX)).sum();
+            for _ in 0..=id_bytes / ID_BYTES_PER_CALL {
+                self.throttle(tenant).await?;
+            }
+        }
+        let call = self.last_call.fetch_add(1, Ordering::Relaxed) + 1;
+        let record = self.describe(&Event { call, ..event });
+        let write = async {
+            let Some(file) = &self.file else {
+                // Half of the queue is left for the outcomes.
+                while stdio::is_stderr_half_full() {
+                    sleep(STDERR_POLL_INTERVAL).await;
+                }
+                record.log(Lane::Calls);
+                return Ok(());
+            };
+            file.append_synced(&record, tenant.is_none()).await
+        };
+        let written = timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(|_| Err("it is too slow".to_owned()));
+        written.map(|()| call).map_err(|reason| {
+            metrics::counter!("audit_calls_refused", "reason" => "write_failed").increment(1);
+            reply::plain(code::UNAVAILABLE, format!("this node cannot write its audit log: {reason}"))
+        })
+    }
+
+    async fn throttle(&self, tenant: u64) -> Result<(), Rejection> {
+        let (now, new) = (Instant::now(), |now| RateLimiter::new(TENANT_CALLS_PER_SECOND, now));
+        let rate = {
+            let mut tenants = self.tenants.lock();
+            if tenants.len() > TENANTS_MAX {
+                tenants.retain(|_, rate| rate.delay(now).is_some());
+            }
+            Arc::clone(tenants.entry(tenant).or_insert_with(|| Arc::new(new(now).with_burst(BURST_RECORDS))))
+        };
+        if rate.delay(now).is_some_and(|delay| delay > THROTTLE_TIME_MAX) {
+            metrics::counter!("audit_calls_refused", "reason" => "rate_limited").increment(1);
+            let message = format!("a node takes {TENANT_CALLS_PER_SECOND} audited calls per second from each tenant");
+            return Err(reply::exhausted(ResourceExhaustedCause::RpsLimit, ResourceExhaustedScope::Namespace, message));
+        }
+        rate.acquire().await;
+        Ok(())
+    }
+
     pub(super) fn record(&self, event: &Event<'_>) {
         let lane = Lane::of(event);
         if self.rates.get(&lane).is_some_and(|rate| rate.take(Instant::now()).is_err()) {
@@ -166,10 +238,15 @@ impl AuditLog {
             time: format!("{time:.6}"),
             node: bounded(&self.node.read(), NAME_BYTES_MAX),
             outcome: event.outcome.name(),
+            call: event.call,
             service: event.method.service,
             method: event.method.name,
             namespace: bounded(event.namespace, NAME_BYTES_MAX),
-            ids: event.ids.iter().map(|(field, id)| (*field, bounded(id, NAME_BYTES_MAX))).collect(),
+            ids: event
+                .ids
+                .iter()
+                .map(|(field, id)| (*field, bounded(id, ID_BYTES_MAX).replace(char::is_control, "?")))
+                .collect(),
             caller: event.claims.map(|claims| bounded(&claims.subject, NAME_BYTES_MAX)).unwrap_or_default(),
             auth: event.claims.map_or("none", |claims| claims.method),
             remote: event.remote.map(|address| address.to_string()).unwrap_or_default(),
@@ -190,6 +267,7 @@ pub(super) fn bounded(text: &str, bytes_max: usize) -> String {
 impl Outcome {
     fn name(self) -> &'static str {
         match self {
+            Self::Started => "started",
             Self::Ok => "ok",
             Self::Failed => "failed",
             Self::Interrupted => "interrupted",
@@ -203,9 +281,8 @@ impl Lane {
         match event.outcome {
             Outcome::Denied if event.claims.is_some() => Self::DeniedAuthenticated,
             Outcome::Denied => Self::DeniedAnonymous,
-            _ if event.method.requirement == Requirement::ClusterAdmin => Self::ClusterAdmin,
-            _ if event.method.requirement == Requirement::Authenticated => Self::SignIn,
-            _ => Self::NamespaceAdmin,
+            _ if event.call == 0 => Self::SignIn,
+            _ => Self::Calls,
         }
     }
 
@@ -233,6 +310,7 @@ impl Record<'_> {
                     target: AUDIT_TARGET,
                     node = self.node.as_str(),
                     outcome = self.outcome,
+                    call = self.call,
                     service = self.service,
                     method = self.method,
                     namespace = self.namespace.as_str(),

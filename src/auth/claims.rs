@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// A set of Temporal's roles, with the same bit values.
+/// A set of roles. Temporal's four have the same bit values as there.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Roles(u8);
 
@@ -17,6 +17,28 @@ impl Roles {
     pub const WRITE: Self = Self(4);
     /// The `admin` role.
     pub const ADMIN: Self = Self(8);
+    /// The `tasks` role, which allows only the calls of a worker.
+    pub const TASKS: Self = Self(16);
+    /// The `metrics` role, which allows only scraping metrics.
+    pub const METRICS: Self = Self(32);
+
+    /// Returns these roles, and all that they include.
+    pub fn with_included(mut self) -> Self {
+        for (role, included) in
+            [(Self::ADMIN, Self::WRITE), (Self::WRITE, Self::READ | Self::TASKS), (Self::READ, Self::METRICS)]
+        {
+            if self.contains(role) {
+                self = self | included;
+            }
+        }
+        self
+    }
+
+    /// Returns as much of these roles as `cap` allows.
+    pub fn within(self, cap: Self) -> Self {
+        let cap = cap.with_included();
+        if cap.contains(self) { self } else { Self(self.with_included().0 & cap.0) }
+    }
 
     /// Returns whether every role in `other` is in this set.
     pub fn contains(self, other: Self) -> bool {

@@ -10,8 +10,30 @@ use crate::metadata::SYSTEM_NAMESPACE;
 pub(super) const NO_CREDENTIALS: &str =
     "the call has no credentials; send an API key or a JWT, or connect with a client certificate that has a role";
 
+/// What the SDKs' workers call. They read histories to replay them.
+const WORKER_METHODS: [&str; 17] = [
+    "DescribeNamespace",
+    "GetWorkflowExecutionHistory",
+    "PollActivityTaskQueue",
+    "PollNexusTaskQueue",
+    "PollWorkflowTaskQueue",
+    "RecordActivityTaskHeartbeat",
+    "RecordWorkerHeartbeat",
+    "ResetStickyTaskQueue",
+    "RespondActivityTaskCanceled",
+    "RespondActivityTaskCompleted",
+    "RespondActivityTaskFailed",
+    "RespondNexusTaskCompleted",
+    "RespondNexusTaskFailed",
+    "RespondQueryTaskCompleted",
+    "RespondWorkflowTaskCompleted",
+    "RespondWorkflowTaskFailed",
+    "ShutdownWorker",
+];
+
 /// Allows a call if the caller has the role that the RPC declares, or a higher one: `admin` includes `write`, and
 /// `write` includes `read`. System roles apply to the cluster and to every namespace. The `worker` role allows nothing.
+/// The roles `tasks` and `metrics` each allow a few methods.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DefaultAuthorizer;
 
@@ -35,8 +57,9 @@ fn decide(claims: Option<&Claims>, target: CallTarget<'_>) -> Decision {
     let namespace =
         Some(target.namespace).filter(|name| target.permission.scope == Scope::Namespace && !name.is_empty());
     let held = claims.system | namespace.and_then(|name| claims.namespaces.get(name)).copied().unwrap_or_default();
-    // Each role is a higher bit than the roles that it includes.
-    if held >= needed {
+    let is_worker_call = held.contains(Roles::TASKS) && WORKER_METHODS.contains(&target.method);
+    let is_scrape = held.contains(Roles::METRICS) && target.method == "GetMetrics";
+    if held.with_included().contains(needed) || is_worker_call || is_scrape {
         return Decision::Allow;
     }
     let place = match (namespace, target.permission.scope) {

@@ -3,11 +3,13 @@
 //! # Contract
 //! 1. [`Guard::authenticate`] runs before the request is read, and returns the [`Caller`].
 //! 2. [`Caller::authorize`] runs once the namespace is known, before the call uses any shared resource.
-//! 3. [`Caller::begin`] and [`Caller::finish`] record an administrative call and its outcome. A call that is dropped
-//!    between the two is recorded as interrupted.
+//!    [`Caller::confirm`] precedes it, because the caller decides when its request arrives.
+//! 3. [`Caller::begin`] and [`Caller::finish`] record an audited call and its outcome. A call that is dropped between the
+//!    two is recorded as interrupted.
 //!
 //! Every [`Refusal`] has already been counted, and recorded if it is a denial.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +18,22 @@ use bristlecone_machine::reply::{self, code};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::errordetails::v1::PermissionDeniedFailure;
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::audit::{AuditLog, Event, Outcome, bounded};
 use super::default_authorizer::NO_CREDENTIALS;
-use super::{AuthError, Authorizer, CallTarget, ClaimMapper, Claims, Credentials, Decision, Method, Requirement};
+use super::{
+    AuthError, Authorizer, CallTarget, ClaimMapper, Claims, Credentials, Decision, Method, Requirement, Roles,
+};
 use crate::tls::ClientCertificate;
 
 /// How long the claim mapper may take. The call has no other time limit until it is authenticated.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Credentials that were checked this recently are not checked again.
+const CONFIRMED_FOR: Duration = Duration::from_secs(1);
+/// How often the credentials of a waiting call are checked.
+const WAITING_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest reason for a denial. Reasons may quote the request.
 const REASON_BYTES_MAX: usize = 512;
 
@@ -51,6 +61,8 @@ pub struct StaleKeyAllowed;
 pub struct Origin<'a> {
     /// The credentials of the call and its connection.
     pub credentials: Credentials<'a>,
+    /// The owner of `credentials.certificate`.
+    pub certificate: Option<&'a Arc<ClientCertificate>>,
     /// The peer's address. `None` for an in-process call.
     pub remote: Option<SocketAddr>,
 }
@@ -61,8 +73,10 @@ pub struct Caller {
     guard: Arc<Guard>,
     method: Method,
     claims: Option<Arc<Claims>>,
+    /// Set if there are claims.
+    presented: Option<Presented>,
     remote: Option<SocketAddr>,
-    /// Set while an administrative call runs.
+    /// Set while an audited call runs.
     running: Mutex<Option<Running>>,
 }
 
@@ -80,8 +94,18 @@ pub enum Refusal {
     Unavailable(String),
 }
 
+/// A call's own copy of its [`Credentials`].
+struct Presented {
+    authorization: Option<String>,
+    extras: Option<String>,
+    certificate: Option<Arc<ClientCertificate>>,
+    allows_stale_key: bool,
+    at: Instant,
+}
+
 #[derive(Debug)]
 struct Running {
+    call: u64,
     namespace: String,
     ids: TargetIds,
 }
@@ -119,6 +143,7 @@ impl Guard {
         if caller.claims.is_none() && self.needs_credentials(method) {
             return Err(caller.deny("", NO_CREDENTIALS));
         }
+        caller.presented = caller.claims.is_some().then(|| Presented::of(origin));
         Ok(Some(Arc::new(caller)))
     }
 
@@ -136,6 +161,13 @@ impl Guard {
         Refusal::Unauthenticated(self.anonymous(method, remote).record_denial("invalid_credentials", "", reason))
     }
 
+    /// Returns the caller of an operation that another node has authenticated for, so that it can be recorded.
+    pub fn peer(self: &Arc<Self>, method: Method, name: String) -> Caller {
+        let mut caller = self.anonymous(method, None);
+        caller.claims = Some(Arc::new(Claims { method: "node", subject: name, ..Claims::default() }));
+        caller
+    }
+
     /// Returns the claims of `credentials`, or `None` if there are none. Records nothing.
     ///
     /// # Errors
@@ -147,12 +179,12 @@ impl Guard {
     }
 
     fn anonymous(self: &Arc<Self>, method: Method, remote: Option<SocketAddr>) -> Caller {
-        Caller { guard: Arc::clone(self), method, claims: None, remote, running: Mutex::default() }
+        Caller { guard: Arc::clone(self), method, claims: None, presented: None, remote, running: Mutex::default() }
     }
 
     /// Returns whether calls of `method` are authorized or recorded.
     fn watches(&self, method: Method) -> bool {
-        self.is_enforcing() || (self.audit.is_some() && method.requirement.is_administrative())
+        self.is_enforcing() || (self.audit.is_some() && (method.is_audited() || method.may_replace_run()))
     }
 
     fn needs_credentials(&self, method: Method) -> bool {
@@ -167,13 +199,14 @@ impl<'a> Origin<'a> {
     /// Reads the origin from an HTTP request's headers, and from the extensions that its listener attached.
     pub fn of(headers: &'a http::HeaderMap, extensions: &'a http::Extensions) -> Self {
         let header = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+        let certificate = extensions.get::<Arc<ClientCertificate>>();
         let credentials = Credentials {
             authorization: header("authorization"),
             extras: header("authorization-extras"),
-            certificate: extensions.get::<Arc<ClientCertificate>>().map(Arc::as_ref),
+            certificate: certificate.map(Arc::as_ref),
             allows_stale_key: extensions.get::<StaleKeyAllowed>().is_some(),
         };
-        Self { credentials, remote: extensions.get::<RemoteAddress>().map(|remote| remote.0) }
+        Self { credentials, certificate, remote: extensions.get::<RemoteAddress>().map(|remote| remote.0) }
     }
 }
 
@@ -191,6 +224,48 @@ impl Caller {
     /// Returns whether this is an anonymous call of an open method. Such calls get minimal resources.
     pub fn is_guest(&self) -> bool {
         self.claims.is_none() && self.method.requirement == Requirement::Open
+    }
+
+    /// Returns the tenant whose share of connections the call uses. Callers with roles in the same namespaces are one
+    /// tenant, and others go by their name. `None` for the cluster's admin, and while authorization is off.
+    pub fn tenant(&self) -> Option<u64> {
+        let (anonymous, mut hasher) = (Claims::default(), DefaultHasher::new());
+        let claims = self.claims.as_deref().unwrap_or(&anonymous);
+        claims.namespaces.keys().for_each(|name| name.hash(&mut hasher));
+        claims.namespaces.is_empty().then_some(&claims.subject).hash(&mut hasher);
+        (self.guard.is_enforcing() && !claims.system.contains(Roles::ADMIN)).then(|| hasher.finish())
+    }
+
+    /// Checks the credentials again, unless they were checked within the last second.
+    ///
+    /// # Errors
+    /// They are no longer valid, have other roles now, or cannot be checked.
+    pub async fn confirm(&self) -> Result<(), Refusal> {
+        let Some(presented) = self.presented.as_ref().filter(|it| it.at.elapsed() > CONFIRMED_FOR) else {
+            return Ok(());
+        };
+        match self.guard.claims(presented.credentials()).await {
+            Ok(claims) if claims == self.claims => Ok(()),
+            Ok(_) => Err(Refusal::Unavailable("the caller's roles have changed during the call; retry".to_owned())),
+            Err(_) if self.method.requirement == Requirement::Open => Ok(()),
+            Err(AuthError::Invalid(reason)) => {
+                Err(Refusal::Unauthenticated(self.record_denial("invalid_credentials", "", &reason)))
+            }
+            Err(AuthError::Unavailable(reason)) => Err(Refusal::Unavailable(reason)),
+        }
+    }
+
+    /// Completes a few seconds after the credentials have become invalid, or their roles have changed.
+    pub async fn revoked(&self) {
+        let Some(presented) = &self.presented else { return std::future::pending().await };
+        loop {
+            sleep(WAITING_CHECK_INTERVAL).await;
+            match self.guard.claims(presented.credentials()).await {
+                Ok(claims) if claims == self.claims => {}
+                Err(AuthError::Unavailable(_)) => {}
+                Ok(_) | Err(AuthError::Invalid(_)) => return,
+            }
+        }
     }
 
     /// Checks that the caller may make this call in `namespace`, which is empty if there is none.
@@ -222,26 +297,40 @@ impl Caller {
         }
     }
 
-    /// Notes what an authorized call acts on. Does nothing unless the call is administrative.
-    pub fn begin(&self, namespace: &str, ids: TargetIds) {
-        if self.method.requirement.is_administrative() {
-            *self.running.lock() = Some(Running { namespace: namespace.to_owned(), ids });
+    /// Records that an authorized call begins, and what it acts on. Does nothing unless the call is audited.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if the tenant makes too many audited calls, or `UNAVAILABLE` if the record cannot be
+    /// written. The call must then not proceed.
+    pub async fn begin(&self, namespace: &str, ids: TargetIds) -> Result<(), Rejection> {
+        let is_audited = self.method.is_audited() || (self.method.may_replace_run() && !ids.is_empty());
+        let Some(audit) = self.guard.audit.as_ref().filter(|_| is_audited) else { return Ok(()) };
+        let tenant = self.tenant().map(|own| if namespace.is_empty() { own } else { xxh3_64(namespace.as_bytes()) });
+        let call = audit.begin(self.event(Outcome::Started, namespace, &ids, ""), tenant).await?;
+        *self.running.lock() = Some(Running { call, namespace: namespace.to_owned(), ids });
+        Ok(())
+    }
+
+    /// Adds an id to the record of the call's outcome.
+    pub fn note(&self, field: &'static str, id: String) {
+        if let Some(running) = &mut *self.running.lock() {
+            running.ids.push((field, id));
         }
     }
 
     /// Records the outcome of a call that has [begun](Self::begin). `failure` returns its `google.rpc.Code` if it
     /// failed. The error message is not recorded, because it may quote the request.
     pub fn finish(&self, failure: impl FnOnce() -> Option<i32>) {
-        let Some(Running { namespace, ids }) = self.running.lock().take() else { return };
+        let Some(running) = self.running.lock().take() else { return };
         match failure() {
-            None => self.record(Outcome::Ok, &namespace, &ids, ""),
-            Some(code) => self.record(Outcome::Failed, &namespace, &ids, &format!("{:?}", tonic::Code::from_i32(code))),
+            None => self.record_outcome(Outcome::Ok, &running, ""),
+            Some(code) => self.record_outcome(Outcome::Failed, &running, &format!("{:?}", tonic::Code::from_i32(code))),
         }
     }
 
     /// Records that the caller has begun a session of the console.
     pub fn record_sign_in(&self) {
-        self.record(Outcome::Ok, "", &[], "");
+        self.record(&self.event(Outcome::Ok, "", &[], ""));
     }
 
     /// Counts and records a denial, and returns the reason within its size limit.
@@ -249,22 +338,63 @@ impl Caller {
         let reason = bounded(reason, REASON_BYTES_MAX);
         metrics::counter!("service_errors_unauthorized", "operation" => self.method.name, "cause" => cause)
             .increment(1);
-        self.record(Outcome::Denied, namespace, &[], &reason);
+        self.record(&self.event(Outcome::Denied, namespace, &[], &reason));
         reason
     }
 
-    fn record(&self, outcome: Outcome, namespace: &str, ids: &[(&'static str, String)], reason: &str) {
+    fn record_outcome(&self, outcome: Outcome, running: &Running, reason: &str) {
+        self.record(&Event { call: running.call, ..self.event(outcome, &running.namespace, &running.ids, reason) });
+    }
+
+    fn record(&self, event: &Event<'_>) {
         if let Some(audit) = &self.guard.audit {
-            let (method, claims, remote) = (self.method, self.claims.as_deref(), self.remote);
-            audit.record(&Event { outcome, method, claims, remote, namespace, ids, reason });
+            audit.record(event);
         }
+    }
+
+    fn event<'a>(
+        &'a self,
+        outcome: Outcome,
+        namespace: &'a str,
+        ids: &'a [(&'static str, String)],
+        reason: &'a str,
+    ) -> Event<'a> {
+        let (method, claims, remote) = (self.method, self.claims.as_deref(), self.remote);
+        Event { outcome, call: 0, method, claims, remote, namespace, ids, reason }
+    }
+}
+
+impl Presented {
+    fn of(Origin { credentials, certificate, .. }: Origin<'_>) -> Self {
+        Self {
+            authorization: credentials.authorization.map(str::to_owned),
+            extras: credentials.extras.map(str::to_owned),
+            certificate: certificate.cloned(),
+            allows_stale_key: credentials.allows_stale_key,
+            at: Instant::now(),
+        }
+    }
+
+    fn credentials(&self) -> Credentials<'_> {
+        Credentials {
+            authorization: self.authorization.as_deref(),
+            extras: self.extras.as_deref(),
+            certificate: self.certificate.as_deref(),
+            allows_stale_key: self.allows_stale_key,
+        }
+    }
+}
+
+impl std::fmt::Debug for Presented {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Presented")
     }
 }
 
 impl Drop for Caller {
     fn drop(&mut self) {
-        if let Some(Running { namespace, ids }) = self.running.get_mut().take() {
-            self.record(Outcome::Interrupted, &namespace, &ids, "");
+        if let Some(running) = self.running.get_mut().take() {
+            self.record_outcome(Outcome::Interrupted, &running, "");
         }
     }
 }

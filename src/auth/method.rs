@@ -52,11 +52,6 @@ impl Requirement {
     pub fn needs_namespace(self) -> bool {
         self.permission().is_some_and(|permission| permission.scope == Scope::Namespace)
     }
-
-    /// Returns whether calls are recorded in the audit log even if they are allowed.
-    pub fn is_administrative(self) -> bool {
-        self.permission().is_some_and(|permission| permission.access == Access::Admin)
-    }
 }
 
 impl fmt::Display for Requirement {
@@ -74,6 +69,24 @@ impl fmt::Display for Requirement {
 }
 
 impl Method {
+    /// Returns whether allowed calls are recorded in the audit log, because they are administrative or destructive.
+    pub fn is_audited(&self) -> bool {
+        let destroys = || {
+            let is_named = ["Terminate", "Delete", "Reset"].iter().any(|verb| self.name.starts_with(verb));
+            (is_named && self.name != "ResetStickyTaskQueue") || self.name.ends_with("BatchOperation")
+        };
+        self.requirement.permission().is_some_and(|permission| match permission.access {
+            Access::Read => false,
+            Access::Write => destroys(),
+            Access::Admin => true,
+        })
+    }
+
+    /// Returns whether a call can terminate a run to make room for its own. It is recorded if it asks for that.
+    pub fn may_replace_run(&self) -> bool {
+        matches!(self.name, "StartWorkflowExecution" | "SignalWithStartWorkflowExecution" | "ExecuteMultiOperation")
+    }
+
     /// Returns the path of the method's gRPC requests.
     pub fn path(&self) -> String {
         format!("/{}/{}", self.service, self.name)

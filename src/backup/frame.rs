@@ -1,4 +1,4 @@
-//! The framing of every backup object: compression, optional encryption, and a checksum that covers its name.
+//! The framing of backup objects and encrypted archives: compression, optional encryption, and a checksum that covers its name.
 //!
 //! # Contract
 //! | offset | bytes | content |
@@ -43,7 +43,7 @@ pub(super) struct Header {
 }
 
 /// Frames `content` as the object `name`. `salt` must be random.
-pub(super) fn seal(name: &str, content: &[u8], keys: Option<&Keys>, salt: u128) -> Result<Bytes, Error> {
+pub(crate) fn seal(name: &str, content: &[u8], keys: Option<&Keys>, salt: u128) -> Result<Bytes, Error> {
     seal_sized(|_| name.to_owned(), content, keys, salt)
 }
 
@@ -73,7 +73,7 @@ pub(super) fn seal_sized(
 }
 
 /// Verifies the object `name` and returns its content. With `keys`, the object must be encrypted.
-pub(super) fn open(name: &str, object: &[u8], keys: Option<&Keys>) -> Result<Bytes, Error> {
+pub(crate) fn open(name: &str, object: &[u8], keys: Option<&Keys>) -> Result<Bytes, Error> {
     let (header_bytes, body, stored) = split(object).ok_or_else(|| Error::corrupt(name, "it is truncated"))?;
     if checksum(name, header_bytes, body).as_ref() != stored {
         return Err(Error::corrupt(name, "checksum mismatch; it was changed, truncated or renamed"));

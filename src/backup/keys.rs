@@ -1,4 +1,4 @@
-//! The keys that encrypt backups, and the file that holds them.
+//! The keys that encrypt backups and archives, and the file that holds them.
 //!
 //! # Contract
 //! A key file has one key per line, as 32 bytes in base64. Blank lines and lines that start with `#` are ignored. The
@@ -47,8 +47,7 @@ impl Keys {
     /// # Errors
     /// [`Error::Key`] if the file is unreadable or invalid.
     pub fn load(path: &Path) -> Result<Self, Error> {
-        let failed =
-            |reason: String| Error::Key(format!("cannot use the backup key file {}: {reason}", path.display()));
+        let failed = |reason: String| Error::Key(format!("cannot use the key file {}: {reason}", path.display()));
         let mut text = Vec::new();
         let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut text));
         if read.map_err(|error| failed(error.to_string()))? as u64 > FILE_BYTES_MAX {

@@ -14,7 +14,7 @@
 
 mod chunk;
 mod error;
-mod frame;
+pub(crate) mod frame;
 mod inventory;
 mod keys;
 mod lease;

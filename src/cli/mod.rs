@@ -42,6 +42,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use rustix::fs::Mode;
+use rustix::process::umask;
 
 use crate::stdio;
 
@@ -155,6 +157,10 @@ pub fn run() -> ExitCode {
     if runs_node {
         // Start the background writer, so that not even a fatal error blocks on standard error.
         stdio::stderr();
+    }
+    if runs_node || matches!(cli.command, Command::Backup(_) | Command::Cluster(_) | Command::Archive(_)) {
+        // These write payloads and keys, also through RocksDB, which takes no file mode.
+        umask(umask(Mode::empty()) | Mode::RWXG | Mode::RWXO);
     }
     let code: u8 = match dispatch(cli.command) {
         Ok(Outcome::Done) => 0,

@@ -112,6 +112,7 @@ fn classify(key: &Key<'_>) -> (&'static str, Vec<String>) {
         Key::Visibility { namespace, .. } => ("visibility", vec![namespace.to_string()]),
         Key::Index { namespace, .. } => ("indexes", vec![namespace.to_string()]),
         Key::RunCount { namespace, .. } => ("run counts", vec![namespace.to_string()]),
+        Key::Usage { namespace, .. } => ("usage", vec![namespace.to_string()]),
         Key::Fence { namespace } => ("fences", vec![namespace.to_string()]),
         Key::Place { namespace, .. } => ("places", vec![namespace.to_string()]),
         Key::LimitOwner { namespace, .. } => ("limit owners", vec![namespace.to_string()]),

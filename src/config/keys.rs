@@ -171,6 +171,10 @@ keys! {
     "limit.historyCount.error": Namespace, number, core.history_events_max;
     /// Maximum size of a run's mutable state, including memo and search attributes, in bytes.
     "limit.mutableStateSize.error": Cluster, number, core.state_bytes_max;
+    /// Quota of the bytes that a namespace stores, before replication and compression.
+    "bristlecone.maxStoredBytes": Namespace, number, quotas.stored_bytes_max;
+    /// Quota of a namespace's open workflows, standalone activities and standalone Nexus operations.
+    "bristlecone.maxOpenWorkflows": Namespace, number, quotas.open_runs_max;
     /// Maximum size of one event batch, in bytes.
     "system.transactionSizeLimit": Cluster, number, core.transaction_bytes_max;
     /// Maximum number of completion callbacks per run.

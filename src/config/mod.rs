@@ -29,8 +29,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_machine::Limits;
 use bristlecone_machine::context::QueueLevels;
+use bristlecone_machine::{Limits, Usage};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
@@ -75,6 +75,31 @@ pub struct Settings {
     pub outbound: OutboundSettings,
     /// When closed runs are archived and purged.
     pub closed_runs: ClosedRunSettings,
+    /// What a namespace may use in the whole cluster.
+    pub quotas: QuotaSettings,
+}
+
+/// What a namespace may use in the whole cluster. `usize::MAX` is no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QuotaSettings {
+    /// Bytes of histories and state (`bristlecone.maxStoredBytes`).
+    pub stored_bytes_max: usize,
+    /// Open runs (`bristlecone.maxOpenWorkflows`).
+    pub open_runs_max: usize,
+}
+
+impl QuotaSettings {
+    /// Returns the quotas in the form of usage.
+    pub fn limits(self) -> Usage {
+        let signed = |max: usize| i64::try_from(max).unwrap_or(i64::MAX);
+        Usage { stored_bytes: signed(self.stored_bytes_max), open_runs: signed(self.open_runs_max) }
+    }
+}
+
+impl Default for QuotaSettings {
+    fn default() -> Self {
+        Self { stored_bytes_max: usize::MAX, open_runs_max: usize::MAX }
+    }
 }
 
 /// When closed runs are archived and purged. Times are in milliseconds.

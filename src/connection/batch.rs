@@ -36,7 +36,7 @@ struct State<S> {
 
 /// Tells a connection's task that the thread's other tasks have had their turn. The task's own waker cannot, because
 /// each further response wakes the task too.
-struct Turn {
+pub(super) struct Turn {
     has_come: AtomicBool,
     task: Waker,
 }
@@ -56,7 +56,7 @@ impl<S: AsyncWrite + Unpin> WriteBatch<S> {
                 return Poll::Ready(Ok(output));
             }
             let mut state = self.0.lock();
-            if state.turn.as_ref().is_some_and(|turn| turn.has_come.load(Ordering::Acquire)) {
+            if state.turn.as_ref().is_some_and(|turn| turn.has_come()) {
                 ready!(state.poll_flush(cx))?;
             }
             Poll::Pending
@@ -149,13 +149,17 @@ impl<S: AsyncWrite + Unpin> State<S> {
 
 impl Turn {
     /// Returns a turn that comes when the task would resume, had it yielded now.
-    fn request(cx: &Context<'_>) -> Arc<Self> {
+    pub fn request(cx: &Context<'_>) -> Arc<Self> {
         let turn = Arc::new(Self { has_come: AtomicBool::new(false), task: cx.waker().clone() });
         let waker = Waker::from(Arc::clone(&turn));
         if pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker)).is_ready() {
             waker.wake();
         }
         turn
+    }
+
+    pub fn has_come(&self) -> bool {
+        self.has_come.load(Ordering::Acquire)
     }
 }
 

@@ -3,12 +3,14 @@
 //! # Contract
 //! - A connection is busy, and cannot be evicted, from the arrival of a whole request until its response is written.
 //!   Anonymous calls of open methods do not count, so callers without credentials cannot occupy all connections.
-//! - A response stays charged until its last byte is written.
+//! - A response stays charged until its last byte is written. Errors and anonymous responses are not charged; see
+//!   `uncharged.rs`.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,7 +19,9 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, timeout_at};
 
+use super::batch::Turn;
 use super::probes::{FRAME_HEADER_BYTES, PREFACE_BYTES, ProbeDelay};
+use crate::auth::Caller;
 use crate::listen::{State, Usage};
 use crate::memory::{Charge, Tenant};
 use crate::tls::Stream;
@@ -36,6 +40,8 @@ pub(crate) struct Client(Arc<Shared>);
 struct Shared {
     usage: Usage,
     is_reserved: bool,
+    /// Whether the socket took no bytes at the last attempt.
+    is_blocked: AtomicBool,
     activity: Mutex<Activity>,
 }
 
@@ -68,10 +74,21 @@ pub(super) struct ConnectionState {
     pub unread_since: Option<Instant>,
 }
 
+/// Whose share of the connections a call uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sender {
+    /// An anonymous caller of an open method, or one that is not authenticated yet. It has no share.
+    Guest,
+    /// See [`Caller::tenant`].
+    Tenant(u64),
+    /// The cluster's admin, or anyone while authorization is off.
+    Trusted,
+}
+
 /// A guard that counts a request from the arrival of its headers until its response is ready.
 #[derive(Debug)]
 pub(super) struct Pending {
-    client: Client,
+    pub client: Client,
     is_admin: bool,
 }
 
@@ -81,7 +98,7 @@ pub(crate) struct Running {
     client: Client,
     call: u64,
     /// Whether this is an anonymous call of an open method.
-    pub is_guest: bool,
+    is_guest: bool,
     /// Whether no other call was running on the connection when this one began.
     pub began_alone: bool,
 }
@@ -92,9 +109,18 @@ pub(crate) struct Unsent {
     _held: Arc<(Charge, Option<Running>)>,
 }
 
+impl Sender {
+    pub fn of(caller: Option<&Caller>) -> Self {
+        match caller {
+            Some(caller) if caller.is_guest() => Self::Guest,
+            caller => caller.and_then(Caller::tenant).map_or(Self::Trusted, Self::Tenant),
+        }
+    }
+}
+
 impl Client {
     pub fn new(usage: Usage, is_reserved: bool) -> Self {
-        Self(Arc::new(Shared { usage, is_reserved, activity: Mutex::default() }))
+        Self(Arc::new(Shared { usage, is_reserved, is_blocked: AtomicBool::new(false), activity: Mutex::default() }))
     }
 
     /// Returns whether the connection was accepted above the limit, for health checks and operators only.
@@ -114,19 +140,33 @@ impl Client {
         Pending { client: self.clone(), is_admin }
     }
 
-    pub fn begin_call(self, is_guest: bool) -> Running {
+    pub fn begin_call(self, sender: Sender) -> Running {
+        let is_guest = sender == Sender::Guest;
         let (call, began_alone) = {
             let mut activity = self.0.activity.lock();
             activity.calls += 1;
             let call = activity.calls;
             if activity.busy_calls == 0 {
-                self.0.usage.set(if is_guest { State::IdleSince(Instant::now()) } else { State::Busy });
+                self.0.usage.set(match sender {
+                    Sender::Guest => State::IdleSince(Instant::now()),
+                    Sender::Tenant(tenant) => State::BusyFor(tenant),
+                    Sender::Trusted => State::Busy,
+                });
             }
             activity.busy_calls += usize::from(!is_guest);
             activity.running.insert(call, None);
             (call, activity.running.len() == 1)
         };
         Running { client: self, call, is_guest, began_alone }
+    }
+
+    /// Returns whether the client has stopped reading its socket.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.0.is_blocked.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn close(&self) {
+        self.0.usage.evict();
     }
 
     pub(super) fn progress(&self) -> ConnectionState {
@@ -181,29 +221,42 @@ impl Unsent {
     /// Returns `data`, which now keeps the response charged. The HTTP library retains the bytes until it has written
     /// them, even after it has consumed the body.
     pub fn tie(&self, data: Bytes) -> Bytes {
-        struct Tied {
-            data: Bytes,
-            _unsent: Unsent,
-        }
-
-        impl AsRef<[u8]> for Tied {
-            fn as_ref(&self) -> &[u8] {
-                &self.data
-            }
-        }
-
-        Bytes::from_owner(Tied { data, _unsent: self.clone() })
+        tie(data, self.clone())
     }
 }
+
+/// Returns `data`, which now owns `guard`.
+pub(super) fn tie(data: Bytes, guard: impl Send + 'static) -> Bytes {
+    struct Tied<G> {
+        data: Bytes,
+        _guard: G,
+    }
+
+    impl<G> AsRef<[u8]> for Tied<G> {
+        fn as_ref(&self) -> &[u8] {
+            &self.data
+        }
+    }
+
+    Bytes::from_owner(Tied { data, _guard: guard })
+}
+
+/// What is read from a client that does not read. Some frames cost memory until their response is written, and the HTTP/2
+/// library does not limit all of them.
+const READ_WHILE_BLOCKED_BYTES_MAX: usize = 16 << 10;
 
 /// An accepted socket.
 pub(super) struct Socket {
     stream: Stream,
+    client: Client,
     /// `None` for HTTP/1, and once the handshake is complete.
     handshake: Option<Handshake>,
     /// `None` for HTTP/1.
     probes: Option<ProbeDelay>,
     read_since_yield: usize,
+    /// `Some` while the connection yields.
+    turn: Option<Arc<Turn>>,
+    read_while_blocked: usize,
 }
 
 /// Finds the end of the client's first frame, which hyper does not report.
@@ -216,7 +269,15 @@ struct Handshake {
 impl Socket {
     pub fn new(stream: Stream, client: &Client, is_http2: bool) -> Self {
         let handshake = is_http2.then(|| Handshake { client: client.clone(), head: Vec::new(), received: 0 });
-        Self { stream, handshake, probes: is_http2.then(ProbeDelay::new), read_since_yield: 0 }
+        Self {
+            stream,
+            client: client.clone(),
+            handshake,
+            probes: is_http2.then(ProbeDelay::new),
+            read_since_yield: 0,
+            turn: None,
+            read_while_blocked: 0,
+        }
     }
 
     /// Discards input until the client closes its side, the client stops sending, or `deadline` passes. If the socket
@@ -247,8 +308,14 @@ impl Handshake {
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.read_since_yield >= READ_BYTES_PER_YIELD {
-            self.read_since_yield = 0;
-            cx.waker().wake_by_ref();
+            // Returning `Pending` once is not enough: hyper reads again after each stream that it accepts.
+            if !self.turn.get_or_insert_with(|| Turn::request(cx)).has_come() {
+                return Poll::Pending;
+            }
+            (self.read_since_yield, self.turn) = (0, None);
+        }
+        if self.read_while_blocked >= READ_WHILE_BLOCKED_BYTES_MAX {
+            // The same task waits to write, and is woken by that.
             return Poll::Pending;
         }
         let before = buf.filled().len();
@@ -258,15 +325,16 @@ impl AsyncRead for Socket {
             None => Pin::new(stream).poll_read(cx, buf),
         };
         let bytes = buf.filled().get(before..).unwrap_or_default();
-        self.read_since_yield = if read.is_ready() { self.read_since_yield + bytes.len() } else { 0 };
+        self.read_since_yield += bytes.len();
+        self.read_while_blocked += if self.client.is_blocked() { bytes.len() } else { 0 };
         self.handshake.take_if(|handshake| handshake.advance(bytes));
         read
     }
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -274,7 +342,15 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bytes)
+        let written = match bytes {
+            [bytes] => Pin::new(&mut self.stream).poll_write(cx, bytes),
+            _ => Pin::new(&mut self.stream).poll_write_vectored(cx, bytes),
+        };
+        self.client.0.is_blocked.store(written.is_pending(), Ordering::Relaxed);
+        if written.is_ready() && std::mem::take(&mut self.read_while_blocked) >= READ_WHILE_BLOCKED_BYTES_MAX {
+            cx.waker().wake_by_ref();
+        }
+        written
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -302,7 +378,7 @@ mod tests {
         let slot = pool.admit().await.expect("empty");
         let client = Client::new(slot.usage().clone(), false);
         let account = Budget::new(Plan::development()).responses.clone();
-        let running = client.clone().begin_call(false);
+        let running = client.clone().begin_call(Sender::Trusted);
         let queued = Unsent::new(account.charge(Tenant::NONE, 8), Some(running)).tie(Bytes::from_static(b"response"));
         assert_eq!(account.used(), 8);
         assert!(client.progress().unread_since.is_some());
@@ -317,8 +393,8 @@ mod tests {
         let pool = Pool::new("test", 1);
         let slot = pool.admit().await.expect("empty");
         let client = Client::new(slot.usage().clone(), false);
-        let _guest = client.clone().begin_call(true);
-        let authenticated = client.begin_call(false);
+        let _guest = client.clone().begin_call(Sender::Guest);
+        let authenticated = client.begin_call(Sender::Trusted);
         assert!(pool.admit().await.is_none());
         drop(authenticated);
         let connection = tokio::spawn(async move { slot.run(std::future::pending::<()>()).await });

@@ -7,12 +7,15 @@
 
 mod batch;
 mod client;
+mod executor;
 mod lifetime;
 mod probes;
 mod serve;
+mod uncharged;
 mod upload;
 
-pub(crate) use client::{Client, Running, Unsent};
+pub(crate) use client::{Client, Running, Sender, Unsent};
 pub use serve::Pools;
 pub(crate) use serve::{Options, STREAMS_MAX, serve};
+pub(crate) use uncharged::Paid;
 pub(crate) use upload::{STREAM_BYTES, UploadError, Uploads};

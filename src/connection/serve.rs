@@ -20,7 +20,7 @@ use futures::FutureExt;
 use futures::future::{Either, OptionFuture};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -28,7 +28,9 @@ use tonic::body::Body;
 
 use super::batch::WriteBatch;
 use super::client::{Client, Socket};
+use super::executor::Executor;
 use super::lifetime::{DRAIN_TIME_MIN, Lifetime, Step, drain_time, limit};
+use super::uncharged::{ByteCount, Uncharged};
 use crate::auth::RemoteAddress;
 use crate::config::{ConnectionSettings, DynamicConfig, Settings};
 use crate::listen::{FileBudget, Pool, Slot};
@@ -60,6 +62,7 @@ const LAST_ACCEPTS_MAX: usize = 128;
 pub struct Pools {
     regular: Pool,
     reserved: Pool,
+    uncharged: ByteCount,
 }
 
 /// How a port is served.
@@ -101,6 +104,7 @@ impl Pools {
         Self {
             regular: Pool::new("api", connections_max.saturating_sub(RESERVED_CONNECTIONS)),
             reserved: Pool::new("api_reserved", RESERVED_CONNECTIONS),
+            uncharged: ByteCount::default(),
         }
     }
 
@@ -231,7 +235,7 @@ impl<S: Service> Connection<S> {
     ) -> bool {
         let (service, caller) = (self.service.clone(), client.clone());
         let certificate = verified.as_ref().map(|verified| Arc::clone(verified.certificate()));
-        let remote = self.remote;
+        let (remote, uncharged) = (self.remote, Uncharged::new(self.options.pools.uncharged.clone()));
         let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
             if let Some(remote) = remote {
                 request.extensions_mut().insert(remote);
@@ -239,7 +243,7 @@ impl<S: Service> Connection<S> {
             if let Some(certificate) = &certificate {
                 request.extensions_mut().insert(Arc::clone(certificate));
             }
-            call(service.clone(), &caller, request)
+            call(service.clone(), &caller, uncharged.clone(), request)
         });
         let batch = WriteBatch::new(socket);
         let socket = TokioIo::new(&batch);
@@ -304,6 +308,7 @@ impl<S: Service> Connection<S> {
 fn call<S: Service>(
     mut service: S,
     client: &Client,
+    uncharged: Uncharged,
     request: http::Request<Incoming>,
 ) -> impl Future<Output = Result<http::Response<Body>, Infallible>> + Send + use<S> {
     let pending = client.begin_request(request.uri().path().starts_with(ADMIN_PATH_PREFIX));
@@ -311,8 +316,8 @@ fn call<S: Service>(
     request.extensions_mut().insert(client.clone());
     let response = service.call(request);
     async move {
-        let _pending = pending;
-        response.await
+        let Ok(response) = response.await;
+        Ok(uncharged.track(&pending.client, response))
     }
 }
 
@@ -327,8 +332,8 @@ fn http1_builder() -> http1::Builder {
     builder
 }
 
-fn http2_builder(settings: &ConnectionSettings, streams_max: u32) -> http2::Builder<TokioExecutor> {
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+fn http2_builder(settings: &ConnectionSettings, streams_max: u32) -> http2::Builder<Executor> {
+    let mut builder = http2::Builder::new(Executor::default());
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams_max)

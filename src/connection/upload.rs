@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A body is charged for its declared length before it is buffered. When memory is short, stalled uploads are evicted,
-//! oldest first, so a client that leaves bodies unfinished cannot block other clients.
+//! oldest first, so a client that leaves bodies unfinished cannot block other clients. A body must arrive within 30 s.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -24,6 +24,9 @@ pub(crate) const STREAM_BYTES: usize = 8 << 10;
 /// Age at which an upload counts as stalled and can be evicted. To make space for a small request, uploads that are
 /// younger than this may be evicted too.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
+
+/// Time that a client has to send a body.
+const UPLOAD_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The request bodies that a node is receiving.
 #[derive(Debug)]
@@ -61,6 +64,7 @@ pub(crate) struct Upload<'a> {
     uploads: &'a Uploads,
     id: u64,
     evicted: oneshot::Receiver<()>,
+    deadline: Instant,
 }
 
 impl Uploads {
@@ -99,12 +103,13 @@ impl Uploads {
     /// Registers an upload, for a caller that learns the length from the body itself.
     pub fn begin(&self, connection: Tenant) -> Upload<'_> {
         let (alive, evicted) = oneshot::channel();
-        let running = Running { since: Instant::now(), charge: self.account.charge(connection, 0), _alive: alive };
+        let since = Instant::now();
+        let running = Running { since, charge: self.account.charge(connection, 0), _alive: alive };
         let mut table = self.table.lock();
         table.last_id += 1;
         let id = table.last_id;
         table.running.insert(id, running);
-        Upload { uploads: self, id, evicted }
+        Upload { uploads: self, id, evicted, deadline: since + UPLOAD_TIME_MAX }
     }
 }
 
@@ -138,7 +143,7 @@ impl Upload<'_> {
     /// Returns the next part of the body, or `None` at its end.
     ///
     /// # Errors
-    /// `RESOURCE_EXHAUSTED` if the upload was evicted, or the stream's own error.
+    /// `RESOURCE_EXHAUSTED` if the upload was evicted, `DEADLINE_EXCEEDED` if it is too slow, or the stream's own error.
     pub async fn next_data(&mut self, body: &mut Body) -> Result<Option<Bytes>, Rejection> {
         loop {
             let frame = tokio::select! {
@@ -147,7 +152,9 @@ impl Upload<'_> {
                     let message = "the request arrived too slowly while memory was short";
                     return Err(plain(code::RESOURCE_EXHAUSTED, message));
                 }
-                frame = body.frame() => frame,
+                frame = timeout_at(self.deadline, body.frame()) => {
+                    frame.map_err(|_| plain(code::DEADLINE_EXCEEDED, "the request body did not arrive in time"))?
+                }
             };
             let Some(frame) = frame else { return Ok(None) };
             let frame = frame.map_err(|status: Status| plain(status.code().into(), status.message()))?;

@@ -29,9 +29,8 @@ const PART_BYTES_MAX: usize = 3_600;
 
 /// Writes and reads the cookies of one purpose.
 pub(super) struct Jar {
-    key: LessSafeKey,
-    /// The start of the names of this jar's cookies.
-    prefix: String,
+    tokens: Tokens,
+    purpose: String,
     path: String,
     same_site: SameSite,
 }
@@ -39,33 +38,37 @@ pub(super) struct Jar {
 /// The cookies of one [`Jar`] that a request has, by the rest of their names.
 pub(super) struct Cookies<'a> {
     jar: &'a Jar,
+    key: LessSafeKey,
+    /// The start of the names of the jar's cookies.
+    prefix: String,
     sent: BTreeMap<String, String>,
     /// Whether the browser uses HTTPS.
     is_secure: bool,
 }
 
 impl Jar {
-    /// Creates a jar whose key and names are derived from the cluster's secret and from `purpose`.
+    /// Creates a jar whose key and names are derived from the current token key and from `purpose`.
     pub fn new(tokens: &Tokens, purpose: &str, path: String, same_site: SameSite) -> Self {
-        let key = UnboundKey::new(&CHACHA20_POLY1305, &tokens.derive_key(&format!("console {purpose} key")));
-        let cluster = xxh3_64(&tokens.derive_key("console cookie name")) as u32;
-        let key = LessSafeKey::new(key.expect("a derived key has the cipher's length"));
-        Self { key, prefix: format!("bristlecone-{purpose}-{cluster:08x}"), path, same_site }
+        Self { tokens: tokens.clone(), purpose: purpose.to_owned(), path, same_site }
     }
 
     /// Finds this jar's cookies in the headers of a request.
     pub fn open(&self, request: &HeaderMap, is_secure: bool) -> Cookies<'_> {
+        let Self { tokens, purpose, .. } = self;
+        let key = UnboundKey::new(&CHACHA20_POLY1305, &tokens.derive_key(&format!("console {purpose} key")));
+        let key = LessSafeKey::new(key.expect("a derived key has the cipher's length"));
+        let prefix = format!("bristlecone-{purpose}-{:08x}", xxh3_64(&tokens.derive_key("console cookie name")) as u32);
         let mut sent = BTreeMap::new();
         for header in request.get_all(COOKIE) {
             // Another application on this host may have set a cookie that is not valid text.
             for cookie in Cookie::split_parse(String::from_utf8_lossy(header.as_bytes())).flatten() {
-                if let Some(name) = cookie.name().strip_prefix(&self.prefix) {
+                if let Some(name) = cookie.name().strip_prefix(&prefix) {
                     // Browsers send the cookie with the longest path first.
                     sent.entry(name.to_owned()).or_insert_with(|| cookie.value().to_owned());
                 }
             }
         }
-        Cookies { jar: self, sent, is_secure }
+        Cookies { jar: self, key, prefix, sent, is_secure }
     }
 }
 
@@ -84,7 +87,7 @@ impl Cookies<'_> {
         }
         let mut sealed = URL_SAFE_NO_PAD.decode(encoded).ok()?;
         let (nonce, ciphertext) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
-        let opened = self.jar.key.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), ciphertext);
+        let opened = self.key.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), ciphertext);
         let (issued, content) = opened.ok()?.split_first_chunk()?;
         let expires = i64::from_be_bytes(*issued).saturating_add_unsigned(age_max.as_secs());
         String::from_utf8(content.to_vec()).ok().filter(|_| now < expires)
@@ -94,8 +97,8 @@ impl Cookies<'_> {
     pub fn set(&self, name: &str, content: &str, now: i64, age_max: Duration, response: &mut HeaderMap) {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut sealed = [now.to_be_bytes().as_slice(), content.as_bytes()].concat();
-        let key = &self.jar.key;
-        key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut sealed)
+        self.key
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut sealed)
             .expect("the content is far below the cipher's limit");
         let encoded = URL_SAFE_NO_PAD.encode([nonce.as_slice(), sealed.as_slice()].concat());
         let parts: Vec<_> = encoded.as_bytes().chunks(PART_BYTES_MAX).map(String::from_utf8_lossy).collect();
@@ -121,7 +124,7 @@ impl Cookies<'_> {
     }
 
     fn write(&self, name: &str, value: &str, age_max: Duration, response: &mut HeaderMap) {
-        let cookie = Cookie::build((format!("{}{name}", self.jar.prefix), value))
+        let cookie = Cookie::build((format!("{}{name}", self.prefix), value))
             .path(self.jar.path.as_str())
             .http_only(true)
             .secure(self.is_secure)
@@ -176,8 +179,9 @@ mod tests {
         let cookie = issue(&own, "secret").remove(0);
         let restored = Tokens::new(b"key").on_timeline(7);
         for other in [jar(&Tokens::new(b"other"), "session"), jar(&restored, "session"), jar(&restored, "sso")] {
-            assert_ne!(other.prefix, own.prefix);
-            assert_eq!(read(&other, &[cookie.replace(&own.prefix, &other.prefix)], 1_000), None);
+            let [old, new] = [&own, &other].map(|jar| jar.open(&HeaderMap::new(), false).prefix);
+            assert_ne!(old, new);
+            assert_eq!(read(&other, &[cookie.replace(&old, &new)], 1_000), None);
         }
     }
 

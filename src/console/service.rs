@@ -24,7 +24,6 @@ use crate::frontend::{CONSOLE_CLIENT, Result};
 use crate::grpc::ApiService;
 use crate::grpc::unjoined::Unjoined;
 use crate::http::{Api, Format, Transfer, browsers, response};
-use crate::memory::Tenant;
 use crate::tls::{Listener, Port};
 
 /// A page of another origin can send this header only with the server's consent, which the console never gives.
@@ -113,8 +112,8 @@ impl Console {
         let uri = head.uri.clone();
         match self.site.target(uri.path()) {
             Target::Outside(response) => Ok(response),
-            Target::Asset(path) => Ok(self.uncharged(self.site.file(path, head), transfer)),
-            Target::Page => Ok(self.uncharged(self.site.page(head), transfer)),
+            Target::Asset(path) => Ok(embedded(self.site.file(path, head), transfer)),
+            Target::Page => Ok(embedded(self.site.page(head), transfer)),
             Target::Console(path) => self.endpoint(path, head, transfer).await,
             Target::Api => {
                 let target = uri.path_and_query().and_then(|target| self.without_public_path(target.as_str()));
@@ -169,15 +168,14 @@ impl Console {
         }
     }
 
-    /// Keeps a response with an embedded file out of the memory budget, because all responses share the file's memory.
-    fn uncharged(&self, response: Response, transfer: &mut Transfer) -> Response {
-        transfer.hold(self.grpc.frontend().memory().responses.charge(Tenant::NONE, 0));
-        response
-    }
-
     fn without_public_path(&self, target: &str) -> Option<http::Uri> {
         target.strip_prefix(self.site.options.base().trim_end_matches('/'))?.parse().ok()
     }
+}
+
+fn embedded(file: Response, transfer: &mut Transfer) -> Response {
+    transfer.share_body();
+    file
 }
 
 /// Rejects a write that a form, or a script without the server's consent, could have sent.

@@ -18,6 +18,7 @@ use super::{Response, SERVICE};
 use crate::auth::{
     AuthError, BuiltinClaimMapper, Claims, ConsoleSettings, Credentials, Method, Origin, Refusal, Requirement,
 };
+use crate::connection::Sender;
 use crate::frontend::{Frontend, Result};
 use crate::http::{Transfer, response};
 use crate::tls::unix_now;
@@ -106,7 +107,7 @@ impl Sessions {
         if !self.frontend.guard().is_enforcing() {
             return Err(plain(code::FAILED_PRECONDITION, "authorization is off, so the console needs no sign-in"));
         }
-        let body = transfer.read_json(BODY_BYTES_MAX, true).await?;
+        let body = transfer.read_json(BODY_BYTES_MAX, Sender::Guest).await?;
         // The parser's own message could quote the credential.
         let SignInRequest { credential } = serde_json::from_slice(&body)
             .map_err(|_| invalid_argument(r#"the body must be {"credential": "an API key, admin key or JWT"}"#))?;

@@ -6,7 +6,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use bristlecone_storage::vfs::{RealVfs, Vfs};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
+use rustix::process::geteuid;
 use tokio::time::{Instant, timeout_at};
 
 /// The minimum time between the starts of two probes.
@@ -71,13 +72,22 @@ impl DiskProbe {
 }
 
 fn probe(dir: &Path) -> Disk {
+    // A mounted volume often belongs to root.
+    let own = dir.parent().and_then(|data| data.metadata().ok()).filter(|data| data.uid() == geteuid().as_raw());
+    let mode = own.or_else(|| dir.metadata().ok()).map(|found| found.mode() & 0o777);
     let dir = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     let (total_bytes, free_bytes) = RealVfs.space(dir).map_or((0, 0), |space| (space.total, space.free));
     let sync = match time_writes(dir) {
         Ok(latencies_us) => SyncProbe { latencies_us, ..SyncProbe::default() },
         Err(error) => SyncProbe { error: error.to_string(), ..SyncProbe::default() },
     };
-    Disk { file_system: file_system(dir).unwrap_or_default().to_string(), total_bytes, free_bytes, sync: Some(sync) }
+    Disk {
+        file_system: file_system(dir).unwrap_or_default().to_string(),
+        total_bytes,
+        free_bytes,
+        sync: Some(sync),
+        mode,
+    }
 }
 
 /// Returns the durations of synced writes to an allocated block, which is how the log writes.

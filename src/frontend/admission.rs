@@ -19,7 +19,7 @@ use std::any::Any;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use bristlecone_machine::reply::code;
+use bristlecone_machine::reply::{code, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
 use bytes::Bytes;
@@ -179,6 +179,11 @@ impl AdmittedCall {
         self.memory.clone()
     }
 
+    /// Returns the caller, unless the call is neither authorized nor recorded.
+    pub fn caller(&self) -> Option<&Caller> {
+        self.caller.as_deref()
+    }
+
     /// Returns whether this is an anonymous call of an open RPC, whose request must be small.
     pub fn is_guest(&self) -> bool {
         self.caller.as_deref().is_some_and(Caller::is_guest)
@@ -195,7 +200,7 @@ impl AdmittedCall {
         self.trace.note_request(&self.call, request, namespace);
     }
 
-    /// Runs the RPC's handler. A long poll ends early if its namespace is deleted.
+    /// Runs the RPC's handler. A long poll ends early if its namespace is deleted, or its credentials are revoked.
     ///
     /// # Errors
     /// - `PERMISSION_DENIED`: the caller lacks a permission.
@@ -219,6 +224,9 @@ impl AdmittedCall {
             // Anonymous callers must not use up the node's rate limit or its memory.
             memory::assign(GUESTS, Some(Priority::Waiter))?;
         } else if name.is_none() {
+            if let Some(tenant) = caller.as_deref().and_then(Caller::tenant) {
+                memory::assign(&tenant.to_string(), Some(Priority::Waiter))?;
+            }
             frontend.admit_to_node()?;
         }
         let is_cli = call.is_cli();
@@ -241,11 +249,25 @@ impl AdmittedCall {
                 Err(errors::namespace_not_found(&namespace.record.name))
             }
         };
+        let revoked = async {
+            let Some(caller) = caller.as_deref().filter(|_| policy.long_poll != LongPoll::Never) else {
+                return std::future::pending().await;
+            };
+            Box::pin(caller.revoked()).await;
+            // The client's next call is checked in full.
+            match policy.long_poll {
+                LongPoll::Task => Ok(Q::Response::default()),
+                LongPoll::Event | LongPoll::Never => {
+                    Err(plain(code::UNAVAILABLE, "the credentials have changed; retry"))
+                }
+            }
+        };
         let principal = caller.as_deref().and_then(|caller| principal(&frontend, caller, name));
         let outcome = tokio::select! {
             biased;
             outcome = routing::on_behalf_of(principal, request.handle(frontend.clone(), call)) => outcome,
             outcome = deleted => outcome,
+            outcome = revoked => outcome,
         };
         match outcome {
             Ok(response) => {

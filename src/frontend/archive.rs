@@ -154,7 +154,9 @@ impl Frontend {
 
     async fn open_archive(&self, namespace: &Namespace, uri: &str) -> Result<Archive> {
         let store = self.archive_locations().open(uri, &namespace.id).await;
-        Ok(Archive::new(store.map_err(|error| rejection(error.into()))?, self.tasks().clone(), &namespace.id))
+        let archive =
+            Archive::new(store.map_err(|error| rejection(error.into()))?, self.tasks().clone(), &namespace.id);
+        Ok(archive.with_keys(self.archive_locations().keys()))
     }
 
     /// Runs a read of the archive within the namespace's concurrency limit and the call's time, and counts it.
@@ -237,7 +239,9 @@ fn rejection(error: archive::Error) -> Rejection {
             tracing::error!(%error, "failed to read the archive");
             reply::plain(code::DATA_LOSS, format!("{error}; run `bristlecone archive verify`"))
         }
-        archive::Error::NewerFormat { .. } => reply::failed_precondition(error.to_string()),
+        archive::Error::NewerFormat { .. } | archive::Error::Key { .. } => {
+            reply::failed_precondition(error.to_string())
+        }
         archive::Error::Invalid(message) => reply::invalid_argument(message),
         archive::Error::Exhausted(exhausted) => exhausted.into(),
     }

@@ -23,7 +23,7 @@ pub(crate) struct Target<'a> {
     pub id: Option<String>,
     /// The namespaces that workflow commands name, each with the RPC that has the same effect as its command.
     pub commands: BTreeSet<(&'a str, &'static str)>,
-    /// The ids to record for an administrative call.
+    /// The ids to record for an audited call.
     pub audit_ids: TargetIds,
 }
 
@@ -50,10 +50,12 @@ impl Confinement {
 /// # Errors
 /// - `PERMISSION_DENIED`: the caller lacks a permission.
 /// - `NOT_FOUND`: the namespace id is unknown, and the caller would be allowed in any namespace.
-/// - `UNAVAILABLE` or `RESOURCE_EXHAUSTED`: the node could not confirm which namespace has the id.
+/// - `UNAVAILABLE` or `RESOURCE_EXHAUSTED`: the node could not confirm which namespace has the id, or could not
+///   write the audit record.
 pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Target<'_>) -> Result<()> {
     let Target { name, id, commands, audit_ids } = target;
     let given = name.unwrap_or_default();
+    caller.confirm().await?;
     if !given.is_empty() || id.is_none() {
         caller.authorize(given).await?;
     }
@@ -67,7 +69,7 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
             return Err(caller.deny(other, &format!("a command targets another namespace: {reason}")).into());
         }
     }
-    caller.begin(&own, audit_ids);
+    caller.begin(&own, audit_ids).await?;
     if name.is_some() && frontend.guard().is_enforcing() {
         frontend.confine(match (caller.claims().and_then(|claims| claims.namespace_ids.get(&own)), id) {
             (Some(granted), _) => Confinement::Granted(granted.clone()),

@@ -7,8 +7,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use prost::{Message, Name};
 
-use super::{Result, shape};
-use crate::memory;
+use super::Result;
+use crate::memory::{self, shape};
 
 /// Memory that a call uses besides its handler and request: its stream, its task and a parked poll's registration.
 const CALL_BYTES: usize = 8 << 10;

@@ -39,7 +39,6 @@ mod rates;
 pub(crate) mod rpcs;
 mod schedules;
 mod search_attributes;
-mod shape;
 mod standalone;
 mod starts;
 mod task;

@@ -17,7 +17,7 @@ use prost_types::Duration;
 
 use super::{Frontend, Result, errors, search_attributes};
 use crate::config::Settings;
-use crate::metadata::{MetaView, NamespaceEntry};
+use crate::metadata::{MetaView, NamespaceEntry, SYSTEM_NAMESPACE};
 
 /// The cluster name that the API reports. It is the default name of a standalone Temporal server.
 pub const CLUSTER_NAME: &str = "active";
@@ -123,6 +123,17 @@ pub(super) fn check_name(name: &str, limits: &Limits) -> Result<()> {
     }
     if name.len() > limits.id_bytes_max {
         return Err(reply::invalid_argument("Namespace length exceeds limit."));
+    }
+    Ok(())
+}
+
+/// Rejects the deletion of the system namespace, and of one that the operator has protected.
+pub(super) fn check_deletable(name: &str, settings: &Settings) -> Result<()> {
+    if name == SYSTEM_NAMESPACE {
+        return Err(reply::failed_precondition("unable to delete system namespace"));
+    }
+    if settings.frontend.protected_namespaces.iter().any(|protected| protected == name) {
+        return Err(reply::failed_precondition(format!("namespace {name} is protected from deletion")));
     }
     Ok(())
 }

@@ -102,6 +102,20 @@ impl NexusCall {
         Ok(Self { frontend: frontend.for_call(name, Quota::Execution(1)), caller, call })
     }
 
+    /// Returns the caller, unless authorization is off.
+    pub fn caller(&self) -> Option<&Caller> {
+        self.caller.as_deref()
+    }
+
+    /// Checks the credentials again, once the body has arrived.
+    ///
+    /// # Errors
+    /// They are no longer valid.
+    pub async fn confirm(&self) -> NexusResult<()> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+        caller.confirm().await.map_err(|refusal| denial(&refusal.into()))
+    }
+
     /// Resolves the target and admits the request to its namespace. `token` is the callback token of a completion.
     ///
     /// # Errors

@@ -8,7 +8,6 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Memo, SearchAttributes};
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleListEntry, ScheduleListInfo, schedule_action};
 use bristlecone_proto::temporal::api::workflow::v1::WorkflowExecutionInfo;
-use prost::Message;
 
 use super::{Frontend, Result, check, errors};
 use crate::memory;
@@ -76,7 +75,8 @@ fn collect_names<'a>(expr: &'a Expr, names: &mut Vec<&'a str>) {
 pub(super) fn list_entry(record: WorkflowExecutionInfo) -> ScheduleListEntry {
     let workflow_id = record.execution.map(|execution| execution.workflow_id).unwrap_or_default();
     let mut memo = record.memo.unwrap_or_default();
-    let info = memo.fields.remove(LIST_INFO).and_then(|info| ScheduleListInfo::decode(info.data).ok());
+    let info =
+        memo.fields.remove(LIST_INFO).and_then(|info| memory::shape::decode_nested::<ScheduleListInfo>(info.data).ok());
     let info = info.map(|mut info| {
         if let Some(spec) = &mut info.spec {
             complete_ranges(spec);
@@ -101,6 +101,7 @@ mod tests {
     use super::*;
     use bristlecone_proto::temporal::api::common::v1::{Payload, WorkflowExecution};
     use bristlecone_proto::temporal::api::schedule::v1::{Range, ScheduleSpec, StructuredCalendarSpec};
+    use prost::Message;
 
     #[test]
     fn queries_are_restricted_to_schedules() {

@@ -2,7 +2,7 @@
 //!
 //! A row has the method's name, its messages, the caller's [`Requirement`], and the handler in `admin_service` with the
 //! fields of [`Arguments`] that it takes. `audit` lists the request fields that the audit log records, which must never
-//! include a secret. An RPC that needs a role in a namespace is authorized in the one that its audited `namespace` field
+//! include a secret, and `created` a function that finds the id of a new object in the response. An RPC that needs a role in a namespace is authorized in the one that its audited `namespace` field
 //! names. An RPC without a row does not compile, because the service's trait requires all methods.
 
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub(super) fn start_span<B>(tracer: &Tracer, request: &http::Request<B>) -> Opti
 macro_rules! admin_rpcs {
     ($(
         $name:ident($request:ident) -> $response:ident: $requirement:ident,
-        $handler:ident($($argument:ident),*) $(, audit [$($audited:ident),*])?;
+        $handler:ident($($argument:ident),*) $(, audit [$($audited:ident),*])? $(, created $created:expr)?;
     )*) => {
         /// Every RPC of the admin service.
         pub(super) static ADMIN_METHODS: &[Method] = &[$(
@@ -51,10 +51,14 @@ macro_rules! admin_rpcs {
         impl AdminService for Admin {$(
             async fn $handler(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let ids: TargetIds = vec![$($((stringify!($audited), audit_text(&request.get_ref().$audited))),*)?];
-                authorize_namespace(request.extensions().get::<Arc<Caller>>().cloned(), &ids).await?;
-                let _arguments = begin(request, ids);
-                let outcome = admin_service::$handler(self, $(_arguments.$argument),*).await;
-                outcome.map(Response::new).map_err(status::of)
+                let _caller = request.extensions().get::<Arc<Caller>>().cloned();
+                authorize_namespace(_caller.clone(), &ids).await?;
+                let _arguments = begin(request, ids).await?;
+                let response = admin_service::$handler(self, $(_arguments.$argument),*).await.map_err(status::of)?;
+                $(if let (Some(caller), Some(id)) = (_caller, $created(&response)) {
+                    caller.note("id", id);
+                })?
+                Ok(Response::new(response))
             }
         )*}
     };
@@ -76,7 +80,7 @@ admin_rpcs! {
     RemoveNode(RemoveNodeRequest) -> RemoveNodeResponse: ClusterAdmin,
         remove_node(request, deadline), audit [node_id, force, accept_data_loss];
     CreateJoinToken(CreateJoinTokenRequest) -> CreateJoinTokenResponse: ClusterAdmin,
-        create_join_token(request, deadline), audit [ttl_seconds];
+        create_join_token(request, deadline), audit [ttl_seconds], created token_id;
     ListJoinTokens(ListJoinTokensRequest) -> ListJoinTokensResponse: ClusterAdmin, list_join_tokens();
     RevokeJoinToken(RevokeJoinTokenRequest) -> RevokeJoinTokenResponse: ClusterAdmin,
         revoke_join_token(request, deadline), audit [id];
@@ -90,6 +94,11 @@ admin_rpcs! {
     ListApiKeys(ListApiKeysRequest) -> ListApiKeysResponse: ClusterAdmin, list_api_keys();
     RevokeApiKey(RevokeApiKeyRequest) -> RevokeApiKeyResponse: ClusterAdmin,
         revoke_api_key(request, deadline), audit [id];
+    RotateTokenKey(RotateTokenKeyRequest) -> RotateTokenKeyResponse: ClusterAdmin,
+        rotate_token_key(request, deadline), audit [keep_seconds];
+    SetEndpointCallers(SetEndpointCallersRequest) -> SetEndpointCallersResponse: ClusterAdmin,
+        set_endpoint_callers(request, deadline), audit [endpoint, any, namespaces];
+    ListEndpointCallers(ListEndpointCallersRequest) -> ListEndpointCallersResponse: ClusterAdmin, list_endpoint_callers();
     RunBackup(RunBackupRequest) -> RunBackupResponse: ClusterAdmin,
         run_backup(request, deadline), audit [destination, full];
     ScheduleBackup(ScheduleBackupRequest) -> ScheduleBackupResponse: ClusterAdmin,
@@ -116,6 +125,8 @@ admin_rpcs! {
         set_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, key_max];
     UnsetConcurrencyLimit(UnsetConcurrencyLimitRequest) -> UnsetConcurrencyLimitResponse: NamespaceAdmin,
         unset_concurrency_limit(request, claims, deadline), audit [namespace, task_queue, queue_max, key_default_max, keys, all];
+    DescribeUsage(DescribeUsageRequest) -> DescribeUsageResponse: NamespaceRead,
+        describe_usage(request), audit [namespace];
     DescribeConcurrencyLimit(DescribeConcurrencyLimitRequest) -> DescribeConcurrencyLimitResponse: NamespaceRead,
         describe_concurrency_limit(request, claims), audit [namespace];
     ListConcurrencyLimits(ListConcurrencyLimitsRequest) -> ListConcurrencyLimitsResponse: NamespaceRead,
@@ -139,14 +150,18 @@ async fn authorize_namespace(caller: Option<Arc<Caller>>, ids: &TargetIds) -> Re
 }
 
 /// Begins the call's audit record, and unpacks the call.
-pub(super) fn begin<Q>(request: Request<Q>, mut ids: TargetIds) -> Arguments<Q> {
-    let caller = request.extensions().get::<Arc<Caller>>();
-    if let Some(caller) = caller {
+pub(super) async fn begin<Q>(request: Request<Q>, mut ids: TargetIds) -> Result<Arguments<Q>, Status> {
+    let (caller, deadline) = (request.extensions().get::<Arc<Caller>>().cloned(), work_deadline(&request));
+    if let Some(caller) = &caller {
         let namespace = ids.iter().position(|(field, _)| *field == "namespace").map(|index| ids.remove(index).1);
-        caller.begin(&namespace.unwrap_or_default(), ids);
+        caller.begin(&namespace.unwrap_or_default(), ids).await.map_err(status::of)?;
     }
     let claims = caller.and_then(|caller| caller.claims().cloned());
-    Arguments { deadline: work_deadline(&request), claims, request: request.into_inner() }
+    Ok(Arguments { deadline, claims, request: request.into_inner() })
+}
+
+fn token_id(response: &CreateJoinTokenResponse) -> Option<String> {
+    response.info.as_ref().map(|info| info.id.clone())
 }
 
 /// Formats a request field for the audit log. Anything but a string is formatted as JSON.

@@ -39,8 +39,8 @@ pub(super) const PREFIX_BYTES: usize = 5;
 /// larger one would occupy a runtime thread, which Raft shares, for too long.
 const COMPRESSED_BYTES: RangeInclusive<usize> = 8 << 10..=256 << 10;
 
-/// Largest compressed request that is decompressed on a runtime thread. The output limit does not bound the work: a
-/// gzip stream of empty blocks takes almost 2 s per MiB, and yields nothing.
+/// Largest compressed request that is decompressed on a runtime thread. The output limit does not bound the work,
+/// because a stream of empty blocks yields nothing.
 const INLINE_COMPRESSED_BYTES_MAX: usize = 16 << 10;
 /// Decompressed bytes are charged to the memory budget in steps of this size.
 const CHARGE_STEP_BYTES: usize = 64 << 10;
@@ -82,6 +82,19 @@ async fn exchange(
     let response = handle(unframe(body, encoding, bytes_max)?);
     let message = response.await.map_err(status::of)?;
     respond(&message, may_compress).map_err(|error| Status::internal(format!("cannot send the response: {error}")))
+}
+
+/// Returns the body of a request for a service of tonic's, which must not decompress anything: it would do so on a
+/// runtime thread, for any number of messages.
+pub(super) fn plain_body(headers: &HeaderMap, body: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
+    let message = unframe(body, encoding_of(headers)?, bytes_max)?;
+    frame(0, &message).map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Returns the headers that [`serve`] reads, so that a waiting call need not keep the others.
+pub(super) fn needed_headers(headers: &HeaderMap) -> HeaderMap {
+    let needed = |name| Some((HeaderName::from_static(name), headers.get(name)?.clone()));
+    [ENCODING, ACCEPT_ENCODING].into_iter().filter_map(needed).collect()
 }
 
 fn encoding_of(headers: &HeaderMap) -> Result<Encoding, Status> {

@@ -21,4 +21,4 @@ mod upload;
 
 pub use admin::admin_server;
 pub use service::ApiService;
-pub(crate) use service::{OTHER_REQUEST_BYTES_MAX, request_bytes_max};
+pub(crate) use service::{OTHER_REQUEST_BYTES_MAX, request_bytes_max, share_of};

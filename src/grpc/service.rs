@@ -12,7 +12,6 @@ use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::body::Body;
-use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
@@ -23,7 +22,7 @@ use tower::ServiceExt;
 use super::test_service::{TestCall, served_descriptors};
 use super::{access, admin, codec, headers, status, upload};
 use crate::auth::{Caller, Origin};
-use crate::connection::{self, Client, Options, Pools, Running, STREAMS_MAX, Unsent, Uploads};
+use crate::connection::{self, Client, Options, Paid, Pools, Running, STREAMS_MAX, Sender, Unsent, Uploads};
 use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
 use crate::frontend::observe::Outcome;
 use crate::frontend::rpcs::{self, OPERATOR_SERVICE, WORKFLOW_SERVICE};
@@ -38,7 +37,7 @@ pub(super) const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVI
 /// Maximum size in bytes of a request to the admin, health or reflection service.
 pub(crate) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
 /// Maximum size in bytes of an anonymous request to an open method, while authorization is on.
-const GUEST_REQUEST_BYTES_MAX: usize = 1 << 10;
+pub(super) const GUEST_REQUEST_BYTES_MAX: usize = 1 << 10;
 
 /// All gRPC services of the API port: Temporal's API, health checks, reflection and the node's additional services.
 #[derive(Clone)]
@@ -57,12 +56,7 @@ impl ApiService {
         let endpoints = rpcs::all().map(|rpc| (rpc.method().path(), Endpoint::new(rpc)));
         let endpoints = Arc::new(endpoints.collect());
         let reporter = HealthReporter::new();
-        // SDKs that use compression also compress their health checks.
-        let health = HealthServer::new(HealthService::from_health_reporter(reporter.clone()))
-            .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
-            .accept_compressed(CompressionEncoding::Gzip)
-            .accept_compressed(CompressionEncoding::Zstd);
-        let others = own.add_service(health);
+        let others = own.add_service(HealthServer::new(HealthService::from_health_reporter(reporter.clone())));
         let others = add_reflection(others, &served_descriptors(frontend.test_clock().is_some()));
         let uploads = Arc::new(Uploads::new(frontend.memory().uploads.clone()));
         Self { frontend, endpoints, health: reporter, others, uploads }
@@ -126,40 +120,19 @@ impl ApiService {
 
     /// Reads the request of an admitted call, passes it to the frontend, and builds the response.
     async fn exchange(&self, call: AdmittedCall, request: http::Request<Body>) -> http::Response<Body> {
-        let is_guest = call.is_guest();
-        let (request, running) = match self.receive(request, is_guest).await {
-            Ok(received) => received,
+        let (head, body) = request.into_parts();
+        let (client, bytes_max) = (head.extensions.get::<Client>().cloned(), request_bytes_max(call.is_guest()));
+        let headers = codec::needed_headers(&head.headers);
+        drop(head);
+        let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
+        let mut request = match upload::receive(&self.uploads, connection, body, bytes_max).await {
+            Ok(body) => http::Request::new(Body::new(Full::new(body))),
             Err(status) => return status.into_http(),
         };
-        let memory = call.memory();
-        let response =
-            codec::serve(request, request_bytes_max(is_guest), Box::new(|message| call.handle_encoded(message))).await;
+        *request.headers_mut() = headers;
+        let (running, memory) = (client.map(|client| client.begin_call(Sender::of(call.caller()))), call.memory());
+        let response = codec::serve(request, bytes_max, Box::new(|message| call.handle_encoded(message))).await;
         until_sent(response, memory.take_response(), running)
-    }
-
-    /// Reads the whole request body into memory and drops the headers that are no longer needed.
-    async fn receive(
-        &self,
-        request: http::Request<Body>,
-        is_guest: bool,
-    ) -> Result<(http::Request<Body>, Option<Running>), tonic::Status> {
-        let mut received = http::Request::new(Body::empty());
-        *received.method_mut() = request.method().clone();
-        *received.uri_mut() = request.uri().clone();
-        for name in ["grpc-accept-encoding", "grpc-encoding", "grpc-timeout"] {
-            if let Some(value) = request.headers().get(name) {
-                received.headers_mut().insert(name, value.clone());
-            }
-        }
-        if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
-            received.extensions_mut().insert(Arc::clone(caller));
-        }
-        let bytes_max = request_bytes_max(is_guest);
-        let client = request.extensions().get::<Client>().cloned();
-        let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
-        *received.body_mut() =
-            Body::new(Full::new(upload::receive(&self.uploads, connection, request.into_body(), bytes_max).await?));
-        Ok((received, client.map(|client| client.begin_call(is_guest))))
     }
 
     async fn serve_other_in_time(&self, request: http::Request<Body>) -> http::Response<Body> {
@@ -167,7 +140,8 @@ impl ApiService {
         let span = admin::start_span(self.frontend.tracer(), &request);
         let response = async move {
             let response = tokio::time::timeout_at(deadline, self.serve_other(request)).await;
-            response.unwrap_or_else(|_| status::of(errors::deadline_exceeded()).into_http())
+            let response = response.unwrap_or_else(|_| Err(status::of(errors::deadline_exceeded())));
+            response.unwrap_or_else(tonic::Status::into_http)
         };
         let record_status = |span: &Span, response: &http::Response<Body>| {
             span.set_grpc_status(response.failure().map_or(tonic::Code::Ok, |(code, _)| code.into()));
@@ -177,31 +151,27 @@ impl ApiService {
 
     /// Serves a call to an auxiliary service. Admin calls and health checks are small and get the highest memory
     /// priority. Reflection and health watches are long-lived streams, so they get the priority of waiting calls.
-    async fn serve_other(&self, request: http::Request<Body>) -> http::Response<Body> {
-        let budget = self.frontend.memory();
-        let connection = request.extensions().get::<Client>().map_or(Tenant::NONE, Client::tenant);
-        let path = request.uri().path();
-        let is_stream = path.starts_with("/grpc.reflection.") || path.ends_with("/Watch");
-        let is_guest = request.extensions().get::<Arc<Caller>>().is_some_and(|caller| caller.is_guest());
-        let admitted = if is_stream {
-            let tenant = if is_guest { Tenant::of(GUESTS) } else { connection };
-            let charge = budget.requests.try_charge(tenant, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter);
-            charge.map(|charge| (request, charge, None)).map_err(|exhausted| status::of(exhausted.into()))
+    async fn serve_other(&self, request: http::Request<Body>) -> Result<http::Response<Body>, tonic::Status> {
+        let is_reflection = request.uri().path().starts_with("/grpc.reflection.");
+        let is_stream = is_reflection || request.uri().path().ends_with("/Watch");
+        let client = request.extensions().get::<Client>().cloned();
+        let sender = Sender::of(request.extensions().get::<Arc<Caller>>().map(Arc::as_ref));
+        let (budget, connection) = (self.frontend.memory(), client.as_ref().map_or(Tenant::NONE, Client::tenant));
+        let bytes_max = request_bytes_max(sender == Sender::Guest).min(OTHER_REQUEST_BYTES_MAX);
+        // Only reflection takes several messages. It needs a role, and accepts no compression.
+        let request =
+            if is_reflection { request } else { upload::receive_plain(&self.uploads, request, bytes_max).await? };
+        let running = client.filter(|_| !is_stream).map(|client| client.begin_call(sender));
+        let charge = if is_stream {
+            budget.requests.try_charge(share_of(sender, connection).0, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter)
         } else {
-            let admit = |(request, running): (_, Option<Running>)| {
-                let charge = charge_response(&budget.responses, connection, running.as_ref());
-                charge.map(|charge| (request, charge, running)).map_err(|exhausted| status::of(exhausted.into()))
-            };
-            self.receive(request, is_guest).await.and_then(admit)
+            charge_response(&budget.responses, sender, connection, running.as_ref())
         };
-        match admitted {
-            Ok((request, charge, running)) => {
-                let response = self.route_other(request).await;
-                let response = if is_stream { response.map(|body| self.until_drained(body)) } else { response };
-                until_sent(response, charge, running)
-            }
-            Err(status) => status.into_http(),
-        }
+        let charge = charge.map_err(|exhausted| status::of(exhausted.into()))?;
+        let mut response = self.route_other(request).await;
+        response.extensions_mut().insert(sender);
+        let response = if is_stream { response.map(|body| self.until_drained(body)) } else { response };
+        Ok(until_sent(response, charge, running))
     }
 
     async fn route_other(&self, request: http::Request<Body>) -> http::Response<Body> {
@@ -250,10 +220,11 @@ impl std::fmt::Debug for ApiService {
 }
 
 /// Keeps `charge` and `running` alive until the response is written.
-fn until_sent(response: http::Response<Body>, charge: Charge, running: Option<Running>) -> http::Response<Body> {
+fn until_sent(mut response: http::Response<Body>, charge: Charge, running: Option<Running>) -> http::Response<Body> {
     if http_body::Body::is_end_stream(response.body()) {
         return response;
     }
+    response.extensions_mut().insert(Paid::Whole);
     let unsent = Unsent::new(charge, running);
     response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(|data| unsent.tie(data)))))
 }
@@ -265,13 +236,27 @@ pub(crate) fn request_bytes_max(is_guest: bool) -> usize {
 
 /// Charges the response to a unary call of an auxiliary service, which its client may leave unread.
 ///
-/// Anonymous callers have one share between them, so that they cannot fill the account. A connection's only call is
-/// free, so that a load balancer's health check succeeds even when that share is used up.
-fn charge_response(account: &Account, connection: Tenant, running: Option<&Running>) -> Result<Charge, Exhausted> {
-    match running.filter(|running| running.is_guest) {
-        Some(guest) if guest.began_alone => Ok(account.charge(connection, 0)),
-        Some(_) => account.try_charge(Tenant::of(GUESTS), OTHER_REQUEST_BYTES_MAX, Priority::Waiter),
-        None => account.try_charge(connection, OTHER_REQUEST_BYTES_MAX, Priority::Completion),
+/// A connection's only call is free, so that a load balancer's health check succeeds even when its share is used up.
+fn charge_response(
+    account: &Account,
+    sender: Sender,
+    connection: Tenant,
+    running: Option<&Running>,
+) -> Result<Charge, Exhausted> {
+    if sender != Sender::Trusted && running.is_some_and(|running| running.began_alone) {
+        return Ok(account.charge(connection, 0));
+    }
+    let (tenant, priority) = share_of(sender, connection);
+    account.try_charge(tenant, OTHER_REQUEST_BYTES_MAX, priority)
+}
+
+/// Returns whose share of memory a call of an auxiliary service uses, and its priority. More connections get neither
+/// anonymous callers nor a tenant a larger share.
+pub(crate) fn share_of(sender: Sender, connection: Tenant) -> (Tenant, Priority) {
+    match sender {
+        Sender::Guest => (Tenant::of(GUESTS), Priority::Waiter),
+        Sender::Tenant(tenant) => (Tenant::numbered(tenant), Priority::Waiter),
+        Sender::Trusted => (connection, Priority::Completion),
     }
 }
 
@@ -283,8 +268,7 @@ fn add_reflection(routes: Routes, api_descriptors: &[u8]) -> Routes {
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let valid = "the descriptors are generated at build time";
-    let v1 = builder().build_v1().expect(valid).accept_compressed(CompressionEncoding::Gzip);
-    let v1alpha = builder().build_v1alpha().expect(valid).accept_compressed(CompressionEncoding::Gzip);
+    let (v1, v1alpha) = (builder().build_v1().expect(valid), builder().build_v1alpha().expect(valid));
     routes
         .add_service(v1.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
         .add_service(v1alpha.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
@@ -303,8 +287,10 @@ mod tests {
         for _ in 0..32 {
             let client = Client::new(pool.admit().await.expect("not full").usage().clone(), false);
             let call = || {
-                let running = client.clone().begin_call(true);
-                charge_response(&account, client.tenant(), Some(&running)).ok().map(|charge| (charge, running))
+                let running = client.clone().begin_call(Sender::Guest);
+                charge_response(&account, Sender::Guest, client.tenant(), Some(&running))
+                    .ok()
+                    .map(|charge| (charge, running))
             };
             unread.push(call().expect("a connection's only call is admitted"));
             unread.extend(std::iter::from_fn(call));

@@ -5,7 +5,6 @@
 //! call fails with `UNAVAILABLE` and the reason that `/readyz` gives to any caller.
 
 use std::convert::Infallible;
-use std::future::ready;
 use std::sync::Arc;
 
 use bristlecone_proto::admin::{JoinNodeRequest, JoinNodeResponse};
@@ -13,7 +12,6 @@ use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
 use tokio::sync::watch;
 use tonic::body::Body;
-use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status};
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
@@ -21,12 +19,13 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
-use super::service::{HEALTH_NAMES, OTHER_REQUEST_BYTES_MAX};
-use super::{access, admin};
+use super::service::{GUEST_REQUEST_BYTES_MAX, HEALTH_NAMES};
+use super::{access, admin, upload};
 use crate::auth::Guard;
-use crate::connection::{self, Options};
+use crate::connection::{self, Options, Uploads};
 use crate::health::Health;
 use crate::listen::host_of;
+use crate::memory::{Budget, Plan};
 use crate::tls::Listener;
 
 const JOIN_NODE_PATH: &str = "/bristlecone.admin.v1.AdminService/JoinNode";
@@ -67,14 +66,23 @@ pub(crate) async fn serve(
     for name in HEALTH_NAMES {
         reporter.set_service_status(name, ServingStatus::NotServing).await;
     }
-    let health = HealthServer::new(HealthService::from_health_reporter(reporter))
-        .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX)
-        .accept_compressed(CompressionEncoding::Gzip)
-        .accept_compressed(CompressionEncoding::Zstd);
-    let service = service_fn(move |request: http::Request<Body>| match request.uri().path() {
-        path if path.starts_with(HEALTH_PATH_PREFIX) => health.clone().oneshot(request).boxed(),
-        JOIN_NODE_PATH => node.clone().serve_join_node(request).boxed(),
-        _ => ready(Ok(Status::unavailable(node.reason()).into_http())).boxed(),
+    let health = HealthServer::new(HealthService::from_health_reporter(reporter));
+    // The node's own memory budget does not exist yet.
+    let uploads = Arc::new(Uploads::new(Budget::new(Plan::development()).uploads.clone()));
+    let service = service_fn(move |request: http::Request<Body>| {
+        let (node, health, uploads) = (node.clone(), health.clone(), Arc::clone(&uploads));
+        let respond = async move {
+            match request.uri().path() {
+                path if path.starts_with(HEALTH_PATH_PREFIX) => {
+                    let request = upload::receive_plain(&uploads, request, GUEST_REQUEST_BYTES_MAX).await?;
+                    let Ok(response) = health.oneshot(request).await;
+                    Ok(response)
+                }
+                JOIN_NODE_PATH => Ok(node.serve_join_node(&uploads, request).await),
+                _ => Err(Status::unavailable(node.reason())),
+            }
+        };
+        respond.map(|response| Ok::<_, Infallible>(response.unwrap_or_else(Status::into_http))).boxed()
     });
     connection::serve(listener, service, options, tasks, shutdown).await;
 }
@@ -85,15 +93,20 @@ impl Unjoined {
         self.health.unready_reason().unwrap_or_else(|| "the node has just started; retry".to_string())
     }
 
-    async fn serve_join_node(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+    async fn serve_join_node(self, uploads: &Uploads, request: http::Request<Body>) -> http::Response<Body> {
         let guard = Arc::clone(&self.guard);
         let handler = service_fn(move |request: Request<JoinNodeRequest>| {
-            let ids = vec![("seed", request.get_ref().seed.clone())];
-            ready(self.join_node(admin::begin(request, ids).request))
+            let (node, ids) = (self.clone(), vec![("seed", request.get_ref().seed.clone())]);
+            async move { node.join_node(admin::begin(request, ids).await?.request) }
         });
-        let codec = ProstCodec::<JoinNodeResponse, JoinNodeRequest>::default();
-        let mut grpc = tonic::server::Grpc::new(codec).max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
-        Ok(access::guarded(&guard, request, |request| async move { grpc.unary(handler, request).await }).await)
+        let mut grpc = tonic::server::Grpc::new(ProstCodec::<JoinNodeResponse, JoinNodeRequest>::default());
+        let serve = |request| async move {
+            match upload::receive_plain(uploads, request, GUEST_REQUEST_BYTES_MAX).await {
+                Ok(request) => grpc.unary(handler, request).await,
+                Err(status) => status.into_http(),
+            }
+        };
+        access::guarded(&guard, request, serve).await
     }
 
     fn join_node(&self, JoinNodeRequest { seed, .. }: JoinNodeRequest) -> Result<Response<JoinNodeResponse>, Status> {

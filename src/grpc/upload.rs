@@ -1,12 +1,16 @@
 //! Receives the message of a gRPC request, which is charged for the length that its prefix declares.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
+use http_body_util::Full;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::codec::{PREFIX_BYTES, REQUEST_BYTES_MAX};
+use super::codec::{self, PREFIX_BYTES, REQUEST_BYTES_MAX};
 use super::status;
-use crate::connection::{STREAM_BYTES, Uploads};
+use crate::auth::Caller;
+use crate::connection::{Client, STREAM_BYTES, Uploads};
 use crate::memory::Tenant;
 
 /// Reads a body that holds one gRPC message. A truncated or oversized message is returned as far as it was read,
@@ -14,7 +18,7 @@ use crate::memory::Tenant;
 ///
 /// # Errors
 /// `RESOURCE_EXHAUSTED` if memory is short or the upload was evicted, `INVALID_ARGUMENT` if the body holds more
-/// than one message or exceeds that lower limit, or the stream's own error.
+/// than one message or exceeds that lower limit, `DEADLINE_EXCEEDED` if it is too slow, or the stream's own error.
 pub(super) async fn receive(
     uploads: &Uploads,
     connection: Tenant,
@@ -52,12 +56,37 @@ pub(super) async fn receive(
     Ok(buffer.freeze())
 }
 
+/// Receives the only message of a call to a service of tonic's, and checks the caller's credentials again. Returns the
+/// request without compression.
+///
+/// # Errors
+/// As for [`receive`], or the message cannot be decompressed, or the credentials are no longer valid.
+pub(super) async fn receive_plain(
+    uploads: &Uploads,
+    request: http::Request<Body>,
+    bytes_max: usize,
+) -> Result<http::Request<Body>, Status> {
+    let (head, body) = request.into_parts();
+    let connection = head.extensions.get::<Client>().map_or(Tenant::NONE, Client::tenant);
+    let body = codec::plain_body(&head.headers, receive(uploads, connection, body, bytes_max).await?, bytes_max)?;
+    let mut plain = http::Request::new(Body::new(Full::new(body)));
+    (*plain.method_mut(), *plain.uri_mut()) = (head.method, head.uri);
+    if let Some(timeout) = head.headers.get("grpc-timeout") {
+        plain.headers_mut().insert("grpc-timeout", timeout.clone());
+    }
+    if let Some(caller) = head.extensions.get::<Arc<Caller>>() {
+        caller.confirm().await.map_err(|refusal| status::of(refusal.into()))?;
+        plain.extensions_mut().insert(Arc::clone(caller));
+    }
+    Ok(plain)
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use futures::{FutureExt, StreamExt, stream};
-    use http_body_util::{BodyStream, Full, StreamBody};
+    use http_body_util::{BodyStream, StreamBody};
     use tonic::Code;
 
     use super::*;

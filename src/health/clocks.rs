@@ -24,6 +24,7 @@ use bristlecone_storage::runtime::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::Room;
 use super::stall::{DELAY_MIN, StallDetector};
 
 /// Interval between clock broadcasts, which also serve as liveness heartbeats.
@@ -62,6 +63,7 @@ struct PeerReading {
     wall: i64,
     declines_leadership: bool,
     late: Duration,
+    room: Room,
 }
 
 impl PeerReading {
@@ -129,8 +131,8 @@ impl Clocks {
         // If the peer's clock jumped back by more than network delay can explain, it was reset. Drop the readings from
         // before the reset.
         readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(READING_TTL));
-        let late = Duration::from_micros(scheduling_delay_us.into());
-        readings.push_back(PeerReading { at: Instant::now(), wall, declines_leadership, late });
+        let (late, room) = (Duration::from_micros(scheduling_delay_us.into()), reading.room.map_or(Room::AMPLE, Room));
+        readings.push_back(PeerReading { at: Instant::now(), wall, declines_leadership, late, room });
     }
 
     /// Returns the reading to broadcast.
@@ -164,6 +166,12 @@ impl Clocks {
     pub fn declines_leadership(&self, node_id: u64) -> bool {
         let readings = self.readings.lock();
         readings.get(&node_id).and_then(VecDeque::back).is_some_and(|reading| reading.declines_leadership)
+    }
+
+    /// Returns the room on the peer's disk, if it has sent a recent reading.
+    pub fn room_of(&self, node_id: u64) -> Option<Room> {
+        let readings = self.readings.lock();
+        readings.get(&node_id)?.back().filter(|reading| reading.at.elapsed() < READING_TTL).map(|reading| reading.room)
     }
 
     /// Returns when the peer's latest reading arrived, unless it has expired and been dropped.

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
 pub use clocks::Clocks;
-pub use disk::{Disk, free_min};
+pub use disk::{Disk, Room, free_min};
 pub use read_failures::ReadFailures;
 pub use repair::RepairState;
 

@@ -16,7 +16,8 @@ use tower::ServiceExt;
 use super::json::{self, Format};
 use super::routes::Route;
 use super::transfer::Transfer;
-use crate::grpc::{ApiService, OTHER_REQUEST_BYTES_MAX, status};
+use crate::connection::Sender;
+use crate::grpc::{ApiService, OTHER_REQUEST_BYTES_MAX, share_of, status};
 
 /// The size of the compression flag and the length that precede a gRPC message.
 const FRAME_HEADER_BYTES: usize = 5;
@@ -33,7 +34,7 @@ pub(super) async fn call(
     transfer: &mut Transfer,
 ) -> Result<Bytes, Status> {
     // The caller is not authenticated yet, so it counts as a guest.
-    let body = transfer.read_json(OTHER_REQUEST_BYTES_MAX, true).await.map_err(status::of)?;
+    let body = transfer.read_json(OTHER_REQUEST_BYTES_MAX, Sender::Guest).await.map_err(status::of)?;
     let encoded = json::decode(&route.rpc.input(), &body, false, OTHER_REQUEST_BYTES_MAX);
     let encoded = encoded.map_err(|reason| status::of(invalid_argument(reason)))?;
     let frame = [[0_u8].as_slice(), &(encoded.len() as u32).to_be_bytes(), &encoded].concat();
@@ -50,5 +51,10 @@ pub(super) async fn call(
     }
     let frame = body.to_bytes();
     let message = frame.get(FRAME_HEADER_BYTES..).ok_or_else(|| Status::internal("the response has no message"))?;
-    json::encode(&route.rpc.output(), message, Format::CANONICAL).map_err(status::of)
+    let json = json::encode(&route.rpc.output(), message, Format::CANONICAL).map_err(status::of)?;
+    let bytes = json.len().max(OTHER_REQUEST_BYTES_MAX);
+    let (tenant, priority) = share_of(response.extensions.get().copied().unwrap_or(Sender::Guest), transfer.tenant());
+    let charge = grpc.frontend().memory().responses.try_charge(tenant, bytes, priority);
+    transfer.hold(charge.map_err(|exhausted| status::of(exhausted.into()))?);
+    Ok(json)
 }

@@ -15,7 +15,7 @@ use super::routes::{Match, Route, Routes};
 use super::transfer::Transfer;
 use super::{admin, response};
 use crate::auth::Origin;
-use crate::connection::Client;
+use crate::connection::{Client, Sender};
 use crate::frontend::admission::{AdmittedCall, Endpoint};
 use crate::frontend::{CallMetadata, Frontend, Result, SERVER_VERSION, rpcs};
 use crate::grpc::{ApiService, headers, request_bytes_max, status};
@@ -113,7 +113,7 @@ impl Api {
         let polls_end = extensions.get::<Client>().and_then(Client::polls_end);
         let metadata = CallMetadata { polls_end, ..headers::metadata(&forwarded) };
         if let Some(timeout) = header(request.head, "grpc-timeout").filter(|_| metadata.timeout.is_none()) {
-            return Err(invalid_argument(format!("invalid grpc-timeout: {timeout}")));
+            return Err(invalid_argument(format!("invalid grpc-timeout: {timeout:.32}")));
         }
         let admission = endpoint.admit(&self.frontend, &metadata, Origin::of(&forwarded, extensions)).await;
         admission.run(|call| request.exchange(call, transfer)).await
@@ -123,7 +123,7 @@ impl Api {
 impl Request<'_> {
     async fn exchange(&self, call: AdmittedCall, transfer: &mut Transfer) -> Result<Bytes> {
         let bytes_max = request_bytes_max(call.is_guest()).min(if self.is_form { FORM_BYTES_MAX } else { usize::MAX });
-        let body = transfer.read_json(bytes_max, call.is_guest()).await?;
+        let body = transfer.read_json(bytes_max, Sender::of(call.caller())).await?;
         // Besides the body and its encoding, there are two copies of the value that is being converted.
         let scratch = memory::scratch(4 * body.len())?;
         let encoded = convert(body.len(), || self.encode(&body, bytes_max)).map_err(invalid_argument)?;

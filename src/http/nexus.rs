@@ -16,7 +16,7 @@ use http::request::Parts;
 
 use super::transfer::Transfer;
 use crate::auth::Origin;
-use crate::connection::UploadError;
+use crate::connection::{Sender, UploadError};
 use crate::frontend::nexus_gateway::{Admitted, NexusCall, NexusResult, NexusRoute, SERVICE};
 use crate::frontend::observe::Meter;
 use crate::frontend::{Call, CallMetadata, Frontend};
@@ -64,16 +64,26 @@ pub(super) async fn handle(frontend: &Frontend, head: &Parts, transfer: &mut Tra
         trace::within(start_span(frontend, method, head, &call), exchange.serve(&caller, route, rest), record_outcome)
             .await
     };
-    let work = memory::within(Some(CallMemory::new(frontend.memory(), priority)), Box::pin(work));
+    let memory = CallMemory::new(frontend.memory(), priority);
+    let work = memory::within(Some(memory.clone()), Box::pin(work));
     // The outer error is a deadline or a panic.
     let observed: crate::frontend::Result<_> = Meter::new(method).observe(&call, async { Ok(work.await) }).await;
     let result = observed.unwrap_or_else(|rejection| Err(HandlerError::concealing(&rejection)));
+    let is_admitted = exchange.labels.is_some();
     record_metrics(method, exchange.labels, &result, &call);
-    Some(match result {
+    let response = match result {
         Ok(Some(reply)) => server::reply_response(&reply, &head.headers),
         Ok(None) => Response::new(Bytes::new()),
         Err(error) => server::error_response(&error, &head.headers),
-    })
+    };
+    if is_admitted {
+        let bytes = response.body().len() + REQUEST_EXTRA_BYTES;
+        if let Err(exhausted) = memory::within(Some(memory.clone()), async { memory::charge_response(bytes) }).await {
+            return Some(server::error_response(&HandlerError::concealing(&exhausted.into()), &head.headers));
+        }
+        transfer.hold(memory.take_response());
+    }
+    Some(response)
 }
 
 impl Exchange<'_> {
@@ -89,7 +99,7 @@ impl Exchange<'_> {
         let mut request = server::request(self.head, path)?;
         let target = self.admit(caller, route).await?;
         // A cancellation's body is ignored. Reading it keeps the connection usable, and marks it as busy.
-        let body = self.read("invalid input", 1).await?;
+        let body = self.read(caller, "invalid input", 1).await?;
         if let Some(Variant::StartOperation(start)) = &mut request.variant {
             let input = payload::from_content(&self.head.headers, body).map_err(|_| bad_request("invalid input"))?;
             start.payload = Some(input);
@@ -100,9 +110,9 @@ impl Exchange<'_> {
     async fn complete(&mut self, caller: &NexusCall, route: NexusRoute) -> NexusResult<()> {
         let target = self.admit(caller, route).await?;
         let body = if Completion::is_success(&self.head.headers) {
-            self.read("invalid result content", 1).await?
+            self.read(caller, "invalid result content", 1).await?
         } else {
-            self.read("failed to read Failure from request body", FAILURE_BYTES_PER_BYTE).await?
+            self.read(caller, "failed to read Failure from request body", FAILURE_BYTES_PER_BYTE).await?
         };
         caller.complete(&target, Completion::from_request(&self.head.headers, body)?).await
     }
@@ -118,13 +128,15 @@ impl Exchange<'_> {
 
     /// Reads the body, and charges `factor` times its size to the namespace. `too_large` is the message for a body over
     /// the limit.
-    async fn read(&mut self, too_large: &str, factor: usize) -> NexusResult<Bytes> {
-        let body = self.transfer.read(BODY_BYTES_MAX, false).await.map_err(|error| match error {
-            UploadError::TooLarge => bad_request(too_large),
-            UploadError::Rejected(rejection) => HandlerError::concealing(&rejection),
-        })?;
+    async fn read(&mut self, caller: &NexusCall, too_large: &str, factor: usize) -> NexusResult<Bytes> {
+        let body =
+            self.transfer.read(BODY_BYTES_MAX, Sender::of(caller.caller())).await.map_err(|error| match error {
+                UploadError::TooLarge => bad_request(too_large),
+                UploadError::Rejected(rejection) => HandlerError::concealing(&rejection),
+            })?;
         memory::charge_request(body.len() * factor, REQUEST_EXTRA_BYTES)
             .map_err(|exhausted| HandlerError::concealing(&exhausted.into()))?;
+        caller.confirm().await?;
         Ok(body)
     }
 }

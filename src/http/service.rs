@@ -25,7 +25,6 @@ use crate::connection::{self, Options, Pools, STREAMS_MAX, Uploads};
 use crate::frontend::Frontend;
 use crate::grpc::ApiService;
 use crate::grpc::unjoined::Unjoined;
-use crate::memory::Tenant;
 use crate::tls::{Listener, Port};
 
 /// Reading an OpenAPI document needs credentials but no role, because it is the same for every cluster.
@@ -69,8 +68,7 @@ impl HttpService {
         browsers::check(head, &self.frontend.settings().http.allowed_hosts, self.is_local_only)?;
         if let Some(version) = Version::at(head.uri.path()).filter(|_| head.method == http::Method::GET) {
             self.frontend.guard().admit(OPENAPI, Origin::of(&head.headers, &head.extensions)).await?;
-            // All responses share the document's memory.
-            transfer.hold(self.frontend.memory().responses.charge(Tenant::NONE, 0));
+            transfer.share_body();
             return Ok(response::of(StatusCode::OK, version.media_type(), version.document()));
         }
         Ok(match nexus::handle(&self.frontend, head, transfer).await {

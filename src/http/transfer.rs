@@ -1,21 +1,16 @@
 //! Moves the bodies of one request and its response, within the memory budget.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use bristlecone_machine::reply::{code, invalid_argument, plain};
+use bristlecone_machine::reply::invalid_argument;
 use bristlecone_proto::entity::Rejection;
 use bytes::Bytes;
 use http::request::Parts;
 use http_body_util::Full;
-use tokio::time::timeout;
 use tonic::body::Body;
 
-use crate::connection::{Client, Running, Unsent, UploadError, Uploads};
+use crate::connection::{Client, Paid, Running, Sender, Unsent, UploadError, Uploads};
 use crate::memory::{Account, Charge, Tenant};
-
-/// Time that a client has to send a body.
-const UPLOAD_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The unread body of a request, and the resources that its response holds.
 #[derive(Debug)]
@@ -25,24 +20,30 @@ pub(crate) struct Transfer {
     client: Option<Client>,
     running: Option<Running>,
     charge: Option<Charge>,
+    paid: Option<Paid>,
 }
 
 impl Transfer {
     pub fn new(head: &Parts, body: Body, uploads: Arc<Uploads>) -> Self {
-        Self { body, uploads, client: head.extensions.get::<Client>().cloned(), running: None, charge: None }
+        Self {
+            body,
+            uploads,
+            client: head.extensions.get::<Client>().cloned(),
+            running: None,
+            charge: None,
+            paid: None,
+        }
     }
 
     /// Reads the whole body. Call it only once the caller is authenticated, because from then on the connection is busy
-    /// and cannot be evicted, unless `is_guest` is set. The returned bytes are no longer charged.
+    /// and cannot be evicted, unless `sender` is a guest. The returned bytes are no longer charged.
     ///
     /// # Errors
     /// The body has more than `bytes_max` bytes, or arrives too slowly (`DEADLINE_EXCEEDED`), or memory is short
     /// (`RESOURCE_EXHAUSTED`).
-    pub async fn read(&mut self, bytes_max: usize, is_guest: bool) -> Result<Bytes, UploadError> {
-        let upload = self.uploads.receive(self.tenant(), std::mem::take(&mut self.body), bytes_max);
-        let too_slow = |_| plain(code::DEADLINE_EXCEEDED, "the request body did not arrive in time");
-        let body = timeout(UPLOAD_TIME_MAX, upload).await.map_err(too_slow)??;
-        self.running = self.client.clone().map(|client| client.begin_call(is_guest));
+    pub async fn read(&mut self, bytes_max: usize, sender: Sender) -> Result<Bytes, UploadError> {
+        let body = self.uploads.receive(self.tenant(), std::mem::take(&mut self.body), bytes_max).await?;
+        self.running = self.client.clone().map(|client| client.begin_call(sender));
         Ok(body)
     }
 
@@ -50,27 +51,35 @@ impl Transfer {
     ///
     /// # Errors
     /// The same, and `INVALID_ARGUMENT` for a body that is too large.
-    pub async fn read_json(&mut self, bytes_max: usize, is_guest: bool) -> Result<Bytes, Rejection> {
-        self.read(bytes_max, is_guest).await.map_err(|error| match error {
+    pub async fn read_json(&mut self, bytes_max: usize, sender: Sender) -> Result<Bytes, Rejection> {
+        self.read(bytes_max, sender).await.map_err(|error| match error {
             UploadError::TooLarge => invalid_argument("http: request body too large"),
             UploadError::Rejected(rejection) => rejection,
         })
     }
 
-    /// Holds the charge for the response until it is sent. Without one, the response is charged to the connection.
+    /// Holds the charge for the response until it is sent. Without one, the response must be small.
     pub fn hold(&mut self, charge: Charge) {
-        self.charge = Some(charge);
+        (self.charge, self.paid) = (Some(charge), Some(Paid::Whole));
+    }
+
+    /// Declares that the body of the response is a static file.
+    pub fn share_body(&mut self) {
+        self.paid = Some(Paid::Body);
     }
 
     /// Ties the response to its charge, and limits the time that the client has to read it.
-    pub fn send(mut self, response: http::Response<Bytes>, responses: &Account) -> http::Response<Body> {
-        let charge = self.charge.take().unwrap_or_else(|| responses.charge(self.tenant(), response.body().len()));
-        let running = self.running.or_else(|| self.client.map(|client| client.begin_call(true)));
-        let unsent = Unsent::new(charge, running);
+    pub fn send(self, mut response: http::Response<Bytes>, responses: &Account) -> http::Response<Body> {
+        if let Some(paid) = self.paid {
+            response.extensions_mut().insert(paid);
+        }
+        let running = self.running.or_else(|| self.client.map(|client| client.begin_call(Sender::Guest)));
+        let unsent = Unsent::new(self.charge.unwrap_or_else(|| responses.charge(Tenant::NONE, 0)), running);
         response.map(|body| Body::new(Full::new(unsent.tie(body))))
     }
 
-    fn tenant(&self) -> Tenant {
+    /// Returns the connection, as a tenant of the memory budget.
+    pub fn tenant(&self) -> Tenant {
         self.client.as_ref().map_or(Tenant::NONE, Client::tenant)
     }
 }

@@ -3,6 +3,8 @@
 //! # Contract
 //! - A full pool evicts a connection that is not [`State::Busy`]. Connections that were never used are evicted first,
 //!   so a flood of silent connections displaces only itself.
+//! - Before that, it evicts the newest connection of an owner that holds more than seven eighths of what the other
+//!   owners' busy connections leave. So one owner can use the whole pool, but only while nobody else needs it.
 //! - A new connection is admitted only after the evicted one has released its [`Slot`], so the limit also holds for
 //!   file descriptors.
 
@@ -21,6 +23,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const PROTECTED_AGE: Duration = Duration::from_millis(20);
 /// A connection that is still unused at this age is evicted before any other.
 const STALE_AGE: Duration = Duration::from_secs(1);
+/// In a full pool, an owner may hold this many connections for each that is not busy.
+const HELD_PER_SPARE: usize = 7;
 /// Minimum interval between a pool's warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -48,6 +52,8 @@ pub enum State {
     Handshaking,
     /// Evictable. The connection that has been idle longest is evicted first.
     IdleSince(Instant),
+    /// Busy with the calls of this owner. Evicted only if the owner exceeds its share.
+    BusyFor(u64),
     /// Never evicted.
     Busy,
 }
@@ -156,6 +162,9 @@ impl Pool {
     fn victim(&self) -> Option<Arc<Entry>> {
         let now = Instant::now();
         let table = self.0.table.lock();
+        if let Some(excess) = self.over_share(&table) {
+            return Some(excess);
+        }
         let (mut oldest_unused, mut unused) = (None, 0);
         let (mut oldest_handshaking, mut handshaking) = (None, 0);
         let mut longest_idle: Option<(Instant, &Arc<Entry>)> = None;
@@ -177,11 +186,26 @@ impl Pool {
                 State::IdleSince(since) if longest_idle.is_none_or(|(longest, _)| since < longest) => {
                     longest_idle = Some((since, entry));
                 }
-                State::IdleSince(_) | State::Busy => {}
+                State::IdleSince(_) | State::BusyFor(_) | State::Busy => {}
             }
         }
         let stuck = oldest_handshaking.filter(|oldest| must_yield(oldest, handshaking));
         stuck.or(longest_idle.map(|(_, entry)| entry)).or(oldest_unused).or(oldest_handshaking).cloned()
+    }
+
+    /// Returns the newest connection of the largest owner, if that exceeds its share.
+    fn over_share(&self, table: &Table) -> Option<Arc<Entry>> {
+        let (mut owners, mut busy) = (BTreeMap::new(), 0);
+        for entry in table.open.values() {
+            let state = *entry.state.lock();
+            busy += usize::from(matches!(state, State::Busy | State::BusyFor(_)));
+            if let State::BusyFor(owner) = state {
+                let (held, _) = owners.get(&owner).copied().unwrap_or((0, entry));
+                owners.insert(owner, (held + 1, entry));
+            }
+        }
+        let (held, newest) = owners.into_values().max_by_key(|(held, _)| *held)?;
+        (held > 1 && held > HELD_PER_SPARE * self.0.limit.saturating_sub(busy)).then(|| Arc::clone(newest))
     }
 
     fn evict(&self, victim: &Entry) {
@@ -241,6 +265,11 @@ impl Usage {
     /// Returns the connection's id, which is unique within the pool.
     pub fn id(&self) -> u64 {
         self.0.id
+    }
+
+    /// Has the connection closed.
+    pub fn evict(&self) {
+        self.0.evict.notify_one();
     }
 
     /// Updates the connection's state.
@@ -309,6 +338,18 @@ mod tests {
         assert!(pool.admit().await.is_none());
         drop(slot);
         assert!(pool.admit().await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_owner_that_fills_the_pool_displaces_only_itself() {
+        let pool = Pool::new("test", 16);
+        let others = [connect(&pool, idle()).await, connect(&pool, State::BusyFor(2)).await];
+        for _ in 0..40 {
+            connect(&pool, State::BusyFor(1)).await;
+        }
+        let late = connect(&pool, State::BusyFor(3)).await;
+        connect(&pool, State::BusyFor(1)).await;
+        assert!(!others.iter().chain([&late]).any(JoinHandle::is_finished));
     }
 
     #[tokio::test(start_paused = true)]

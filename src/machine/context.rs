@@ -9,6 +9,7 @@ use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::Head;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
+use bytes::Bytes;
 
 use crate::activity::rules::Rule;
 use crate::callback::CallbackLimits;
@@ -96,12 +97,20 @@ pub trait NamespaceLookup: core::fmt::Debug {
         None
     }
 
-    /// Parses the JSON input of an operation on the system endpoint, which needs the API's descriptors.
+    /// Decodes the input of an operation on the system endpoint. A server overrides this, because it has the API's
+    /// descriptors, which it needs to parse JSON and to reject a message that would take too much memory.
     ///
     /// # Errors
-    /// Returns the reason why `json` is not such a request.
-    fn signal_with_start_from_json(&self, _json: &[u8]) -> Result<SignalWithStartWorkflowExecutionRequest, String> {
-        Err("JSON is not supported".into())
+    /// Returns the reason why `data` is not such a request.
+    fn decode_system_input(
+        &self,
+        data: &Bytes,
+        is_json: bool,
+    ) -> Result<SignalWithStartWorkflowExecutionRequest, String> {
+        if is_json {
+            return Err("JSON is not supported".into());
+        }
+        prost::Message::decode(data.clone()).map_err(|error| alloc::format!("{error}"))
     }
 }
 

@@ -21,6 +21,7 @@ pub(crate) mod soft_started;
 pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;
+pub(crate) mod usage;
 pub(crate) mod visibility;
 pub(crate) mod waits;
 pub(crate) mod wake;

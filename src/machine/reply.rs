@@ -7,6 +7,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 
 use bristlecone_proto::entity::{Done, Rejection, Reply, reply};
+use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_proto::temporal::api::errordetails::v1 as errordetails;
 use bristlecone_proto::temporal::api::errordetails::v1::multi_operation_execution_failure::OperationStatus;
 use bristlecone_proto::temporal::api::failure::v1::MultiOperationExecutionAborted;
@@ -176,10 +177,15 @@ pub fn multi_operation(operations: [Option<Rejection>; 2]) -> Rejection {
 
 /// Returns a retryable `RESOURCE_EXHAUSTED` for a workflow that is closing or has too many buffered queries.
 pub fn busy_workflow(message: impl Into<String>) -> Rejection {
-    use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
-    let detail = errordetails::ResourceExhaustedFailure {
-        cause: ResourceExhaustedCause::BusyWorkflow.into(),
-        scope: ResourceExhaustedScope::Namespace.into(),
-    };
+    exhausted(ResourceExhaustedCause::BusyWorkflow, ResourceExhaustedScope::Namespace, message)
+}
+
+/// Returns a `RESOURCE_EXHAUSTED` with its cause and scope.
+pub fn exhausted(
+    cause: ResourceExhaustedCause,
+    scope: ResourceExhaustedScope,
+    message: impl Into<String>,
+) -> Rejection {
+    let detail = errordetails::ResourceExhaustedFailure { cause: cause.into(), scope: scope.into() };
     with_detail(code::RESOURCE_EXHAUSTED, message, &detail)
 }

@@ -334,6 +334,7 @@ impl Queues {
             | notice::Kind::PrefetchGrant(_)
             | notice::Kind::WorkerHeartbeats(_)
             | notice::Kind::Clock(_)
+            | notice::Kind::Usage(_)
             | notice::Kind::Runs(_) => {}
         }
     }

@@ -14,6 +14,7 @@ mod call;
 mod plan;
 mod priority;
 pub(crate) mod schema;
+pub(crate) mod shape;
 mod weigh;
 
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Decides the creation and revocation of API keys.
 //!
 //! # Contract
-//! A key's record never changes, except that it can be revoked once. The record of an expired or revoked key is kept
+//! A key's record never changes, except for its last use, and that it can be revoked once. The record of an expired or revoked key is kept
 //! for a while, so that its users get a precise error and a delayed retry of its creation cannot restore it. Each
 //! creation deletes the records that are no longer needed.
 
@@ -71,6 +71,9 @@ pub(super) fn create(
         )));
     }
     let key = request.key.unwrap_or_default();
+    if ["tasks", "metrics"].iter().any(|narrow| key.role.eq_ignore_ascii_case(narrow)) {
+        view.require(Feature::LeastPrivilege, "this role")?;
+    }
     match view.api_keys().get(&key.id) {
         Some(known) if known.digest != key.digest => {
             return Err(reply::plain(reply::code::ALREADY_EXISTS, format!("another API key has the id {}", key.id)));
@@ -93,6 +96,18 @@ pub(super) fn revoke(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: Un
         rows.put_row(META_SLOT, &row_of(&key), &key);
     }
     Ok(key)
+}
+
+/// Records the use of keys.
+pub(super) fn note_use(view: &MetaView, rows: &mut BatchBuilder, ids: &[String], now: UnixNanos) {
+    for key in ids.iter().filter_map(|id| view.api_keys().get(id)).filter(|key| is_use_news(key, now)) {
+        rows.put_row(META_SLOT, &row_of(key), &ApiKey { last_used: Some(timestamp(now)), ..(**key).clone() });
+    }
+}
+
+/// Returns whether a use of `key` at `now` should be recorded.
+pub fn is_use_news(key: &ApiKey, now: UnixNanos) -> bool {
+    key.last_used.as_ref().is_none_or(|last| now.saturating_sub(nanos(last)) >= 5 * MINUTE_NANOS)
 }
 
 /// Deletes the records that are past their retention, and fails if there is still no room for another one.

@@ -30,6 +30,11 @@ const NAMESPACES_MAX: usize = 12_000;
 /// Returns the rejection for the client if the change is invalid, conflicts with `view`, or exceeds a limit.
 pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<(BatchBuilder, MetaReply), Rejection> {
     hold::check_writable(view, &call)?;
+    let queue = match &call {
+        meta_call::Kind::UpdateQueueConfig(update) => update.queue.clone(),
+        meta_call::Kind::ChangeConcurrencyLimit(change) => change.queue.clone(),
+        _ => None,
+    };
     let mut rows = BatchBuilder::new();
     let mut reply = MetaReply { cluster: Some(view.cluster.clone()), ..MetaReply::default() };
     match call {
@@ -72,6 +77,9 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         }
         meta_call::Kind::CreateApiKey(create) => reply.api_key = Some(api_keys::create(view, &mut rows, create, now)?),
         meta_call::Kind::RevokeApiKey(id) => reply.api_key = Some(api_keys::revoke(view, &mut rows, &id, now)?),
+        meta_call::Kind::UsedApiKeys(used) => api_keys::note_use(view, &mut rows, &used.ids, now),
+        meta_call::Kind::ChangeTokenKey(change) => super::token_keys::change(view, &mut rows, change, now)?,
+        meta_call::Kind::SetEndpointCallers(set) => endpoints::set_callers(view, &mut rows, &set)?,
         meta_call::Kind::DeleteEndpoint(id) => endpoints::delete(view, &mut rows, &id)?,
         meta_call::Kind::DeleteNamespace(delete) => {
             let namespace = delete.namespace.unwrap_or_default();
@@ -82,7 +90,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         }
         meta_call::Kind::PutShard(shard) => super::placement::put(view, &mut rows, shard)?,
     }
-    size::check(view, &reply)?;
+    size::check(view, &reply, queue.as_ref().map(|queue| queue.namespace_id.as_str()))?;
     Ok((rows, reply))
 }
 
@@ -96,9 +104,9 @@ fn update_queue_config(
     let queue = update.queue.unwrap_or_default();
     let request = update.request.unwrap_or_default();
     let known = view.queue_config(&queue);
-    if known.is_none() && view.queue_configs().len() >= QUEUE_CONFIGS_MAX {
-        let text = format!("the cluster has reached its limit of {QUEUE_CONFIGS_MAX} task queue configurations");
-        return Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, text));
+    if known.is_none() {
+        let own = view.queue_configs().keys().filter(|(namespace, ..)| *namespace == queue.namespace_id).count();
+        size::check_share(own + 1, view.queue_configs().len() + 1, QUEUE_CONFIGS_MAX, "task queue configurations")?;
     }
     let mut config = known.map(|config| (**config).clone()).unwrap_or_default();
     let limit = |update: RateLimitUpdate| RateLimitConfig {

@@ -6,7 +6,9 @@
 
 use bristlecone_machine::reply;
 use bristlecone_machine::time::timestamp;
+use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::node::SetEndpointCallers;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::{Variant, Worker};
 use bristlecone_proto::temporal::api::nexus::v1::{Endpoint, EndpointSpec};
@@ -87,7 +89,32 @@ pub fn delete(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<(), 
         return Err(reply::not_found(format!("error deleting nexus endpoint with ID: {id}")));
     }
     rows.delete(&Key::NexusEndpoint { endpoint: Id::new(id) }.encode(META_SLOT));
+    if view.endpoint_callers(id).is_some() {
+        rows.delete(&Key::EndpointCallers { endpoint: Id::new(id) }.encode(META_SLOT));
+    }
     Ok(())
+}
+
+/// Sets the namespaces that may call an endpoint.
+///
+/// # Errors
+/// The endpoint does not exist, or the feature level is too low.
+pub(super) fn set_callers(view: &MetaView, rows: &mut BatchBuilder, set: &SetEndpointCallers) -> Result<(), Rejection> {
+    view.require(Feature::LeastPrivilege, "limiting the callers of an endpoint")?;
+    if !view.endpoints().contains_key(&set.endpoint_id) {
+        return Err(reply::not_found("the Nexus endpoint was deleted"));
+    }
+    let row = Key::EndpointCallers { endpoint: Id::new(&set.endpoint_id) };
+    match &set.callers {
+        Some(callers) => rows.put_row(META_SLOT, &row, callers),
+        None => rows.delete(&row.encode(META_SLOT)),
+    }
+    Ok(())
+}
+
+/// Returns whether a namespace may start operations on an endpoint.
+pub fn allows(view: &MetaView, endpoint_id: &str, namespace_id: &str) -> bool {
+    view.endpoint_callers(endpoint_id).is_none_or(|callers| callers.namespace_ids.iter().any(|id| id == namespace_id))
 }
 
 /// Checks that no endpoint targets a namespace, before that namespace is deleted.

@@ -6,7 +6,6 @@
 
 use bristlecone_machine::reply::{self, code};
 use bristlecone_machine::time::timestamp;
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call::Kind;
 use bristlecone_proto::record::{Cluster, Hold};
@@ -45,21 +44,6 @@ impl HoldKind {
     }
 }
 
-/// Checks that all members understand holds and the permission of a clone. `what` names the caller's request.
-///
-/// # Errors
-/// `FAILED_PRECONDITION` if the feature level is too low.
-pub fn check_level(view: &MetaView, what: &str) -> Result<(), Rejection> {
-    if view.has_feature(Feature::OperatorHold) {
-        return Ok(());
-    }
-    Err(reply::failed_precondition(format!(
-        "{what} needs feature level {}, but the cluster is at level {}; run `bristlecone cluster upgrade finalize`",
-        Feature::OperatorHold.level(),
-        view.cluster.feature_level
-    )))
-}
-
 /// Rejects a change to what a restore keeps, while the cluster is read-only. A leaked API key can still be revoked.
 pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejection> {
     let is_restored = matches!(
@@ -76,6 +60,8 @@ pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejecti
             | Kind::CreateEndpoint(_)
             | Kind::UpdateEndpoint(_)
             | Kind::DeleteEndpoint(_)
+            | Kind::SetEndpointCallers(_)
+            | Kind::ChangeTokenKey(_)
     );
     if is_restored && view.hold() == Some(HoldKind::ReadOnly) {
         // These calls come from operators, whose tools show the message only if it is final.

@@ -20,6 +20,7 @@ pub mod placement;
 pub mod rules;
 mod service;
 mod size;
+pub mod token_keys;
 mod view;
 
 pub use deployments::QueueRouting;

@@ -105,7 +105,9 @@ fn create_token(
     now: UnixNanos,
 ) -> Result<(), Rejection> {
     // Until all members are pinned, a removed node could pose as a member and create a token for itself.
-    if active_rotation(view).is_some_and(|rotation| common_stage(&rotation) < Stage::Pinned) {
+    // A token with a nonce must also be derived from the new CA.
+    let stage = if token.nonce.is_empty() { Stage::Pinned } else { Stage::Switched };
+    if active_rotation(view).is_some_and(|rotation| common_stage(&rotation) < stage) {
         return Err(rotation_in_progress());
     }
     if credentials.tokens.len() >= EXPIRING_TOKENS_MAX {

@@ -16,12 +16,13 @@ const RECORD_BYTES_MAX: usize = 1 << 20;
 const TOTAL_BYTES_MAX: usize = 16 << 20;
 const ORDINARY_BYTES: usize = 4 << 10;
 
-/// Checks the size of the record that a change produces. A namespace that does not grow always passes.
+/// Checks the size of the record that a change produces. A namespace that does not grow always passes. `owner` is the
+/// namespace id of a record that belongs to a task queue.
 ///
 /// # Errors
 /// - `INVALID_ARGUMENT`: the record is too large.
 /// - `RESOURCE_EXHAUSTED`: the metadata as a whole is too large.
-pub(super) fn check(view: &MetaView, changed: &MetaReply) -> Result<(), Rejection> {
+pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -> Result<(), Rejection> {
     // How much a deleted namespace may grow, to cover its new version, state and name.
     const SLACK_BYTES: usize = 256;
     let (what, weight) = match changed {
@@ -43,18 +44,38 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply) -> Result<(), Rejectio
             "the {what} would take {weight} bytes of memory; the limit is {RECORD_BYTES_MAX}"
         )));
     }
-    if weight > ORDINARY_BYTES && total_bytes(view) + weight > TOTAL_BYTES_MAX {
-        let text = format!("the cluster's metadata has reached its limit of {TOTAL_BYTES_MAX} bytes");
-        return Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, text));
+    if weight <= ORDINARY_BYTES {
+        return Ok(());
     }
-    Ok(())
+    let owner = changed.namespace.as_ref().map(|namespace| namespace.id.as_str()).or(owner);
+    let (mut own, mut total) = (weight, weight);
+    for (namespace_id, bytes) in large_records(view) {
+        total += bytes;
+        own += if namespace_id == owner { bytes } else { 0 };
+    }
+    // Endpoints belong to the operator, who has no share.
+    check_share(if owner.is_some() { own } else { 0 }, total, TOTAL_BYTES_MAX, "bytes of metadata")
 }
 
-/// Returns the total in-memory size of the records that exceed [`ORDINARY_BYTES`].
-fn total_bytes(view: &MetaView) -> usize {
-    let namespaces = view.namespaces().map(|entry| weigh(&entry.record));
-    let endpoints = view.endpoints().values().map(|endpoint| weigh(&**endpoint));
-    let configs = view.queue_configs().values().map(|config| weigh(&**config));
-    let limits = view.concurrency_limits().iter().map(|(.., limit)| weigh(&**limit));
-    namespaces.chain(limits).chain(endpoints).chain(configs).filter(|bytes| *bytes > ORDINARY_BYTES).sum()
+/// Checks that a namespace may hold `own` of a resource, of which the cluster then uses `total`. It may hold seven
+/// eighths of what the others leave of `limit`, so it never takes the last part.
+///
+/// # Errors
+/// `RESOURCE_EXHAUSTED`, which names the resource as `what`.
+pub(super) fn check_share(own: usize, total: usize, limit: usize, what: &str) -> Result<(), Rejection> {
+    let text = match limit.checked_sub(total) {
+        Some(left) if own <= 7 * left => return Ok(()),
+        Some(_) => format!("the namespace has used up its share of the cluster's limit of {limit} {what}"),
+        None => format!("the cluster has reached its limit of {limit} {what}"),
+    };
+    Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, text))
+}
+
+/// Returns the namespace id and the in-memory size of each record that exceeds [`ORDINARY_BYTES`].
+fn large_records(view: &MetaView) -> impl Iterator<Item = (Option<&str>, usize)> {
+    let namespaces = view.namespaces().map(|entry| (Some(entry.record.id.as_str()), weigh(&entry.record)));
+    let endpoints = view.endpoints().values().map(|endpoint| (None, weigh(&**endpoint)));
+    let configs = view.queue_configs().iter().map(|((id, ..), config)| (Some(id.as_str()), weigh(&**config)));
+    let limits = view.concurrency_limits().iter().map(|(id, _, limit)| (Some(id.as_str()), weigh(&**limit)));
+    namespaces.chain(limits).chain(endpoints).chain(configs).filter(|(_, bytes)| *bytes > ORDINARY_BYTES)
 }

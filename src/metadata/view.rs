@@ -13,6 +13,7 @@ use bristlecone_machine as machine;
 use bristlecone_machine::time::duration_nanos;
 use bristlecone_machine::versioning::Route;
 use bristlecone_proto::backup::ClusterDescription;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, NamespaceState};
@@ -50,6 +51,7 @@ pub struct MetaView {
     queue_configs: QueueConfigs,
     concurrency_limits: ConcurrencyLimits,
     endpoints: Endpoints,
+    endpoint_callers: Arc<BTreeMap<String, record::EndpointCallers>>,
 }
 
 /// The task queue configurations that operators have set, by namespace id, queue kind and queue name.
@@ -107,6 +109,21 @@ impl MetaView {
     /// Returns whether the cluster has reached the feature level that allows it to use `feature`.
     pub fn has_feature(&self, feature: bristlecone_proto::Feature) -> bool {
         self.cluster.feature_level >= feature.level()
+    }
+
+    /// Checks that all members understand `feature`. `what` names the caller's request.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if the feature level is too low.
+    pub fn require(&self, feature: bristlecone_proto::Feature, what: &str) -> Result<(), Rejection> {
+        if self.has_feature(feature) {
+            return Ok(());
+        }
+        Err(machine::reply::failed_precondition(format!(
+            "{what} needs feature level {}, but the cluster is at level {}; run `bristlecone cluster upgrade finalize`",
+            feature.level(),
+            self.cluster.feature_level
+        )))
     }
 
     /// Returns whether the view has the cluster's initial metadata.
@@ -236,6 +253,11 @@ impl MetaView {
         &self.endpoints
     }
 
+    /// Returns the namespaces that may call an endpoint, or `None` if all may.
+    pub fn endpoint_callers(&self, endpoint_id: &str) -> Option<&record::EndpointCallers> {
+        self.endpoint_callers.get(endpoint_id)
+    }
+
     /// Returns the node id that was allocated for a join request, which makes joining idempotent.
     pub fn node_for_request(&self, request_key: &str) -> Option<u64> {
         self.node_requests.get(request_key).copied()
@@ -285,6 +307,10 @@ impl MetaView {
                 let stored = Arc::new(Endpoint::decode(value)?);
                 Arc::make_mut(&mut self.endpoints).insert(endpoint.to_string(), stored);
             }
+            Key::EndpointCallers { endpoint } => {
+                let callers = record::EndpointCallers::decode(value)?;
+                Arc::make_mut(&mut self.endpoint_callers).insert(endpoint.to_string(), callers);
+            }
             Key::QueueConfig { namespace, kind, queue } => {
                 let key = (namespace.to_string(), i32::from(kind), queue.into_owned());
                 Arc::make_mut(&mut self.queue_configs).insert(key, Arc::new(TaskQueueConfig::decode(value)?));
@@ -323,6 +349,9 @@ impl MetaView {
             }
             Key::NexusEndpoint { endpoint } => {
                 Arc::make_mut(&mut self.endpoints).remove(&endpoint.to_string());
+            }
+            Key::EndpointCallers { endpoint } => {
+                Arc::make_mut(&mut self.endpoint_callers).remove(&endpoint.to_string());
             }
             Key::QueueConfig { namespace, kind, queue } => {
                 let key = (namespace.to_string(), i32::from(kind), queue.into_owned());

@@ -49,6 +49,10 @@ pub fn request(base_url: &str, request: &Request, timeout: Duration) -> Result<h
         header::set(&mut headers, header::FAILURE_SUPPORT, "true")?;
     }
     header::set_all(&mut headers, "", &request.header)?;
+    if url.password().is_some() || !url.username().is_empty() {
+        // The credentials in the endpoint's URL are the operator's.
+        headers.remove(http::header::AUTHORIZATION);
+    }
     post(&url, headers, body)
 }
 

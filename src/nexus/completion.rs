@@ -45,8 +45,8 @@ pub enum Outcome {
 }
 
 impl Completion {
-    /// Encodes the request to a callback. The callback's own `callback_header` takes precedence over the completion's
-    /// fields. [`client::completion_reply`] decodes the response.
+    /// Encodes the request to a callback. The completion's fields take precedence over the callback's own
+    /// `callback_header`. [`client::completion_reply`] decodes the response.
     ///
     /// # Errors
     /// The URL, a header or the failure cannot be sent. Retrying does not help.

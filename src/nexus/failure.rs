@@ -77,6 +77,7 @@ pub fn from_temporal(failure: &Failure) -> Result<NexusFailure, Malformed> {
 /// # Errors
 /// The details of a failure in the chain do not match the type that it declares.
 pub fn to_temporal(failure: &NexusFailure) -> Result<Failure, Malformed> {
+    check_chain(failure).map_err(Malformed)?;
     to_temporal_within(failure, CAUSES_MAX)
 }
 
@@ -90,12 +91,18 @@ pub fn to_json(failure: &NexusFailure) -> Bytes {
 /// # Errors
 /// `json` is not a failure object.
 pub fn from_json(json: &[u8]) -> Result<NexusFailure, Malformed> {
-    serde_json::from_slice(json).map(Json::into_failure).map_err(|error| Malformed(error.to_string()))
+    proto_json::parse(json).map(Json::into_failure).map_err(Malformed)
 }
 
-/// Returns whether a failure's details are absent or valid JSON.
+/// Returns whether a failure's details are absent or valid JSON, and those of its whole chain are cheap to parse.
 pub fn has_json_details(failure: &NexusFailure) -> bool {
-    failure.details.is_empty() || serde_json::from_slice::<serde::de::IgnoredAny>(&failure.details).is_ok()
+    let is_json =
+        failure.details.is_empty() || serde_json::from_slice::<serde::de::IgnoredAny>(&failure.details).is_ok();
+    is_json && check_chain(failure).is_ok()
+}
+
+fn check_chain(failure: &NexusFailure) -> Result<(), String> {
+    proto_json::check_values(std::iter::successors(Some(failure), |it| it.cause.as_deref()).map(|it| &it.details[..]))
 }
 
 /// Returns the retry override that a retry behavior stands for.
@@ -251,7 +258,7 @@ impl Json {
             message: Some(failure.message.clone()).filter(|message| !message.is_empty()),
             stack_trace: Some(failure.stack_trace.clone()).filter(|trace| !trace.is_empty()),
             metadata: Some(failure.metadata.clone()).filter(|metadata| !metadata.is_empty()),
-            details: serde_json::from_slice(&failure.details).ok(),
+            details: proto_json::parse(&failure.details).ok(),
             cause: failure.cause.as_deref().map(Self::of).map(Box::new),
         }
     }

@@ -72,6 +72,7 @@ pub(super) fn set(headers: &mut HeaderMap, name: &str, value: &str) -> Result<()
 
 /// Sets the headers that a user supplied, with `prefix` before each name. Headers that frame the message or select the
 /// virtual host are skipped, so that a user cannot smuggle a second request or reach another site behind the address.
+/// So are those that the server has set, except for the user agent.
 pub(super) fn set_all(
     headers: &mut HeaderMap,
     prefix: &str,
@@ -81,7 +82,7 @@ pub(super) fn set_all(
         ["connection", "content-length", "host", "te", "trailer", "transfer-encoding", "upgrade"];
     for (name, value) in values {
         let name = format!("{prefix}{name}").to_ascii_lowercase();
-        if !RESERVED.contains(&name.as_str()) {
+        if !RESERVED.contains(&name.as_str()) && (name == "user-agent" || !headers.contains_key(&name)) {
             set(headers, &name, value)?;
         }
     }

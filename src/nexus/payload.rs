@@ -14,6 +14,7 @@ use prost::Message;
 
 use super::Malformed;
 use super::header::{self, CONTENT_PREFIX};
+use crate::memory::shape::decode_nested;
 
 const WHOLE_PAYLOAD: &str = "application/x-temporal-payload";
 const ENCODING: &str = "encoding";
@@ -45,7 +46,7 @@ pub fn from_content(headers: &HeaderMap, body: Bytes) -> Result<Payload, Malform
     }
     let media_type = content.get("type").filter(|_| content.len() == 1).and_then(|text| text.parse::<Mime>().ok());
     if media_type.as_ref().is_some_and(|media_type| media_type.essence_str() == WHOLE_PAYLOAD) {
-        return Payload::decode(body).map_err(|error| Malformed(format!("invalid payload: {error}")));
+        return decode_nested(body).map_err(|error| Malformed(format!("invalid payload: {error}")));
     }
     if let Some(payload) = media_type.and_then(|media_type| of_media_type(&media_type, &body)) {
         return Ok(payload);

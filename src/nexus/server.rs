@@ -5,6 +5,7 @@ use std::time::Duration;
 use bristlecone_proto::temporal::api::nexus::v1::request::{Capabilities, Variant};
 use bristlecone_proto::temporal::api::nexus::v1::{CancelOperationRequest, Request, StartOperationRequest};
 use bytes::Bytes;
+use http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use serde_json::json;
@@ -24,8 +25,8 @@ pub fn request(head: &Parts, path: &str) -> Result<Request, HandlerError> {
     let segments: Option<Vec<String>> = path.split('/').map(link::unescape).collect();
     let segments = segments.ok_or_else(|| bad_request("failed to parse URL path"))?;
     let mut header = header::with_prefix(&head.headers, "");
-    // These describe the connection, and Temporal's HTTP server does not pass them on either.
-    header.retain(|name, _| !matches!(name.as_str(), "host" | "transfer-encoding"));
+    // These describe the connection, or are credentials for this host and its proxies.
+    header.retain(|name, _| !matches!(name.as_str(), "host" | "transfer-encoding" | "cookie" | "proxy-authorization"));
     let variant = match segments.as_slice() {
         [service, operation] => {
             let prefixes = [header::CONTENT_PREFIX, header::CALLBACK_PREFIX];
@@ -145,7 +146,10 @@ fn failure_response(
     response(status, headers, failure::to_json(sent))
 }
 
-fn response(status: StatusCode, headers: HeaderMap, body: Bytes) -> Response<Bytes> {
+fn response(status: StatusCode, mut headers: HeaderMap, body: Bytes) -> Response<Bytes> {
+    // A worker chooses the content, and browsers send the console's cookie to every port of this host.
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox; default-src 'none'"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     let mut response = Response::new(body);
     *response.status_mut() = status;
     *response.headers_mut() = headers;

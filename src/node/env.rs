@@ -17,7 +17,6 @@ use super::config::NodeConfig;
 use super::identity::DataDir;
 use super::repair::{self, Repairable, RocksFiles, StoreFiles};
 use crate::blob::Stores;
-use crate::health::Disk;
 use crate::jobs::outbound::http::{HttpTransport, SystemHttp};
 use crate::listen::FileBudget;
 use crate::transport::{Network, TcpNetwork};
@@ -105,8 +104,6 @@ impl Env {
                 let data = DataDir::new(Arc::clone(&vfs), dir)?;
                 // Reject a directory with foreign contents before creating anything in it.
                 data.prepare(&config.role, &fresh_key())?;
-                // On a full disk this releases the ballast, so that the store can open.
-                Disk::new(Arc::clone(&vfs), Some(dir)).manage_ballast();
                 let files = RocksFiles { dir: data.state(), options: options(RocksOptions::server()) };
                 let (state, repairable) = repair::open_store(&data, Arc::new(files))?;
                 (vfs, state, Some(repairable))

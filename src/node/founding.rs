@@ -48,6 +48,7 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
         next_group_id: META_GROUP + 1 + founding.shards.len() as u64,
         replication_factor: settings.replication_factor,
         token_key: token_key.into(),
+        other_token_keys: Vec::new(),
         feature_level: founding.members.iter().map(|member| member.feature_level_max).min().unwrap_or_default(),
         restore: None,
         hold: None,

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_machine::reply;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::join_reply::Conflict;
 use bristlecone_proto::node::{Done, JoinReply, JoinRequest, Notice, Request, Response, request, response};
 use bristlecone_proto::record::member::State;
@@ -24,6 +25,7 @@ use tokio::time::Instant;
 use super::discovery::Applicant;
 use super::founding::default_name;
 use super::restore::first_start;
+use crate::auth::{Caller, Guard, Method, Requirement};
 use crate::frontend::admin_service::{Admin, remove_replaced};
 use crate::metadata::feature_level::reported_by;
 use crate::metadata::{META_GROUP, Meta, MetaView};
@@ -78,10 +80,27 @@ impl Handler for JoinHandler {
         }
         let this = self.clone();
         async move {
-            match this.screen(&request).await {
-                Some(kind) => Response { kind: Some(kind) },
-                None => this.inner.request(from, request).await,
+            if let Some(kind) = this.screen(&request).await {
+                return Response { kind: Some(kind) };
             }
+            let (Some(request::Kind::Join(join)), Some(gatekeeper)) = (&request.kind, this.gatekeeper.get()) else {
+                return this.inner.request(from, request).await;
+            };
+            let caller = match gatekeeper.begin_record("AdmitNode", &join.member.clone().unwrap_or_default()).await {
+                Ok(caller) => caller,
+                Err(rejection) => return Response { kind: Some(response::Kind::Failed(rejection)) },
+            };
+            let response = this.inner.request(from, request).await;
+            let failure = match &response.kind {
+                Some(response::Kind::Join(JoinReply { member: Some(member), .. })) => {
+                    caller.note("node_id", member.node_id.to_string());
+                    None
+                }
+                Some(response::Kind::Failed(rejection)) => Some(rejection.code),
+                _ => Some(reply::code::FAILED_PRECONDITION),
+            };
+            caller.finish(|| failure);
+            response
         }
         .boxed()
     }
@@ -103,11 +122,12 @@ pub(super) struct Gatekeeper {
     meta: Meta,
     peers: Peers,
     admin: Admin,
+    guard: Arc<Guard>,
 }
 
 impl Gatekeeper {
-    pub fn new(identity: &NodeIdentity, meta: Meta, peers: Peers, admin: Admin) -> Self {
-        Self { me: identity.node_id, founding: identity.founding.clone(), meta, peers, admin }
+    pub fn new(identity: &NodeIdentity, meta: Meta, peers: Peers, admin: Admin, guard: Arc<Guard>) -> Self {
+        Self { me: identity.node_id, founding: identity.founding.clone(), meta, peers, admin, guard }
     }
 
     /// Returns the response, or `None` if the node may get an id from the metadata.
@@ -145,6 +165,14 @@ impl Gatekeeper {
         (!has_quorum).then(|| unavailable("it has a cluster, but is not in contact with a quorum".to_string()))
     }
 
+    /// Begins the audit record of an operation on `member`.
+    async fn begin_record(&self, name: &'static str, member: &Member) -> Result<Caller, Rejection> {
+        let method = Method { service: "bristlecone.node", name, requirement: Requirement::ClusterAdmin };
+        let caller = self.guard.peer(method, member.name.clone());
+        let ids = vec![("name", member.name.clone()), ("internal_address", member.internal_address.clone())];
+        caller.begin("", ids).await.map(|()| caller)
+    }
+
     fn admit_first_member(&self, view: &MetaView, key: &str) -> Option<JoinReply> {
         let founding = self.founding.as_ref()?;
         let node_id = *founding.node_ids.get(key)?;
@@ -174,7 +202,13 @@ impl Gatekeeper {
         if delay.is_none_or(|delay| self.peers.heard_within(node_id, delay)) {
             return Err((Conflict::Silent, "is a member, but does not respond".into()));
         }
-        if let Err(rejection) = remove_replaced(&self.admin, node_id, Instant::now() + REMOVAL_TIMEOUT).await {
+        let remove = async {
+            let caller = self.begin_record("ReplaceNode", old).await?;
+            let removed = remove_replaced(&self.admin, node_id, Instant::now() + REMOVAL_TIMEOUT).await;
+            caller.finish(|| removed.as_ref().err().map(|rejection| rejection.code));
+            removed
+        };
+        if let Err(rejection) = remove.await {
             return Err((Conflict::Silent, format!("cannot be replaced: {}", rejection.message)));
         }
         metrics::counter!("members_replaced").increment(1);

@@ -157,6 +157,16 @@ fn sample_namespaces(gauges: &mut SampledGauges, node: &ReconcilerContext) {
     let view = node.meta.view();
     for namespace in view.namespaces().filter(|entry| !entry.is_deleted()).take(ANNOUNCED_NAMESPACES_MAX) {
         crate::shard::announce_counters(&namespace.metrics);
+        let (used, quotas) = node.shard_context.quotas.describe(namespace);
+        let values = [
+            ("namespace_stored_bytes", used.stored_bytes),
+            ("namespace_stored_bytes_quota", quotas.limits().stored_bytes),
+            ("namespace_open_workflows", used.open_runs),
+            ("namespace_open_workflows_quota", quotas.limits().open_runs),
+        ];
+        for (name, value) in values.into_iter().filter(|(_, value)| *value != i64::MAX) {
+            gauges.max(&namespace.metrics, name, [&[], &[]], value as f64);
+        }
     }
     archival::sample(gauges, &node.shards, &view);
     node.queues.sample_backlogs(gauges);

@@ -36,15 +36,18 @@ mod restart_check;
 pub mod restore;
 mod second_cluster;
 mod stop;
+mod token_keys;
 mod wiring;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use anyhow::Context;
 use bristlecone_proto::{FeatureLevels, record};
 use bristlecone_raft::{Env as RaftEnv, Groups, RaftConfig};
 use bristlecone_storage::log::{Expect, Log, LogError, LogOptions};
+use bristlecone_storage::vfs::RealVfs;
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -71,6 +74,7 @@ use crate::matching::Queues;
 use crate::memory::Budget;
 use crate::metadata::{META_GROUP, Meta, MetaObserver};
 use crate::routing::{ClusterControl, LocalLevels, NamespaceData, NodeInfo, PeerHandler, Sensors};
+use crate::shard::Quotas;
 use crate::statistics::Statistics;
 use crate::token::Tokens;
 use crate::trace::{NodeIdentity, Tracer};
@@ -170,7 +174,17 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
     // If the check fails, opening the directory reports the error.
     let lacks = |name| config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join(name).try_exists(), Ok(false)));
     let is_empty = lacks("identity") && lacks("restored");
+    let disk = Disk::new(Arc::new(RealVfs), config.data_dir.as_deref());
+    let mut has_room = disk.make_room_to_start();
     let ports = Ports::open(&config, true, resources.health(), resources.tasks()).await?;
+    if !has_room {
+        tracing::error!("the disk is full; waiting for space");
+        ports.report("waiting for space on its full disk");
+    }
+    while !has_room {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        has_room = disk.make_room_to_start();
+    }
     if is_empty && config.role == Role::Restart {
         config.role = Role::Join { seeds: vec![ports.wait_for_seed().await?] };
     }
@@ -355,6 +369,7 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
             clocks: Arc::new(Clocks::new(Arc::clone(&env.clock))),
             memory: owns_memory.then(|| Arc::clone(&memory)),
             tls: ports.api_tls(),
+            quotas: Arc::new(Quotas::new(Arc::clone(&dynamic))),
             statistics,
         },
         health: Arc::clone(&ports.health),
@@ -384,7 +399,9 @@ async fn try_start(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result
     }
     env.tasks.spawn_service("undo", frontend.dispatcher().clone().undo_starts(queues.undos()));
     node_tls.follow(meta, &seeds);
-    joins.set_gatekeeper(Gatekeeper::new(&identity, meta.clone(), reconciler.peers.clone(), admin.clone()));
+    let (peers, guard) = (reconciler.peers.clone(), Arc::clone(&ports.guard));
+    joins.set_gatekeeper(Gatekeeper::new(&identity, meta.clone(), peers, admin.clone(), guard));
+    env.tasks.spawn(token_keys::follow(frontend.tokens().clone(), meta.watch(), Arc::clone(&env.clock)));
     server.set_service(peer_service);
     env.tasks.spawn_service("task matching", queues.clone().run(meta.watch()));
     env.tasks.spawn_service("concurrency limits", queues.clone().run_limits(meta.watch()));

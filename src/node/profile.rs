@@ -74,11 +74,13 @@ impl NodeConfig {
 
     fn storage_settings(&self) -> Vec<Setting> {
         let parts = self.archival.default_parts;
+        let key_file = |name, keys: Option<&crate::backup::Keys>| match keys {
+            Some(keys) => shared_in_part(name, OMITTED, &keys.id().to_string()),
+            None => shared(name, OFF),
+        };
         vec![
-            match &self.backup_keys {
-                Some(keys) => shared_in_part("backup-key-file", OMITTED, &keys.id().to_string()),
-                None => shared("backup-key-file", OFF),
-            },
+            key_file("backup-key-file", self.backup_keys.as_ref()),
+            key_file("archival-key-file", self.archival.keys.as_ref()),
             locations("archival-uri", self.archival.default_uri.as_slice()),
             locations("archival-allow", &self.archival.allowed),
             shared("archival-default", format!("history={},visibility={}", parts.history, parts.visibility)),

@@ -9,6 +9,7 @@ mod groups;
 mod membership;
 mod moves;
 mod replicas;
+mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,8 +48,6 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a node may need, once its metadata is current, to compare clocks with its peers.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// The disk is checked once in this many passes.
-const DISK_CHECK_PASSES: u32 = 4;
 
 /// The components that the reconciler inspects and changes. A graceful stop winds down the same ones.
 #[derive(Debug)]
@@ -79,6 +78,8 @@ pub(super) fn spawn(
     tasks.spawn_service("clock broadcast", broadcast_clock_periodically(ctx.clone()));
     tasks.spawn_service("stall detector", detect_stalls(ctx.clone()));
     tasks.spawn_service("membership", track_members(ctx.clone()));
+    tasks.spawn_service("disk monitor", space::watch_disk(ctx.clone()));
+    tasks.spawn_service("usage reports", space::report_usage(ctx.clone()));
     tasks.spawn_service("quorum monitor", super::quorum::watch(ctx.clone()));
     tasks.spawn_service("readiness", super::readiness::watch(ctx.clone()));
     tasks.spawn_service("replica reconciler", replicas::run(ctx.clone()));
@@ -98,12 +99,13 @@ async fn broadcast_clock_periodically(ctx: Arc<ReconcilerContext>) {
     }
 }
 
-/// Sends every member this node's clock, whether it declines leadership, and its shutdown phase.
+/// Sends every member this node's clock, whether it declines leadership, the room on its disk, and its shutdown phase.
 pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
     let declines_leadership =
         ctx.health.is_stopping() || !ctx.clocks.is_trusted() || ineligibility(ctx, view).is_some();
     for member in view.present_members().filter(|member| member.node_id != ctx.me) {
         let mut reading = ctx.clocks.reading(declines_leadership);
+        reading.room = Some(ctx.disk.room().0);
         reading.set_stop_phase(ctx.health.stop_phase());
         let reading = Notice { kind: Some(notice::Kind::Clock(reading)) };
         // A failure needs no handling: missing readings are how a peer detects that this node is unreachable.
@@ -122,12 +124,10 @@ async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
     }
 }
 
-/// Keeps peer addresses, the set of brokers and the disk status up to date, and logs changes of the meta leader.
+/// Keeps peer addresses and the set of brokers up to date, and logs changes of the meta leader.
 async fn track_members(ctx: Arc<ReconcilerContext>) {
     let mut ticker = interval(PASS_INTERVAL);
-    let mut pass = 0u32;
     let mut meta_leader = None;
-    ctx.disk.manage_ballast();
     loop {
         ticker.tick().await;
         let leadership = *ctx.meta.group().leadership().borrow();
@@ -147,10 +147,6 @@ async fn track_members(ctx: Arc<ReconcilerContext>) {
         if ctx.health.is_caught_up() {
             ctx.clocks.set_members(clock_quorum_members(&ctx, &view));
         }
-        pass = pass.wrapping_add(1);
-        if pass % DISK_CHECK_PASSES == 1 {
-            check_disk(&ctx).await;
-        }
     }
 }
 
@@ -163,13 +159,6 @@ fn clock_quorum_members(ctx: &ReconcilerContext, view: &MetaView) -> usize {
         voters.is_empty() || voters.contains(node) || *node == ctx.me || ctx.clocks.last_reading_at(*node).is_some()
     };
     view.present_members().map(|member| member.node_id).filter(counts).count()
-}
-
-async fn check_disk(ctx: &ReconcilerContext) {
-    let store = Arc::clone(&ctx.shard_context.store);
-    let used = ctx.shard_context.tasks.blocking(move || store.usage().map_or(0, |usage| usage.disk)).await;
-    let shedding = ctx.health.rejects_starts();
-    ctx.health.set_shedding(&ctx.disk.check(used, shedding).unwrap_or_default());
 }
 
 /// Returns the members that are not presumed down, including this node.

@@ -89,6 +89,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
     } = foundation;
     let (me, tokens) = (info.node_id, Arc::new(tokens));
     let (disk, clocks, statistics) = (sensors.disk.clone(), sensors.clocks.clone(), sensors.statistics.clone());
+    let quotas = sensors.quotas.clone();
     let test_clock =
         config.test_service.map(|start| Arc::new(TestClock::new(clocks.clone(), start == TestService::Locked)));
     let read_failures = ReadFailures::new(fatal);
@@ -166,6 +167,7 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         cluster: ShardSender::new(router.clone(), history.clone(), dispatcher.clone()),
         entities_max: ENTITIES_MAX,
         memory: memory.clone(),
+        quotas,
         read_failures,
         statistics: statistics.clone(),
         archiver: new_epochs,

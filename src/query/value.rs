@@ -179,7 +179,7 @@ fn type_name(literal: &Literal) -> &'static str {
 
 /// Decodes a search attribute's payload into its values. Nulls and values that are not of type `kind` are skipped.
 pub fn decode_payload(payload: &Payload, kind: Kind) -> Vec<Value> {
-    match serde_json::from_slice(&payload.data) {
+    match crate::proto_json::parse(&payload.data) {
         Ok(serde_json::Value::Array(items)) => items.iter().filter_map(|item| decode_one(item, kind)).collect(),
         Ok(item) => decode_one(&item, kind).into_iter().collect(),
         Err(_) => Vec::new(),

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::errors::unavailable;
 use super::{Result, Router, new_id};
+use crate::backup::Keys;
 use crate::blob::{self, BlobUri, Scheme, Store, Stores};
 
 /// The name of the default directory, which is next to the data directory.
@@ -47,6 +48,8 @@ pub struct ArchivalOptions {
     pub allows_any_directory: bool,
     /// The parts that a namespace archives if its registration sets no state.
     pub default_parts: ArchiveParts,
+    /// The keys that encrypt all archives.
+    pub keys: Option<Keys>,
 }
 
 /// The places to which this cluster may archive.
@@ -75,6 +78,11 @@ impl ArchiveLocations {
         let default_uri = options.default_uri.clone().or_else(|| default_directory(data_dir));
         let data_dir = data_dir.map(Path::to_path_buf);
         Self { options, default_uri, data_dir, stores, router, entropy, problem: Mutex::default() }
+    }
+
+    /// Returns the keys that encrypt all archives.
+    pub fn keys(&self) -> Option<Keys> {
+        self.options.keys.clone()
     }
 
     /// Returns the URI of namespaces that enable archival without one.

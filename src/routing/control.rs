@@ -25,6 +25,7 @@ use crate::health::{Clocks, Disk, Health};
 use crate::matching::Queues;
 use crate::memory::Budget;
 use crate::metadata::META_GROUP;
+use crate::shard::Quotas;
 use crate::statistics::Statistics;
 use crate::tls::ServerTls;
 
@@ -68,6 +69,8 @@ pub struct Sensors {
     pub memory: Option<Arc<Budget>>,
     /// The certificates of the API port, if it has TLS.
     pub tls: Option<ServerTls>,
+    /// The usage of each namespace.
+    pub quotas: Arc<Quotas>,
     /// The recent activity.
     pub statistics: Arc<Statistics>,
 }
@@ -148,6 +151,11 @@ impl ClusterControl {
     pub fn serve_status(&self, request: StatusRequest) -> StatusReply {
         let samples = request.samples_from.map(|cursor| self.sensors.statistics.samples_from(cursor));
         StatusReply { samples, ..self.local_status() }
+    }
+
+    /// Returns the usage of each namespace.
+    pub fn quotas(&self) -> &Quotas {
+        &self.sensors.quotas
     }
 
     /// Returns the status of this node and its replicas.

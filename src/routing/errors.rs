@@ -50,6 +50,7 @@ pub(super) fn shard_failure(error: &CallError) -> Rejection {
             unavailable(&error.to_string())
         }
         CallError::Busy | CallError::StateTooLarge { .. } => overloaded(&error.to_string()),
+        CallError::NoRoom(error) => error.into(),
         CallError::OverBudget(exhausted) => (*exhausted).into(),
         CallError::Quarantined(_) => reply::failed_precondition(format!("the workflow is quarantined: {error}")),
     }

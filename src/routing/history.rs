@@ -164,7 +164,8 @@ impl HistoryClient {
         };
         let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
         let _permit = self.memory.history_read().await;
-        self.store.event_reader().read(slot, range).await.map_err(|error| match error {
+        // The run id may come from a page token, which anyone with a backup can sign.
+        self.store.event_reader().read_of(Some(entity), slot, range).await.map_err(|error| match error {
             ReadError::Store(error) => self.store.read_failed(&error),
             ReadError::Behind => unavailable(&error.to_string()),
         })

@@ -129,8 +129,9 @@ impl Handler for PeerHandler {
         let mut startup_notices = self.startup_notices.lock();
         match self.service.get() {
             Some(service) => service.handle_notice(from.node_id, kind),
-            // Drop clock notices: a reading would be stale by the time it is processed, and the next one arrives soon.
-            None if matches!(kind, notice::Kind::Clock(_)) || startup_notices.len() >= STARTUP_NOTICES_MAX => {}
+            // These would be stale by the time they are processed, and the next ones arrive soon.
+            None if matches!(kind, notice::Kind::Clock(_) | notice::Kind::Usage(_)) => {}
+            None if startup_notices.len() >= STARTUP_NOTICES_MAX => {}
             None => startup_notices.push((from.node_id, kind)),
         }
     }
@@ -220,6 +221,7 @@ impl PeerService {
                 self.queues.note_stop_phase(from, reading.stop_phase());
                 self.clocks.record_reading(from, reading);
             }
+            notice::Kind::Usage(report) => self.control.quotas().record(report),
             kind => self.queues.notice(from, kind),
         }
     }

@@ -381,7 +381,7 @@ impl Router {
         &self.inner.shards
     }
 
-    pub(super) fn peers(&self) -> &Peers {
+    pub(crate) fn peers(&self) -> &Peers {
         &self.inner.peers
     }
 
@@ -547,6 +547,7 @@ fn local_outcome(outcome: std::result::Result<Reply, CallError>) -> Attempt {
             error @ (CallError::Busy
             | CallError::OverBudget(_)
             | CallError::StateTooLarge { .. }
+            | CallError::NoRoom(_)
             | CallError::Quarantined(_)
             | CallError::StaleMetadata),
         ) => Attempt::Failed(shard_failure(&error)),

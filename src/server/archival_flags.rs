@@ -1,20 +1,22 @@
 //! The flags that say where namespaces may archive to.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use bristlecone_machine::ArchiveParts;
 use serde::Deserialize;
 
+use crate::backup::Keys;
 use crate::blob::BlobUri;
 use crate::routing::ArchivalOptions;
 
-/// The values of `--archival-uri`, `--archival-allow` and `--archival-default`.
+/// The values of `--archival-uri`, `--archival-allow`, `--archival-default` and `--archival-key-file`.
 #[derive(Debug, Default)]
 pub(crate) struct ArchivalFlags {
     pub uri: Option<String>,
     pub allow: Vec<String>,
     pub default: Vec<ArchivePart>,
+    pub key_file: Option<PathBuf>,
 }
 
 /// A value of `--archival-default`.
@@ -31,13 +33,14 @@ impl ArchivalFlags {
     /// Validates the flags of a node with this data directory, without contacting any store.
     ///
     /// # Errors
-    /// A URI is invalid, or the default URI is inside the data directory.
+    /// A URI or the key file is invalid, or the default URI is inside the data directory.
     pub(crate) fn into_options(self, data_dir: Option<&Path>) -> anyhow::Result<ArchivalOptions> {
         let allowed: Result<Vec<BlobUri>, _> = self.allow.iter().map(|prefix| prefix.parse()).collect();
         let options = ArchivalOptions {
             default_uri: self.uri.map(|uri| uri.parse::<BlobUri>()).transpose().context("--archival-uri")?,
             allowed: allowed.context("--archival-allow")?,
             allows_any_directory: false,
+            keys: self.key_file.as_deref().map(Keys::load).transpose().context("--archival-key-file")?,
             default_parts: ArchiveParts {
                 history: self.default.contains(&ArchivePart::History),
                 visibility: self.default.contains(&ArchivePart::Visibility),

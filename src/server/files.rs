@@ -110,6 +110,7 @@ impl Settings {
         clear(&mut [&mut self.auth_config]);
         clear(&mut [&mut self.admin_key_file]);
         clear(&mut [&mut self.backup_key_file]);
+        clear(&mut [&mut self.archival_key_file]);
         clear(&mut [&mut self.dynamic_config]);
         // The ports only seem to be unprotected without those settings.
         self.insecure = has_pipe.then_some(true).or(self.insecure);

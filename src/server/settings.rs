@@ -187,6 +187,10 @@ pub(crate) struct Settings {
     /// The data that a new namespace archives if its registration sets no archival state [default: nothing].
     #[arg(long, env = "BRISTLECONE_ARCHIVAL_DEFAULT", value_enum, value_delimiter = ',', value_name = "PART,...")]
     archival_default: Option<Vec<ArchivePart>>,
+    /// File with the keys that encrypt archives, from `backup generate-key`. Give every node the same file, and keep a
+    /// copy elsewhere. It is read at startup [default: archives are not encrypted].
+    #[arg(long, env = "BRISTLECONE_ARCHIVAL_KEY_FILE", value_name = "FILE")]
+    pub(super) archival_key_file: Option<PathBuf>,
     /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least
     /// 256MiB [default: the cgroup limit, or half of the machine's memory].
     #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
@@ -348,6 +352,7 @@ impl Settings {
             archival_uri: self.archival_uri.or(other.archival_uri),
             archival_allow: self.archival_allow.or(other.archival_allow),
             archival_default: self.archival_default.or(other.archival_default),
+            archival_key_file: self.archival_key_file.or(other.archival_key_file),
             memory_limit: self.memory_limit.or(other.memory_limit),
             shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
             feature_level_max: self.feature_level_max.or(other.feature_level_max),
@@ -466,6 +471,7 @@ impl Settings {
             uri: self.archival_uri,
             allow: self.archival_allow.unwrap_or_default(),
             default: self.archival_default.unwrap_or_default(),
+            key_file: self.archival_key_file,
         };
         Ok(NodeConfig {
             archival: archival.into_options(self.data_dir.as_deref())?,

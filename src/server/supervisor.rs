@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! The supervisor publishes the fields of [`Progress`] in order, and skips only `running`. It never ends early, so no
-//! future that a caller drops can leave a node half stopped. When the node must restart to repair its state store, the
-//! supervisor releases its resources, clears `running`, and starts it again on the same ports.
+//! future that a caller drops can leave a node half stopped. When the node must restart to repair its state store, or
+//! after a write to a full disk, the supervisor releases its resources, clears `running`, and starts it again on the same
+//! ports.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use bristlecone_storage::runtime::panic_message;
 use futures::FutureExt;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{Error, ServerInfo};
 use crate::auth::Guard;
@@ -26,6 +27,9 @@ use crate::node::{self, Ending, Node, NodeConfig, Resources, Restart};
 const START_GRACE: Duration = Duration::from_secs(1);
 /// How long a restart waits for work that cannot be aborted. That may be the export of a large snapshot.
 const RESTART_RELEASE_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// The pause before a restart on a full disk.
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 
 /// How far a server has come in its life.
 #[derive(Debug, Default)]
@@ -68,22 +72,29 @@ pub(super) async fn supervise(mut config: NodeConfig, stop: StopRequests, progre
         let life = AssertUnwindSafe(Box::pin(live(config.clone(), &resources, stop.clone(), &progress)));
         let life = life.catch_unwind().await;
         let life = life.map_err(|panic| Error::Failed(format!("the node panicked: {}", panic_message(&*panic))));
-        let restart = match life.and_then(|life| life) {
-            Ok(Life::Restart(restart)) if stop.borrow().is_none() => restart,
+        let (reason, pause) = match life.and_then(|life| life) {
+            Ok(Life::Restart(restart)) if stop.borrow().is_none() => {
+                tracing::info!("restarting the node to repair its state store");
+                (restart.to_string(), Duration::ZERO)
+            }
+            Err(Error::Start(reason) | Error::Failed(reason)) if is_full_disk(&reason) && stop.borrow().is_none() => {
+                tracing::error!(reason, "restarting the node after a write to a full disk");
+                (reason, FULL_DISK_PAUSE)
+            }
             Ok(Life::Restart(_) | Life::Stopped) => break (Ok(()), Some(resources)),
             Err(error) if has_run && error != Error::Removed => {
                 break (Err(Error::Failed(error.to_string())), Some(resources));
             }
             Err(error) => break (Err(error), Some(resources)),
         };
-        tracing::info!("restarting the node to repair its state store");
         if let Some(running) = &progress.borrow().running {
             has_run = true;
             keep_ports(&mut config, &running.info);
         }
         if !resources.release_within(RESTART_RELEASE_TIMEOUT).await {
-            break (Err(Error::Failed(restart.to_string())), None);
+            break (Err(Error::Failed(reason)), None);
         }
+        sleep(pause).await;
     };
     progress.send_modify(|progress| progress.outcome = Some(outcome));
     let released = match resources {
@@ -130,6 +141,12 @@ async fn live(
     let delay = node.shutdown_delay();
     tracing::info!(cause, ?delay, "stop requested");
     node.stop(delay).await.map_err(Error::Failed).and(outcome)
+}
+
+/// Failures arrive as text, because they cross RocksDB and openraft. Both quote the operating system's message.
+fn is_full_disk(reason: &str) -> bool {
+    let reason = reason.to_lowercase();
+    ["no space left", "disk is full", "disk quota exceeded"].iter().any(|text| reason.contains(text))
 }
 
 /// Replaces each port 0 with the port that the node got, so that its addresses stay valid after a restart.

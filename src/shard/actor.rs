@@ -54,6 +54,7 @@ use super::places::Places;
 use super::proposer::Proposer;
 use super::quarantine::QuarantineCounter;
 use super::queries::{PollerCheck, Queries};
+use super::quotas::ShardQuotas;
 use super::ready::ReadyQueue;
 use super::reoffer::ReofferRequests;
 use super::repair::RepairQueue;
@@ -118,6 +119,7 @@ pub struct Actor {
     /// Places cannot be evicted, so they reduce the memory that is left for backlogs.
     places_charge: Charge,
     outbox: Outbox,
+    quotas: ShardQuotas,
     due_runs: Arc<DueRuns>,
     due_calls: Arc<DueCalls>,
 
@@ -153,6 +155,7 @@ impl Actor {
             return EpochEndReason::Unknown;
         }
         self.proposer.confirmed(began_at);
+        self.read_usage().await;
         self.refresh_places();
         loop {
             self.monitor.iteration_began();
@@ -407,6 +410,7 @@ impl Actor {
             Event::Tasks(page) => self.take_task_page(page.map_err(|error| self.read_failed(&error))?),
             Event::Outbox(page) => self.take_outbox_page(page.map_err(|error| self.read_failed(&error))?),
             Event::Places(read) => self.take_places(*read.map_err(|error| self.read_failed(&error))?),
+            Event::Usage(read) => self.quotas.finish_read(read.map_err(|error| self.read_failed(&error))?),
             Event::Expired(found, took) => self.purge(found.map_err(|error| self.read_failed(&error))?, took),
             Event::Purged => self.sweeper.page_purged(),
             Event::Refill(refill, read) => {

@@ -12,6 +12,7 @@ use super::fetch::{Fetch, Loaded};
 use super::outbox::OutboxPage;
 use super::places::Places;
 use super::quarantine::Quarantined;
+use super::quotas::UsageById;
 use super::retention::Swept;
 use super::{EntityKey, ShardContext, deadlines};
 use crate::memory::Charge;
@@ -29,6 +30,8 @@ pub enum Event {
     Outbox(Result<OutboxPage, Error>),
     /// The places of earlier epochs were read.
     Places(Result<Box<Places>, Error>),
+    /// The usage counters were read.
+    Usage(Result<UsageById, Error>),
     /// A page of a retention sweep was read. The second field is how long that took.
     Expired(Result<Swept, Error>, Duration),
     /// The purges of that page have been committed or rejected.

@@ -12,12 +12,12 @@ use std::ops::ControlFlow;
 use bristlecone_machine::entity::calls::CallKind;
 use bristlecone_machine::entity::load::Loader;
 use bristlecone_machine::entity::row::{TaskKey, TaskKind};
-use bristlecone_machine::{Entity, Row};
+use bristlecone_machine::{Entity, Row, Usage};
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{EntityId, Input, Send};
 use bristlecone_proto::{node, record};
 use bristlecone_storage::runtime::UnixNanos;
-use bristlecone_storage::state::keys::{Attribute, EntityRow, Id, IndexValue, Key, Slot};
+use bristlecone_storage::state::keys::{Attribute, EntityRow, Id, IndexValue, Key, RunRow, Slot, UsageRow};
 use bristlecone_storage::state::{BatchBuilder, Direction, Error, KeyRange, Read, keys};
 use bytes::Bytes;
 use prost::Message;
@@ -53,6 +53,8 @@ pub struct ErasurePlan {
     pub dues: Vec<UnixNanos>,
     /// Sequences of the outbox rows that are deleted.
     pub sends: Vec<u64>,
+    /// The change of the namespace's usage. A head that cannot be decoded stays in the counters.
+    pub usage: Usage,
     /// The remainder of the entity; `None` if only a closed run is deleted.
     pub left: Option<Entity>,
 }
@@ -102,9 +104,17 @@ pub fn plan(
     is_quarantined: bool,
     now: UnixNanos,
 ) -> Result<ErasurePlan, Error> {
-    let (rows, run_ids) = (BatchBuilder::new(), BTreeSet::new());
-    let mut erasure =
-        ErasurePlan { target, rows, run_ids, tasks: Vec::new(), dues: Vec::new(), sends: Vec::new(), left: None };
+    let (rows, run_ids, usage) = (BatchBuilder::new(), BTreeSet::new(), Usage::default());
+    let mut erasure = ErasurePlan {
+        target,
+        rows,
+        run_ids,
+        tasks: Vec::new(),
+        dues: Vec::new(),
+        sends: Vec::new(),
+        usage,
+        left: None,
+    };
     let current = current_runs(store, slot, id)?;
     let is_entire_entity = match &erasure.target {
         Target::Current | Target::Everything => true,
@@ -119,6 +129,11 @@ pub fn plan(
         erasure.plan_entity(store, slot, id, now)?;
     }
     erasure.plan_runs(store, slot, id)?;
+    rows::write(slot, id, &Row::Usage(erasure.usage), &mut erasure.rows);
+    let counter = Key::Usage { namespace: Id::new(&id.namespace_id), row: UsageRow::StoredBytes };
+    if erasure.target == Target::Everything && store.get(&counter.encode(slot))?.is_some() {
+        rows::write(slot, id, &Row::DropUsage, &mut erasure.rows);
+    }
     Ok(erasure)
 }
 
@@ -148,6 +163,9 @@ impl ErasurePlan {
         let namespace_id = id.namespace_id.as_str();
         for run_id in &self.run_ids {
             rows::write(slot, id, &Row::PurgeRun { run_id: run_id.clone() }, &mut self.rows);
+            let head = store.get(&Key::run(run_id, RunRow::Head).encode(slot))?;
+            self.usage =
+                self.usage - Usage::of_run(&head.and_then(|head| Message::decode(head).ok()).unwrap_or_default());
             let listed = audit::record(store, slot, namespace_id, run_id)?;
             index::write(slot, namespace_id, run_id, listed.as_ref(), None, &mut self.rows);
             if listed.is_none() {
@@ -204,6 +222,14 @@ impl ErasurePlan {
         visit(store, &keys::entity_rows(slot, &id.namespace_id, &id.encoded_id), |raw, key, value| {
             match key.and_then(|key| loader::entity_row(key, Bytes::copy_from_slice(value)).ok()) {
                 Some(receipt @ Row::Receipt { .. }) if keeps_messages => left.row(receipt),
+                Some(Row::Entity(Some(record))) => {
+                    self.usage = self.usage - Usage::of_entity(&record);
+                    self.rows.delete(raw);
+                }
+                Some(Row::ScheduleHead(Some(head))) => {
+                    self.usage = self.usage - Usage::of_schedule(&head);
+                    self.rows.delete(raw);
+                }
                 _ => self.rows.delete(raw),
             }
         })?;

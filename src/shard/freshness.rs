@@ -21,6 +21,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkfl
 use bristlecone_raft::Group;
 use bristlecone_storage::planted;
 use bristlecone_storage::planted::Bug;
+use bytes::Bytes;
 
 use crate::metadata::{Meta, MetaView, endpoints};
 use crate::proto_json;
@@ -83,8 +84,12 @@ impl NamespaceLookup for Lookup<'_> {
         id
     }
 
-    fn signal_with_start_from_json(&self, json: &[u8]) -> Result<SignalWithStartWorkflowExecutionRequest, String> {
-        proto_json::from_slice(json)
+    fn decode_system_input(
+        &self,
+        data: &Bytes,
+        is_json: bool,
+    ) -> Result<SignalWithStartWorkflowExecutionRequest, String> {
+        proto_json::decode_nested(data, is_json)
     }
 
     fn has_dispatch_limit(&self, namespace_id: &str, task_queue: &str) -> bool {

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::EventPage;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
@@ -20,6 +21,7 @@ use bytes::Bytes;
 use prost::{DecodeError, Message};
 use tokio::time::Instant;
 
+use crate::loader;
 use crate::memory::next_field;
 use crate::telemetry::Operation;
 
@@ -68,8 +70,25 @@ impl EventReader {
     /// - [`ReadError::Behind`] if this replica has not applied the whole range.
     /// - [`ReadError::Store`] if the store cannot be read.
     pub async fn read(&self, slot: Slot, wanted: EventRange) -> Result<EventPage, ReadError> {
+        self.read_of(None, slot, wanted).await
+    }
+
+    /// Like [`EventReader::read`]. A run that does not belong to `owner` counts as missing.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn read_of(
+        &self,
+        owner: Option<EntityId>,
+        slot: Slot,
+        wanted: EventRange,
+    ) -> Result<EventPage, ReadError> {
         let (store, began) = (Arc::clone(&self.store), Instant::now());
-        let page = self.tasks.blocking(move || page(&*store, slot, &wanted)).await;
+        let read = move || match owner {
+            Some(owner) if !loader::is_in_namespace(&*store, slot, &owner, &wanted.run_id)? => Err(ReadError::Behind),
+            Some(_) | None => page(&*store, slot, &wanted),
+        };
+        let page = self.tasks.blocking(read).await;
         Operation::persistence("ReadHistoryBranch").record(began.elapsed(), matches!(page, Err(ReadError::Store(_))));
         page
     }

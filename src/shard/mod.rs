@@ -42,6 +42,7 @@ mod metrics;
 mod outbox;
 mod quarantine;
 mod queries;
+mod quotas;
 mod ready;
 mod reoffer;
 mod repair;
@@ -79,6 +80,7 @@ pub use client::ClusterClient;
 pub use due_calls::{CallEpoch, Destination, DueCalls, OpenCircuits};
 pub use due_runs::{DueRuns, Floors};
 pub use history::EventReader;
+pub use quotas::{NoRoom, Quotas};
 pub use test_clock::{TestClock, Unbalanced};
 pub use wide_batches::WideBatches;
 
@@ -156,6 +158,9 @@ pub enum CallError {
         /// The limit on the entity's payloads in memory.
         bytes_max: usize,
     },
+    /// Not executed: the namespace is over a quota, or the disks are nearly full.
+    #[error(transparent)]
+    NoRoom(NoRoom),
     /// The call may or may not have been executed.
     #[error("the outcome is unknown")]
     Unknown,
@@ -196,6 +201,8 @@ pub struct ShardContext {
     pub entities_max: usize,
     /// The node's memory budget.
     pub memory: Arc<Budget>,
+    /// Decides which steps may add to the disks.
+    pub quotas: Arc<Quotas>,
     /// Receives failed reads of `store`.
     pub read_failures: ReadFailures,
     /// Records commits and runs for the live charts.

@@ -11,7 +11,7 @@ use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_storage::state::BatchBuilder;
-use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot, Text};
+use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, RunRow, Slot, Text, UsageRow};
 use prost::Message;
 use prost::encoding::message;
 
@@ -139,6 +139,19 @@ pub fn write(slot: Slot, id: &EntityId, row: &Row, batch: &mut BatchBuilder) -> 
             let (namespace, workflow) = (Id::new(&id.namespace_id), Text::from(id.encoded_id.as_str()));
             let key = Key::ArchiveDue { namespace, due: *due, run: Id::new(run_id), workflow };
             put_or_delete(slot, &key, is_due.then_some(&()), batch);
+        }
+        Row::Usage(change) => {
+            for (row, amount) in [(UsageRow::StoredBytes, change.stored_bytes), (UsageRow::OpenRuns, change.open_runs)]
+            {
+                if amount != 0 {
+                    batch.add_to_row(slot, &Key::Usage { namespace: Id::new(&id.namespace_id), row }, amount);
+                }
+            }
+        }
+        Row::DropUsage => {
+            for row in [UsageRow::StoredBytes, UsageRow::OpenRuns] {
+                batch.delete_row(slot, &Key::Usage { namespace: Id::new(&id.namespace_id), row });
+            }
         }
         Row::DropRunCounts => batch.delete_range(&keys::run_counts(slot, &id.namespace_id)),
         Row::PurgeRun { run_id } => {

@@ -120,6 +120,7 @@ fn record_outcome(span: &Span, error: Option<&CallError>) {
         Some(CallError::NotLeader { .. }) => ("not_leader", false),
         Some(CallError::WrongShard) => ("wrong_shard", false),
         Some(CallError::Busy) => ("overloaded", true),
+        Some(CallError::NoRoom(_)) => ("no_room", true),
         Some(CallError::OverBudget(_) | CallError::StateTooLarge { .. }) => ("over_memory_budget", true),
         Some(CallError::Unknown) => ("outcome_unknown", true),
         Some(CallError::Quarantined(_)) => ("quarantined", true),

@@ -33,12 +33,17 @@ pub fn is_defect(status: &Status) -> bool {
 #[derive(Debug, Clone)]
 pub struct Client {
     nodes: Vec<Channel>,
+    token: Option<String>,
 }
 
 impl Client {
     pub fn new(addresses: &[String]) -> Self {
         let connect = |address| Endpoint::from_shared(format!("http://{address}")).expect("valid").connect_lazy();
-        Self { nodes: addresses.iter().map(connect).collect() }
+        Self { nodes: addresses.iter().map(connect).collect(), token: None }
+    }
+
+    pub fn with_token(self, token: String) -> Self {
+        Self { token: Some(token), ..self }
     }
 
     pub fn nodes(&self) -> std::ops::Range<usize> {
@@ -83,6 +88,9 @@ impl Client {
             grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
             let mut request = Request::new(message.clone());
             request.set_timeout(deadline);
+            if let Some(token) = &self.token {
+                request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().expect("a header"));
+            }
             match grpc.unary(request, path.parse().expect("a valid path"), Raw).await {
                 Err(status) if transient.contains(&status.code()) && attempt < ATTEMPTS => {
                     sleep_for(RETRY_PAUSE * attempt).await;

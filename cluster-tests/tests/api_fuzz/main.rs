@@ -19,6 +19,7 @@
 mod client;
 mod fixture;
 mod generate;
+mod hostile;
 mod value;
 
 use std::collections::BTreeSet;

@@ -136,6 +136,45 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_encrypted_archive_is_readable_only_with_its_key() {
+    let mut cluster = Cluster::unstarted("encrypted-archive", 1);
+    let uri = archival::shared_directory(&mut cluster);
+    let run = |arguments: &[&str]| Command::new(server_binary()).args(arguments).output().expect("run the CLI");
+    let [key, other] = ["key", "other"].map(|name| directory(&uri).with_file_name(name).display().to_string());
+    for file in [&key, &other] {
+        assert_success(&run(&["backup", "generate-key", file]));
+    }
+    archival::configure(&mut cluster, &uri);
+    let api = Api::new(&cluster.addresses());
+    let mut requests = Vec::new();
+    // The first run is archived before the node has a key.
+    for id in ["readable-id", "secret-id"] {
+        cluster.start_all();
+        cluster.wait_healthy().await;
+        archival::enable(&api, "", archival::SHORT_RETENTION).await;
+        let run_id = archival::close_run(&api, id, &id).await;
+        archival::wait_purged(&api, id, &run_id).await;
+        requests.push(history_request(id, &run_id));
+        for request in &requests {
+            assert!(!archived_events(&api, request.clone()).await.is_empty());
+        }
+        assert_eq!(listed(&api, "").await.len(), requests.len());
+        cluster.node(1).stop().await;
+        if requests.len() == 1 {
+            cluster.node(1).flags.push(format!("--archival-key-file={key}"));
+        }
+    }
+    let objects = [files(&directory(&uri), "history"), files(&directory(&uri), "records")].concat();
+    let stored: String = objects.iter().map(|path| fs::read(path).expect("read").escape_ascii().to_string()).collect();
+    assert!(stored.contains("readable-id") && !stored.contains("secret-id"));
+    let export = ["archive", "export", "--from", &uri, "-w", "secret-id"];
+    assert_error(&run(&export), "there is no key file");
+    assert_error(&run(&[&export[..], &["--key-file", &other]].concat()), "add that key to the file");
+    assert!(assert_success(&run(&[&export[..], &["--key-file", &key]].concat())).contains("secret-id"));
+    assert_success(&run(&["archive", "verify", "--from", &uri, "--key-file", &key]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_large_history_is_paged_from_a_cloud_store() {
     read_from(&ObjectStore::s3().await, if mode::is_full() { 90 } else { 6 }).await;
     if mode::is_full() {

@@ -4,8 +4,11 @@ mod audit;
 mod matrix;
 mod namespaces;
 mod nexus;
+mod privileges;
+mod shares;
 
 use std::fmt::Debug;
+use std::process::Output;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -87,6 +90,14 @@ impl Secured {
         Client { token: Some(self.issuer.token(subject, permissions)), ..self.anonymous(number) }
     }
 
+    /// Runs a command of the CLI as the cluster's admin.
+    fn cli(&self, command: &str) -> Output {
+        let (token, (name, arguments)) =
+            (self.issuer.token("root", &["temporal-system:admin"]), command.split_once(' ').expect("a subcommand"));
+        let arguments: Vec<&str> = arguments.split(' ').chain(["--tls=false", "--api-key", &token]).collect();
+        self.cluster.command(1, name, &arguments)
+    }
+
     fn root(&self) -> Client {
         self.client(1, "root", &["temporal-system:admin"])
     }
@@ -135,6 +146,19 @@ impl Client {
 
     /// Returns the first message of the response, so that it also works for streams.
     async fn send_once(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
+        let (request, path) = (self.request(message), path.parse().expect("a valid path"));
+        Ok(self
+            .grpc()
+            .await?
+            .server_streaming(request, path, Raw)
+            .await?
+            .into_inner()
+            .message()
+            .await?
+            .unwrap_or_default())
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(CALL_TIMEOUT);
         // SDKs send this header for proxies. It must have no effect.
@@ -142,8 +166,7 @@ impl Client {
         if let Some(token) = &self.token {
             request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().expect("a valid header"));
         }
-        let response = self.grpc().await?.server_streaming(request, path.parse().expect("a valid path"), Raw).await;
-        Ok(response?.into_inner().message().await?.unwrap_or_default())
+        request
     }
 
     async fn grpc(&self) -> Result<Grpc<Channel>, Status> {

@@ -31,6 +31,24 @@ const OPEN_FILES: usize = 256;
 const UNFINISHED: [&[u8]; 4] = [b"", b"PRI * HTTP/2.0\r\n", PREFACE, b"GET /metrics HTTP/1.1\r\nHost: a\r\n"];
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unread_resets_take_little_memory() {
+    let mut cluster = Cluster::start("unread-resets", 1).await;
+    let (address, before) = (cluster.address(1), cluster.node(1).peak_memory());
+    let flood = |address: String| async move {
+        let mut client = Http2::connect(&address).await;
+        for stream in (1..400_000).step_by(2) {
+            if tokio::time::timeout(Duration::from_secs(1), client.provoke_reset(stream)).await.is_err() {
+                break;
+            }
+        }
+    };
+    // Several connections keep all of the node's threads busy, so that its tasks queue up.
+    (0..4).map(|_| flood(address.clone())).collect::<JoinSet<()>>().join_all().await;
+    let grown = cluster.node(1).peak_memory().zip(before).map(|(after, before)| after - before);
+    assert!(grown.is_some_and(|mib| mib < 100), "the node grew by {grown:?} MiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     let (mut cluster, port) = (Cluster::unstarted("floods", 2), free_port());
     let node = cluster.node(1);

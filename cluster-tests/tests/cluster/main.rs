@@ -5,6 +5,7 @@
 mod admission;
 mod archival;
 mod archive_reading;
+mod at_rest;
 mod authentication;
 mod authorization;
 mod backup;

@@ -66,6 +66,8 @@ fn missing_syncs(calls: &[Call]) -> Vec<String> {
         }
         _ if call.is_exempt() => true,
         Kind::Sync => true,
+        // A process can exit at any step of preparing a spare log segment, which holds no data yet.
+        _ if call.prepares_segment() && later.iter().all(|next| next.path == call.path) => true,
         // A temporary file gets its durable name from a rename.
         Kind::Create => later.iter().any(|next| next.syncs(call.target()) || next.kind == Kind::Rename),
         Kind::Write | Kind::Rename | Kind::Delete | Kind::MakeDirectory => {
@@ -123,6 +125,10 @@ impl Call {
 
     fn syncs(&self, path: &str) -> bool {
         self.kind == Kind::Sync && self.path == path
+    }
+
+    fn prepares_segment(&self) -> bool {
+        self.path.contains("/log/") && (self.path.ends_with(".new") || self.kind == Kind::Rename)
     }
 
     fn is_exempt(&self) -> bool {

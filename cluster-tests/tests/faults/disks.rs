@@ -1,10 +1,15 @@
-//! A node with a full disk sheds load, reports it, and recovers without a restart.
+//! A node with a full disk sheds load, reports it, and recovers by itself.
 
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::until;
+use bristlecone_cluster_tests::api::{Api, NAMESPACE, start_request};
+use bristlecone_cluster_tests::mode::skip;
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
+use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
+use bristlecone_proto::temporal::api::workflowservice::v1::{RegisterNamespaceRequest, StartWorkflowExecutionRequest};
+use rand::distr::{Alphanumeric, SampleString};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -48,7 +53,7 @@ async fn f9_disks_fill_up() {
         assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected:?}");
         // Leaders may still be moving, so these calls retry.
         let retrying = Api::new(&[harness.cluster.address(victim)]);
-        retrying.signal("before", "s", &1, &id).await.expect("existing workflows accept signals");
+        retrying.signal("before", "s", &1, &id).await.expect("existing workflows accept small signals");
         assert_eq!(retrying.history("before", "").await.expect("readable").len(), 3 + round);
         harness.cluster.assert_no_node_exited();
 
@@ -63,4 +68,91 @@ async fn f9_disks_fill_up() {
     let slowest = harness.times.percentile("time until starts succeed again", 100);
     harness.target(&format!("starts succeed again within {RECOVERY_TARGET:?}"), slowest < RECOVERY_TARGET);
     harness.finish("F-9 full disks", rounds).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
+    let mut cluster = Cluster::unstarted("tenant-fills-disks", 3);
+    for number in cluster.numbers() {
+        cluster.node(number).mount_disk(300 << 20).unwrap_or_else(|error| skip(error));
+    }
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = &Api::new(&cluster.addresses());
+    let day = Some(prost_types::Duration { seconds: 86_400, nanos: 0 });
+    let register = RegisterNamespaceRequest {
+        namespace: "other".into(),
+        workflow_execution_retention_period: day,
+        ..Default::default()
+    };
+    api.call(register, |mut client, request| async move { client.register_namespace(request).await })
+        .await
+        .expect("registered");
+    let start_other = |id: &str, bytes: usize| {
+        let input = Alphanumeric.sample_string(&mut rand::rng(), bytes);
+        api.start_with(StartWorkflowExecutionRequest {
+            namespace: "other".into(),
+            ..start_request(id, "W", "q", &input, id)
+        })
+    };
+
+    let flood = |number: usize| {
+        let (once, id) = (Api::once(&cluster.address(number % 3 + 1)), format!("flood-{number}"));
+        async move {
+            api.start(&id, "W", "q", &(), &id).await.expect("started");
+            let blob = Alphanumeric.sample_string(&mut rand::rng(), 500_000);
+            for signal in 0..80 {
+                if once
+                    .signal(&id, "s", &blob, &signal.to_string())
+                    .await
+                    .is_err_and(|it| it.message().contains("nearly full"))
+                {
+                    return;
+                }
+            }
+            panic!("the signals were never rejected");
+        }
+    };
+    futures::future::join_all((0..20).map(flood)).await;
+    start_other("during", 100).await.expect("another namespace is not affected");
+    for node in cluster.running_nodes() {
+        assert_eq!(node.log().lines().find(|line| line.contains("restarting the node")), None);
+    }
+
+    // Something else takes all the rest, including the ballast that the nodes give up.
+    for number in cluster.numbers() {
+        cluster.node(number).disk().fill();
+    }
+    for node in cluster.running_nodes() {
+        until("the ballast to shrink", SETTLE_TIMEOUT, || async {
+            node.log().find("the ballast file").ok_or("not logged")
+        })
+        .await;
+    }
+    cluster.assert_no_node_exited();
+    cluster.kill_all();
+    for number in cluster.numbers() {
+        cluster.node(number).disk().fill();
+    }
+    cluster.start_all();
+    until("a read", SETTLE_TIMEOUT, || api.describe("flood-0")).await;
+    until("the deletion", SETTLE_TIMEOUT, || async {
+        let mut operator = OperatorServiceClient::connect(format!("http://{}", cluster.address(1))).await?;
+        match operator
+            .delete_namespace(DeleteNamespaceRequest { namespace: NAMESPACE.into(), ..Default::default() })
+            .await
+        {
+            Err(status) if status.code() != Code::NotFound => Err(anyhow::Error::from(status)),
+            _ => Ok(()),
+        }
+    })
+    .await;
+    for number in cluster.numbers() {
+        cluster.node(number).disk().free_space();
+    }
+    // These fit only if the deleted namespace's space was freed.
+    for id in (0..30).map(|number| format!("after-{number}")) {
+        until("a start", SETTLE_TIMEOUT, || start_other(&id, 1_000_000)).await;
+    }
+    cluster.assert_no_node_exited();
 }

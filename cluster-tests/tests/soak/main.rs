@@ -83,7 +83,8 @@ impl Soak {
         let api = Api::new(std::slice::from_ref(&balancer.address));
         archival::enable(&api, "", RETENTION).await;
         data::store(&api, megabytes).await;
-        backups.schedule(&cluster, &["--continuous", "--keep", "10m"]).await;
+        // Each period has a full backup, and the object store has room for only a few large ones.
+        backups.schedule(&cluster, &["--continuous", "--keep", &format!("{}m", 10 + megabytes / 200)]).await;
         let applications = Applications::start(&balancer.address, Transfers::default()).await;
         let (random, pause_ms_max) = (StdRng::seed_from_u64(seed), if duration.is_zero() { 5_000 } else { 60_000 });
         Self {

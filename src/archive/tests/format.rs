@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::{Fixture, NEW_YEAR, SECOND, record, run};
 use crate::archive::object::{Builder, Layout, decode_block, slice};
-use crate::archive::{Description, Error, HistoryLocation, Result, Run, Verified, names};
+use crate::archive::{Archive, Description, Error, HistoryLocation, Result, Run, Verified, names};
 use crate::blob::Object;
 
 const CLOSE_TIME: i64 = NEW_YEAR + (13 * 3_600 + 90) * SECOND;
@@ -121,17 +121,17 @@ async fn damage_with_valid_checksums_causes_no_panic() {
         }
     }
     let (key, object) = golden_history();
-    let layout = || Layout::parse(key, "ns", &object).expect("intact");
+    let fixture = Fixture::new();
+    let layout = || Layout::parse(key, &fixture.archive, &object).expect("intact");
     let (block, range) = layout().blocks.remove(0);
     let stored = slice(&Bytes::from(object.clone()), &range).expect("complete");
-    let intact: Batches = decode_block(key, &block, &stored).expect("intact");
-    let fixture = Fixture::new();
+    let intact: Batches = decode_block(key, &fixture.archive, &block, &stored).expect("intact");
     for (at, byte) in (0..intact.batches[0].len()).flat_map(|at| [0, 3, 0x7f, 0xff].map(|byte| (at, byte))) {
         let mut first = intact.batches[0].to_vec();
         first[at] = byte;
-        let mut builder = Builder::default();
+        let mut builder = Builder::new(&fixture.archive);
         builder.push(&Batches { batches: vec![first.into(), intact.batches[1].clone()] }, 1).expect("small");
-        drop(verify(&fixture, key, &builder.finish("ns", layout().kind)).await);
+        drop(verify(&fixture, key, &builder.finish(layout().kind).expect("small")).await);
     }
 }
 
@@ -142,13 +142,14 @@ async fn an_object_under_another_name_is_rejected() {
         fixture.insert(&names::run_key("ns", &other, names::HISTORY).expect("valid"), object.clone());
         assert!(matches!(fixture.archive.open_history(&other).await, Err(Error::Corrupt { .. })), "{other:?}");
     }
-    assert!(matches!(Layout::parse("key", "another-namespace", &object), Err(Error::Corrupt { .. })));
+    let other = Archive { namespace_id: "other".into(), ..fixture.archive };
+    assert!(matches!(Layout::parse("key", &other, &object), Err(Error::Corrupt { .. })));
 }
 
 #[test]
 fn a_newer_format_is_not_reported_as_corruption() {
     let (key, mut object) = golden_history();
-    object[7] = 2;
+    object[7] = 3;
     reseal(&mut object);
-    assert!(matches!(Layout::parse(key, "ns", &object), Err(Error::NewerFormat { version: 2, .. })));
+    assert!(matches!(Layout::parse(key, &Fixture::new().archive, &object), Err(Error::NewerFormat { version: 3, .. })));
 }

@@ -1,14 +1,15 @@
-//! Appends audit records to a file on a thread of its own, so that a slow or full disk delays no call.
+//! Appends audit records to a file on a thread of its own. Records that arrive together share a sync.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::Context;
-use rustix::fs::{Access, access};
+use rustix::fs::{Access, FallocateFlags, access, fallocate};
 use rustix::io::Errno;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -18,6 +19,11 @@ use super::{Dropped, Lane, Record};
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// Denials are not added to a file of this size, so that they cannot fill a disk on which the log is never rotated.
 pub(super) const DENIALS_FILE_BYTES_MAX: u64 = 256 << 20;
+/// Disk space that is allocated beyond the end of the file, for when the disk is full. The last quarter takes only the
+/// outcomes of running calls, and the calls of the cluster's admin.
+const RESERVE_BYTES: u64 = 4 << 20;
+/// The most commands between two syncs.
+const BATCH_COMMANDS_MAX: usize = 1_024;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The queue in front of the file. The thread ends when this is dropped.
@@ -25,12 +31,18 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct AuditFile {
     commands: mpsc::Sender<Command>,
     /// Free bytes in the queue, by lane.
-    space: [Arc<Semaphore>; 5],
+    space: [Arc<Semaphore>; 4],
     dropped: Arc<Dropped>,
 }
 
 enum Command {
     Append(Line),
+    /// Appends the first record of a call, and reports when it is synced.
+    Begin {
+        line: Line,
+        may_use_reserve: bool,
+        synced: Synced,
+    },
     Reopen,
     /// Drops the sender once all earlier commands are done.
     Flush(oneshot::Sender<()>),
@@ -40,8 +52,11 @@ struct Line {
     lane: Lane,
     json: Vec<u8>,
     dropped_before: u64,
-    _space: OwnedSemaphorePermit,
+    /// `None` for an outcome. The number of running calls bounds those.
+    _space: Option<OwnedSemaphorePermit>,
 }
+
+type Synced = oneshot::Sender<Result<(), String>>;
 
 struct Writer {
     path: PathBuf,
@@ -63,23 +78,32 @@ impl AuditFile {
     /// Checks the permissions that opening needs, without creating the file.
     pub fn check(path: &Path) -> anyhow::Result<()> {
         anyhow::ensure!(!path.is_dir(), "the audit log {} is a directory; name a file", path.display());
-        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let allowed = match access(path, Access::WRITE_OK) {
-            Err(Errno::NOENT) => access(dir, Access::WRITE_OK),
+            Err(Errno::NOENT) => access(directory_of(path), Access::WRITE_OK),
             other => other,
         };
         allowed.map_err(io::Error::from).with_context(|| cannot_open(path))
     }
 
     pub fn append(&self, lane: Lane, record: &Record<'_>) {
-        let mut json = serde_json::to_vec(record).expect("a record has only strings and numbers");
-        json.push(b'\n');
-        let bytes = u32::try_from(json.len()).unwrap_or(u32::MAX);
-        let dropped_before = record.dropped_before;
-        match self.space.get(lane as usize).and_then(|space| Arc::clone(space).try_acquire_many_owned(bytes).ok()) {
-            Some(space) => self.send(Command::Append(Line { lane, json, dropped_before, _space: space })),
-            None => self.dropped.count(lane, "queue_full", dropped_before),
+        let line = Line::new(lane, record);
+        if lane == Lane::Calls {
+            return self.send(Command::Append(line));
         }
+        match self.space(lane).and_then(|space| space.try_acquire_many_owned(line.bytes()).ok()) {
+            Some(space) => self.send(Command::Append(Line { _space: Some(space), ..line })),
+            None => self.dropped.count(lane, "queue_full", line.dropped_before),
+        }
+    }
+
+    /// Appends the first record of a call, and waits until it is on disk.
+    pub async fn append_synced(&self, record: &Record<'_>, may_use_reserve: bool) -> Result<(), String> {
+        let (mut line, (synced, outcome)) = (Line::new(Lane::Calls, record), oneshot::channel());
+        if let Some(space) = self.space(Lane::Calls) {
+            line._space = space.acquire_many_owned(line.bytes()).await.ok();
+        }
+        self.send(Command::Begin { line, may_use_reserve, synced });
+        outcome.await.unwrap_or_else(|_| Err("its thread has ended".to_owned()))
     }
 
     pub fn reopen(&self) {
@@ -92,60 +116,130 @@ impl AuditFile {
         drop(tokio::time::timeout(FLUSH_TIMEOUT, flushed).await);
     }
 
+    fn space(&self, lane: Lane) -> Option<Arc<Semaphore>> {
+        self.space.get(lane as usize).cloned()
+    }
+
     fn send(&self, command: Command) {
         // The thread runs as long as the sender exists.
         drop(self.commands.send(command));
     }
 }
 
+impl Line {
+    fn new(lane: Lane, record: &Record<'_>) -> Self {
+        let mut json = serde_json::to_vec(record).expect("a record has only strings and numbers");
+        json.push(b'\n');
+        Self { lane, json, dropped_before: record.dropped_before, _space: None }
+    }
+
+    fn bytes(&self) -> u32 {
+        u32::try_from(self.json.len()).unwrap_or(u32::MAX)
+    }
+}
+
 impl Writer {
     fn run(mut self, commands: mpsc::Receiver<Command>) {
-        for command in commands {
-            match command {
-                Command::Append(line) => {
-                    if let Err(reason) = self.append(&line) {
-                        self.dropped.count(line.lane, reason, line.dropped_before);
+        while let Ok(first) = commands.recv() {
+            let mut unsynced = Vec::new();
+            for command in std::iter::once(first).chain(commands.try_iter().take(BATCH_COMMANDS_MAX)) {
+                match command {
+                    Command::Append(line) => self.append(&line),
+                    Command::Begin { line, may_use_reserve, synced } => match self.write(&line, may_use_reserve) {
+                        Ok(()) => unsynced.push(synced),
+                        Err(error) => {
+                            self.dropped.0.fetch_add(line.dropped_before, Ordering::Relaxed);
+                            drop(synced.send(Err(error.to_string())));
+                        }
+                    },
+                    Command::Reopen => {
+                        self.sync(&mut unsynced);
+                        self.reopen();
                     }
+                    Command::Flush(done) => drop(done),
                 }
-                Command::Reopen => self.reopen(),
-                Command::Flush(done) => drop(done),
             }
+            self.sync(&mut unsynced);
         }
     }
 
-    /// Writes a line, or returns why it was dropped.
-    fn append(&mut self, line: &Line) -> Result<(), &'static str> {
+    fn append(&mut self, line: &Line) {
+        if line.lane.is_denial() && self.file.metadata().is_ok_and(|file| file.len() >= DENIALS_FILE_BYTES_MAX) {
+            self.dropped.count(line.lane, "file_full", line.dropped_before);
+        } else if self.write(line, line.lane == Lane::Calls).is_err() {
+            self.dropped.count(line.lane, "write_failed", line.dropped_before);
+        }
+    }
+
+    fn write(&mut self, line: &Line, may_use_reserve: bool) -> io::Result<()> {
+        if self.file.metadata().is_ok_and(|file| file.is_file() && file.nlink() == 0) {
+            self.switch_file()?;
+        }
         // The size is read each time, because a log rotator may truncate the file.
-        let size = self.file.metadata().map(|metadata| metadata.len());
-        if line.lane.is_denial() && size.as_ref().is_ok_and(|size| *size >= DENIALS_FILE_BYTES_MAX) {
-            return Err("file_full");
-        }
-        let Err(error) = self.file.write_all(&line.json) else {
-            self.is_failing = false;
-            return Ok(());
+        let size = self.file.metadata()?.len();
+        let reserve = |bytes| fallocate(&self.file, FallocateFlags::KEEP_SIZE, size, bytes);
+        let written = match reserve(RESERVE_BYTES).or_else(|_| reserve(RESERVE_BYTES / 4)) {
+            Err(full @ (Errno::NOSPC | Errno::DQUOT)) if !may_use_reserve => Err(full.into()),
+            // Pipes, devices and some file systems cannot reserve space.
+            Ok(()) | Err(_) => self.file.write_all(&line.json).inspect_err(|_| {
+                // Remove a partial line, which would corrupt the next one. This fails harmlessly on a pipe or a device.
+                drop(self.file.set_len(size));
+            }),
         };
-        if !std::mem::replace(&mut self.is_failing, true) {
-            tracing::error!(path = %self.path.display(), %error, "cannot write the audit log; records are dropped");
+        if let (Err(error), false) = (&written, std::mem::replace(&mut self.is_failing, written.is_err())) {
+            tracing::error!(path = %self.path.display(), %error, "cannot write the audit log; audited calls fail");
         }
-        // Remove a partial line, which would corrupt the next one. This fails harmlessly on a pipe or a device.
-        drop(size.and_then(|size| self.file.set_len(size)));
-        Err("write_failed")
+        written
+    }
+
+    fn sync(&self, waiting: &mut Vec<Synced>) {
+        if waiting.is_empty() {
+            return;
+        }
+        let outcome = match self.file.sync_data() {
+            // This is a pipe or a device.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            outcome => outcome.map_err(|error| error.to_string()),
+        };
+        waiting.drain(..).for_each(|synced| drop(synced.send(outcome.clone())));
     }
 
     fn reopen(&mut self) {
-        let path = self.path.display();
-        match open(&self.path) {
-            Ok(file) => {
-                self.file = file;
-                tracing::info!(%path, "reopened the audit log");
-            }
+        let (outcome, path) = (self.switch_file(), self.path.display());
+        match outcome {
+            Ok(()) => tracing::info!(%path, "reopened the audit log"),
             Err(error) => tracing::error!(%path, %error, "cannot reopen the audit log; still writing to the old file"),
         }
+    }
+
+    /// Continues in the file that now has the path, and moves the reserved space there.
+    fn switch_file(&mut self) -> io::Result<()> {
+        let new = open(&self.path)?;
+        let old = std::mem::replace(&mut self.file, new);
+        // Pipes and devices support none of this.
+        drop(old.sync_data().and_then(|()| old.set_len(old.metadata()?.len())));
+        _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, self.file.metadata()?.len(), RESERVE_BYTES);
+        Ok(())
     }
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    OpenOptions::new().append(true).create(true).mode(0o600).open(path)
+    let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
+    // A crash may have left a partial line, which would corrupt the next one.
+    let mut last = [b'\n'];
+    if let Some(offset) = file.metadata()?.len().checked_sub(1)
+        && File::open(path).and_then(|file| file.read_exact_at(&mut last, offset)).is_ok()
+        && last != [b'\n']
+    {
+        file.write_all(b"\n")?;
+    }
+    // A new file must survive a crash too. Its directory need not be readable.
+    drop(File::open(directory_of(path)).and_then(|dir| dir.sync_all()));
+    Ok(file)
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 fn cannot_open(path: &Path) -> String {

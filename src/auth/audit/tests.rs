@@ -4,7 +4,7 @@ use bristlecone_storage::runtime::SystemClock;
 use serde_json::Value;
 
 use super::*;
-use crate::auth::{Guard, Origin};
+use crate::auth::{Guard, Origin, Requirement};
 
 const METHOD: Method = Method { service: "Admin", name: "DrainNode", requirement: Requirement::ClusterAdmin };
 
@@ -13,12 +13,21 @@ fn open(path: &Path) -> AuditLog {
 }
 
 fn event<'a>(outcome: Outcome, claims: Option<&'a Claims>, namespace: &'a str) -> Event<'a> {
-    Event { outcome, method: METHOD, claims, remote: None, namespace, ids: &[], reason: "" }
+    Event {
+        outcome,
+        call: u64::from(outcome != Outcome::Denied),
+        method: METHOD,
+        claims,
+        remote: None,
+        namespace,
+        ids: &[],
+        reason: "",
+    }
 }
 
 /// Waits until `is_done`. A flush alone may time out on a busy machine.
 async fn flush_until(log: &AuditLog, is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + std::time::Duration::from_secs(60);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while !is_done() {
         assert!(Instant::now() < deadline, "the records were not written");
         log.flush().await;
@@ -63,18 +72,32 @@ async fn a_call_that_is_dropped_is_recorded_as_interrupted() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let guard = Arc::new(Guard { audit: Some(open(file.path())), ..Guard::default() });
     let caller = guard.admit(METHOD, Origin::default()).await.expect("allowed").expect("the call is audited");
-    caller.begin("", Vec::new());
+    caller.begin("", Vec::new()).await.expect("written");
+    assert!(std::fs::read_to_string(file.path()).expect("readable").contains("\"started\""));
     drop(caller);
     let is_recorded = || std::fs::read_to_string(file.path()).expect("readable").contains("\"interrupted\"");
     flush_until(guard.audit.as_ref().expect("it was set"), is_recorded).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_tenant_is_throttled_by_itself() {
+    let log = AuditLog::open(None, Arc::new(SystemClock)).expect("no file");
+    let begin = |tenant| log.begin(event(Outcome::Started, None, ""), tenant);
+    let mut flood = std::pin::pin!(futures::future::join_all((0..5_000).map(|_| begin(Some(1)))));
+    assert!(futures::poll!(&mut flood).is_pending());
+    let began = Instant::now();
+    for tenant in [Some(2), None] {
+        begin(tenant).await.expect("admitted");
+    }
+    assert_eq!(began.elapsed(), Duration::ZERO);
+    let admitted = flood.await.iter().filter(|outcome| outcome.is_ok()).count();
+    assert!((1_000..2_000).contains(&admitted), "{admitted}");
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_full_disk_drops_and_counts_records() {
+async fn a_call_fails_if_it_cannot_be_recorded() {
     let log = open(Path::new("/dev/full"));
-    for _ in 0..3 {
-        log.record(&event(Outcome::Ok, None, ""));
-    }
-    flush_until(&log, || log.dropped.0.load(Ordering::Relaxed) == 3).await;
+    let rejection = log.begin(event(Outcome::Started, None, ""), None).await.expect_err("the disk is full");
+    assert_eq!(rejection.code, code::UNAVAILABLE);
 }

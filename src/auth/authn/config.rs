@@ -13,7 +13,9 @@ use toml::Spanned;
 
 use super::certificate::CertificateRule;
 use super::fetch::{Address, KeyLocation};
+use super::permissions::assignable_role;
 use super::sso::{SsoConfig, SsoEntry};
+use crate::auth::Roles;
 use crate::tls::reload::Files;
 
 pub(super) const SESSION_LIFETIME_DEFAULT: Duration = Duration::from_secs(12 * 3_600);
@@ -53,6 +55,10 @@ pub(super) struct IssuerConfig {
     pub permissions_claim: String,
     /// Has the groups `namespace` and `role`.
     pub permissions_regex: Option<Regex>,
+    /// The most that a token can grant, by namespace. `*` stands for each namespace, but not for the cluster.
+    pub permissions_max: Option<Vec<(String, Roles)>>,
+    /// Tokens that expire later than this are rejected.
+    pub lifetime_max: Option<Duration>,
 }
 
 #[derive(Deserialize)]
@@ -89,6 +95,8 @@ struct JwtEntry {
     algorithms: Option<Vec<String>>,
     permissions_claim: Option<String>,
     permissions_regex: Option<String>,
+    max_permissions: Option<Vec<String>>,
+    max_token_lifetime: Option<String>,
     refresh_interval: Option<String>,
     clock_leeway: Option<String>,
     ca_file: Option<PathBuf>,
@@ -185,6 +193,8 @@ impl JwtEntry {
             clock_leeway: clock_leeway.unwrap_or(CLOCK_LEEWAY_DEFAULT),
             permissions_claim: self.permissions_claim.unwrap_or_else(|| "permissions".to_string()),
             permissions_regex: self.permissions_regex.as_deref().map(permissions_regex).transpose()?,
+            permissions_max: self.max_permissions.map(|all| all.iter().map(|it| cap(it)).collect()).transpose()?,
+            lifetime_max: duration("max-token-lifetime", self.max_token_lifetime.as_deref(), 1..=3_650 * 86_400)?,
         })
     }
 
@@ -220,6 +230,12 @@ fn algorithms(names: &[String]) -> anyhow::Result<Vec<Algorithm>> {
         _ => bail!("algorithms: {name:?} is not a supported asymmetric algorithm; use {SUPPORTED}"),
     };
     names.iter().map(parse).collect()
+}
+
+fn cap(permission: &str) -> anyhow::Result<(String, Roles)> {
+    let parts = permission.split_once(':').filter(|(namespace, _)| !namespace.is_empty());
+    let (namespace, role) = parts.with_context(|| format!("max-permissions: {permission:?} is not NAMESPACE:ROLE"))?;
+    Ok((namespace.to_owned(), assignable_role(role).map_err(|reason| anyhow!("max-permissions: {reason}"))?))
 }
 
 fn permissions_regex(pattern: &str) -> anyhow::Result<Regex> {
@@ -285,7 +301,7 @@ mod tests {
             (certificate("permissions = ['a:read']"), "line 2: [[certificate]]: set at least one of"),
             (certificate("common-name = ''\npermissions = ['a:read']"), "leave none of them empty"),
             (certificate("uri = 'u'\npermissions = ['*:read']"), "use temporal-system:ROLE"),
-            (certificate("uri = 'u'\npermissions = ['a:worker']"), "give workers the write role"),
+            (certificate("uri = 'u'\npermissions = ['a:worker']"), "give workers the tasks role"),
         ] {
             let error = format!("{:#}", Config::parse(&text, Path::new("")).expect_err(&text));
             assert!(error.contains(expected), "{text}: {error}");

@@ -17,6 +17,7 @@ use super::key_source::KeySource;
 use super::permissions::{grant, role_named};
 use super::{invalid, shorten};
 use crate::auth::{AuthError, Claims, Roles};
+use crate::metadata::SYSTEM_NAMESPACE;
 use crate::tls::format_time;
 
 /// Maximum number of keys that are tried for one token. Several can fit if the token has no key id.
@@ -62,6 +63,10 @@ impl Issuer {
         let valid_until = expires.saturating_add_unsigned(self.config.clock_leeway.as_secs());
         if valid_until <= now {
             return Err(invalid(format!("the token expired at {} (`exp`); get a new one", format_time(expires))));
+        }
+        let lifetime_max = self.config.lifetime_max.map(|max| (max + self.config.clock_leeway).as_secs());
+        if lifetime_max.is_some_and(|max| expires > now.saturating_add_unsigned(max)) {
+            return Err(invalid("the token's `exp` is further away than the issuer's `max-token-lifetime`"));
         }
         Ok(valid_until)
     }
@@ -122,11 +127,24 @@ impl Issuer {
         let permissions = if name.starts_with('/') { payload.pointer(name) } else { payload.get(name) };
         for permission in permissions.and_then(Value::as_array).into_iter().flatten() {
             match permission.as_str().and_then(|text| self.parse_permission(text)) {
-                Some((namespace, role)) => grant(&mut claims, namespace, role),
+                Some((namespace, role)) => self.grant(&mut claims, namespace, role),
                 None => tracing::debug!(subject, %permission, "ignoring a permission of unknown form"),
             }
         }
         Ok(claims)
+    }
+
+    /// Grants as much of a role as the issuer may.
+    fn grant(&self, claims: &mut Claims, namespace: &str, role: Roles) {
+        let Some(caps) = &self.config.permissions_max else { return grant(claims, namespace, role) };
+        let applies = |name: &str| {
+            name == namespace || name == SYSTEM_NAMESPACE || (name == "*" && namespace != SYSTEM_NAMESPACE)
+        };
+        let role =
+            role.within(caps.iter().filter(|(name, _)| applies(name)).fold(Roles::NONE, |all, (_, cap)| all | *cap));
+        if role != Roles::NONE {
+            grant(claims, namespace, role);
+        }
     }
 
     fn parse_permission<'a>(&self, text: &'a str) -> Option<(&'a str, Roles)> {

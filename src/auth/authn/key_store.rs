@@ -8,24 +8,27 @@
 //!
 //! The one exception is a call that allows a stale key: while barriers fail, the copy alone decides.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_proto::Feature;
+use bristlecone_proto::node::{UsedApiKeys, meta_call};
 use bristlecone_proto::record::ApiKey;
 use bristlecone_storage::planted::{self, Bug};
 use bristlecone_storage::runtime::UnixNanos;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::api_key::{self, Digest};
 use super::invalid;
 use super::permissions::role_named;
 use super::rounds::Rounds;
 use crate::auth::{AuthError, Claims};
-use crate::metadata::api_keys::KeyState;
+use crate::metadata::api_keys::{KeyState, is_use_news};
 use crate::metadata::{Meta, MetaView};
 use crate::tls::format_time;
 
@@ -49,6 +52,8 @@ pub(super) struct KeyStore {
     barriers: Rounds,
     unknown_waiters: Semaphore,
     known_waiters: Semaphore,
+    /// The ids of keys whose use is not recorded yet.
+    used: Mutex<BTreeSet<String>>,
 }
 
 impl KeyStore {
@@ -60,6 +65,7 @@ impl KeyStore {
             barriers: Rounds::default(),
             unknown_waiters: Semaphore::new(UNKNOWN_WAITERS_MAX),
             known_waiters: Semaphore::new(KNOWN_WAITERS_MAX),
+            used: Mutex::default(),
         }
     }
 
@@ -67,10 +73,13 @@ impl KeyStore {
     pub fn attach(self: Arc<Self>, meta: Meta) -> impl Future<Output = ()> {
         drop(self.meta.set(meta.clone()));
         async move {
-            loop {
-                self.barriers.run(self.confirm(&meta)).await;
-                self.barriers.rest(BARRIER_PAUSE, BARRIER_INTERVAL).await;
-            }
+            let confirm = async {
+                loop {
+                    self.barriers.run(self.confirm(&meta)).await;
+                    self.barriers.rest(BARRIER_PAUSE, BARRIER_INTERVAL).await;
+                }
+            };
+            tokio::join!(biased; confirm, self.record_uses(&meta));
         }
     }
 
@@ -105,6 +114,26 @@ impl KeyStore {
             return Err(AuthError::Unavailable(message.to_string()));
         }
         look_up(&meta.view(), id, digest, now)?.ok_or_else(|| unknown(id))
+    }
+
+    /// Notes that the key with this text was accepted.
+    pub fn note_use(&self, text: &str, now: UnixNanos) {
+        let Some((view, id)) = self.meta.get().map(Meta::view).zip(api_key::id_of(text)) else { return };
+        if view.has_feature(Feature::LeastPrivilege) && view.api_keys().get(id).is_some_and(|key| is_use_news(key, now))
+        {
+            self.used.lock().insert(id.to_owned());
+        }
+    }
+
+    async fn record_uses(&self, meta: &Meta) {
+        loop {
+            sleep(BARRIER_INTERVAL).await;
+            let ids: Vec<String> = std::mem::take(&mut *self.used.lock()).into_iter().collect();
+            let call = meta_call::Kind::UsedApiKeys(UsedApiKeys { ids: ids.clone() });
+            if !ids.is_empty() && meta.call(call, Instant::now() + BARRIER_INTERVAL).await.is_err() {
+                self.used.lock().extend(ids);
+            }
+        }
     }
 
     async fn confirm(&self, meta: &Meta) -> bool {

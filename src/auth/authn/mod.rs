@@ -134,7 +134,7 @@ impl BuiltinClaimMapper {
         let (policy, now) = (self.policy.current(), self.clock.wall());
         if token.starts_with(api_key::PREFIX) {
             let claims = self.api_keys.claims(token, &digest, now, policy.key_staleness_max, allows_stale_key);
-            return claims.await.map(Arc::new);
+            return claims.await.map(Arc::new).inspect(|_| self.api_keys.note_use(token, now));
         }
         policy.jwt.claims(token, &digest, timestamp(now).seconds).await
     }

@@ -3,8 +3,14 @@
 use crate::auth::{Claims, Roles};
 use crate::metadata::SYSTEM_NAMESPACE;
 
-const ROLE_WORDS: [(&str, Roles); 4] =
-    [("worker", Roles::WORKER), ("read", Roles::READ), ("write", Roles::WRITE), ("admin", Roles::ADMIN)];
+const ROLE_WORDS: [(&str, Roles); 6] = [
+    ("worker", Roles::WORKER),
+    ("metrics", Roles::METRICS),
+    ("tasks", Roles::TASKS),
+    ("read", Roles::READ),
+    ("write", Roles::WRITE),
+    ("admin", Roles::ADMIN),
+];
 
 impl Claims {
     /// Returns the roles as a list of permissions, such as `orders:write` or `temporal-system:admin`.
@@ -28,10 +34,11 @@ pub(super) fn role_named(word: &str) -> Option<Roles> {
 pub(super) fn assignable_role(word: &str) -> Result<Roles, String> {
     match role_named(word) {
         Some(Roles::WORKER) => {
-            Err("the worker role allows nothing, as in Temporal; give workers the write role".to_string())
+            Err("the worker role allows nothing, as in Temporal; give workers the tasks role, or the write role"
+                .to_string())
         }
         Some(role) => Ok(role),
-        None => Err(format!("{word:?} is not a role; use read, write or admin")),
+        None => Err(format!("{word:?} is not a role; use read, write, admin, tasks or metrics")),
     }
 }
 

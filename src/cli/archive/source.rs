@@ -1,9 +1,12 @@
 //! The flags that say where an archive is, and the search for a namespace in it.
 
+use std::path::PathBuf;
+
 use anyhow::{bail, ensure};
 use bristlecone_storage::runtime::Tasks;
 
 use crate::archive::Archive;
+use crate::backup::Keys;
 use crate::blob::{BlobUri, Store};
 use crate::cli::backup::Retry;
 
@@ -16,6 +19,9 @@ pub(super) struct Source {
     /// The namespace's visibility archival URI, if it differs from that of its histories.
     #[arg(long, value_name = "URI")]
     visibility_from: Option<String>,
+    /// The file with the keys that the archive is encrypted with.
+    #[arg(long, env = "BRISTLECONE_ARCHIVAL_KEY_FILE", value_name = "FILE")]
+    key_file: Option<PathBuf>,
     #[command(flatten)]
     retry: Retry,
 }
@@ -25,6 +31,7 @@ pub(super) struct Location {
     histories: Store,
     /// `None` if the records are with the histories.
     records: Option<Store>,
+    keys: Option<Keys>,
     tasks: Tasks,
 }
 
@@ -44,7 +51,8 @@ impl Source {
         let histories = open(&self.from)?;
         let records = self.visibility_from.as_deref().map(open).transpose()?;
         let records = records.filter(|records| records.uri() != histories.uri());
-        Ok(Location { histories, records, tasks: Tasks::threaded() })
+        let keys = self.key_file.as_deref().map(Keys::load).transpose()?;
+        Ok(Location { histories, records, keys, tasks: Tasks::threaded() })
     }
 }
 
@@ -63,9 +71,11 @@ impl Location {
             for archive in archives {
                 let id = archive.namespace_id();
                 if namespaces.iter().all(|known| known.id() != id) {
-                    let open = |store: &Store| Archive::new(store.clone(), self.tasks.clone(), id);
+                    let open = |store: &Store| {
+                        Archive::new(store.clone(), self.tasks.clone(), id).with_keys(self.keys.clone())
+                    };
                     let (histories, records) = (open(&self.histories), self.records.as_ref().map(open));
-                    namespaces.push(Namespace { name: archive.describe().await?.name, histories, records });
+                    namespaces.push(Namespace { name: open(store).describe().await?.name, histories, records });
                 }
             }
         }

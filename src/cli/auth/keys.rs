@@ -31,11 +31,11 @@ pub(super) async fn list(ListArgs { target }: ListArgs) -> anyhow::Result<()> {
         print_line(format_args!("{:#}", keys.iter().map(|key| to_json(key, None)).collect::<Value>()));
         return Ok(());
     }
-    let mut rows = table(&["ID", "NAME", "STATE", "ROLE", "NAMESPACES", "EXPIRES", "CREATED BY"]);
+    let mut rows = table(&["ID", "NAME", "STATE", "ROLE", "NAMESPACES", "EXPIRES", "LAST USED", "CREATED BY"]);
     for key in keys {
         let namespaces = if key.cluster_wide { "(cluster)".to_string() } else { key.namespaces.join(",") };
-        let expires = time(key.expires).unwrap_or_default();
-        let cells = [key.id, key.name, key.state, key.role, namespaces, expires, key.created_by];
+        let [expires, last_used] = [key.expires, key.last_used].map(|at| time(at).unwrap_or_default());
+        let cells = [key.id, key.name, key.state, key.role, namespaces, expires, last_used, key.created_by];
         rows.add_row(cells.map(|cell| if cell.is_empty() { "-".to_string() } else { cell }));
     }
     print_line(&rows);
@@ -69,6 +69,7 @@ pub(super) fn to_json(key: &ApiKeyInfo, text: Option<&str>) -> Value {
         "created_by": key.created_by,
         "expires": time(key.expires),
         "revoked": time(key.revoked),
+        "last_used": time(key.last_used),
     });
     if let (Some(fields), Some(text)) = (described.as_object_mut(), text) {
         fields.insert("key".to_string(), text.into());

@@ -1,7 +1,9 @@
-//! `bristlecone auth`: manages API keys, and shows what credentials map to.
+//! `bristlecone auth`: manages API keys, the token key and the callers of Nexus endpoints, and shows what credentials map to.
 
 mod create_key;
+mod endpoints;
 mod keys;
+mod token_key;
 mod whoami;
 
 use clap::Subcommand;
@@ -13,6 +15,13 @@ pub(super) enum Command {
     /// Create, list and revoke API keys. Requires the cluster's admin role.
     #[command(subcommand)]
     Key(KeyCommand),
+    /// Limit the namespaces that may call a Nexus endpoint. Requires the cluster's admin role.
+    #[command(subcommand)]
+    Endpoint(EndpointCommand),
+    /// Replace the key that signs task tokens and page tokens, and end all sessions of the console.
+    ///
+    /// Running activities are not affected. Every node must be up.
+    RotateTokenKey(token_key::Args),
     /// Show the identity and roles that your credentials map to.
     Whoami(whoami::Args),
 }
@@ -30,12 +39,23 @@ pub(super) enum KeyCommand {
     Revoke(keys::RevokeArgs),
 }
 
+#[derive(Debug, Subcommand)]
+pub(super) enum EndpointCommand {
+    /// Set the namespaces that may start operations on an endpoint.
+    Allow(endpoints::AllowArgs),
+    /// List the endpoints and their callers.
+    List(endpoints::ListArgs),
+}
+
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
         match command {
             Command::Key(KeyCommand::Create(args)) => create_key::run(args).await,
             Command::Key(KeyCommand::List(args)) => keys::list(args).await,
             Command::Key(KeyCommand::Revoke(args)) => keys::revoke(args).await,
+            Command::Endpoint(EndpointCommand::Allow(args)) => endpoints::allow(args).await,
+            Command::Endpoint(EndpointCommand::List(args)) => endpoints::list(args).await,
+            Command::RotateTokenKey(args) => token_key::run(args).await,
             Command::Whoami(args) => whoami::run(args).await,
         }
     })?;

@@ -29,7 +29,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         is_faulty |= summary.bases.iter().any(|base| base.incomplete_points > 0);
         let points: Vec<&PointRef> = summary.points.iter().filter(|point| args.all || point.ends_run).collect();
         let newest = if summary.points.is_empty() { None } else { Some(point_or_newest(repository, None).await?) };
-        let (id, newest) = (repository.cluster_id(), newest.as_ref());
+        // The summary leaves out incomplete points.
+        let newest = newest.as_ref().filter(|point| summary.points.contains(point)).or(summary.points.last());
+        let id = repository.cluster_id();
         let cluster = description(repository, newest).await;
         match args.output {
             Output::Json => clusters.push(cluster_json(id, cluster.as_ref(), &summary, newest, &points)),

@@ -19,6 +19,7 @@ mod token;
 mod transfer_leader;
 mod undelete;
 mod upgrade;
+mod usage;
 pub(super) mod view;
 mod watch;
 
@@ -99,6 +100,8 @@ pub(super) enum Command {
     TransferLeader(transfer_leader::Args),
     /// List quarantined workflows, schedules and standalone activities, with the reason for each.
     Quarantined(quarantined::Args),
+    /// Show the stored bytes and open workflows of each namespace, and its quotas.
+    Usage(usage::Args),
     /// Release a workflow from quarantine.
     Release(release::Args),
     /// Restore a deleted namespace and its data before the deletion delay expires.
@@ -125,6 +128,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Ca(command) => ca::run(command).await,
             Command::TransferLeader(args) => transfer_leader::run(args).await,
             Command::Quarantined(args) => quarantined::run(args).await,
+            Command::Usage(args) => usage::run(args).await,
             Command::Release(args) => release::run(args).await,
             Command::Undelete(args) => undelete::run(args).await,
         }

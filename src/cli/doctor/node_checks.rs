@@ -24,6 +24,7 @@ pub(super) fn all(measured: &Measurements, is_development: bool) -> Vec<Check> {
         Some(disk) => vec![fsync(&disk.sync.clone().unwrap_or_default()), disk_space(disk), file_system(disk)],
         None => ["fsync", "disk-space", "file-system"].map(|name| Check::skipped(name, "the data is in memory")).into(),
     };
+    checks.extend(measured.disk.as_ref().and_then(|disk| disk.mode).map(permissions));
     checks.extend(measured.open_files.map(open_files));
     checks.extend(measured.memory.map(|sizes| memory(sizes, is_development)));
     checks.extend(certificates(&measured.certificates, measured.now.unwrap_or_default().seconds));
@@ -75,6 +76,12 @@ pub(super) fn file_system(disk: &Disk) -> Check {
     };
     let remedy = format!("{} Put --data-dir on a block device with ext4 or xfs.", risk.unwrap_or_default());
     Check::new("file-system", &disk.file_system, "local and persistent").warn_if(risk.is_some(), &remedy)
+}
+
+pub(super) fn permissions(mode: u32) -> Check {
+    let remedy = "Other users of this machine may be able to read all payloads. Run `chmod -R go-rwx` on --data-dir.";
+    Check::new("permissions", format!("mode {mode:03o}"), "only the owner has access")
+        .warn_if(mode & 0o077 != 0, remedy)
 }
 
 pub(super) fn open_files(OpenFiles { limit, used }: OpenFiles) -> Check {

@@ -88,7 +88,11 @@ async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
     let failures = view.present_members().map(|member| member.node_id);
     let mut status = ClusterStatusResponse {
         // The token signing key is secret.
-        cluster: Some(record::Cluster { token_key: Bytes::new(), ..view.cluster.clone() }),
+        cluster: Some(record::Cluster {
+            token_key: Bytes::new(),
+            other_token_keys: Vec::new(),
+            ..view.cluster.clone()
+        }),
         members: view.members().map(|member| (**member).clone()).collect(),
         shards: view.shards().map(|shard| (**shard).clone()).collect(),
         nodes: replies.into_iter().flatten().collect(),

@@ -64,6 +64,9 @@ fn validate(request: &CreateApiKeyRequest) -> std::result::Result<(), String> {
     if request.cluster_wide != request.namespaces.is_empty() || request.namespaces.len() > NAMESPACES_MAX {
         return Err(format!("a key is either for the whole cluster or for 1 to {NAMESPACES_MAX} namespaces"));
     }
+    if request.role.eq_ignore_ascii_case("metrics") && !request.cluster_wide {
+        return Err("the metrics role is for the whole cluster; pass --cluster".to_string());
+    }
     let lifetimes = SECOND_NANOS..=TTL_DAYS_MAX * DAY_NANOS;
     if request.ttl.is_some() && !lifetimes.contains(&duration_nanos(request.ttl.as_ref())) {
         return Err(format!("the key's lifetime must be between 1s and {TTL_DAYS_MAX}d"));
@@ -71,7 +74,7 @@ fn validate(request: &CreateApiKeyRequest) -> std::result::Result<(), String> {
     Ok(())
 }
 
-fn namespace_id(view: &MetaView, name: &str) -> Result<String> {
+pub(super) fn namespace_id(view: &MetaView, name: &str) -> Result<String> {
     if name == SYSTEM_NAMESPACE {
         return Err(reply::invalid_argument(format!("{name} stands for the whole cluster; use --cluster instead")));
     }

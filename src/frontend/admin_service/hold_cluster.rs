@@ -1,5 +1,6 @@
 //! `HoldCluster` stops a running cluster's workflows until `ResumeCluster`.
 
+use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{HoldClusterRequest, HoldClusterResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Hold;
@@ -8,7 +9,6 @@ use tokio::time::Instant;
 
 use super::super::Result;
 use super::Admin;
-use crate::metadata::hold;
 
 pub(crate) async fn hold_cluster(
     admin: &Admin,
@@ -16,7 +16,7 @@ pub(crate) async fn hold_cluster(
     deadline: Instant,
 ) -> Result<HoldClusterResponse> {
     admin.meta.catch_up().await?;
-    hold::check_level(&admin.meta.view(), "a hold")?;
+    admin.meta.view().require(Feature::OperatorHold, "a hold")?;
     let wanted = Hold { since: None, is_read_only: request.read_only };
     let cluster = admin.meta.call(meta_call::Kind::Hold(wanted), deadline).await?.cluster.unwrap_or_default();
     if !planted::has(Bug::HoldNotFenced) {

@@ -32,6 +32,7 @@ pub(super) fn describe(admin: &Admin, view: &MetaView, key: &ApiKey) -> ApiKeyIn
         created_by: key.created_by.clone(),
         expires: key.expires,
         revoked: key.revoked,
+        last_used: key.last_used,
         state: KeyState::of(key, admin.clock.wall()).name().to_string(),
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
+use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{ResumeClusterRequest, ResumeClusterResponse};
 use bristlecone_proto::node::{Done, meta_call};
 use bristlecone_proto::record::Restore;
@@ -12,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::super::Result;
 use super::Admin;
 use crate::backup::{PointRef, PointSelector, Repository, format_time};
-use crate::metadata::hold::{self, HoldKind};
+use crate::metadata::hold::HoldKind;
 
 /// The source counts as stopped once it has missed this many points of a continuous backup.
 const MISSED_POINTS: u32 = 3;
@@ -46,7 +47,7 @@ pub(crate) async fn resume_cluster(
         (Some(HoldKind::Restored | HoldKind::Operator) | None, _) => {}
     }
     if request.allow_outbound {
-        hold::check_level(&view, "--allow-outbound")?;
+        view.require(Feature::OperatorHold, "--allow-outbound")?;
         admin.meta.call(meta_call::Kind::AllowOutbound(Done {}), deadline).await?;
     }
     // Only a held cluster sends the call, because a member at feature level 0 would not understand it.

@@ -10,8 +10,8 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceReque
 use bristlecone_storage::planted::{self, Bug};
 
 use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors};
-use crate::metadata::{DELETED_INFIX, SYSTEM_NAMESPACE};
+use crate::frontend::{Frontend, Result, errors, namespaces};
+use crate::metadata::DELETED_INFIX;
 
 pub async fn handle(
     frontend: Frontend,
@@ -24,14 +24,8 @@ pub async fn handle(
         ("", id) => frontend.namespace_by_id(id)?.record.clone(),
         _ => return Err(reply::invalid_argument("Only one of namespace name or Id should be set on request.")),
     };
-    if namespace.name == SYSTEM_NAMESPACE {
-        return Err(reply::failed_precondition("unable to delete system namespace"));
-    }
     let settings = frontend.settings();
-    if settings.frontend.protected_namespaces.contains(&namespace.name) {
-        let message = format!("namespace {} is protected from deletion", namespace.name);
-        return Err(reply::failed_precondition(message));
-    }
+    namespaces::check_deletable(&namespace.name, &settings)?;
     if namespace.deleted.is_none() || (namespace.former.is_some() && request.namespace_delete_delay.is_some()) {
         let delay_default = || duration(settings.frontend.delete_delay_ms.saturating_mul(1_000_000));
         let delay = request.namespace_delete_delay.unwrap_or_else(delay_default);

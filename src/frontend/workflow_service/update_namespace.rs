@@ -20,6 +20,9 @@ pub async fn handle(
     let before = &frontend.namespace(&request.namespace)?.record;
     let mut namespace = before.clone();
     if let Some(info) = request.update_info.clone() {
+        if info.state() == State::Deleted {
+            namespaces::check_deletable(&namespace.name, &frontend.settings())?;
+        }
         update_info(&mut namespace, info)?;
     }
     if let Some(config) = request.config.clone() {

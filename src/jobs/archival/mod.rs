@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_proto::Feature;
 use bristlecone_proto::record::Namespace;
 use bristlecone_storage::state::{Error, StateStore};
 use futures::StreamExt;
@@ -124,7 +125,12 @@ impl Archiver {
     /// Opens a namespace's archive at `uri`, and describes the namespace there if it has changed.
     async fn open(&self, namespace: &Namespace, uri: &str) -> archive::Result<Archive> {
         let store = self.locations.open(uri, &namespace.id).await?;
-        let archive = Archive::new(store, self.ctx.tasks.clone(), &namespace.id);
+        let keys = self.locations.keys();
+        if keys.is_some() {
+            let allowed = self.ctx.metadata.view().require(Feature::LeastPrivilege, "encrypting an archive");
+            allowed.map_err(|rejection| archive::Error::Invalid(rejection.message))?;
+        }
+        let archive = Archive::new(store, self.ctx.tasks.clone(), &namespace.id).with_keys(keys);
         let key = (namespace.id.clone(), uri.to_owned());
         let is_described = self.described.lock().get(&key) == Some(&namespace.version);
         if !is_described {

@@ -47,16 +47,25 @@ impl Session<'_> {
                 next_listing = Instant::now();
             }
             let is_due = self.is_verification_due(&progress, newest, tick);
-            if verifying.is_over() && (is_due || Instant::now() >= next_listing) {
+            let keep = self.state().schedule.and_then(|schedule| Duration::try_from(schedule.keep?).ok());
+            let is_prune_due =
+                keep.is_some_and(|keep| pruning.is_over() && self.age(progress.pruned) >= PRUNE_INTERVAL.min(keep / 2));
+            // The two take turns. Otherwise frequent bases and new coordinators would keep pruning from ever finishing.
+            let is_prunes_turn = is_prune_due
+                && progress
+                    .verification
+                    .as_ref()
+                    .is_some_and(|last| self.age(last.finished) < self.age(progress.pruned));
+            if verifying.is_over() && !is_prunes_turn && (is_due || Instant::now() >= next_listing) {
                 let is_done = self.note(Step::Verify, self.verify(&progress, newest, is_due).await);
                 verifying.record(is_done, tick);
                 next_listing = Instant::now() + if is_done { LIST_INTERVAL } else { Duration::ZERO };
             }
-            let Some(keep) = self.state().schedule.and_then(|schedule| Duration::try_from(schedule.keep?).ok()) else {
+            let Some(keep) = keep else {
                 self.note(Step::Prune, Ok(()));
                 continue;
             };
-            if pruning.is_over() && self.age(progress.pruned) >= PRUNE_INTERVAL.min(keep / 2) {
+            if is_prune_due {
                 pruning.record(self.note(Step::Prune, self.prune(keep).await), tick);
                 next_listing = Instant::now();
             }

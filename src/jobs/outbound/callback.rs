@@ -172,6 +172,8 @@ async fn complete_operation(
     let failed = |error: HandlerError| Failed { is_destination_down: false, ..Failed::by_handler(&error) };
     let token =
         header.get(header::CALLBACK_TOKEN).and_then(|text| nexus::token::open(&call.services.tokens, text).ok());
+    // Whoever can read the handler's history can copy the token.
+    let token = token.filter(|it| it.handler_namespace_id.as_ref().is_none_or(|id| *id == call.entity.namespace_id));
     let token = token.ok_or_else(|| failed(HandlerError::new(ErrorType::BadRequest, "invalid callback token")))?;
     let operation_token = header.get(header::OPERATION_TOKEN).cloned().unwrap_or_default();
     let completion = Completion { operation_token, ..completion };

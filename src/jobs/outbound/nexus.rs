@@ -9,7 +9,7 @@
 //! | a result, an operation token, or an unsuccessful operation | no | no |
 //! | a handler error | if its type or the handler says so | if it is retried |
 //! | no response in time, a transport error, or a malformed response | yes | yes |
-//! | a result or token over its limit, or an unknown endpoint | no | no |
+//! | a result or token over its limit, or an endpoint that is unknown or not allowed | no | no |
 //! | an address that is not allowed, or no callback URL | yes, because an operator can fix it | no |
 
 mod load;
@@ -93,8 +93,9 @@ impl Attempt<'_> {
         if operation.endpoint == machine::system::ENDPOINT {
             return Ok(system::signal_with_start(self.call, &self.loaded, Instant::now() + timeout).await);
         }
-        let Some(target) = self.target().await? else {
-            return Ok(Report::of_handler(HandlerError::new(ErrorType::NotFound, "endpoint not registered")));
+        let target = match self.target().await? {
+            Ok(target) => target,
+            Err(error) => return Ok(Report::of_handler(error)),
         };
         let Some(request) = self.request(&target) else {
             let key = "component.nexusoperations.callback.endpoint.template";
@@ -106,14 +107,28 @@ impl Attempt<'_> {
         })
     }
 
-    /// Returns the endpoint's target, or `None` if the endpoint is certainly gone.
-    async fn target(&self) -> Result<Option<Target>, Skipped> {
-        let (metadata, operation) = (&self.call.services.ctx.metadata, &self.loaded.operation);
-        if let Some(target) = find_target(&metadata.view(), operation) {
-            return Ok(Some(target));
+    /// Returns the endpoint's target, or why the operation certainly cannot use it.
+    async fn target(&self) -> Result<Result<Target, HandlerError>, Skipped> {
+        let metadata = &self.call.services.ctx.metadata;
+        if let Ok(target) = self.find_target(&metadata.view()) {
+            return Ok(Ok(target));
         }
         metadata.catch_up().await.map_err(|rejection| Skipped::Postponed(rejection.message))?;
-        Ok(find_target(&metadata.view(), operation))
+        Ok(self.find_target(&metadata.view()))
+    }
+
+    /// Finds the operation's endpoint by id, or else by name, in case it was deleted and created again.
+    fn find_target(&self, view: &MetaView) -> Result<Target, HandlerError> {
+        let (operation, caller) = (&self.loaded.operation, &self.call.entity);
+        let by_id = view.endpoints().get(&operation.endpoint_id).map(AsRef::as_ref);
+        let unknown = || HandlerError::new(ErrorType::NotFound, "endpoint not registered");
+        let endpoint = by_id.or_else(|| endpoints::find(view, &operation.endpoint)).ok_or_else(unknown)?;
+        // An operation that has started can still be cancelled.
+        if self.call.key.kind == CallKind::NexusStart && !endpoints::allows(view, &endpoint.id, &caller.namespace_id) {
+            let message = format!("namespace {} may not call endpoint {}", caller.namespace, operation.endpoint);
+            return Err(HandlerError::new(ErrorType::Unauthorized, message));
+        }
+        endpoint.spec.as_ref().and_then(|spec| spec.target.as_ref()?.variant.clone()).ok_or_else(unknown)
     }
 
     /// Builds the request. Returns `None` if it needs a callback URL and none is configured.
@@ -131,7 +146,7 @@ impl Attempt<'_> {
                 request_id: operation.request_id.clone(),
                 callback: callback_url(&self.limits.nexus, &self.call.entity, target)?,
                 payload: input.clone(),
-                callback_header: [(header::CALLBACK_TOKEN.into(), self.completion_token())].into(),
+                callback_header: [(header::CALLBACK_TOKEN.into(), self.completion_token(target))].into(),
                 links: nexus::link::from_temporal(&[link_to_caller(self.call)]),
             })
         } else {
@@ -153,7 +168,7 @@ impl Attempt<'_> {
         })
     }
 
-    fn completion_token(&self) -> String {
+    fn completion_token(&self, target: &Target) -> String {
         let Call { entity, key, services, .. } = self.call;
         let token = CompletionToken {
             namespace_id: entity.namespace_id.clone(),
@@ -161,6 +176,10 @@ impl Attempt<'_> {
             run_id: key.run_id.clone(),
             scheduled_event_id: key.number,
             request_id: self.loaded.operation.request_id.clone(),
+            handler_namespace_id: Some(match target {
+                Target::Worker(worker) => worker.namespace.clone(),
+                Target::External(_) => String::new(),
+            }),
         };
         nexus::token::seal(&services.tokens, &token)
     }
@@ -205,13 +224,6 @@ impl Attempt<'_> {
             Err(CallError::Unexpected(malformed)) => Report::no_response(malformed.to_string(), "unknown-error"),
         }
     }
-}
-
-/// Finds the operation's endpoint by id, or else by name, in case it was deleted and created again.
-fn find_target(view: &MetaView, operation: &NexusOperation) -> Option<Target> {
-    let by_id = view.endpoints().get(&operation.endpoint_id).map(AsRef::as_ref);
-    let endpoint = by_id.or_else(|| endpoints::find(view, &operation.endpoint))?;
-    endpoint.spec.as_ref()?.target.as_ref()?.variant.clone()
 }
 
 /// Returns how long the operation may run if it starts at `now`, or `None` if there is no limit.

@@ -254,6 +254,8 @@ impl Loader {
             | Row::Visibility { .. }
             | Row::ArchiveDue { .. }
             | Row::PurgeRun { .. }
+            | Row::Usage(_)
+            | Row::DropUsage
             | Row::DropRunCounts => {}
         }
     }

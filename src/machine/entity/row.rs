@@ -220,6 +220,10 @@ pub enum Row {
         /// Whether the row is written or deleted.
         is_due: bool,
     },
+    /// Adds to the usage counters of the entity's namespace. A step has at most one such row.
+    Usage(crate::Usage),
+    /// Deletes the usage counters of a deleted namespace in this entity's slot.
+    DropUsage,
     /// Deletes the run counters of a deleted namespace. Affects only the counters in this entity's slot.
     DropRunCounts,
     /// Deletes all of a run's rows, including its history, after retention or an explicit delete.

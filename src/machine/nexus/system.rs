@@ -12,7 +12,7 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::command::v1::ScheduleNexusOperationCommandAttributes;
 use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest as Request;
-use prost::Message;
+use bytes::Bytes;
 
 use crate::entity::draft::Draft;
 use crate::workflow::signal_with_start;
@@ -23,19 +23,19 @@ pub const ENDPOINT: &str = "__temporal_system";
 const SERVICE: &str = "temporal.api.workflowservice.v1.WorkflowService";
 const OPERATION: &str = "SignalWithStartWorkflowExecution";
 
-/// Decodes an operation's input. `from_json` parses protobuf's JSON form.
+/// Decodes an operation's input. `decode` gets its data, and whether that is in protobuf's JSON form.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if the payload is not the request in binary or JSON form.
 pub fn decode_input(
     input: Option<&Payload>,
-    from_json: impl FnOnce(&[u8]) -> Result<Request, String>,
+    decode: impl FnOnce(&Bytes, bool) -> Result<Request, String>,
 ) -> Result<Request, Rejection> {
     let Some(input) = input else { return Err(reply::invalid_argument("Request is empty")) };
     let decoded = match input.metadata.get("encoding").map_or(&b""[..], |encoding| &encoding[..]) {
         b"binary/null" => return Err(reply::invalid_argument("Request is empty")),
-        b"binary/protobuf" => Request::decode(input.data.clone()).map_err(|error| format!("{error}")),
-        b"json/protobuf" => from_json(&input.data),
+        b"binary/protobuf" => decode(&input.data, false),
+        b"json/protobuf" => decode(&input.data, true),
         other => Err(format!("encoding {}: payload encoding is not supported", String::from_utf8_lossy(other))),
     };
     decoded.map_err(|reason| reply::invalid_argument(format!("failed to decode input payload: {reason}")))
@@ -57,7 +57,8 @@ pub(crate) fn check(draft: &Draft<'_>, command: &ScheduleNexusOperationCommandAt
             return Err(reply::not_found(format!("{what} {name:?} not found")));
         }
     }
-    let request = decode_input(command.input.as_ref(), |json| ctx.namespaces.signal_with_start_from_json(json))?;
+    let request =
+        decode_input(command.input.as_ref(), |data, is_json| ctx.namespaces.decode_system_input(data, is_json))?;
     if !ctx.limits.nexus.signal_with_start {
         return Err(reply::plain(reply::code::UNIMPLEMENTED, "SignalWithStart operation is disabled"));
     }

@@ -56,18 +56,28 @@ pub(super) fn credentials(keyring: &Keyring, issued: &Issued, view: &MetaView, i
         trusted.reverse();
     }
     let certificate = Arc::clone(&issued.certificate);
-    Credentials { certificate, trusted, required_name: None, member_keys, tokens: tokens(keyring, view) }
+    let token_secret =
+        keyring.next_authority.as_ref().or(keyring.authority.as_ref()).map(token::secret_of).unwrap_or_default();
+    let tokens = tokens(keyring, view, &token_secret);
+    Credentials { certificate, trusted, required_name: None, member_keys, tokens, token_secret }
 }
 
 /// Returns the tokens that a node accepts and offers.
-fn tokens(keyring: &Keyring, view: &MetaView) -> Vec<JoinToken> {
+fn tokens(keyring: &Keyring, view: &MetaView, secret: &[u8]) -> Vec<JoinToken> {
     let stored = &view.peer_credentials;
     // A node needs the expiring token that it was given only to obtain the CA. After that, the metadata decides.
     let own = keyring.token.iter().filter(|own| match token::is_expiring(&own.id) {
         true => keyring.authority.is_none(),
         false => !stored.revoked_token_ids.contains(&own.id),
     });
-    own.chain(stored.tokens.values()).cloned().collect()
+    let with_key = |stored: &JoinToken| {
+        if stored.nonce.is_empty() {
+            return Some(stored.clone());
+        }
+        let derived = token::parse(&token::derive_expiring(secret, &stored.nonce)).ok()?;
+        (derived.id == stored.id).then(|| JoinToken { key: derived.key, ..stored.clone() })
+    };
+    own.cloned().chain(stored.tokens.values().filter_map(with_key)).collect()
 }
 
 fn signer(keyring: &Keyring) -> Option<&Authority> {

@@ -82,6 +82,7 @@ impl PeerCertificates {
             required_name: Some(self.name.clone()),
             member_keys: BTreeMap::new(),
             tokens: Vec::new(),
+            token_secret: bytes::Bytes::new(),
         };
         let checked = credentials.check_own_certificate(now);
         checked.map_err(|problem| anyhow!("the certificate in {} {problem}", self.cert.display()))?;

@@ -63,7 +63,7 @@ impl World {
     }
 
     fn create_token(&mut self, expires: i64) -> Result<JoinToken, i32> {
-        let parsed = token::parse(&token::generate_expiring()).expect("valid");
+        let parsed = token::parse(&token::derive_expiring(b"secret", &rand::random::<[u8; 8]>())).expect("valid");
         let token = JoinToken { expires: Some(timestamp(expires)), ..parsed };
         self.change(Kind::CreateToken(token.clone())).map(|()| token)
     }

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use bristlecone_proto::node::{PeerCredentialsChange, meta_call, peer_credentials_change};
-use bristlecone_proto::record::Keyring;
 use bristlecone_proto::record::member::State;
+use bristlecone_proto::record::{Authority, Keyring};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::rotation::{self, Step};
 use super::{Shared, sharing};
 use crate::metadata::{Meta, MetaView};
 use crate::tls::format_time;
-use crate::transport::tls::authority;
+use crate::transport::tls::{authority, token};
 
 /// Interval between checks for a certificate that is due for renewal, and for reloaded files.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
@@ -135,7 +135,14 @@ async fn obtain_authority(shared: &Shared, keyring: Keyring, view: &MetaView, se
 async fn rotate(shared: &Shared, meta: &Meta, keyring: Keyring, step: Step) -> anyhow::Result<()> {
     match step {
         Step::Store(keyring) => shared.store(*keyring).await,
-        Step::Create => shared.store(Keyring { next_authority: Some(authority::create()?), ..keyring }).await,
+        Step::Create => {
+            let keeps_tokens = meta.view().peer_credentials.rotation.as_ref().is_some_and(|it| it.keep_tokens);
+            let token_secret =
+                keyring.authority.as_ref().filter(|_| keeps_tokens).map(token::secret_of).unwrap_or_default();
+            shared
+                .store(Keyring { next_authority: Some(Authority { token_secret, ..authority::create()? }), ..keyring })
+                .await
+        }
         Step::Fetch { authority_id, holders } => {
             let addresses = holders.into_iter().filter_map(|node| Some(shared.peers.address(node)?.to_string()));
             let fetched = sharing::fetch(shared, &keyring, &authority_id, addresses.collect()).await?;

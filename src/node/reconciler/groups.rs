@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use bristlecone_proto::node::StopPhase;
+use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_raft::Group;
 use futures::StreamExt;
@@ -100,7 +101,14 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
         }
         Some(Step::TransferTo(peer)) => {
             if !situation.must_not_lead {
-                require_applied(ctx, group, peer).await?;
+                let applied = group.applied();
+                let report = ctx.control.status_of(peer, REPORT_TIMEOUT).await.unwrap_or_default();
+                // A node that some peer cannot reach is not ready. As a leader it would make that peer unready instead.
+                let only_balances = situation.planned_voters.contains(&ctx.me) && !situation.is_leaving;
+                if only_balances && report.node.as_ref().is_some_and(|node| !node.ready) {
+                    return Ok(false);
+                }
+                require_applied(peer, &report.groups, group.id(), applied)?;
                 *since = Instant::now();
             }
             ctx.control
@@ -114,10 +122,8 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
 
 /// Fails unless `peer` has applied nearly all of the log. A new leader serves nothing until it has applied the rest,
 /// and after a long snapshot it receives entries much faster than it applies them.
-async fn require_applied(ctx: &ReconcilerContext, group: &Group, peer: u64) -> anyhow::Result<()> {
-    let applied = group.applied();
-    let replicas = ctx.control.status_of(peer, REPORT_TIMEOUT).await.unwrap_or_default().groups;
-    let has_applied = replicas.iter().any(|own| own.group_id == group.id() && own.applied_index + LAG_MAX >= applied);
+fn require_applied(peer: u64, replicas: &[GroupStatus], group_id: u64, applied: u64) -> anyhow::Result<()> {
+    let has_applied = replicas.iter().any(|own| own.group_id == group_id && own.applied_index + LAG_MAX >= applied);
     ensure!(has_applied, "node {peer} has not applied enough of the log to lead");
     Ok(())
 }

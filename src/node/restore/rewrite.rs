@@ -67,7 +67,7 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData, from: St
             }
             Key::Deployment { .. } | Key::DeploymentVersion { .. } => {}
             Key::ApiKey { .. } => summary.api_keys += usize::from(ApiKey::decode(value)?.revoked.is_none()),
-            Key::ConcurrencyLimit { .. } => {}
+            Key::ConcurrencyLimit { .. } | Key::EndpointCallers { .. } => {}
             Key::NamespaceName { .. } | Key::NexusEndpoint { .. } | Key::QueueConfig { .. } => {}
             Key::Member { .. }
             | Key::Shard { .. }
@@ -152,6 +152,7 @@ fn new_cluster(source: Cluster, restore: &Restore, feature_level: u32) -> Cluste
         name: source.name,
         next_group_id: source.next_group_id,
         token_key: if restore.is_clone { Bytes::new() } else { source.token_key },
+        other_token_keys: if restore.is_clone { Vec::new() } else { source.other_token_keys },
         feature_level: feature_level.max(source.feature_level),
         restore: Some(Restore { request_id_version, earlier, ..restore.clone() }),
         ..Cluster::default()

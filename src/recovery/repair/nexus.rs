@@ -19,6 +19,7 @@ use bristlecone_proto::temporal::api::enums::v1::CallbackState;
 use bristlecone_storage::state::keys::SLOTS;
 
 use super::{Repair, Result};
+use crate::metadata::token_keys;
 use crate::nexus::{CompletionToken, header, payload, token};
 use crate::recovery::report::Problem;
 use crate::token::Tokens;
@@ -94,7 +95,9 @@ impl Repair<'_> {
     fn addressee(&self, callback: &Callback) -> Option<(CompletionToken, String)> {
         let Some(Variant::Nexus(to)) = &callback.variant else { return None };
         let sealed = to.header.get(header::CALLBACK_TOKEN)?;
-        let token = token::open(&Tokens::new(&self.meta.cluster.token_key), sealed).ok()?;
+        let tokens = Tokens::new(&[]);
+        token_keys::apply(&tokens, &self.meta.cluster, i64::MIN);
+        let token = token::open(&tokens, sealed).ok()?;
         Some((token, to.header.get(header::OPERATION_TOKEN).cloned().unwrap_or_default()))
     }
 }

@@ -1,6 +1,7 @@
 //! Decides one message: loads missing runs, runs the state machine, and updates the components to match.
 
 mod claim;
+mod growth;
 mod guard;
 mod query;
 mod readers;
@@ -35,6 +36,8 @@ use crate::shard::{CallError, EntityKey, memory, updates};
 
 /// Delay before retrying a failed wake.
 const WAKE_RETRY_NANOS: i64 = 1_000_000_000;
+/// The delay if it failed for lack of room, which affects all runs of a namespace at once.
+const WAKE_RETRY_NANOS_NO_ROOM: i64 = 10_000_000_000;
 
 /// The effects of a step that matter to waiting callers.
 #[derive(Debug, Default)]
@@ -235,7 +238,8 @@ impl Actor {
         if let Body::Input { input, .. } = &message.body {
             match &input.kind {
                 Some(input::Kind::Wake(_)) => {
-                    let retry_at = self.now() + WAKE_RETRY_NANOS;
+                    let is_full = matches!(error, CallError::NoRoom(_));
+                    let retry_at = self.now() + if is_full { WAKE_RETRY_NANOS_NO_ROOM } else { WAKE_RETRY_NANOS };
                     self.deadlines.retry_at(key, retry_at);
                 }
                 Some(input::Kind::OutboxReply(answer)) => self.outbox.resend(key, answer.sequence),
@@ -313,7 +317,7 @@ impl Actor {
             return Ok((reply::rejected(exhausted.into()), StepOutcome::default()));
         }
         let before = self.pending.bytes();
-        let (step, written) = self.append_step(key, input, step)?;
+        let (step, written) = self.append_step(key, input, step, namespace, settings.quotas)?;
         let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
         let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
         if mode == StepMode::SoftStartOnly {

@@ -59,7 +59,7 @@ impl Actor {
     }
 
     fn apply_erasure(&mut self, key: &EntityKey, erasure: ErasurePlan, message: ShardMessage) {
-        let ErasurePlan { target, rows, run_ids, tasks, dues, sends, left } = erasure;
+        let ErasurePlan { target, rows, run_ids, tasks, dues, sends, usage, left } = erasure;
         let answer = match target {
             Target::Run(run_id) if run_ids.is_empty() => {
                 reply::rejected(reply::workflow_not_found(key.workflow_id(), &run_id))
@@ -79,6 +79,7 @@ impl Actor {
                     lost_messages = sends.len(),
                     "erased workflow data without decoding it"
                 );
+                self.quotas.add(namespace_id, Default::default(), usage);
                 for task in &tasks {
                     self.backlog.on_row(namespace_id, task, None);
                 }

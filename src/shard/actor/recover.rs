@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bristlecone_proto::entity::{Wake, input};
 use bristlecone_raft::{Epoch, Group};
 use bristlecone_storage::state::keys::Slot;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::Actor;
@@ -32,7 +32,7 @@ use crate::shard::reoffer::ReofferRequests;
 use crate::shard::retention::Sweeper;
 use crate::shard::status::Monitor;
 use crate::shard::wakes::WakeThrottle;
-use crate::shard::{EntityKey, ShardContext};
+use crate::shard::{EntityKey, ShardContext, quotas};
 
 /// The state that outlives epochs and connects each actor to the shard's handle.
 #[derive(Clone)]
@@ -79,6 +79,7 @@ impl Actor {
             ready: Default::default(),
             pending: Default::default(),
             group_commit: Default::default(),
+            quotas: ctx.quotas.lead(group.id(), epoch.id().term),
             proposer: Proposer::new(group, epoch),
             inherited_starts: Default::default(),
             starts_before_batch: Default::default(),
@@ -110,6 +111,17 @@ impl Actor {
             actor.wake_now(&key);
         }
         Some(actor)
+    }
+
+    /// Starts to read the usage counters, and waits only until the reader has a view that no step of this epoch is in.
+    pub(super) async fn read_usage(&self) {
+        let (slots, (opened, is_open)) = (self.slots.clone(), oneshot::channel::<()>());
+        self.background.read_rows(move |store| {
+            let view = store.view();
+            drop(opened);
+            Event::Usage(quotas::read(&*view, slots))
+        });
+        drop(is_open.await);
     }
 
     /// Requests the next pages of task and outbox rows. Call this only when the batch has no unapplied rows.

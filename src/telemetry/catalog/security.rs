@@ -29,6 +29,9 @@ pub(super) const METRICS: &[Metric] = &[
     counter("console_sign_ins", "Attempts to sign in to the web console.")
         .by(&["method", "outcome"])
         .zeroed(&[&["credential", "sso"], &["ok", "denied", "rate_limited", "unavailable"]]),
+    counter("audit_calls_refused", "Audited calls that were refused, because they could not be recorded.")
+        .by(&["reason"])
+        .zeroed(&[&["rate_limited", "write_failed"]]),
     counter("audit_records_dropped", "Audit records that were lost.")
         .by(&["kind", "reason"])
         .zeroed(&[&["administrative", "denied"], &["rate_limited", "queue_full", "file_full", "write_failed"]]),

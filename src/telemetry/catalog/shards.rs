@@ -14,6 +14,14 @@ pub(super) const METRICS: &[Metric] = &[
     counter("shard_commits_delayed", "Small batches that waited up to 10 ms for more requests, to save CPU time."),
     counter("shard_tasks_without_barrier", "Workflow tasks that were delivered without waiting for a quorum."),
     counter("shard_steps_over_limit", "State transitions that exceeded a storage limit."),
+    gauge("namespace_stored_bytes", "Bytes that a namespace stores. Every node reports the total.").by(&["namespace"]),
+    gauge("namespace_stored_bytes_quota", "Its quota, if it has one.").by(&["namespace"]).on_first_use(),
+    gauge("namespace_open_workflows", "Open workflows of a namespace. Every node reports the total.")
+        .by(&["namespace"]),
+    gauge("namespace_open_workflows_quota", "Their quota, if there is one.").by(&["namespace"]).on_first_use(),
+    counter("quota_rejections", "State transitions that were rejected because of a quota or full disks.")
+        .by(&["namespace", "quota"])
+        .on_first_use(),
     counter("shard_steps_failed", "State transitions that panicked or broke an invariant."),
     gauge("quarantined_workflows", "Quarantined workflows in the shards that this node leads.").transient(),
     counter("workflow_quarantines", "Workflows that were put into quarantine."),

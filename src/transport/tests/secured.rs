@@ -22,6 +22,7 @@ fn member(ca: &Authority, node_id: u64, tokens: &[JoinToken]) -> Credentials {
         required_name: None,
         member_keys: BTreeMap::new(),
         tokens: tokens.to_vec(),
+        token_secret: Bytes::new(),
     }
 }
 

@@ -57,7 +57,7 @@ pub fn create() -> anyhow::Result<Authority> {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let certificate = params.self_signed(&key)?.der().to_vec().into();
-    Ok(Authority { certificate, key: key.serialize_der().into() })
+    Ok(Authority { certificate, key: key.serialize_der().into(), token_secret: Bytes::new() })
 }
 
 /// Returns the id of the CA that has this certificate: the start of its SHA-256 fingerprint.

@@ -34,6 +34,8 @@ pub struct Credentials {
     pub member_keys: BTreeMap<u64, Bytes>,
     /// The join tokens that the node accepts and offers.
     pub tokens: Vec<JoinToken>,
+    /// The secret from which new expiring tokens are derived. Empty without the built-in CA.
+    pub token_secret: Bytes,
 }
 
 /// A trusted CA.
@@ -120,6 +122,7 @@ impl Credentials {
     pub(super) fn same_as(&self, other: &Self) -> bool {
         (&self.certificate.cert, &self.trusted, &self.required_name, &self.member_keys, &self.tokens)
             == (&other.certificate.cert, &other.trusted, &other.required_name, &other.member_keys, &other.tokens)
+            && self.token_secret == other.token_secret
     }
 
     pub(super) fn status(&self, now: i64) -> PeerTlsStatus {

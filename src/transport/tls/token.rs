@@ -10,12 +10,14 @@
 //! The role keeps it from being reflected.
 //!
 //! An *initial* token is any string that an operator gives to the nodes. An *expiring* token is stored in the metadata.
-//! It has a prefix, so that a node which joins with it does not go on to accept it forever.
+//! It has a prefix, so that a node which joins with it does not go on to accept it forever. Its text is derived
+//! from a nonce in the metadata and from a secret of the CA, which no backup has.
 
 use anyhow::ensure;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bristlecone_proto::record::JoinToken;
+use bristlecone_proto::record::{Authority, JoinToken};
+use bytes::Bytes;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
@@ -36,12 +38,20 @@ pub(super) type Digest32 = [u8; 32];
 
 /// Returns a new initial token.
 pub fn generate_initial() -> String {
-    generate(INITIAL_PREFIX)
+    format!("{INITIAL_PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
 }
 
-/// Returns a new token that is valid only while the metadata lists it.
-pub fn generate_expiring() -> String {
-    generate(EXPIRING_PREFIX)
+/// Returns the text of the token that is valid only while the metadata lists `nonce`.
+pub fn derive_expiring(secret: &[u8], nonce: &[u8]) -> String {
+    format!("{EXPIRING_PREFIX}{}", URL_SAFE_NO_PAD.encode(keyed(secret).chain_update(nonce).finalize().into_bytes()))
+}
+
+/// Returns the secret from which the expiring tokens of a CA are derived.
+pub fn secret_of(authority: &Authority) -> Bytes {
+    if !authority.token_secret.is_empty() {
+        return authority.token_secret.clone();
+    }
+    keyed(&authority.key).chain_update("bristlecone join tokens").finalize().into_bytes().to_vec().into()
 }
 
 /// Derives the id and key of a token. Surrounding white space is ignored.
@@ -76,7 +86,7 @@ pub fn has_expired(token: &JoinToken, now: i64) -> bool {
 
 /// Returns the proof that `side` of the TLS session with the exporter value `session` knows `token`.
 pub(super) fn prove(token: &JoinToken, side: Side, session: &Digest32) -> Digest32 {
-    let mut mac = Hmac::<Sha256>::new_from_slice(&token.key).expect("HMAC accepts keys of any length");
+    let mut mac = keyed(&token.key);
     mac.update(match side {
         Side::Dialler => b"dialler",
         Side::Acceptor => b"acceptor",
@@ -98,8 +108,8 @@ pub(super) fn find_proved<'a>(
     })
 }
 
-fn generate(prefix: &str) -> String {
-    format!("{prefix}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
+fn keyed(key: &[u8]) -> Hmac<Sha256> {
+    Hmac::new_from_slice(key).expect("HMAC accepts keys of any length")
 }
 
 #[cfg(test)]
@@ -124,6 +134,6 @@ mod tests {
         assert!(parse(&"x".repeat(CHARACTERS_MIN - 1)).is_err());
         assert!(parse(&format!("{word}\n{word}")).is_err());
         assert!(!is_expiring(&parse(&generate_initial()).expect("valid").id));
-        assert!(is_expiring(&parse(&generate_expiring()).expect("valid").id));
+        assert!(is_expiring(&parse(&derive_expiring(b"secret", &rand::random::<[u8; 8]>())).expect("valid").id));
     }
 }

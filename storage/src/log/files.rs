@@ -112,6 +112,10 @@ impl Files {
         self.bytes.load(Ordering::Relaxed)
     }
 
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.vfs.space(&self.dir).map_or(u64::MAX, |space| space.free)
+    }
+
     pub(super) fn spares(&self) -> usize {
         self.spares.lock().files.len()
     }

@@ -47,16 +47,20 @@ pub(super) fn run_once(shared: &Shared) -> Result<(), LogError> {
     if shared.mark.has_unsynced_segment() {
         sync_mark(shared)?;
     }
-    shared
-        .files
-        .trim(shared.options.spare_segments, shared.options.segment_bytes)
-        .map_err(|error| segment_file_error(shared, &error))?;
+    let is_short = is_disk_short(shared);
+    shared.state.lock().segments.is_disk_short = is_short;
+    let spares = if is_short { 1 } else { shared.options.spare_segments };
+    shared.files.trim(spares, shared.options.segment_bytes).map_err(|error| segment_file_error(shared, &error))?;
     while move_chunk(shared)? {}
     Ok(())
 }
 
 /// Creates a spare segment file. A full disk is not an error until the segment is actually needed.
 fn prepare(shared: &Shared) -> Result<(), LogError> {
+    // Two files can take turns, if the log is purged in time.
+    if is_disk_short(shared) && shared.files.bytes() >= 2 * shared.options.segment_bytes {
+        return Ok(());
+    }
     match shared.files.prepare(shared.options.segment_bytes) {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
             tracing::warn!(%error, "failed to preallocate a log segment: out of disk space");
@@ -64,6 +68,10 @@ fn prepare(shared: &Shared) -> Result<(), LogError> {
         }
         other => other.map_err(|error| segment_file_error(shared, &error)),
     }
+}
+
+fn is_disk_short(shared: &Shared) -> bool {
+    shared.files.free_bytes() < 4 * shared.options.segment_bytes
 }
 
 /// Relocates one chunk of the oldest segment if needed. Returns whether to try another chunk immediately.

@@ -368,6 +368,11 @@ impl Log {
         self.owner.shared.files.bytes()
     }
 
+    /// Returns the free bytes on the log's disk, or `u64::MAX` if they cannot be measured.
+    pub fn free_bytes(&self) -> u64 {
+        self.owner.shared.files.free_bytes()
+    }
+
     /// Returns how long the current batch has been writing and syncing, or zero if the writer is idle.
     pub fn busy_for(&self) -> Duration {
         self.owner.shared.busy_since.lock().map_or(Duration::ZERO, |since| since.elapsed())

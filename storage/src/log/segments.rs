@@ -15,6 +15,8 @@ use super::group::Location;
 pub(super) struct Segments {
     used: BTreeMap<u64, Segment>,
     live_bytes: u64,
+    /// Whether the disk may have no space for further segments.
+    pub(super) is_disk_short: bool,
 }
 
 #[derive(Debug)]
@@ -84,10 +86,10 @@ impl Segments {
     }
 
     /// Returns whether the oldest segment should be compacted. That is the case when the total size of the segments in
-    /// use exceeds `2 * live bytes + 4 * segment size`.
+    /// use exceeds `2 * live bytes + 4 * segment size`, or one segment size while the disk is short.
     pub(super) fn is_sparse(&self) -> bool {
         let newest = self.used.values().next_back().map_or(0, |segment| segment.bytes);
         let used: u64 = self.used.values().map(|segment| segment.bytes).sum();
-        used > 2 * self.live_bytes + 4 * newest
+        used > 2 * self.live_bytes + if self.is_disk_short { 1 } else { 4 } * newest
     }
 }

@@ -86,6 +86,8 @@ tagged! {
         },
         /// A counter of runs by division, status and workflow type. `status` is an `enums.WorkflowExecutionStatus`.
         0x32 => RunCount { namespace: Id<'a>, division: Option<Text<'a>>, status: u8, workflow_type: Text<'a> },
+        /// A counter of what a namespace uses in this slot.
+        0x33 => Usage { namespace: Id<'a>, row: UsageRow },
         /// Marks a namespace as closed to a shard. Stored in the shard's first slot.
         0x40 => Fence { namespace: Id<'a> },
         /// The broker that enforces a task queue's concurrency limit (`LimitOwner`). Stored in the shard's first slot.
@@ -120,6 +122,8 @@ tagged! {
         0x6C => DeploymentVersion { namespace: Id<'a>, name: Text<'a>, build: Text<'a> },
         /// The concurrency limit of an activity task queue (`ConcurrencyLimit`).
         0x6D => ConcurrencyLimit { namespace: Id<'a>, queue: Text<'a> },
+        /// The namespaces that may call a Nexus endpoint (`EndpointCallers`). Without this row, all may.
+        0x6E => EndpointCallers { endpoint: Id<'a> },
 
         /// Operator settings for a task queue (`temporal.api.taskqueue.v1.TaskQueueConfig`). `kind` is a
         /// `node.TaskKind`. The tag is taken from the end of the meta group's range, 0x60 to 0x6F.
@@ -190,6 +194,16 @@ tagged! {
         0x01 => State,
         /// The slots that the group holds on this node (`Extent`).
         0x02 => Extent,
+    }
+}
+
+tagged! {
+    /// The counters in the [`Key::Usage`] table.
+    pub enum UsageRow {
+        /// Bytes of histories and state.
+        0x01 => StoredBytes,
+        /// Open runs.
+        0x02 => OpenRuns,
     }
 }
 

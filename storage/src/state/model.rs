@@ -351,7 +351,7 @@ impl StateStore for ModelStore {
         let state = self.state.read();
         state.check_running()?;
         let disk = state.durable.rows.iter().map(|(key, row)| key.len() + row.value.len()).sum::<usize>();
-        Ok(Usage { disk: disk as u64, unflushed: state.unflushed_bytes as u64, cache: 0 })
+        Ok(Usage { disk: disk as u64, unflushed: state.unflushed_bytes as u64, ..Usage::default() })
     }
 }
 

@@ -121,14 +121,21 @@ impl RocksStore {
     /// Fails with [`Error::Io`] if RocksDB or its background threads cannot be started.
     pub fn in_memory(options: RocksOptions) -> Result<Self> {
         let env = Env::mem_env().map_err(classify)?;
-        Self::open_in(Path::new("/state"), Mode::InMemory(env), options)
+        // The rocksdb crate creates the directory on disk even then, so it must be one that every system has already.
+        Self::open_in(Path::new("/dev"), Mode::InMemory(env), options)
     }
 
     fn open_in(directory: &Path, mode: Mode, options: RocksOptions) -> Result<Self> {
         let cache = tuning::cache(options.cache_bytes);
         let mut tuned = tuning::tuned(&options, &cache).map_err(classify)?;
-        if let Mode::InMemory(env) = &mode {
-            tuned.set_env(env);
+        match &mode {
+            Mode::InMemory(env) => tuned.set_env(env),
+            // The reclaimer enables them if the disk has the space.
+            Mode::ReadWrite | Mode::ReadOnly => tuned.set_disable_auto_compactions(true),
+        }
+        if let Ok(space) = RealVfs.space(directory) {
+            // Freeing a part of a blob file takes room for a copy of the rest.
+            tuned.set_blob_file_size((space.total / 100).clamp(1 << 20, 256 << 20));
         }
         let families = [(FAMILY, tuned.clone())];
         let db = match mode {
@@ -149,7 +156,8 @@ impl RocksStore {
         Ok(Self {
             throttle: CompactionThrottle::start(Arc::clone(&db), writer.written_rows()).map_err(failed)?,
             writer,
-            reclaimer: Reclaimer::start(Arc::clone(&db), directory.to_owned(), is_writable).map_err(failed)?,
+            reclaimer: Reclaimer::start(Arc::clone(&db), directory.to_owned(), matches!(mode, Mode::ReadWrite))
+                .map_err(failed)?,
             db,
             sst: tuned,
             cache,
@@ -421,6 +429,10 @@ impl StateStore for RocksStore {
         Ok(())
     }
 
+    fn compact(&self) -> Result<()> {
+        self.flush().map(|()| self.reclaimer.request(KeyRange::all()))
+    }
+
     fn verify(&self) -> Result<()> {
         self.verify_while(&|| true)
     }
@@ -455,6 +467,7 @@ impl StateStore for RocksStore {
         let blobs = blobs.map_err(|error| self.read_failed(error))?.unwrap_or(0);
         Ok(Usage {
             disk: self.property(properties::TOTAL_SST_FILES_SIZE)? + blobs,
+            compaction: reclaim::compaction_bytes(&self.db),
             unflushed: self.property(properties::SIZE_ALL_MEM_TABLES)? + self.writer.bytes_len() as u64,
             cache: self.cache.get_usage() as u64,
         })

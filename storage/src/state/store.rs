@@ -235,6 +235,15 @@ pub trait StateStore: Read + Sync + 'static {
     /// as for [`StateStore::write`].
     fn reclaim(&self, range: &KeyRange) -> Result<()>;
 
+    /// Frees the disk space of all deleted rows in the background, sooner than the store would by itself. Also
+    /// flushes all earlier writes.
+    ///
+    /// # Errors
+    /// As for [`StateStore::write`].
+    fn compact(&self) -> Result<()> {
+        self.flush()
+    }
+
     /// Scrubs the store: reads all data from disk and verifies its checksums.
     ///
     /// # Errors
@@ -301,6 +310,8 @@ pub struct Activity {
 pub struct Usage {
     /// Size of the data files.
     pub disk: u64,
+    /// Free disk space without which the store does not compact.
+    pub compaction: u64,
     /// Memory used by unflushed writes, including memory that views have pinned.
     pub unflushed: u64,
     /// Memory used by the block cache.

@@ -193,7 +193,7 @@ pub trait VfsFile: Debug + Send + Sync + 'static {
 /// The guard returned by [`Vfs::lock`]. Dropping it releases the lock.
 pub trait DirLock: Debug + Send + Sync {}
 
-/// Whether [`Vfs::open`] requires or creates the file.
+/// Whether [`Vfs::open`] requires or creates the file. Only its owner may access a new file (mode 0600).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Open {
     /// The file must exist.
@@ -204,8 +204,6 @@ pub enum Open {
     Create,
     /// The file is created and must not already exist.
     CreateNew,
-    /// Like `CreateNew`, but only the owner may access the file (mode 0600).
-    CreatePrivate,
 }
 
 /// The type of a directory entry.
@@ -256,7 +254,7 @@ pub fn create_temporary(
         }
         path = target.with_added_extension(format!("new{attempt}"));
     }
-    let file = vfs.open(&path, Open::CreatePrivate)?;
+    let file = vfs.open(&path, Open::CreateNew)?;
     Ok((path, file))
 }
 

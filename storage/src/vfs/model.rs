@@ -282,12 +282,12 @@ impl Vfs for ModelVfs {
         disk.powered()?;
         disk.parent_exists(path)?;
         let file = match (disk.names.get(path), how) {
-            (Some(_), Open::CreateNew | Open::CreatePrivate) => {
+            (Some(_), Open::CreateNew) => {
                 return Err(Error::new(ErrorKind::AlreadyExists, path.display().to_string()));
             }
             (Some(file), Open::Existing | Open::ReadOnly | Open::Create) => file,
             (None, Open::Existing | Open::ReadOnly) => return Err(not_found(path)),
-            (None, Open::Create | Open::CreateNew | Open::CreatePrivate) => {
+            (None, Open::Create | Open::CreateNew) => {
                 disk.change("create", path)?;
                 let file = disk.next_file;
                 disk.next_file += 1;

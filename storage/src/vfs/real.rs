@@ -3,7 +3,7 @@
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub struct RealVfs;
 impl Vfs for RealVfs {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn VfsFile>> {
         let mut options = OpenOptions::new();
-        options.read(true).write(true);
+        options.read(true).write(true).mode(0o600);
         match how {
             Open::Existing => {}
             Open::ReadOnly => options = read_only(),
@@ -33,9 +33,6 @@ impl Vfs for RealVfs {
             }
             Open::CreateNew => {
                 options.create_new(true);
-            }
-            Open::CreatePrivate => {
-                options.create_new(true).mode(0o600);
             }
         }
         Ok(Arc::new(RealFile(open_regular(&options, path).map_err(failed("open", path))?)))
@@ -89,7 +86,7 @@ impl Vfs for RealVfs {
             if let Some(parent) = parent {
                 self.create_dir_all(parent)?;
             }
-            match fs::create_dir(dir) {
+            match fs::DirBuilder::new().mode(0o700).create(dir) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
                 // The path is a file, or a symbolic link whose target is missing or inaccessible.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -116,7 +113,9 @@ impl Vfs for RealVfs {
     fn space(&self, dir: &Path) -> io::Result<Space> {
         let stat = rustix::fs::statvfs(dir).map_err(io::Error::from).map_err(failed("get the free space of", dir))?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        Ok(Space { free: bytes(stat.f_bavail), total: bytes(stat.f_blocks) })
+        // A disk without inodes is full too. Some file systems have no such limit, and report none at all.
+        let by_inodes = if stat.f_files > 0 && stat.f_favail < 4_096 { stat.f_favail << 20 } else { u64::MAX };
+        Ok(Space { free: bytes(stat.f_bavail).min(by_inodes), total: bytes(stat.f_blocks) })
     }
 
     fn lock(&self, dir: &Path) -> io::Result<Box<dyn DirLock>> {

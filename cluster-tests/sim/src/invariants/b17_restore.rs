@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone::backup::{PointRef, Repository, Rows};
+use bristlecone_machine::Usage;
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
 use bristlecone_storage::runtime::UnixNanos;
-use bristlecone_storage::state::keys::{self, Key, RunRow, SLOTS};
+use bristlecone_storage::state::keys::{self, EntityRow, Key, RunRow, SLOTS, UsageRow};
 use bristlecone_storage::state::{Direction, Limit, ModelOptions, ModelStore, Read, StateStore};
 use bristlecone_storage::vfs::ModelVfs;
 use bytes::Bytes;
@@ -99,14 +100,24 @@ fn check_writes(messages: &BTreeSet<String>, point: &PointRef, writes: &[Write])
 /// Counters are the rows that change if an entry is replayed twice or skipped.
 fn check_counters(rows: &[(Bytes, Bytes)]) -> anyhow::Result<()> {
     let (mut runs, mut counted) = (0_i64, 0_i64);
+    let (mut used, mut usage) = (Usage::default(), Usage::default());
     for (key, value) in rows {
+        let amount = || anyhow::Ok(i64::from_le_bytes(value[..].try_into()?));
         match Key::parse(key)?.1 {
             Key::Visibility { .. } => runs += 1,
-            Key::RunCount { .. } => counted += i64::from_le_bytes(value[..].try_into()?).abs(),
+            Key::RunCount { .. } => counted += amount()?.abs(),
+            Key::Run { row: RunRow::Head, .. } => used += Usage::of_run(&Message::decode(&value[..])?),
+            Key::Entity { row: EntityRow::ScheduleHead, .. } => {
+                used += Usage::of_schedule(&Message::decode(&value[..])?);
+            }
+            Key::Entity { row: EntityRow::Record, .. } => used += Usage::of_entity(&Message::decode(&value[..])?),
+            Key::Usage { row: UsageRow::StoredBytes, .. } => usage.stored_bytes += amount()?,
+            Key::Usage { row: UsageRow::OpenRuns, .. } => usage.open_runs += amount()?,
             _ => {}
         }
     }
     ensure!(runs == counted, "it has {runs} runs, but its counters add up to {counted}");
+    ensure!(used == usage, "it uses {used:?}, but its counters add up to {usage:?}");
     Ok(())
 }
 

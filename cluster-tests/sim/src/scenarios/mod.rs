@@ -20,6 +20,7 @@ mod isolated_leader;
 mod metadata;
 mod moves;
 mod nexus;
+mod one_way_link;
 mod recovery;
 mod redelivery;
 mod repair;
@@ -58,6 +59,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
+    ("restart-with-one-way-link", Some(Bug::ReadyWhileUnreachable)),
     ("follower-on-standby", Some(Bug::StandbyCounted)),
     ("follower-on-standby", Some(Bug::StandbyProlonged)),
     ("follower-on-standby", Some(Bug::LastCommitUnannounced)),
@@ -143,6 +145,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "read-on-isolated-leader" => isolated_leader::serves_no_read(&TestCluster::new(seed, 1).await?).await,
             "write-on-isolated-leader" => {
                 isolated_leader::acknowledges_no_write(&TestCluster::new(seed, 1).await?).await
+            }
+            "restart-with-one-way-link" => {
+                one_way_link::preferred_leader_restarts(&TestCluster::new(seed, 1).await?).await
             }
             "follower-on-standby" => standby::follower_on_standby(&TestCluster::new(seed, 1).await?).await,
             "tasks-during-slow-commit" => {

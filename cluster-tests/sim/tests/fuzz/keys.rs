@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use bristlecone_storage::state::keys::{
     Attribute, Double, EntityRow, GROUP_SLOT, GroupRow, Id, IndexValue, Key, META_SLOT, NODE_SLOT, OPEN, RunRow, Slot,
+    UsageRow,
 };
 
 use crate::target::{Target, Verdict};
@@ -47,6 +48,7 @@ fn corpus() -> Vec<(Slot, Key<'static>)> {
         index(Attribute::Named { name: "Amount".into() }, IndexValue::Double { value: Double(-1.5) }),
         index(Attribute::WorkflowType, IndexValue::Keyword { value: "Order".into() }),
         Key::RunCount { namespace: namespace(), division: Some("d".into()), status: 1, workflow_type: "t".into() },
+        Key::Usage { namespace: namespace(), row: UsageRow::StoredBytes },
         Key::Fence { namespace: namespace() },
     ];
     let mut all: Vec<_> = of_workflows.into_iter().map(|key| (3, key)).collect();

@@ -36,7 +36,7 @@ async fn keys_work_on_every_node_until_they_are_revoked_or_expire() {
     for command in ["key list", "key create mine --cluster --role admin", &format!("key revoke {id}")] {
         as_worker.fails(command, "admin").await;
     }
-    assert_error(&operator.run("key create k -n orders --role worker"), "give workers the write role");
+    assert_error(&operator.run("key create k -n orders --role worker"), "give workers the tasks role");
     operator.fails("key create k -n nowhere --role read", "nowhere").await;
     operator.fails("key create k -n temporal-system --role read", "use --cluster").await;
     operator.fails("key create k --cluster --role read --ttl 0", "lifetime must be between").await;

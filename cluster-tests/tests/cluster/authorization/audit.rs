@@ -2,13 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use bristlecone_cluster_tests::api::payloads;
+use bristlecone_cluster_tests::api::{execution, payloads};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
 use bristlecone_proto::admin::DrainNodeRequest;
 use bristlecone_proto::temporal::api::common::v1::Memo;
+use bristlecone_proto::temporal::api::enums::v1::WorkflowIdConflictPolicy;
+use bristlecone_proto::temporal::api::namespace::v1::NamespaceConfig;
+use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceRequest, RemoveSearchAttributesRequest};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    GetSystemInfoRequest, PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, RespondWorkflowTaskFailedRequest,
+    DeleteWorkflowExecutionRequest, GetSystemInfoRequest, PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse,
+    RespondWorkflowTaskFailedRequest, TerminateWorkflowExecutionRequest, UpdateNamespaceRequest,
 };
 use futures::{StreamExt, stream};
 use rustix::process::Signal;
@@ -124,7 +128,12 @@ async fn rotation(secured: &mut Secured, path: &Path) {
     node.signal(Signal::HUP);
     until("a new file", WAIT, || async { std::fs::metadata(path) }).await;
     root.code(&DrainNodeRequest { node_id: 79 }).await;
-    recorded(path, json!({"ids": {"node_id": "79"}})).await;
+    recorded(path, json!({"ids": {"node_id": "79"}, "outcome": "failed"})).await;
+
+    // The file is deleted without a signal, and its successor ends with a partial line.
+    std::fs::write(&rotated, "{}").and_then(|()| std::fs::rename(&rotated, path)).expect("replaced");
+    root.code(&DrainNodeRequest { node_id: 80 }).await;
+    recorded(path, json!({"ids": {"node_id": "80"}, "outcome": "started"})).await;
 }
 
 #[tokio::test]
@@ -152,6 +161,59 @@ async fn a_flood_of_anonymous_calls_uses_no_rate_limit_and_displaces_no_record()
     let series = "audit_records_dropped{kind=\"denied\",reason=\"rate_limited\"}";
     assert_eq!(scrape::metric(port, series).await, Some(dropped as f64));
     assert!(!scrape::get(port, "/metrics").await.expect("served").contains("label-"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_successful_change_is_missing_during_a_tenants_flood_or_after_a_crash() {
+    let (mut secured, path, _) = start_audited("audit-complete", &[]).await;
+    let (shop, bank) = (&secured.client(1, "shop", &["shop:admin"]), secured.client(1, "bank", &["bank:admin"]));
+    let noise = &message!(RemoveSearchAttributesRequest { namespace: SHOP });
+    stream::iter(0..1_500).for_each_concurrent(32, |_| async move { drop(shop.send(noise).await) }).await;
+    let retention = prost_types::Duration { seconds: 172_800, nanos: 0 };
+    let config = message!(NamespaceConfig { workflow_execution_retention_ttl: retention });
+    bank.send(&message!(UpdateNamespaceRequest { namespace: BANK, config: config })).await.expect("updated");
+    bank.send(&start(BANK, "w")).await.expect("started");
+    let workflow_id_conflict_policy = WorkflowIdConflictPolicy::TerminateExisting.into();
+    let replacing =
+        StartWorkflowExecutionRequest { workflow_id_conflict_policy, request_id: "again".into(), ..start(BANK, "w") };
+    bank.send(&replacing).await.expect("replaced");
+    let target = || execution("w", "");
+    bank.send(&message!(TerminateWorkflowExecutionRequest { namespace: BANK, workflow_execution: target() }))
+        .await
+        .expect("terminated");
+    bank.send(&message!(DeleteWorkflowExecutionRequest { namespace: BANK, workflow_execution: target() }))
+        .await
+        .expect("deleted");
+    secured.root().send(&message!(DeleteNamespaceRequest { namespace: BANK })).await.expect("deleted");
+    secured.cluster.kill_all();
+
+    let begun: Vec<Value> = records(&path).into_iter().filter(|record| record["outcome"] == "started").collect();
+    assert!(begun.iter().filter(|record| record["caller"] == "shop").count() >= 1_500);
+    let of_bank = begun.iter().filter(|record| record["namespace"] == BANK).skip(1);
+    let target = json!({"workflow_id": "w", "run_id": ""});
+    assert_eq!(
+        of_bank.map(|record| json!([record["method"], record["ids"]])).take(4).collect::<Value>(),
+        json!([["UpdateNamespace", {"retention": "172800s"}], ["StartWorkflowExecution", {"workflow_id": "w"}], ["TerminateWorkflowExecution", target], ["DeleteWorkflowExecution", target]])
+    );
+    assert_eq!(begun.last().expect("a record")["method"], "DeleteNamespace");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_join_is_recorded_and_a_call_without_a_record_fails() {
+    let mut cluster = Cluster::unstarted("audit-join", 2);
+    let path = cluster.node(1).dir.with_file_name("audit.log");
+    cluster.node(1).flags.push(format!("--audit-log={}", path.display()));
+    cluster.node(2).flags.push("--audit-log=/dev/full".to_owned());
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let record = recorded(&path, json!({"outcome": "ok", "method": "AdmitNode"})).await;
+    assert_eq!((&record["ids"]["name"], &record["ids"]["node_id"]), (&json!(cluster.node(2).name), &json!("2")));
+
+    let client = Client::new(&cluster.address(2));
+    let status =
+        client.send_once(&super::path::<RegisterNamespaceRequest>(), register(SHOP).encode_to_vec().into()).await;
+    assert!(status.is_err_and(|status| status.message().contains("cannot write its audit log")));
+    assert_eq!(client.code(&describe(SHOP)).await, Code::NotFound);
 }
 
 #[tokio::test]

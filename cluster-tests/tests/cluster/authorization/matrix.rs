@@ -45,7 +45,7 @@ fn expected(service: &str, method: &str) -> &'static str {
         (_, "AddSearchAttributes" | "RemoveSearchAttributes") => ADMINS,
         (_, "ListSearchAttributes") => READERS,
         (_, "SetConcurrencyLimit" | "UnsetConcurrencyLimit") => ADMINS,
-        (_, "DescribeConcurrencyLimit" | "ListConcurrencyLimits") => READERS,
+        (_, "DescribeConcurrencyLimit" | "ListConcurrencyLimits" | "DescribeUsage") => READERS,
         ("AdminService" | "OperatorService", _) => CLUSTER_ADMINS,
         _ if method.starts_with("Poll") && !method.ends_with("TaskQueue") => READERS,
         _ if READING_VERBS.iter().any(|verb| method.starts_with(verb)) => READERS,
@@ -122,6 +122,7 @@ async fn every_rpc_admits_exactly_the_expected_roles() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+    narrow_roles_allow_little(&secured, &rpcs, port).await;
 
     let mut statuses = Vec::new();
     for client in &clients {
@@ -133,6 +134,23 @@ async fn every_rpc_admits_exactly_the_expected_roles() {
     }
     denials_say_what_is_missing(&secured).await;
     anonymous_requests_are_not_read(&secured.anonymous(1)).await;
+}
+
+async fn narrow_roles_allow_little(secured: &Secured, rpcs: &[Rpc], port: u16) {
+    let [worker, scraper] = ["bank:tasks", "temporal-system:metrics"].map(|role| secured.client(1, role, &[role]));
+    for rpc in rpcs {
+        let name = rpc.method.as_str();
+        let is_open =
+            [EVERYONE, AUTHENTICATED].contains(&expected(rpc.service.rsplit('.').next().unwrap_or_default(), name));
+        let is_for_tasks = (name.starts_with("Poll") && name.ends_with("TaskQueue"))
+            || ((name.starts_with("Respond") || name.starts_with("Record")) && !name.ends_with("ById"))
+            || ["DescribeNamespace", "GetWorkflowExecutionHistory", "ResetStickyTaskQueue", "ShutdownWorker"]
+                .contains(&name);
+        assert_eq!(rpc.denial(&worker, BANK).await.is_none(), is_open || is_for_tasks, "{name}");
+        assert_eq!(rpc.denial(&worker, VOID).await.is_none(), is_open, "{name}");
+        assert_eq!(rpc.denial(&scraper, BANK).await.is_none(), is_open, "{name}");
+    }
+    assert_eq!([metrics_status(port, &worker).await, metrics_status(port, &scraper).await], ["403", "200"]);
 }
 
 async fn metrics_status(port: u16, client: &Client) -> String {

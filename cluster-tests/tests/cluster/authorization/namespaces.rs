@@ -259,7 +259,7 @@ async fn namespace_ids(secured: &Secured, Tenants { shop, bank }: &Tenants) {
     .await;
 }
 
-async fn workflow_task(client: &Client, namespace: &str, name: &str) -> Bytes {
+pub(super) async fn workflow_task(client: &Client, namespace: &str, name: &str) -> Bytes {
     until("a workflow task", WAIT, || async {
         let poll = message!(PollWorkflowTaskQueueRequest { namespace: namespace, task_queue: queue(name) });
         let task: PollWorkflowTaskQueueResponse = client.call(&poll).await?;
@@ -275,7 +275,13 @@ fn completion(token: &Bytes, (kind, attributes): (CommandType, Attributes)) -> R
 }
 
 /// Completes the first task of a workflow. After an election, the task may be dispatched again with a new token.
-async fn complete(client: &Client, mut token: Bytes, name: &str, namespace: &str, command: (CommandType, Attributes)) {
+pub(super) async fn complete(
+    client: &Client,
+    mut token: Bytes,
+    name: &str,
+    namespace: &str,
+    command: (CommandType, Attributes),
+) {
     while let Err(status) = client.send(&completion(&token, command.clone())).await {
         assert_eq!(status.code(), Code::NotFound, "{status:?}");
         if events(client, namespace, name).await.contains(&EventType::WorkflowTaskCompleted) {
@@ -285,11 +291,11 @@ async fn complete(client: &Client, mut token: Bytes, name: &str, namespace: &str
     }
 }
 
-fn history(namespace: &str, workflow_id: &str) -> GetWorkflowExecutionHistoryRequest {
+pub(super) fn history(namespace: &str, workflow_id: &str) -> GetWorkflowExecutionHistoryRequest {
     message!(GetWorkflowExecutionHistoryRequest { namespace: namespace, execution: execution(workflow_id, "") })
 }
 
-async fn events(client: &Client, namespace: &str, workflow_id: &str) -> Vec<EventType> {
+pub(super) async fn events(client: &Client, namespace: &str, workflow_id: &str) -> Vec<EventType> {
     let page: GetWorkflowExecutionHistoryResponse = client.call(&history(namespace, workflow_id)).await.expect("found");
     page.history.unwrap_or_default().events.into_iter().map(|event| event.event_type()).collect()
 }

@@ -9,6 +9,8 @@ use tokio::net::TcpStream;
 
 use super::*;
 
+const SECRETS: &str = "cookie: session=1\r\nproxy-authorization: Basic YTpi\r\n";
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
     let mut secured = Secured::unstarted("authorization-nexus", 1, &[]);
@@ -36,7 +38,8 @@ async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
         let poll =
             message!(PollNexusTaskQueueRequest { namespace: SHOP, task_queue: message!(TaskQueue { name: "q" }) });
         let task: PollNexusTaskQueueResponse = own.call(&poll).await.expect("a task");
-        assert!(!task.request.expect("a request").header.contains_key("authorization"));
+        let header = task.request.expect("a request").header;
+        assert!(["authorization", "cookie", "proxy-authorization"].iter().all(|name| !header.contains_key(*name)));
         let done =
             message!(RespondNexusTaskCompletedRequest { task_token: task.task_token, response: Response::default() });
         other.denied(&done).await;
@@ -49,7 +52,7 @@ async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
 /// Sends an empty request and returns its status, retrying while the node is unavailable.
 async fn post(address: &str, path: &str, token: Option<&str>) -> u16 {
     let credentials = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
-    let request = format!("POST {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{credentials}\r\n");
+    let request = format!("POST {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{credentials}{SECRETS}\r\n");
     until(path, WAIT, || async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(request.as_bytes()).await?;
@@ -57,6 +60,7 @@ async fn post(address: &str, path: &str, token: Option<&str>) -> u16 {
         stream.read_to_string(&mut response).await?;
         let status: u16 = response.split(' ').nth(1).unwrap_or_default().parse()?;
         ensure!(status != 503, "{response}");
+        assert!(response.contains("content-security-policy: sandbox") && response.contains("nosniff"), "{response}");
         Ok(status)
     })
     .await

@@ -15,6 +15,7 @@ const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
 const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
@@ -66,6 +67,12 @@ impl Http2 {
             }
         }
         self.send(HEADERS, END_HEADERS, stream, &block).await;
+    }
+
+    /// Begins a call and overflows its window, which makes the server reset it.
+    pub async fn provoke_reset(&mut self, stream: u32) {
+        self.begin(stream, HEALTH_CHECK).await;
+        self.send(WINDOW_UPDATE, 0, stream, &ANY_STREAM.to_be_bytes()).await;
     }
 
     /// Sends the message of a call.

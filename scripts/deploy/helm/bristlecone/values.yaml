@@ -96,6 +96,8 @@ objectStorage:
 
 # docs/archival.md. Each namespace turns archival on for itself.
 archival:
+  # A Secret whose `key` is a file from `bristlecone backup generate-key`. It encrypts archives.
+  existingKeySecret: ""
   # Where namespaces archive to unless they name a URI, such as s3://bucket/archive.
   uri: ""
   # Further URIs at or below which namespaces may archive.

@@ -1,8 +1,8 @@
-// The settings and search attributes of one namespace.
+// The settings, usage and search attributes of one namespace.
 
 import { rpc } from '../lib/api.js';
 import { h, replace } from '../lib/dom.js';
-import { enumName, formatBytes, formatDuration } from '../lib/format.js';
+import { enumName, formatBytes, formatCount, formatDuration } from '../lib/format.js';
 import { href } from '../lib/router.js';
 import { badge, card, idText, keyValues, live, pageHeader, table } from '../lib/ui.js';
 import { stateBadge } from './namespaces.js';
@@ -17,12 +17,14 @@ export function render(root, { params: { namespace }, signal }) {
     crumbs: [{ label: 'Namespaces', href: href('namespaces') }],
     actions: h('a', { class: 'button', href: href('namespaces', namespace, 'workflows') }, 'Open workflows'),
   }), body);
+  const call = (method) => rpc(method, { namespace }, { signal });
+  // Usage is not counted until an upgrade is finalized.
   const load = () => Promise.all(
-    ['DescribeNamespace', 'ListSearchAttributes'].map((method) => rpc(method, { namespace }, { signal })));
+    [call('DescribeNamespace'), call('ListSearchAttributes'), call('DescribeUsage').catch(() => null)]);
   live(body, { load, view, ms: REFRESH_MS, signal });
 }
 
-function view([{ namespaceInfo: info, config = {} }, attributes]) {
+function view([{ namespaceInfo: info, config = {} }, attributes, usage]) {
   const data = Object.entries(info.data ?? {}).sort();
   return [
     h('div', { class: 'columns' },
@@ -38,11 +40,21 @@ function view([{ namespaceInfo: info, config = {} }, attributes]) {
         ['History archival', archival(config.historyArchivalState, config.historyArchivalUri)],
         ['Visibility archival', archival(config.visibilityArchivalState, config.visibilityArchivalUri)],
       ]))),
+    usage && usageCard(usage.namespaces[0]),
     data.length > 0 && card({ title: 'Data' }, keyValues(data)),
     h('div', { class: 'columns top-aligned' },
       attributesCard('Custom search attributes', attributes.customAttributes),
       attributesCard('Built-in search attributes', attributes.systemAttributes)),
   ];
+}
+
+function usageCard({ storedBytes, storedBytesMax, openWorkflows, openWorkflowsMax }) {
+  const show = (format, used = 0, max = null) => (max === null ? `${format(Number(used))}, no quota`
+    : [`${format(Number(used))} of ${format(Number(max))} `, Number(used) >= Number(max) && badge('Full', 'warning')]);
+  return card({ title: 'Usage' }, keyValues([
+    ['Stored', show(formatBytes, storedBytes, storedBytesMax)],
+    ['Open workflows', show(formatCount, openWorkflows, openWorkflowsMax)],
+  ]));
 }
 
 function archival(state, uri) {

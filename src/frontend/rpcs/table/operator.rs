@@ -51,7 +51,7 @@ rpcs! {
         DeleteNexusEndpoint {
             types: DeleteNexusEndpointRequest => DeleteNexusEndpointResponse,
             handler: delete_nexus_endpoint, status: Served,
-            permission: ClusterAdmin, target: deleted_endpoint,
+            permission: ClusterAdmin, target: id(id),
             scope: Cluster, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
         }
         GetNexusEndpoint {

@@ -46,7 +46,7 @@ rpcs! {
         UpdateNamespace {
             types: UpdateNamespaceRequest => UpdateNamespaceResponse,
             handler: update_namespace, status: Partly("local namespaces only"),
-            permission: NamespaceAdmin,
+            permission: NamespaceAdmin, target: updated_namespace,
             scope: Namespace, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
         }
         DeprecateNamespace {
@@ -58,7 +58,7 @@ rpcs! {
         StartWorkflowExecution {
             types: StartWorkflowExecutionRequest => StartWorkflowExecutionResponse,
             handler: start_workflow_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: start,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Cached, long_poll: Never,
         }
         SignalWorkflowExecution {
@@ -70,7 +70,7 @@ rpcs! {
         SignalWithStartWorkflowExecution {
             types: SignalWithStartWorkflowExecutionRequest => SignalWithStartWorkflowExecutionResponse,
             handler: signal_with_start_workflow_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: signal_with_start,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Cached, long_poll: Never,
         }
         RequestCancelWorkflowExecution {
@@ -83,14 +83,14 @@ rpcs! {
         TerminateWorkflowExecution {
             types: TerminateWorkflowExecutionRequest => TerminateWorkflowExecutionResponse,
             handler: terminate_workflow_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: execution(workflow_execution),
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
         DeleteWorkflowExecution {
             types: DeleteWorkflowExecutionRequest => DeleteWorkflowExecutionResponse,
             handler: delete_workflow_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: execution(workflow_execution),
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
@@ -213,7 +213,7 @@ rpcs! {
         ResetActivity {
             types: ResetActivityRequest => ResetActivityResponse,
             handler: reset_activity, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: execution(execution),
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
@@ -240,7 +240,7 @@ rpcs! {
         DeleteWorkflowRule {
             types: DeleteWorkflowRuleRequest => DeleteWorkflowRuleResponse,
             handler: delete_workflow_rule, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: id(rule_id),
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Write, long_poll: Never,
             held: Accepted,
         }
@@ -311,14 +311,14 @@ rpcs! {
         TerminateNexusOperationExecution {
             types: TerminateNexusOperationExecutionRequest => TerminateNexusOperationExecutionResponse,
             handler: terminate_nexus_operation_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: id(operation_id),
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
         DeleteNexusOperationExecution {
             types: DeleteNexusOperationExecutionRequest => DeleteNexusOperationExecutionResponse,
             handler: delete_nexus_operation_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: id(operation_id),
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
@@ -362,14 +362,14 @@ rpcs! {
         TerminateActivityExecution {
             types: TerminateActivityExecutionRequest => TerminateActivityExecutionResponse,
             handler: terminate_activity_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: id(activity_id),
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
         DeleteActivityExecution {
             types: DeleteActivityExecutionRequest => DeleteActivityExecutionResponse,
             handler: delete_activity_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: id(activity_id),
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
@@ -390,7 +390,7 @@ rpcs! {
         ResetActivityExecution {
             types: ResetActivityExecutionRequest => ResetActivityExecutionResponse,
             handler: reset_activity_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: id(activity_id),
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
@@ -422,13 +422,13 @@ rpcs! {
         ExecuteMultiOperation {
             types: ExecuteMultiOperationRequest => ExecuteMultiOperationResponse,
             handler: execute_multi_operation, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: multi_operation,
             scope: Namespace, quota: Execution(1), priority: Waiter, metadata: Cached, long_poll: Event,
         }
         ResetWorkflowExecution {
             types: ResetWorkflowExecutionRequest => ResetWorkflowExecutionResponse,
             handler: reset_workflow_execution, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: execution(workflow_execution),
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
@@ -542,13 +542,13 @@ rpcs! {
         StartBatchOperation {
             types: StartBatchOperationRequest => StartBatchOperationResponse,
             handler: start_batch_operation, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: batch,
             scope: Namespace, quota: Execution(1), priority: Start, metadata: Read, long_poll: Never,
         }
         StopBatchOperation {
             types: StopBatchOperationRequest => StopBatchOperationResponse,
             handler: stop_batch_operation, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: id(job_id),
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Cached, long_poll: Never,
             held: Accepted,
         }
@@ -651,14 +651,14 @@ rpcs! {
         DeleteWorkerDeploymentVersion {
             types: DeleteWorkerDeploymentVersionRequest => DeleteWorkerDeploymentVersionResponse,
             handler: delete_worker_deployment_version, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: deployment_version,
             scope: Namespace, quota: Metadata, priority: Normal, metadata: Write, long_poll: Never,
             held: Accepted,
         }
         DeleteWorkerDeployment {
             types: DeleteWorkerDeploymentRequest => DeleteWorkerDeploymentResponse,
             handler: delete_worker_deployment, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: id(deployment_name),
             scope: Namespace, quota: Execution(2), priority: Normal, metadata: Write, long_poll: Never,
             held: Accepted,
         }
@@ -710,7 +710,7 @@ rpcs! {
         DeleteSchedule {
             types: DeleteScheduleRequest => DeleteScheduleResponse,
             handler: delete_schedule, status: Served,
-            permission: NamespaceWrite,
+            permission: NamespaceWrite, target: id(schedule_id),
             scope: Namespace, quota: Execution(2), priority: Completion, metadata: Cached, long_poll: Never,
             held: Accepted,
         }

@@ -16,6 +16,8 @@ use crate::archive::{self, Archive};
 /// A run that has been due for this many nanoseconds may have been uploaded and deleted already: by a round that failed
 /// later, or by the cluster that this one was restored from. Other runs save the request.
 const LATE: UnixNanos = 2_000_000_000;
+/// Concurrent lookups of tombstones. Unlike uploads they hold no data, and every run of a backlog needs one.
+const LOOKUPS_MAX: usize = 4 * UPLOADS_MAX;
 
 impl Round<'_> {
     /// Corrects `closed.archived` of the expired runs, and returns the runs that are not delayed.
@@ -34,13 +36,15 @@ impl Round<'_> {
     /// Counts the parts of runs that an operator has deleted from the archive as archived, and returns the runs that are
     /// not delayed.
     pub(super) async fn skip_deleted(&self, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
-        if self.wanted.history {
-            let uri = &self.namespace.history_archival_uri;
-            candidates = self.skip_deleted_part(uri, |parts| &mut parts.history, candidates).await;
+        let (history, visibility) = (&self.namespace.history_archival_uri, &self.namespace.visibility_archival_uri);
+        if history == visibility {
+            return self.skip_deleted_parts(history, self.wanted, candidates).await;
         }
-        if self.wanted.visibility {
-            let uri = &self.namespace.visibility_archival_uri;
-            candidates = self.skip_deleted_part(uri, |parts| &mut parts.visibility, candidates).await;
+        for (uri, parts) in [
+            (history, ArchiveParts { visibility: false, ..self.wanted }),
+            (visibility, ArchiveParts { history: false, ..self.wanted }),
+        ] {
+            candidates = self.skip_deleted_parts(uri, parts, candidates).await;
         }
         candidates
     }
@@ -117,16 +121,12 @@ impl Round<'_> {
         candidates
     }
 
-    async fn skip_deleted_part(
-        &self,
-        uri: &str,
-        part: fn(&mut ArchiveParts) -> &mut bool,
-        candidates: Vec<Candidate>,
-    ) -> Vec<Candidate> {
+    async fn skip_deleted_parts(&self, uri: &str, parts: ArchiveParts, candidates: Vec<Candidate>) -> Vec<Candidate> {
         let late = self.archiver.ctx.time().saturating_sub(LATE);
+        let lacks_part = |has: ArchiveParts| (parts.history && !has.history) || (parts.visibility && !has.visibility);
         let (suspects, mut others): (Vec<_>, Vec<_>) = candidates
             .into_iter()
-            .partition(|it| (it.closed.is_expired || it.run.due < late) && !*part(&mut { it.closed.archived }));
+            .partition(|it| (it.closed.is_expired || it.run.due < late) && lacks_part(it.closed.archived));
         let Some(archive) = self.open(uri, &suspects).await else { return others };
         let archive = &archive;
         let check = |mut it: Candidate| async move {
@@ -134,11 +134,13 @@ impl Round<'_> {
                 self.delay(&it.run, "");
                 return None;
             }
-            let is_deleted = archive.is_deleted(&it.identity()).await;
-            *part(&mut it.closed.archived) = is_deleted.inspect_err(|error| self.delay(&it.run, error)).ok()?;
+            if archive.is_deleted(&it.identity()).await.inspect_err(|error| self.delay(&it.run, error)).ok()? {
+                it.closed.archived.history |= parts.history;
+                it.closed.archived.visibility |= parts.visibility;
+            }
             Some(it)
         };
-        let checked: Vec<_> = stream::iter(suspects).map(check).buffer_unordered(UPLOADS_MAX).collect().await;
+        let checked: Vec<_> = stream::iter(suspects).map(check).buffer_unordered(LOOKUPS_MAX).collect().await;
         others.extend(checked.into_iter().flatten());
         others
     }

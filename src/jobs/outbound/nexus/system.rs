@@ -34,7 +34,7 @@ async fn send(call: &Call<'_>, loaded: &Loaded, deadline: Instant) -> Result<Res
     let (caller, request_id) = (&call.entity, &loaded.operation.request_id);
     let namespace = call.services.ctx.metadata.view().namespace_by_id(&caller.namespace_id).cloned();
     let namespace = namespace.ok_or_else(|| reply::namespace_not_found(&caller.namespace))?;
-    let mut request = decode_input(loaded.input.as_ref(), proto_json::from_slice)?;
+    let mut request = decode_input(loaded.input.as_ref(), proto_json::decode_nested)?;
     request.namespace.clone_from(&caller.namespace);
     request.request_id.clone_from(request_id);
     request.links = vec![link_to_caller(call)];

@@ -8,14 +8,14 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use bristlecone_proto::record;
+use bristlecone_proto::{Feature, record};
 
 use super::{Draft, PendingHistory};
 use crate::entity::row::Row;
 use crate::entity::{Due, DueKind, Run, Schedule};
-use crate::entity::{archival, calls, deadline, places, tasks, visibility};
+use crate::entity::{archival, calls, deadline, places, tasks, usage, visibility};
 use crate::time::nanos;
-use crate::{activity, nexus, schedule};
+use crate::{Usage, activity, nexus, schedule};
 
 impl Draft<'_> {
     /// Returns the step's row changes.
@@ -23,6 +23,10 @@ impl Draft<'_> {
         let mut rows = Vec::with_capacity(8);
         self.align_record();
         self.make_closed_runs_due();
+        let is_counted = self.ctx.has_feature(Feature::Quotas);
+        if is_counted {
+            rows.extend(Some(self.count_usage()).filter(|change| !change.is_zero()).map(Row::Usage));
+        }
         for (run_id, writing) in core::mem::take(&mut self.writing) {
             self.index_due(&run_id);
             self.run_rows(&run_id, writing, &mut rows);
@@ -41,6 +45,7 @@ impl Draft<'_> {
         }
         if self.drops_run_counts {
             rows.push(Row::DropRunCounts);
+            rows.extend(is_counted.then_some(Row::DropUsage));
         }
         rows
     }
@@ -77,6 +82,35 @@ impl Draft<'_> {
                 archival::make_due(self, &run_id);
             }
         }
+    }
+
+    /// Records the size of each changed run and schedule in its head, and returns the change of the counters.
+    fn count_usage(&mut self) -> Usage {
+        let of = |run: Option<&Arc<Run>>| run.map(|run| Usage::of_run(&run.head)).unwrap_or_default();
+        let mut change = Usage::default();
+        for run_id in self.writing.keys().filter(|run_id| !self.purged.contains(run_id)) {
+            let Some(run) = self.entity.runs.get_mut(run_id) else { continue };
+            Arc::make_mut(run).head.counted_bytes = usage::run_bytes(&run.head);
+            change += of(Some(run)) - of(self.before.runs.get(run_id));
+        }
+        for run_id in &self.purged {
+            change = change - of(self.before.runs.get(run_id));
+        }
+        let callback_bytes = usage::callback_bytes(&self.entity, &self.callback_results);
+        if let Some(record) = &mut self.entity.record {
+            record.counted_bytes = callback_bytes;
+            change += Usage::of_entity(record);
+        }
+        change = change - self.before.record.as_ref().map(Usage::of_entity).unwrap_or_default();
+        let before = self.before.schedule.as_ref();
+        if let Some(now) = &mut self.entity.schedule
+            && before
+                .is_none_or(|it| (&it.head, &it.result, &it.definition) != (&now.head, &now.result, &now.definition))
+        {
+            now.head.counted_bytes = usage::schedule_bytes(now);
+        }
+        let of = |schedule: Option<&Schedule>| schedule.map(|it| Usage::of_schedule(&it.head)).unwrap_or_default();
+        change + of(self.entity.schedule.as_ref()) - of(before)
     }
 
     /// Updates the run's index of due times for the activities, timers and Nexus operations that changed.

@@ -97,6 +97,7 @@ fn replayable_head(run: &Run) -> record::Head {
         visibility_archived: false,
         archive_records_key: String::new(),
         expired_retention: 0,
+        counted_bytes: 0,
         task_id_base: 0,
         transitions: 0,
         sticky: None,

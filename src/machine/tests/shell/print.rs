@@ -278,6 +278,7 @@ fn row_lines(row: &Row) -> Vec<String> {
         }
         Row::Place { scheduled_event_id, place: None, .. } => vec![format!("-place {scheduled_event_id}")],
         Row::ArchiveDue { run_id, is_due, .. } => vec![format!("{}archive {run_id}", if *is_due { '+' } else { '-' })],
+        Row::Usage(_) | Row::DropUsage => Vec::new(),
         Row::DropRunCounts => vec!["-counts".to_string()],
         Row::PurgeRun { run_id } => vec![format!("purge {run_id}")],
     }

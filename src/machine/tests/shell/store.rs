@@ -76,7 +76,7 @@ impl Store {
                 };
                 assert_eq!(visibility, *before, "the previous visibility record does not match");
             }
-            Row::ArchiveDue { .. } | Row::DropRunCounts => {}
+            Row::ArchiveDue { .. } | Row::Usage(_) | Row::DropUsage | Row::DropRunCounts => {}
             Row::PurgeRun { run_id } => {
                 assert!(self.places.iter().all(|(run, _)| run != run_id), "a purged run holds a place");
                 self.rows.retain(|(run, _), _| run != run_id);
@@ -206,6 +206,8 @@ fn locate(row: &Row) -> (String, Key, bool) {
         | Row::Visibility { .. }
         | Row::ArchiveDue { .. }
         | Row::PurgeRun { .. }
+        | Row::Usage(_)
+        | Row::DropUsage
         | Row::DropRunCounts => {
             unreachable!("handled by apply_one")
         }

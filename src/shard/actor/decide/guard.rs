@@ -8,7 +8,10 @@ use bristlecone_proto::entity::Input;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_storage::runtime::panic_message;
 
+use super::growth;
+use crate::config::QuotaSettings;
 use crate::loader::WrittenHistory;
+use crate::metadata::NamespaceEntry;
 use crate::shard::actor::Actor;
 use crate::shard::erase::Target;
 use crate::shard::limits::Unwritable;
@@ -65,11 +68,14 @@ impl Actor {
     /// # Errors
     /// - `Quarantined`: the rows do not fit, and the input cannot be rejected.
     /// - `StateTooLarge`: the step was dropped because of the memory budget.
+    /// - `NoRoom`: the step was dropped because of a quota or a full disk.
     pub(super) fn append_step(
         &mut self,
         key: &EntityKey,
         input: &Input,
         step: Step,
+        namespace: &NamespaceEntry,
+        quotas: QuotaSettings,
     ) -> Result<(Step, Vec<WrittenHistory>), CallError> {
         if step.rows.is_empty() {
             return Ok((step, Vec::new()));
@@ -89,6 +95,17 @@ impl Actor {
                     batch.roll_back(savepoint);
                     metrics::counter!("shard_steps_over_limit").increment(1);
                     return Err(error);
+                }
+                let change = growth::change(&step);
+                if let Some(work) = growth::work(input, &step, change, batch.bytes_len() - start)
+                    && let Err(error) = self.quotas.check(key.namespace_id(), quotas, work, change)
+                {
+                    batch.roll_back(savepoint);
+                    namespace.metrics.counter("quota_rejections", &[("quota", error.label())], &[]).increment(1);
+                    return Err(CallError::NoRoom(error));
+                }
+                if !change.is_zero() {
+                    self.quotas.add(key.namespace_id(), quotas, change);
                 }
                 return Ok((step, written));
             }
@@ -125,7 +142,7 @@ fn is_sampled(entity: &Entity, seed: u128) -> bool {
 ///
 /// Inputs from clients can be rejected. Starts, signals and cancellations from other entities can be rejected too,
 /// because their sender records the rejection as a failure.
-fn cannot_be_rejected(kind: &Kind) -> bool {
+pub(super) fn cannot_be_rejected(kind: &Kind) -> bool {
     machine::ends_quarantine(kind)
         || matches!(
             kind,

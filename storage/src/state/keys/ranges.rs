@@ -243,6 +243,11 @@ pub fn run_counts(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x32).with(&Id::new(namespace_id)).range()
 }
 
+/// Returns the range of all usage counters in a slot.
+pub fn usage(slot: Slot) -> KeyRange {
+    table(slot, 0x33)
+}
+
 /// Returns the range of one table in a slot. `table` is the tag of a [`super::Key`] variant.
 pub fn table(slot: Slot, table: u8) -> KeyRange {
     Prefix::new(slot, table).range()

@@ -135,6 +135,7 @@ fn key() -> impl Strategy<Value = Key<'static>> {
             status,
             workflow_type
         }),
+        id().prop_map(|namespace| Key::Usage { namespace, row: UsageRow::OpenRuns }),
         id().prop_map(|namespace| Key::Fence { namespace }),
         (id(), text(), id(), number()).prop_map(|(namespace, workflow, run, event)| Key::Place {
             namespace,
@@ -151,6 +152,7 @@ fn key() -> impl Strategy<Value = Key<'static>> {
         text().prop_map(|name| Key::NamespaceName { name }),
         text().prop_map(|request| Key::NodeRequest { request }),
         id().prop_map(|endpoint| Key::NexusEndpoint { endpoint }),
+        id().prop_map(|endpoint| Key::EndpointCallers { endpoint }),
         text().prop_map(|id| Key::ApiKey { id }),
         Just(Key::PeerCredentials),
         Just(Key::Backup),
@@ -170,9 +172,9 @@ fn slot() -> impl Strategy<Value = Slot> {
     prop_oneof![0u16..3, Just(255), Just(256), Just(SLOTS - 1), Just(META_SLOT), Just(GROUP_SLOT), Just(NODE_SLOT)]
 }
 
-const TABLES: [u8; 34] = [
-    0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x30, 0x31, 0x32, 0x40, 0x42, 0x60, 0x61,
-    0x62, 0x63, 0x64, 0x65, 0x66, 0x67, 0x68, 0x69, 0x6A, 0x6B, 0x6C, 0x6D, 0x6F, 0x70, 0x78,
+const TABLES: [u8; 36] = [
+    0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x30, 0x31, 0x32, 0x33, 0x40, 0x42, 0x60,
+    0x61, 0x62, 0x63, 0x64, 0x65, 0x66, 0x67, 0x68, 0x69, 0x6A, 0x6B, 0x6C, 0x6D, 0x6E, 0x6F, 0x70, 0x78,
 ];
 
 proptest! {

@@ -1,9 +1,12 @@
-//! Frees the disk space of deleted ranges in the background.
+//! Frees the disk space of deleted rows in the background, and keeps compactions within the free space.
 //!
 //! # Contract
 //! This only compacts, so it changes no row and blocks no write. Compacting a range frees its table files. A blob file
 //! holds the large values of all slots, so it is freed only when the other values have been copied out of it. The disk
 //! may be nearly full, so that happens in rounds which each use at most half of the free space.
+//!
+//! A compaction that fills the disk stops the store. So RocksDB's own compactions copy only as many blob files as fit,
+//! and are suspended while not even their table files would.
 //!
 //! A marker file exists while there is work. After a restart the ranges are unknown, so all keys are compacted.
 
@@ -25,9 +28,12 @@ use crate::vfs::{RealVfs, Vfs};
 
 /// The marker file. It is not synced, because losing it only leaves the space to RocksDB's own compactions.
 const MARKER: &str = "RECLAIMING";
-/// How often to check whether the views that predate a deletion have closed.
-const VIEW_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Blob files are rewritten if at least this percentage of the store is garbage in them.
+/// How often to check the free space, and whether the views that predate a deletion have closed.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The most table files that one compaction writes, in bytes: level 0 and the level below it.
+const COMPACTION_BYTES_MAX: u64 = 600 << 20;
+/// Blob files are rewritten if at least this percentage of the store is garbage in them, or if the garbage
+/// is a quarter of the free space.
 const GARBAGE_PERCENT_MIN: u64 = 5;
 /// The most data that one compaction should rewrite, because RocksDB's own compactions wait for it.
 const PART_BYTES_MAX: u64 = 512 << 20;
@@ -38,18 +44,17 @@ pub(super) struct Reclaimer {
     thread: Option<(mpsc::Sender<Deletion>, JoinHandle<()>)>,
 }
 
-/// A deleted range, and a sequence number at which its rows are gone. There is one for each removed replica.
+/// A range with deleted rows, and a sequence number at which they are gone.
 type Deletion = (KeyRange, u64);
 
 impl Reclaimer {
-    /// Starts the thread for the database in `directory`. If that `is_writable`, interrupted work continues.
-    pub fn start(db: Arc<DB>, directory: PathBuf, is_writable: bool) -> io::Result<Self> {
+    /// Starts the thread for the database in `directory`. It has work only if that is writable and `is_on_disk`.
+    pub fn start(db: Arc<DB>, directory: PathBuf, is_on_disk: bool) -> io::Result<Self> {
         let (sender, requests) = mpsc::channel();
-        let worker = Worker { db: Arc::clone(&db), directory };
-        if is_writable && worker.directory.join(MARKER).exists() {
-            for part in divide_keys(worker.stored_bytes(), PART_BYTES_MAX) {
-                drop(sender.send((part, 0)));
-            }
+        let mut worker = Worker { db: Arc::clone(&db), directory, is_on_disk, allowed: None };
+        worker.limit_compactions();
+        if is_on_disk && worker.directory.join(MARKER).exists() {
+            drop(sender.send((KeyRange::all(), 0)));
         }
         let thread = thread::Builder::new().name("state-reclaim".into()).spawn(move || worker.run(&requests))?;
         Ok(Self { db, thread: Some((sender, thread)) })
@@ -77,19 +82,27 @@ impl Drop for Reclaimer {
 struct Worker {
     db: Arc<DB>,
     directory: PathBuf,
+    is_on_disk: bool,
+    /// The share of the blob files that RocksDB's own compactions may copy, or `None` while they are suspended.
+    allowed: Option<f64>,
 }
 
 impl Worker {
-    fn run(&self, requests: &mpsc::Receiver<Deletion>) {
+    fn run(mut self, requests: &mpsc::Receiver<Deletion>) {
         let (mut waiting, marker): (Vec<Deletion>, _) = (Vec::new(), self.directory.join(MARKER));
         loop {
-            match requests.recv_timeout(if waiting.is_empty() { Duration::MAX } else { VIEW_CHECK_INTERVAL }) {
+            match requests.recv_timeout(CHECK_INTERVAL) {
                 Ok(deletion) => waiting.extend(requests.try_iter().chain([deletion])),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            // A full disk, which may refuse even this file, is no reason not to free space.
-            drop(fs::write(&marker, []));
+            if !self.limit_compactions() || waiting.is_empty() {
+                continue;
+            }
+            if self.is_on_disk {
+                // A full disk, which may refuse even this file, is no reason not to free space.
+                drop(fs::write(&marker, []));
+            }
             // A compaction keeps the rows that an open view can see.
             let oldest_view = self.property(c"rocksdb.oldest-snapshot-sequence");
             let is_due = |(_, deleted): &mut Deletion| oldest_view == 0 || oldest_view >= *deleted;
@@ -97,7 +110,9 @@ impl Worker {
             if due.is_empty() {
                 continue;
             }
-            for (range, _) in due {
+            let is_all = due.iter().any(|(range, _)| *range == KeyRange::all());
+            let ranges = due.into_iter().map(|(range, _)| range).collect();
+            for range in if is_all { divide_keys(self.stored_bytes(), PART_BYTES_MAX) } else { ranges } {
                 self.compact(&range, 0.0);
             }
             let outcome = self.rewrite_blob_files();
@@ -105,17 +120,40 @@ impl Worker {
                 // The compactions were cancelled.
                 (Err(TryRecvError::Disconnected), _) => return,
                 (Ok(deletion), _) => waiting.push(deletion),
-                (_, Err(error)) => tracing::warn!(%error, "failed to free the disk space of a removed replica"),
+                (_, Err(error)) => tracing::warn!(%error, "failed to free the disk space of deleted rows"),
                 (_, Ok(())) if waiting.is_empty() => drop(fs::remove_file(&marker)),
                 (_, Ok(())) => {}
             }
         }
     }
 
+    /// Adjusts RocksDB's own compactions to the free space. Returns whether there is enough for any compaction.
+    fn limit_compactions(&mut self) -> bool {
+        if !self.is_on_disk {
+            return true;
+        }
+        let free = RealVfs.space(&self.directory).map_or(u64::MAX, |space| space.free);
+        let allowed = free.checked_sub(compaction_bytes(&self.db)).map(|left| {
+            let fitting = left as f64 / 2.0 / (self.property(c"rocksdb.live-blob-file-size") + 1) as f64;
+            // Round down, because each change writes an options file.
+            ((fitting * 100.0).floor() / 100.0).min(BLOB_GC_SHARE)
+        });
+        if std::mem::replace(&mut self.allowed, allowed) != allowed {
+            self.set_blob_share(allowed.unwrap_or(0.0));
+            drop(self.db.set_options(&[("disable_auto_compactions", &allowed.is_none().to_string())]));
+        }
+        allowed.is_some()
+    }
+
+    fn set_blob_share(&self, share: f64) {
+        // RocksDB applies an option even if it cannot write its options file, and that file is never read.
+        drop(self.db.set_options(&[("blob_garbage_collection_age_cutoff", &share.to_string())]));
+    }
+
     fn rewrite_blob_files(&self) -> io::Result<()> {
         let bytes = self.stored_bytes();
         let mut garbage = self.property(c"rocksdb.live-blob-file-garbage-size");
-        if garbage * 100 <= bytes * GARBAGE_PERCENT_MIN {
+        if garbage * 100 <= bytes * GARBAGE_PERCENT_MIN && garbage < RealVfs.space(&self.directory)?.free / 4 {
             return Ok(());
         }
         let newest = self.blob_files()?.last().map_or(0, |(number, _)| *number);
@@ -123,7 +161,9 @@ impl Worker {
         while rewritten < newest && garbage > 0 {
             let room = RealVfs.space(&self.directory)?.free / 4;
             let files = self.blob_files()?.into_iter().filter(|(number, _)| *number > rewritten);
-            let last = last_that_fits(files, room).ok_or(io::ErrorKind::StorageFull)?;
+            let live = self.property(c"rocksdb.live-blob-file-size").saturating_sub(garbage);
+            let last =
+                if live <= room { newest } else { last_that_fits(files, room).ok_or(io::ErrorKind::StorageFull)? };
             for part in divide_keys(bytes, room.clamp(1, PART_BYTES_MAX)) {
                 if RealVfs.space(&self.directory)?.free < room * 2 {
                     return Err(io::ErrorKind::StorageFull.into());
@@ -141,14 +181,12 @@ impl Worker {
     /// Compacts `range`, and copies its values out of the oldest `blob_share` of the blob files. RocksDB reports a
     /// failure to the next write or flush.
     fn compact(&self, range: &KeyRange, blob_share: f64) {
-        // RocksDB applies an option even if it cannot write its options file, and that file is never read.
-        let set = |share: f64| drop(self.db.set_options(&[("blob_garbage_collection_age_cutoff", &share.to_string())]));
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        set(blob_share);
+        self.set_blob_share(blob_share);
         self.db.compact_range_opt(Some(&range.start), Some(&range.end), &options);
-        set(BLOB_GC_SHARE);
+        self.set_blob_share(self.allowed.unwrap_or(BLOB_GC_SHARE));
     }
 
     /// Returns the number and size of each blob file, oldest first.
@@ -168,6 +206,11 @@ impl Worker {
     fn property(&self, name: &CStr) -> u64 {
         self.db.property_int_value(name).ok().flatten().unwrap_or(0)
     }
+}
+
+/// Returns the free bytes that a compaction may need for table files.
+pub(super) fn compaction_bytes(db: &DB) -> u64 {
+    db.property_int_value(c"rocksdb.live-sst-files-size").ok().flatten().unwrap_or(0).min(COMPACTION_BYTES_MAX)
 }
 
 /// Returns the number of the last file that fits into `room` bytes together with all earlier ones.

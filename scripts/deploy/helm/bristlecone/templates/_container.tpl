@@ -24,6 +24,10 @@ env:
   - name: BRISTLECONE_BACKUP_KEY_FILE
     value: /etc/bristlecone/backup/key
   {{- end }}
+  {{- if .Values.archival.existingKeySecret }}
+  - name: BRISTLECONE_ARCHIVAL_KEY_FILE
+    value: /etc/bristlecone/archival/key
+  {{- end }}
   {{- range $name, $value := .Values.objectStorage.env }}
   - name: {{ quote $name }}
     value: {{ quote $value }}

@@ -6,7 +6,7 @@
 {{- if $secure -}}
 {{- $secrets = dict "tls" (include "bristlecone.tlsSecret" .) "node" (include "bristlecone.nodeSecret" .) "admin" (include "bristlecone.adminKeySecret" .) -}}
 {{- end -}}
-{{- range $volume, $secret := dict "client-ca" .Values.tls.clientCASecret "backup" .Values.backup.existingKeySecret "object-storage" .Values.objectStorage.existingFilesSecret "console" .Values.console.existingFilesSecret -}}
+{{- range $volume, $secret := dict "client-ca" .Values.tls.clientCASecret "backup" .Values.backup.existingKeySecret "archival" .Values.archival.existingKeySecret "object-storage" .Values.objectStorage.existingFilesSecret "console" .Values.console.existingFilesSecret -}}
 {{- if $secret }}{{ $_ := set $secrets $volume $secret }}{{ end -}}
 {{- end -}}
 {{- range $volume, $secret := dict "otlp-ca" .Values.tracing.existingCASecret "otlp-client" .Values.tracing.existingCertificateSecret "otlp-headers" .Values.tracing.existingHeadersSecret -}}

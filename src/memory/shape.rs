@@ -17,24 +17,30 @@
 mod tests;
 
 use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo, failure::FailureInfo};
 use bristlecone_proto::temporal::api::nexus::v1::Failure as NexusFailure;
 use bytes::Bytes;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost::{Message, Name};
 
-use super::Result;
-use crate::memory::next_field;
-use crate::memory::schema::{Content, Field, Role, SCHEMA, Shape};
+use super::next_field;
+use super::schema::{Content, Field, Role, SCHEMA, Shape};
 
 /// Maximum estimated size of a decoded request. It fits more commands than the history event limit allows.
 pub const DECODED_BYTES_MAX: usize = 64 << 20;
+/// The same for a message inside opaque bytes. Those are decoded outside of any call, so no account is charged.
+const NESTED_BYTES_MAX: usize = 8 << 20;
+/// Its holder pays for its encoded size, so it may take only this much more than four times that.
+const NESTED_EXTRA_BYTES_MAX: usize = 256 << 10;
 /// Maximum length of a failure's chain of causes. The cause at this depth is replaced with a note.
 const CAUSES_MAX: usize = 64;
 /// Maximum message nesting. The decoder allows 100 levels, which leaves 20 for the events, rows and peer calls that
 /// wrap a request.
 const DEPTH_MAX: usize = 80;
 const CAUSES_DROPPED: &str = "Failure exceeds nesting limit; further causes were dropped.";
+
+type Result<T> = std::result::Result<T, Rejection>;
 
 /// A request that is safe to decode.
 #[derive(Debug)]
@@ -50,11 +56,21 @@ pub struct Checked {
 /// # Errors
 /// `INVALID_ARGUMENT` if the encoding is malformed, nests too deeply, or would take too much memory.
 pub fn check<M: Name>(bytes: Bytes) -> Result<Checked> {
-    check_named(M::PACKAGE, M::NAME, bytes)
+    check_named(M::PACKAGE, M::NAME, bytes, DECODED_BYTES_MAX)
 }
 
-fn check_named(package: &str, name: &str, bytes: Bytes) -> Result<Checked> {
-    let mut scan = Scan { decoded_bytes: bytes.len() };
+/// Checks and decodes a message that a client has sent inside opaque bytes, such as a payload.
+///
+/// # Errors
+/// Why it is malformed, nests too deeply, or would take too much memory.
+pub fn decode_nested<M: Name + Default>(bytes: Bytes) -> std::result::Result<M, String> {
+    let bytes_max = NESTED_BYTES_MAX.min(4 * bytes.len() + NESTED_EXTRA_BYTES_MAX);
+    let checked = check_named(M::PACKAGE, M::NAME, bytes, bytes_max).map_err(|rejection| rejection.message)?;
+    M::decode(checked.bytes).map_err(|error| error.to_string())
+}
+
+fn check_named(package: &str, name: &str, bytes: Bytes, bytes_max: usize) -> Result<Checked> {
+    let mut scan = Scan { decoded_bytes: bytes.len(), bytes_max };
     let shape = SCHEMA.named(package, name).unwrap_or(&SCHEMA.opaque);
     match scan.message(shape, &bytes, Nesting::default()) {
         Ok(cut) => Ok(Checked { bytes: cut.map_or(bytes, Bytes::from), decoded_bytes: scan.decoded_bytes }),
@@ -71,8 +87,8 @@ enum Fault {
     Malformed,
     #[error("messages are nested more than {DEPTH_MAX} levels deep")]
     TooDeep,
-    #[error("too many elements: the decoded request would take more than {} MiB", DECODED_BYTES_MAX >> 20)]
-    TooLarge,
+    #[error("too many elements: the decoded request would take more than {} MiB", .0 >> 20)]
+    TooLarge(usize),
 }
 
 impl Fault {
@@ -80,7 +96,7 @@ impl Fault {
         match self {
             Self::Malformed => "encoding",
             Self::TooDeep => "depth",
-            Self::TooLarge => "elements",
+            Self::TooLarge(_) => "elements",
         }
     }
 }
@@ -97,6 +113,7 @@ struct Nesting {
 
 struct Scan {
     decoded_bytes: usize,
+    bytes_max: usize,
 }
 
 impl Scan {
@@ -167,7 +184,7 @@ impl Scan {
             Content::Number | Content::Bytes | Content::Message(_) => 0,
         };
         self.decoded_bytes += element + content;
-        if self.decoded_bytes > DECODED_BYTES_MAX { Err(Fault::TooLarge) } else { Ok(()) }
+        if self.decoded_bytes > self.bytes_max { Err(Fault::TooLarge(self.bytes_max)) } else { Ok(()) }
     }
 }
 

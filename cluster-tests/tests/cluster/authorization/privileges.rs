@@ -1,0 +1,219 @@
+//! Credentials can do no more than they must, and only while they are valid.
+
+use bristlecone_cluster_tests::api::payloads;
+use bristlecone_cluster_tests::jwt::{ISSUER, claims};
+use bristlecone_proto::admin::{CreateApiKeyRequest, WhoAmIRequest, WhoAmIResponse};
+use bristlecone_proto::temporal::api::command::v1::command::Attributes;
+use bristlecone_proto::temporal::api::command::v1::*;
+use bristlecone_proto::temporal::api::common::v1::callback::Variant;
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, Callback, callback};
+use bristlecone_proto::temporal::api::enums::v1::{CommandType, EventType, NamespaceState};
+use bristlecone_proto::temporal::api::namespace::v1::UpdateNamespaceInfo;
+use bristlecone_proto::temporal::api::nexus::v1 as nexus;
+use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Worker;
+use bristlecone_proto::temporal::api::nexus::v1::start_operation_response::Async;
+use bristlecone_proto::temporal::api::operatorservice::v1::CreateNexusEndpointRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::*;
+
+use super::namespaces::{complete, events, history, workflow_task};
+use super::*;
+use crate::{assert_success, json};
+
+const TEN_MINUTES: prost_types::Duration = prost_types::Duration { seconds: 600, nanos: 0 };
+
+async fn started(name: &str, count: usize, flags: &[&str]) -> Secured {
+    let mut secured = Secured::unstarted(name, count, flags);
+    secured.start().await;
+    secured
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
+    let secured = started("revoked-in-flight", 1, &[]).await;
+    let key = assert_success(&secured.cli("auth key create old --cluster --role admin")).trim().to_owned();
+    let holder = Client { token: Some(key.clone()), ..secured.anonymous(1) };
+    holder.send(&start(SHOP, "victim")).await.expect("the key is valid");
+    let waiting = GetWorkflowExecutionHistoryRequest {
+        wait_new_event: true,
+        history_event_filter_type: 2,
+        ..history(SHOP, "victim")
+    };
+    let new_key = message!(CreateApiKeyRequest {
+        id: "0123456789abcdef",
+        digest: vec![7; 32],
+        name: "new",
+        role: "admin",
+        cluster_wide: true,
+    });
+    let terminate =
+        message!(TerminateWorkflowExecutionRequest { namespace: SHOP, workflow_execution: waiting.execution.clone() });
+    let (revoked, is_revoked) = tokio::sync::watch::channel(false);
+    let late = |path: String, message: Vec<u8>| {
+        let (holder, mut is_revoked) = (&holder, is_revoked.clone());
+        let body = futures::stream::once(async move {
+            drop(is_revoked.wait_for(|is_revoked| *is_revoked).await);
+            Bytes::from(message)
+        });
+        async move {
+            let (request, path) = (holder.request(body), path.parse().expect("a valid path"));
+            holder.grpc().await?.client_streaming(request, path, Raw).await
+        }
+    };
+    let revoke = async {
+        // This call shares the connection, so the headers of the others have arrived when it ends.
+        holder.send(&describe(SHOP)).await.expect("the key is valid");
+        assert_success(&secured.cli(&format!("auth key revoke {key}")));
+        // A check of the credentials counts for a second.
+        bristlecone_cluster_tests::wait::sleep_for(Duration::from_secs(1)).await;
+        revoked.send_replace(true);
+    };
+    let (created, terminated, polled, ()) = tokio::join!(
+        late(path::<CreateApiKeyRequest>(), new_key.encode_to_vec()),
+        late(path::<TerminateWorkflowExecutionRequest>(), terminate.encode_to_vec()),
+        holder.send(&waiting),
+        revoke,
+    );
+    assert!(
+        [denial(&created), denial(&terminated), denial(&polled)].iter().all(Option::is_some),
+        "{created:?} {terminated:?} {polled:?}"
+    );
+    let keys = until("the key's last use", WAIT, || async {
+        let keys = json(&secured.cli("auth key list -o json"), 0);
+        if keys[0]["last_used"].is_string() { Ok(keys) } else { Err(keys) }
+    });
+    assert_eq!(keys.await.as_array().map(Vec::len), Some(1));
+    assert!(!events(&secured.root(), SHOP, "victim").await.contains(&EventType::WorkflowExecutionTerminated));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_issuer_grants_no_more_than_its_cap() {
+    let mut secured = Secured::unstarted("issuer-cap", 1, &[]);
+    let limits = "max-permissions = ['*:read', 'shop:write']\nmax-token-lifetime = '2h'\n";
+    std::fs::write(secured.issuer.config_path(), secured.issuer.config() + limits).expect("written");
+    secured.cluster.start_all();
+    let greedy = secured.client(1, "greedy", &["temporal-system:admin", "shop:admin", "bank:admin"]);
+    let identity: WhoAmIResponse = greedy.call(&WhoAmIRequest {}).await.expect("accepted");
+    let is_strong =
+        |it: &&String| it.ends_with(":admin") || it.ends_with(":write") || it.starts_with("temporal-system");
+    assert_eq!(identity.permissions.iter().filter(is_strong).collect::<Vec<_>>(), ["shop:write"]);
+    assert!(identity.permissions.contains(&"bank:read".to_owned()), "{identity:?}");
+
+    let mut lasting = claims(ISSUER, "lasting", &["shop:read"]);
+    lasting["exp"] = (jsonwebtoken::get_current_timestamp() + 86_400).into();
+    let lasting = Client { token: Some(secured.issuer.key.sign(&lasting)), ..greedy };
+    assert!(lasting.denied(&WhoAmIRequest {}).await.contains("max-token-lifetime"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_activity_outlives_a_rotation_of_the_token_key() {
+    let mut secured = started("token-key", 3, &[]).await;
+    let workers = [1, 2, 3].map(|node| secured.client(node, "worker", &["shop:tasks"]));
+    secured.root().send(&start(SHOP, "long")).await.expect("started");
+    let activity = message!(ScheduleActivityTaskCommandAttributes {
+        activity_id: "a",
+        activity_type: message!(ActivityType { name: "A" }),
+        task_queue: queue("long"),
+        start_to_close_timeout: TEN_MINUTES,
+    });
+    let schedule = (CommandType::ScheduleActivityTask, Attributes::ScheduleActivityTaskCommandAttributes(activity));
+    complete(&workers[0], workflow_task(&workers[0], SHOP, "long").await, "long", SHOP, schedule).await;
+    let poll = message!(PollActivityTaskQueueRequest { namespace: SHOP, task_queue: queue("long") });
+    let task: PollActivityTaskQueueResponse = workers[0].call(&poll).await.expect("a task");
+    let heartbeat = message!(RecordActivityTaskHeartbeatRequest { namespace: SHOP, task_token: task.task_token });
+
+    for _ in 0..2 {
+        assert_success(&secured.cli("auth rotate-token-key"));
+    }
+    secured.cluster.node(3).kill();
+    secured.cluster.node(3).start().expect("started");
+    for worker in &workers {
+        assert_eq!(worker.code(&heartbeat).await, Code::Ok);
+    }
+    until("a rotation", WAIT, || async {
+        let output = secured.cli("auth rotate-token-key --keep 0s");
+        if output.status.success() { Ok(()) } else { Err(output) }
+    })
+    .await;
+    for worker in &workers {
+        until("the old token to be rejected", WAIT, || async {
+            let code = worker.code(&heartbeat).await;
+            if code == Code::InvalidArgument { Ok(()) } else { Err(code) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes() {
+    let secured = started("endpoint-callers", 1, &[]).await;
+    let root = &secured.root();
+    root.send(&register("other")).await.expect("registered");
+    let worker = message!(Worker { namespace: BANK, task_queue: "handler" });
+    let target = nexus::EndpointTarget { variant: Some(nexus::endpoint_target::Variant::Worker(worker)) };
+    let spec = nexus::EndpointSpec { name: "pay".into(), target: Some(target), description: None };
+    root.send(&message!(CreateNexusEndpointRequest { spec: spec })).await.expect("created");
+    assert_success(&secured.cli("auth endpoint allow pay --caller shop"));
+    assert_eq!(json(&secured.cli("auth endpoint list -o json"), 0)[0]["callers"], serde_json::json!([SHOP]));
+    for namespace in ["other", SHOP] {
+        root.send(&start(namespace, "caller")).await.expect("started");
+        let call = message!(ScheduleNexusOperationCommandAttributes { endpoint: "pay", service: "s", operation: "o" });
+        let call = (CommandType::ScheduleNexusOperation, Attributes::ScheduleNexusOperationCommandAttributes(call));
+        complete(root, workflow_task(root, namespace, "caller").await, "caller", namespace, call).await;
+    }
+    wait_for_event(root, "other", "caller", EventType::NexusOperationFailed).await;
+
+    let poll = message!(PollNexusTaskQueueRequest { namespace: BANK, task_queue: queue("handler") });
+    let task: PollNexusTaskQueueResponse = root.call(&poll).await.expect("a task");
+    let Some(nexus::request::Variant::StartOperation(request)) = task.request.and_then(|it| it.variant) else {
+        panic!("the task starts no operation");
+    };
+    let started = message!(Async { operation_token: "t" });
+    let started = nexus::StartOperationResponse {
+        variant: Some(nexus::start_operation_response::Variant::AsyncSuccess(started)),
+    };
+    let response = nexus::Response { variant: Some(nexus::response::Variant::StartOperation(started)) };
+    let respond = message!(RespondNexusTaskCompletedRequest { task_token: task.task_token, response: response });
+    root.send(&respond).await.expect("accepted");
+
+    // Whoever can read the handler's history can copy its callback.
+    let copied = callback::Nexus { url: request.callback, header: request.callback_header };
+    let callback = message!(Callback { variant: Variant::Nexus(copied) });
+    for namespace in ["other", BANK] {
+        let completion_callbacks = vec![callback.clone()];
+        root.send(&StartWorkflowExecutionRequest { completion_callbacks, ..start(namespace, "result") })
+            .await
+            .expect("started");
+        let done = message!(CompleteWorkflowExecutionCommandAttributes { result: payloads(&namespace) });
+        let done =
+            (CommandType::CompleteWorkflowExecution, Attributes::CompleteWorkflowExecutionCommandAttributes(done));
+        complete(root, workflow_task(root, namespace, "result").await, "result", namespace, done).await;
+        let describe = message!(DescribeWorkflowExecutionRequest {
+            namespace: namespace,
+            execution: history(namespace, "result").execution
+        });
+        until("an attempt of the callback", WAIT, || async {
+            let described: DescribeWorkflowExecutionResponse = root.call(&describe).await?;
+            ensure!(described.callbacks.iter().any(|it| it.last_attempt_complete_time.is_some()), "{described:?}");
+            Ok(())
+        })
+        .await;
+        let is_completed = events(root, SHOP, "caller").await.contains(&EventType::NexusOperationCompleted);
+        assert_eq!(is_completed, namespace == BANK);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_protected_namespace_cannot_be_deleted_by_an_update() {
+    let secured = started("protected", 1, &["--set", r#"worker.protectedNamespaces=["shop"]"#]).await;
+    let deleted = UpdateNamespaceInfo { state: NamespaceState::Deleted.into(), ..Default::default() };
+    let update = message!(UpdateNamespaceRequest { namespace: SHOP, update_info: deleted });
+    assert_eq!(secured.client(1, "owner", &["shop:admin"]).code(&update).await, Code::FailedPrecondition);
+}
+
+async fn wait_for_event(client: &Client, namespace: &str, workflow_id: &str, wanted: EventType) {
+    until(wanted.as_str_name(), WAIT, || async {
+        let events = events(client, namespace, workflow_id).await;
+        if events.contains(&wanted) { Ok(()) } else { Err(events) }
+    })
+    .await;
+}

@@ -1,0 +1,140 @@
+//! One tenant cannot use up what all share.
+
+use bristlecone_cluster_tests::api::{execution, payloads};
+use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::scrape;
+use bristlecone_proto::temporal::api::command::v1::command::Attributes;
+use bristlecone_proto::temporal::api::command::v1::*;
+use bristlecone_proto::temporal::api::enums::v1::CommandType;
+use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use serde_json::Value;
+use tokio::task::JoinSet;
+
+use super::namespaces::{complete, history, workflow_task};
+use super::*;
+use crate::json;
+
+const OPEN_MAX: usize = 10;
+const BYTES_MAX: usize = 2 << 20;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
+    let (mut secured, port) = (Secured::unstarted("quotas", 3, &[]), free_port());
+    let settings = secured.cluster.node(1).dir.join("dynamic.yaml");
+    let quota = |key, max| format!("bristlecone.{key}: [{{value: {max}, constraints: {{namespace: shop}}}}]\n");
+    std::fs::write(&settings, quota("maxOpenWorkflows", OPEN_MAX) + &quota("maxStoredBytes", BYTES_MAX))
+        .expect("written");
+    for number in secured.cluster.numbers() {
+        secured.cluster.node(number).flags.push(format!("--dynamic-config={}", settings.display()));
+    }
+    secured.cluster.node(1).flags.extend([format!("--metrics-port={port}"), "--metrics-insecure".to_owned()]);
+    secured.start().await;
+    let shops = [1, 2, 3].map(|node| secured.client(node, "shop", &["shop:write"]));
+    let shop = &shops[1];
+    for number in 0..OPEN_MAX {
+        shops[number % 3].send(&start(SHOP, &format!("w{number}"))).await.expect("within the quota");
+    }
+    // The counters survive the loss of every node's memory.
+    secured.cluster.kill_all();
+    secured.cluster.start_all();
+    wait_for_usage(&secured, |usage| usage["open_workflows"] == OPEN_MAX && usage["open_workflows_max"] == OPEN_MAX)
+        .await;
+    for (number, shop) in shops.iter().enumerate() {
+        rejected(shop, &start(SHOP, &format!("over{number}")), "maxOpenWorkflows").await;
+    }
+    shop.send(&start(SHOP, "w0")).await.expect("a retry starts nothing");
+    secured.root().send(&start(BANK, "other")).await.expect("another namespace has no quota");
+
+    let signal = |id: usize, bytes: usize| {
+        message!(SignalWorkflowExecutionRequest {
+            namespace: SHOP,
+            workflow_execution: execution("w0", ""),
+            signal_name: "s",
+            request_id: id.to_string(),
+            input: payloads(&"x".repeat(bytes)),
+        })
+    };
+    for id in 0..4 {
+        shop.send(&signal(id, 500_000)).await.expect("within the quota");
+    }
+    rejected(shop, &signal(4, 500_000), "maxStoredBytes").await;
+    shop.send(&signal(5, 10)).await.expect("a workflow may need a small signal to finish");
+    let done = message!(CompleteWorkflowExecutionCommandAttributes { result: payloads(&"x".repeat(500_000)) });
+    let done = (CommandType::CompleteWorkflowExecution, Attributes::CompleteWorkflowExecutionCommandAttributes(done));
+    complete(shop, workflow_task(shop, SHOP, "w1").await, "w1", SHOP, done).await;
+    wait_for_usage(&secured, |usage| usage["open_workflows"] == OPEN_MAX - 1).await;
+    rejected(shop, &start(SHOP, "late"), "maxStoredBytes").await;
+    until("the gauges", WAIT, || async {
+        let open = scrape::metric(port, "namespace_open_workflows{namespace=\"shop\"}").await;
+        let quota = scrape::metric(port, "namespace_stored_bytes_quota{namespace=\"shop\"}").await;
+        ensure!((open, quota) == (Some(OPEN_MAX as f64 - 1.0), Some(BYTES_MAX as f64)), "{open:?} {quota:?}");
+        Ok(())
+    })
+    .await;
+
+    for number in 0..OPEN_MAX {
+        let execution = execution(&format!("w{number}"), "");
+        let delete = message!(DeleteWorkflowExecutionRequest { namespace: SHOP, workflow_execution: execution });
+        assert!(matches!(shop.code(&delete).await, Code::Ok | Code::NotFound));
+    }
+    wait_for_usage(&secured, |usage| usage["open_workflows"] == 0 && usage["stored_bytes"] == 0).await;
+    shop.send(&start(SHOP, "late")).await.expect("there is room again");
+    secured.root().send(&message!(DeleteNamespaceRequest { namespace: SHOP })).await.expect("deleted");
+    until("the namespace to be gone", WAIT, || async {
+        let usage = json(&secured.cli("cluster usage -o json"), 0);
+        if usage.to_string().contains(SHOP) { Err(usage) } else { Ok(()) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
+    let mut secured = Secured::unstarted("connection-share", 1, &[]);
+    secured.cluster.node(1).open_files = Some(1_024);
+    secured.start().await;
+    secured.root().send(&start(SHOP, "endless")).await.expect("started");
+    let wait = GetWorkflowExecutionHistoryRequest {
+        wait_new_event: true,
+        history_event_filter_type: 2,
+        ..history(SHOP, "endless")
+    };
+    let (mut polls, (refused, mut refusals)) = (JoinSet::new(), tokio::sync::mpsc::unbounded_channel());
+    for _ in 0..700 {
+        let (reader, wait, refused) =
+            (secured.client(1, "reader", &["shop:read"]), wait.encode_to_vec(), refused.clone());
+        polls.spawn(async move {
+            while reader.send_once(&path::<GetWorkflowExecutionHistoryRequest>(), wait.clone().into()).await.is_ok() {}
+            refused.send(())
+        });
+    }
+    bristlecone_cluster_tests::within("the limit on connections", WAIT, refusals.recv()).await;
+    for number in 0..20 {
+        let (bank, request) = (secured.client(1, "bank", &["bank:write"]), start(BANK, &number.to_string()));
+        bank.send_once(&path::<StartWorkflowExecutionRequest>(), request.encode_to_vec().into()).await.expect("served");
+    }
+}
+
+/// Asserts that the first final response to a request is the rejection for this quota.
+async fn rejected<Q: Message + Name>(client: &Client, request: &Q, quota: &str) {
+    until(quota, WAIT, || async {
+        let status = client.send_once(&path::<Q>(), request.encode_to_vec().into()).await.expect_err(quota);
+        ensure!(status.code() == Code::ResourceExhausted && status.message().contains(quota), "{status:?}");
+        Ok(())
+    })
+    .await;
+}
+
+/// Waits until every node reports such a usage of [`SHOP`].
+async fn wait_for_usage(secured: &Secured, holds: impl Fn(&Value) -> bool) {
+    let token = secured.issuer.token("reader", &["shop:read"]);
+    for number in secured.cluster.numbers() {
+        until("the usage", WAIT, || async {
+            let output =
+                secured.cluster.cli(number, &["usage", "-n", SHOP, "-o", "json", "--tls=false", "--api-key", &token]);
+            let usage: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            if holds(&usage[0]) { Ok(()) } else { Err(output) }
+        })
+        .await;
+    }
+}

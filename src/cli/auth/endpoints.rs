@@ -1,0 +1,64 @@
+//! `bristlecone auth endpoint allow` and `list`: the namespaces that may call each Nexus endpoint.
+
+use bristlecone_proto::admin::{ListEndpointCallersRequest, SetEndpointCallersRequest};
+use serde_json::{Value, json};
+
+use crate::cli::cluster::client::{Target, call_with_retries};
+use crate::cli::cluster::{Output, table};
+use crate::cli::output::print_line;
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("callers").required(true))]
+pub(in crate::cli) struct AllowArgs {
+    /// The name of the endpoint.
+    endpoint: String,
+    /// A namespace that may call the endpoint. May be repeated. This replaces the earlier list.
+    #[arg(long, value_name = "NAMESPACE", group = "callers")]
+    caller: Vec<String>,
+    /// Let every namespace call the endpoint, as it may after its creation.
+    #[arg(long, group = "callers")]
+    any: bool,
+    /// Let no namespace call the endpoint.
+    #[arg(long, group = "callers")]
+    none: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ListArgs {
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn allow(AllowArgs { endpoint, caller, any, none: _, target }: AllowArgs) -> anyhow::Result<()> {
+    let request = SetEndpointCallersRequest { endpoint, any, namespaces: caller };
+    call_with_retries(&target, async |admin| admin.set_endpoint_callers(request.clone()).await).await?;
+    print(&[request], target.output);
+    Ok(())
+}
+
+pub(super) async fn list(ListArgs { target }: ListArgs) -> anyhow::Result<()> {
+    let listed =
+        call_with_retries(&target, async |admin| admin.list_endpoint_callers(ListEndpointCallersRequest {}).await);
+    print(&listed.await?.endpoints, target.output);
+    Ok(())
+}
+
+fn print(endpoints: &[SetEndpointCallersRequest], output: Output) {
+    if output == Output::Json {
+        let shown =
+            endpoints.iter().map(|it| json!({ "endpoint": it.endpoint, "any": it.any, "callers": it.namespaces }));
+        return print_line(format_args!("{:#}", shown.collect::<Value>()));
+    }
+    let mut rows = table(&["ENDPOINT", "CALLERS"]);
+    for SetEndpointCallersRequest { endpoint, any, namespaces } in endpoints {
+        let callers = match (any, namespaces.is_empty()) {
+            (true, _) => "(any)".to_owned(),
+            (false, true) => "(none)".to_owned(),
+            (false, false) => namespaces.join(","),
+        };
+        rows.add_row([endpoint.clone(), callers]);
+    }
+    print_line(&rows);
+}

@@ -1,0 +1,114 @@
+//! Tells the shards how much room their disks have, and tells all nodes what each namespace uses.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_proto::Feature;
+use bristlecone_proto::node::{Notice, notice};
+use bristlecone_proto::record::Shard;
+use bristlecone_storage::vfs::Space;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{ReconcilerContext, broadcast_clock};
+use crate::config::QuotaSettings;
+use crate::health::{Room, free_min};
+use crate::metadata::{MetaView, SYSTEM_NAMESPACE, placement};
+
+/// The longest and shortest intervals between reports of changes.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(2);
+/// Interval between complete reports, which repair lost ones and inform new nodes.
+const COMPLETE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Deletions are reported before this replica has applied them.
+const COMPACTION_DELAY: Duration = Duration::from_secs(1);
+
+/// Measures the disk, and acts on the result.
+pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
+    let (quotas, tasks) = (&ctx.shard_context.quotas, &ctx.shard_context.tasks);
+    let (mut peak_bytes, mut compact_at) = (None, None);
+    loop {
+        let (store, disk, was_shedding) =
+            (Arc::clone(&ctx.shard_context.store), Arc::clone(&ctx.disk), ctx.health.rejects_starts());
+        let shedding = tasks.blocking(move || disk.check(store.usage().unwrap_or_default(), was_shedding)).await;
+        ctx.health.set_shedding(&shedding.unwrap_or_default());
+
+        let (view, mine) = (ctx.meta.view(), ctx.disk.room());
+        let mut rooms = BTreeMap::new();
+        for shard in view.shards() {
+            let of_quorum = room_of_quorum(&ctx, shard);
+            if let Some(replica) = ctx.groups.group(shard.group_id) {
+                // The leader will go on writing. If it could not, this replica would be needed to commit deletions.
+                replica.refuse_entries(mine < Room::FOR_REPLICATION && of_quorum >= Room::FOR_RUNNING_WORK);
+            }
+            // A leader that is short of space hands its shards over, and uses its reserve until then.
+            let room = if mine < Room::FOR_RUNNING_WORK { mine } else { of_quorum };
+            rooms.extend((room < Room::AMPLE).then_some((shard.group_id, room)));
+        }
+        let is_any_short = !rooms.is_empty();
+        quotas.set_rooms(
+            rooms,
+            view.namespaces().filter(|it| it.record.name != SYSTEM_NAMESPACE && !it.is_deleted()).count(),
+        );
+
+        let stored = quotas.stored_bytes(|group_id| ctx.groups.group(group_id).is_some());
+        // Compact when the disk begins to run out, and then whenever deletions could make a difference.
+        let step = (free_min(Space { free: 0, total: ctx.disk.size() }) / 8).cast_signed();
+        let is_due = peak_bytes.is_none_or(|peak| stored < peak - step);
+        if is_due && mine < Room::FOR_NEW_WORK_ABOVE_SHARE {
+            peak_bytes = Some(stored);
+            compact_at.get_or_insert(Instant::now() + COMPACTION_DELAY);
+        }
+        peak_bytes = peak_bytes.filter(|_| mine < Room::AMPLE).map(|peak| stored.max(peak));
+        if compact_at.take_if(|at| *at <= Instant::now()).is_some() {
+            let (store, blocker) = (Arc::clone(&ctx.shard_context.store), tasks.clone());
+            // A failure stops the store, which its next write reports.
+            tasks.spawn(async move { drop(blocker.blocking(move || store.compact()).await) });
+        }
+        if mine < Room::AMPLE {
+            broadcast_clock(&ctx, &view);
+        }
+        sleep(ctx.disk.check_interval(is_any_short)).await;
+    }
+}
+
+/// Returns the room that a quorum of a shard's voters has. If fewer are live, it is the least room among them.
+fn room_of_quorum(ctx: &ReconcilerContext, shard: &Shard) -> Room {
+    let room = |node: u64| if node == ctx.me { Some(ctx.disk.room()) } else { ctx.clocks.room_of(node) };
+    let voters = placement::planned_voters(shard);
+    let mut rooms: Vec<Room> = voters.iter().copied().filter_map(room).collect();
+    rooms.sort_unstable_by(|one, other| other.cmp(one));
+    rooms.get(voters.len() / 2).or(rooms.last()).copied().unwrap_or(Room::AMPLE)
+}
+
+/// Sends the usage of the shards that this node leads to all other members.
+pub(super) async fn report_usage(ctx: Arc<ReconcilerContext>) {
+    let quotas = &ctx.shard_context.quotas;
+    let (mut complete_at, mut has_warned) = (Instant::now(), false);
+    loop {
+        sleep(REPORT_INTERVAL_MIN).await;
+        drop(timeout(REPORT_INTERVAL, quotas.report_is_urgent()).await);
+        let view = ctx.meta.view();
+        if !view.has_feature(Feature::Quotas) {
+            has_warned = has_warned || warn_of_ignored_quotas(&ctx, &view);
+            continue;
+        }
+        let all = Instant::now() >= complete_at;
+        if all {
+            complete_at = Instant::now() + COMPLETE_REPORT_INTERVAL;
+        }
+        for report in quotas.take_reports(all) {
+            for member in view.present_members().filter(|member| member.node_id != ctx.me) {
+                drop(ctx.peers.notify(member.node_id, Notice { kind: Some(notice::Kind::Usage(report.clone())) }));
+            }
+        }
+    }
+}
+
+fn warn_of_ignored_quotas(ctx: &ReconcilerContext, view: &MetaView) -> bool {
+    let any = view.namespaces().any(|entry| ctx.shard_context.quotas.describe(entry).1 != QuotaSettings::default());
+    if any {
+        tracing::warn!("quotas are set, but have no effect until the upgrade is finalized");
+    }
+    any
+}

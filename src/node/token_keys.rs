@@ -1,0 +1,35 @@
+//! Keeps the node's token keys the same as those in the metadata.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_storage::runtime::Clock;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::metadata::{MetaView, token_keys};
+use crate::token::Tokens;
+
+/// How often old keys are checked for expiry.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Applies the current keys, and returns the task that applies later ones. Until the node has metadata, `tokens` keeps
+/// the key that it was given when it joined.
+pub(super) fn follow(
+    tokens: Tokens,
+    mut views: watch::Receiver<Arc<MetaView>>,
+    clock: Arc<dyn Clock>,
+) -> impl Future<Output = ()> {
+    let apply = move |view: &MetaView| {
+        if view.is_initialized() {
+            token_keys::apply(&tokens, &view.cluster, clock.wall());
+        }
+        !view.cluster.other_token_keys.is_empty()
+    };
+    let mut may_expire = apply(&views.borrow_and_update());
+    async move {
+        while !matches!(timeout(if may_expire { INTERVAL } else { Duration::MAX }, views.changed()).await, Ok(Err(_))) {
+            may_expire = apply(&views.borrow_and_update());
+        }
+    }
+}
