@@ -69,7 +69,14 @@ impl Disk {
     /// Prepares for a start, and returns whether the disk has enough space to try one.
     pub fn make_room_to_start(&self) -> bool {
         let Some((dir, space)) = self.measure() else { return true };
-        if space.free < ballast_bytes(space) && self.ballast(dir).is_some_and(|held| held > 0) {
+        // The ballast's last part goes only if this start needs it, because the next one may.
+        let is_short = |bytes| self.measure().is_some_and(|(_, space)| space.free < bytes);
+        if is_short(ballast_bytes(space)) && self.ballast(dir).is_some_and(|held| held > BALLAST_BYTES_KEPT) {
+            tracing::warn!("disk is full; shrinking the ballast file");
+            let ballast = self.vfs.open(&dir.join("ballast"), Open::Existing);
+            drop(ballast.and_then(|file| file.truncate(BALLAST_BYTES_KEPT)));
+        }
+        if is_short(BALLAST_BYTES_KEPT) && self.ballast(dir).is_some_and(|held| held > 0) {
             tracing::warn!("disk is full; deleting the ballast file");
             drop(self.vfs.remove(&dir.join("ballast")));
         }
