@@ -10,8 +10,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
@@ -65,6 +65,8 @@ pub(crate) struct Inner {
     pub kept_for_backup: AtomicU64,
     /// Set when a leader reports that this replica lost acknowledged entries. The replica must then not vote.
     pub quarantined: AtomicBool,
+    /// See [`Group::forked_at`].
+    pub forked_at: OnceLock<u64>,
     /// See [`Group::refuse_entries`].
     pub refuses_entries: AtomicBool,
     /// See [`crate::Groups::set_starved`].
@@ -315,6 +317,12 @@ impl Group {
     /// and must be replaced under a new node id.
     pub fn is_quarantined(&self) -> bool {
         self.inner.quarantined.load(Ordering::Acquire)
+    }
+
+    /// Returns the index of an entry of the leader that contradicts what this replica has applied. That happens if a
+    /// majority starts from older copies of its disks. The replica then takes no entries, and its rows must be replaced.
+    pub fn forked_at(&self) -> Option<u64> {
+        self.inner.forked_at.get().copied()
     }
 
     /// Says whether this replica, as a follower, rejects new entries, to save its disk. It still votes and follows.

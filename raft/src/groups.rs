@@ -15,8 +15,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Log, LogError};
@@ -352,6 +352,7 @@ impl Node {
             gate: Gate::default(),
             kept_for_backup: AtomicU64::new(u64::MAX),
             quarantined: AtomicBool::new(false),
+            forked_at: OnceLock::new(),
             refuses_entries: AtomicBool::new(false),
             is_starved: Arc::clone(&self.is_starved),
             machine_ended,

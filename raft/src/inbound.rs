@@ -77,7 +77,9 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     if group.is_quarantined() {
         return Err(Status::Quarantined);
     }
-    if !entries.is_empty() && group.inner.refuses_entries.load(Ordering::Relaxed) {
+    if is_forked(group, &vote, previous.into_iter().chain(entries.iter().map(|entry| entry.log_id)))
+        || (!entries.is_empty() && group.inner.refuses_entries.load(Ordering::Relaxed))
+    {
         return Err(Status::Stopped);
     }
     let request = AppendEntriesRequest {
@@ -101,6 +103,19 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
         matched: matched.as_ref().map(types::log_id_to),
         vote: vote.as_ref().map(types::vote_to),
     }))
+}
+
+/// Returns whether this replica has applied entries that a leader's log, which has `ids`, cannot contain. openraft
+/// would acknowledge the leader's entries without replacing them.
+fn is_forked(group: &Group, vote: &Vote, mut ids: impl Iterator<Item = LogId>) -> bool {
+    let Some(applied) = group.inner.shared.with_applied(|applied| applied.log_id) else { return false };
+    // Within one log, ids grow with the index.
+    let contradiction = ids.find(|id| id.cmp(&applied) != id.index.cmp(&applied.index));
+    // A deposed leader may well have other entries.
+    if let Some(id) = contradiction.filter(|_| local_vote(group).0.is_none_or(|own| own.leader_id <= vote.leader_id)) {
+        group.inner.forked_at.get_or_init(|| id.index);
+    }
+    group.forked_at().is_some()
 }
 
 /// Returns whether `entries` follow `previous` without gaps. openraft assumes this without checking.

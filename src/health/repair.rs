@@ -12,8 +12,8 @@ use tokio::sync::watch;
 #[derive(Debug, Default)]
 pub struct RepairState {
     inner: Mutex<Inner>,
-    /// The first report that one of this node's replicas is in the minority.
-    divergence: watch::Sender<Option<Divergence>>,
+    /// The first report for each of this node's replicas that is in the minority, by group id.
+    divergences: watch::Sender<BTreeMap<u64, Divergence>>,
 }
 
 #[derive(Debug, Default)]
@@ -61,20 +61,20 @@ impl RepairState {
 
     /// Reports that a replica of this node differs from the majority. The node then restarts to repair it.
     pub fn report_divergence(&self, divergence: Divergence) {
-        self.divergence.send_modify(|first| {
-            first.get_or_insert(divergence);
+        self.divergences.send_modify(|known| {
+            known.entry(divergence.group_id).or_insert(divergence);
         });
     }
 
-    /// Returns the reported divergence, if there is one.
-    pub fn divergence(&self) -> Option<Divergence> {
-        self.divergence.borrow().clone()
+    /// Returns the reported divergences.
+    pub fn divergences(&self) -> Vec<Divergence> {
+        self.divergences.borrow().values().cloned().collect()
     }
 
     /// Waits until a divergence is reported.
     pub async fn diverged(&self) {
         // Cannot fail: the sender lives in `self`.
-        drop(self.divergence.subscribe().wait_for(Option::is_some).await);
+        drop(self.divergences.subscribe().wait_for(|known| !known.is_empty()).await);
     }
 
     /// Records that a group's replicas differ within `range`, with no majority.

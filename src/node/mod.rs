@@ -598,7 +598,7 @@ impl Node {
         let reason = tokio::select! {
             biased;
             reason = failure(&mut self.fatal, &self.env) => reason,
-            reason = repair::damaged(&self.env, health) => reason,
+            reason = repair::damaged(&self.env, &self.reconciler) => reason,
             () = health.retirement_requested() => return Ending::Retired,
         };
         repair::after_failure(self, reason)

@@ -118,6 +118,39 @@ async fn copies_exit_and_originals_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
+    let mut originals = Cluster::start("ahead", 3).await;
+    let api = Api::new(&originals.addresses());
+    let mut copies = Cluster::empty("ahead-copies");
+    for number in NODES {
+        // Enough for every shard.
+        for id in (0..20).map(|count| format!("before-{number}-{count}")) {
+            api.start(&id, "Kept", "unpolled", &(), &id).await.expect("started");
+        }
+        copies.create(Location::local(), StartMode::Unjoined);
+        pause_and_copy(originals.node(number), copies.node(number)).await;
+        originals.node(number).resume();
+    }
+    originals.kill_all();
+    seed_each_other(&mut copies);
+    for number in [1, 2] {
+        copies.node(number).start().expect("spawn the server");
+    }
+    let api = Api::new(&[copies.address(1)]);
+    let ids: Vec<String> = (0..20).map(|count| format!("after-{count}")).collect();
+    for id in &ids {
+        until("a start", RECOVERY_TIMEOUT, || api.start(id, "Kept", "unpolled", &(), id)).await;
+    }
+    copies.node(3).start().expect("spawn the server");
+    until("the repair", RECOVERY_TIMEOUT, || {
+        std::future::ready(copies.node(3).log().find("was repaired").ok_or("none"))
+    })
+    .await;
+    assert_workflows_exist(&mut copies, &ids).await;
+    copies.assert_equal_replicas().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn paused_node_is_not_displaced_and_nodes_can_change_address() {
     let mut cluster = Cluster::start("moves", 3).await;
     let ids = ["before".to_string()];

@@ -1,5 +1,6 @@
 //! A node with a full disk sheds load, reports it, and recovers by itself.
 
+use std::fs::File;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -155,4 +156,32 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
         until("a start", SETTLE_TIMEOUT, || start_other(&id, 1_000_000)).await;
     }
     cluster.assert_no_node_exited();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_starts_on_a_disk_that_cannot_take_the_rows_of_its_log() {
+    let mut cluster = Cluster::unstarted("replay-on-full-disk", 1);
+    cluster.node(1).mount_disk(1 << 30).unwrap_or_else(|error| skip(error));
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    for id in (0..24).map(|number| format!("unflushed-{number}")) {
+        let input = Alphanumeric.sample_string(&mut rand::rng(), 1_000_000);
+        api.start(&id, "W", "q", &input, &id).await.expect("started");
+    }
+    let node = cluster.node(1);
+    node.kill();
+    File::options()
+        .write(true)
+        .open(node.data_dir().join("ballast"))
+        .and_then(|it| it.set_len(4 << 20))
+        .expect("shrunk");
+    node.disk().fill();
+    // With less memory, the rows fill more than one memtable.
+    node.flags.push("--memory-limit=256MiB".into());
+    node.start().expect("spawn the server");
+    until("a read", SETTLE_TIMEOUT, || api.describe("unflushed-23")).await;
+    node.disk().free_space();
+    until("a start", SETTLE_TIMEOUT, || api.start("after", "W", "q", &(), "after")).await;
+    assert_eq!(node.log().lines().find(|line| line.contains("restarting the node")), None);
 }

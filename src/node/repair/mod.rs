@@ -29,8 +29,9 @@ use anyhow::{Context, anyhow};
 use bristlecone_proto::Feature;
 use bristlecone_proto::record::repair::Phase;
 use bristlecone_proto::record::{Divergence, Repair};
+use bristlecone_raft::Group;
 use bristlecone_storage::state::{self, StateStore};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 pub(super) use checks::spawn_checks;
 pub(super) use rebuild::Repairer;
@@ -38,6 +39,7 @@ pub(super) use store_files::RocksFiles;
 pub use store_files::StoreFiles;
 
 use super::identity::{DataDir, REPLACE_ADVICE};
+use super::reconciler::ReconcilerContext;
 use super::{Ending, Env, Node, NodeConfig};
 use crate::health::Health;
 use crate::metadata::group_name;
@@ -46,6 +48,9 @@ use crate::metadata::group_name;
 const RECENT_NANOS: u64 = 24 * 60 * 60 * 1_000_000_000;
 /// How often the node asks the store whether any caller, such as a snapshot export, has met corrupt data.
 const CORRUPTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the node waits after it finds a forked replica. The other groups are about to elect leaders too, and one
+/// repair should cover them all.
+const FORK_GRACE: Duration = Duration::from_secs(3);
 /// Limit on the stored reason for a repair, in characters.
 const REASON_CHARS_MAX: usize = 1_000;
 /// The remedy for damage to rows that no other node has. Replacing the node would discard them.
@@ -89,7 +94,7 @@ pub(super) fn open_store(
             Ok(store) => return Ok((store, Repairable { files, record: dir.repair()? })),
             Err(error) => error,
         };
-        if !matches!(error, state::Error::Corrupt { .. }) || !begin(dir, &error.to_string(), None)? {
+        if !matches!(error, state::Error::Corrupt { .. }) || !begin(dir, &error.to_string(), Vec::new())? {
             return Err(error).with_context(|| format!("cannot open {}", dir.state().display()));
         }
     }
@@ -110,7 +115,7 @@ pub(super) fn after_failed_start(config: &NodeConfig, env: &Env, error: anyhow::
         (None, Some(bristlecone_raft::Error::RowsLost(_))) => format!("{error:#}"),
         (None, _) => return error,
     };
-    match env.data_dir(config).and_then(|dir| begin(&dir, &reason, None)) {
+    match env.data_dir(config).and_then(|dir| begin(&dir, &reason, Vec::new())) {
         Ok(true) => Restart { reason }.into(),
         Ok(false) => anyhow!("{reason}; {REPLACE_ADVICE}"),
         Err(error) => error,
@@ -118,8 +123,18 @@ pub(super) fn after_failed_start(config: &NodeConfig, env: &Env, error: anyhow::
 }
 
 /// Waits until the store is known to be corrupt or to have diverged, and returns the reason for stopping.
-pub(super) async fn damaged(env: &Env, health: &Health) -> String {
+pub(super) async fn damaged(env: &Env, ctx: &ReconcilerContext) -> String {
+    let health = &ctx.health;
+    let forks = || {
+        let fork =
+            |group: Group| Some(Divergence { group_id: group.id(), index: group.forked_at()?, node_ids: vec![ctx.me] });
+        ctx.groups.list().into_iter().filter_map(fork)
+    };
     loop {
+        if forks().next().is_some() {
+            sleep(FORK_GRACE).await;
+            forks().for_each(|fork| health.repair.report_divergence(fork));
+        }
         if let Some(reason) = damage(env, health) {
             return format!("{reason}; {REPLACE_ADVICE}");
         }
@@ -136,7 +151,7 @@ pub(super) fn after_failure(node: &Node, failure: String) -> Ending {
     }
     health.set_fence(Some(format!("the node is restarting to repair its state store: {reason}")));
     health.set_unready_reason(None);
-    match env.data_dir(&node.config).and_then(|dir| begin(&dir, &reason, health.repair.divergence())) {
+    match env.data_dir(&node.config).and_then(|dir| begin(&dir, &reason, health.repair.divergences())) {
         Ok(true) => Ending::Restart(Restart { reason }),
         Ok(false) => Ending::Failed(failure),
         Err(error) => Ending::Failed(format!("{error:#}")),
@@ -144,7 +159,7 @@ pub(super) fn after_failure(node: &Node, failure: String) -> Ending {
 }
 
 fn damage(env: &Env, health: &Health) -> Option<String> {
-    let diverged = health.repair.divergence().map(|Divergence { group_id, index, .. }| {
+    let diverged = health.repair.divergences().first().map(|&Divergence { group_id, index, .. }| {
         format!("the rows of {} differ from those of the other replicas at entry {index}", group_name(group_id))
     });
     diverged.or_else(|| env.state.corruption().map(ToString::to_string))
@@ -152,7 +167,7 @@ fn damage(env: &Env, health: &Health) -> Option<String> {
 
 /// Durably records that the store must not be served. Returns `false` if the directory cannot be repaired: it belongs
 /// to no member yet, or a binary that would ignore the record may still use it.
-fn begin(dir: &DataDir, reason: &str, divergence: Option<Divergence>) -> anyhow::Result<bool> {
+fn begin(dir: &DataDir, reason: &str, diverged: Vec<Divergence>) -> anyhow::Result<bool> {
     if dir.identity()?.is_none_or(|identity| identity.feature_level < Feature::SelfRepair.level()) {
         return Ok(false);
     }
@@ -160,7 +175,7 @@ fn begin(dir: &DataDir, reason: &str, divergence: Option<Divergence>) -> anyhow:
     let record = Repair {
         phase: Phase::Rebuilding.into(),
         reason: reason.chars().take(REASON_CHARS_MAX).collect(),
-        diverged: divergence.into_iter().collect(),
+        diverged,
         completed: dir.repair()?.completed,
     };
     dir.write_repair(&record).with_context(|| format!("{reason}, and the repair cannot be recorded"))?;

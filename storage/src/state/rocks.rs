@@ -127,7 +127,9 @@ impl RocksStore {
 
     fn open_in(directory: &Path, mode: Mode, options: RocksOptions) -> Result<Self> {
         let cache = tuning::cache(options.cache_bytes);
-        let mut tuned = tuning::tuned(&options, &cache).map_err(classify)?;
+        let is_on_disk = matches!(mode, Mode::ReadWrite);
+        let flushes = !is_on_disk || reclaim::has_room_to_flush(directory, &options, 0);
+        let mut tuned = tuning::tuned(&options, &cache, flushes).map_err(classify)?;
         match &mode {
             Mode::InMemory(env) => tuned.set_env(env),
             // The reclaimer enables them if the disk has the space.
@@ -156,7 +158,7 @@ impl RocksStore {
         Ok(Self {
             throttle: CompactionThrottle::start(Arc::clone(&db), writer.written_rows()).map_err(failed)?,
             writer,
-            reclaimer: Reclaimer::start(Arc::clone(&db), directory.to_owned(), matches!(mode, Mode::ReadWrite))
+            reclaimer: Reclaimer::start(Arc::clone(&db), directory.to_owned(), is_on_disk, options, flushes)
                 .map_err(failed)?,
             db,
             sst: tuned,

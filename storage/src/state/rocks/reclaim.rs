@@ -6,14 +6,15 @@
 //! may be nearly full, so that happens in rounds which each use at most half of the free space.
 //!
 //! A compaction that fills the disk stops the store. So RocksDB's own compactions copy only as many blob files as fit,
-//! and are suspended while not even their table files would.
+//! and are suspended while not even their table files would. Its own flushes are suspended likewise, from the next
+//! memtable on: a start on a full disk replays the log, and would otherwise fail at the same flush each time.
 //!
 //! A marker file exists while there is work. After a restart the ranges are unknown, so all keys are compacted.
 
 use std::ffi::CStr;
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
 use std::thread::{self, JoinHandle};
@@ -22,7 +23,7 @@ use std::time::Duration;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 
 use super::divide_keys;
-use super::tuning::BLOB_GC_SHARE;
+use super::tuning::{BLOB_GC_SHARE, RocksOptions, flush_triggers};
 use crate::state::range::KeyRange;
 use crate::vfs::{RealVfs, Vfs};
 
@@ -49,9 +50,16 @@ type Deletion = (KeyRange, u64);
 
 impl Reclaimer {
     /// Starts the thread for the database in `directory`. It has work only if that is writable and `is_on_disk`.
-    pub fn start(db: Arc<DB>, directory: PathBuf, is_on_disk: bool) -> io::Result<Self> {
+    /// `options` are those with which it was opened, and `flushes` says whether its own flushes were enabled.
+    pub fn start(
+        db: Arc<DB>,
+        directory: PathBuf,
+        is_on_disk: bool,
+        options: RocksOptions,
+        flushes: bool,
+    ) -> io::Result<Self> {
         let (sender, requests) = mpsc::channel();
-        let mut worker = Worker { db: Arc::clone(&db), directory, is_on_disk, allowed: None };
+        let mut worker = Worker { db: Arc::clone(&db), directory, is_on_disk, options, flushes, allowed: None };
         worker.limit_compactions();
         if is_on_disk && worker.directory.join(MARKER).exists() {
             drop(sender.send((KeyRange::all(), 0)));
@@ -83,6 +91,9 @@ struct Worker {
     db: Arc<DB>,
     directory: PathBuf,
     is_on_disk: bool,
+    options: RocksOptions,
+    /// Whether RocksDB flushes a full memtable by itself.
+    flushes: bool,
     /// The share of the blob files that RocksDB's own compactions may copy, or `None` while they are suspended.
     allowed: Option<f64>,
 }
@@ -96,6 +107,7 @@ impl Worker {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
+            self.limit_flushes();
             if !self.limit_compactions() || waiting.is_empty() {
                 continue;
             }
@@ -124,6 +136,15 @@ impl Worker {
                 (_, Ok(())) if waiting.is_empty() => drop(fs::remove_file(&marker)),
                 (_, Ok(())) => {}
             }
+        }
+    }
+
+    fn limit_flushes(&mut self) {
+        let unflushed = self.property(c"rocksdb.cur-size-all-mem-tables");
+        let flushes = !self.is_on_disk || has_room_to_flush(&self.directory, &self.options, unflushed);
+        if std::mem::replace(&mut self.flushes, flushes) != flushes {
+            let triggers = flush_triggers(&self.options, flushes);
+            drop(self.db.set_options(&triggers.each_ref().map(|(name, value)| (*name, value.as_str()))));
         }
     }
 
@@ -206,6 +227,11 @@ impl Worker {
     fn property(&self, name: &CStr) -> u64 {
         self.db.property_int_value(name).ok().flatten().unwrap_or(0)
     }
+}
+
+/// Returns whether the disk can take full memtables, or `unflushed` bytes if that is more.
+pub(super) fn has_room_to_flush(directory: &Path, options: &RocksOptions, unflushed: u64) -> bool {
+    RealVfs.space(directory).map_or(true, |space| space.free > unflushed.max(options.memtable_bytes as u64))
 }
 
 /// Returns the free bytes that a compaction may need for table files.

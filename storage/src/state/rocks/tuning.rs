@@ -87,19 +87,33 @@ pub(super) fn cache(bytes: usize) -> Cache {
     Cache::new_lru_cache_opts(&options)
 }
 
-/// Builds the options with which the store opens RocksDB.
-pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Error> {
+/// Returns the options that make RocksDB flush a memtable by itself, or that keep it from doing so.
+///
+/// Without flushes, the memtable is still bounded: its rows come from the Raft log, which is on the same full disk.
+pub(super) fn flush_triggers(options: &RocksOptions, flushes: bool) -> [(&'static str, String); 3] {
+    // There are two memtables, so that writes continue while one is being flushed, and also two write buffers.
+    let bytes = (options.memtable_bytes / 2 - options.buffer_bytes()).max(1 << 20);
+    // Range tombstones slow down every read. The size of the filter is a share of the memtable's limit.
+    let (bytes, range_deletions, filter_share) = if flushes { (bytes, 256, 0.02) } else { (4 << 30, 0, 0.0) };
+    [
+        ("write_buffer_size", bytes.to_string()),
+        ("memtable_max_range_deletions", range_deletions.to_string()),
+        ("memtable_prefix_bloom_size_ratio", filter_share.to_string()),
+    ]
+}
+
+/// Builds the options with which the store opens RocksDB. `flushes` is as for [`flush_triggers`].
+pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Result<Options, Error> {
     // These options have no setters:
     // - Do not flush on drop, because a poisoned store must not write.
     // - Do not retry after a background error.
-    // - Flush a memtable early if it has many range tombstones, because they slow down every read.
     // - Do not let a misused single delete stop compactions.
     // - Do not rewrite a new file of the last level as soon as a snapshot is released, which every read does.
-    let mut tuned = Options::default().get_options_from_string(
-        "avoid_flush_during_shutdown=true;max_bgerror_resume_count=0;\
-         memtable_max_range_deletions=256;enforce_single_del_contracts=false;\
-         bottommost_file_compaction_delay=600",
-    )?;
+    let triggers = flush_triggers(options, flushes).map(|(name, value)| format!("{name}={value}")).join(";");
+    let mut tuned = Options::default().get_options_from_string(format!(
+        "avoid_flush_during_shutdown=true;max_bgerror_resume_count=0;enforce_single_del_contracts=false;\
+         bottommost_file_compaction_delay=600;{triggers}",
+    ))?;
     tuned.create_if_missing(true);
     set_merges(&mut tuned);
     tuned.set_paranoid_checks(true);
@@ -112,13 +126,10 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache) -> Result<Options, Er
     ));
     tuned.set_unordered_write(false);
 
-    // Use two memtables so that writes continue while one is being flushed. There are also two write buffers.
-    tuned.set_write_buffer_size((options.memtable_bytes / 2 - options.buffer_bytes()).max(1 << 20));
     tuned.set_max_write_buffer_number(2);
     tuned.set_level_zero_file_num_compaction_trigger(throttle::L0_TRIGGER_NORMAL);
     tuned.set_level_zero_slowdown_writes_trigger(throttle::L0_SLOWDOWN);
     tuned.set_level_zero_stop_writes_trigger(throttle::L0_STOP);
-    tuned.set_memtable_prefix_bloom_ratio(0.02);
     tuned.set_max_background_jobs(options.background_jobs.max(2));
     tuned.set_bytes_per_sync(1 << 20);
     tuned.set_target_file_size_base((options.memtable_bytes as u64 / 2).clamp(1 << 20, FILE_BYTES_MAX));
