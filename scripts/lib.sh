@@ -34,14 +34,14 @@ install_packages() {
   fi
 }
 
-# Puts PROGRAM on the PATH, installing PACKAGE from conda-forge if necessary. Fails without micromamba.
+# Puts PROGRAM on the PATH, installing PACKAGE… from conda-forge if necessary. Fails without micromamba.
 need_conda_program() {
-  local program=$1 package=$2 prefix=$tools/conda/$1
+  local program=$1 prefix=$tools/conda/$1
   has "$program" && return
   if [ ! -x "$prefix/bin/$program" ]; then
     has micromamba || return 1
-    say "installing $package"
-    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$package" >/dev/null || return 1
+    say "installing ${*:2}"
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "${@:2}" >/dev/null || return 1
   fi
   export PATH=$PATH:$prefix/bin
 }
@@ -147,7 +147,7 @@ need_virtualenv() {
   cmp -s "$requirements" "$venv/requirements.txt" && return
   rm -rf "$venv"
   python3 -m venv "$venv" || { install_packages python3-venv && python3 -m venv "$venv"; }
-  "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$requirements"
+  "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$requirements" || return
   cp "$requirements" "$venv/requirements.txt"
 }
 
@@ -160,11 +160,12 @@ need_python_sdk() {
   export PYTHONPYCACHEPREFIX=$tools/pycache BRISTLECONE_PYTHON=$venv/bin/python
 }
 
-# Builds the programs in cluster-tests/sdk/go, and exports their directory as BRISTLECONE_GO_PROGRAMS.
+# Builds the programs in cluster-tests/sdk/go and docs/examples/go, and exports their directory as
+# BRISTLECONE_GO_PROGRAMS.
 need_go_programs() {
   export BRISTLECONE_GO_PROGRAMS=$tools/go
   local source=$root/cluster-tests/sdk/go main
-  for main in "$source"/*/main.go "$source/bench/temporal/main.go"; do
+  for main in "$source"/*/main.go "$source/bench/temporal/main.go" "$root/docs/examples/go/main.go"; do
     go build -C "${main%/*}" -buildvcs=false -ldflags='-s -w' -o "$tools/go/"
   done
 }
@@ -216,16 +217,16 @@ build_previous_bristlecone() {
 # Lists the name and path of each test binary, one per line. Written by build_tests.
 test_programs=$target/test-programs
 
-# Builds all tests, and the optimized binaries that they run. Always builds the whole workspace, because selecting
-# packages changes the features of dependencies and recompiles them. Arguments are passed to cargo.
-# shellcheck disable=SC2120 # only scripts/test passes any
+# Builds the tests and binaries that the arguments select for cargo. Always names the whole workspace, because selecting
+# packages changes the features of dependencies and recompiles them.
 build_tests() {
+  local list=$test_programs.$BASHPID
   (
     cd "$root" || exit
     export BRISTLECONE_RUSTC_WRAPPER=${RUSTC_WRAPPER:-} RUSTC_WRAPPER=$root/scripts/rustc-wrapper
-    cargo build --workspace --bins --tests --message-format json-render-diagnostics "$@"
-  ) | sed -nE 's|.*"profile":\{[^}]*"test":true.*"executable":"([^"]*/([^/"]*)-[0-9a-f]+)".*|\2 \1|p' >"$test_programs.new"
-  mv "$test_programs.new" "$test_programs"
+    cargo build --workspace --message-format json-render-diagnostics "$@"
+  ) | sed -nE 's|.*"profile":\{[^}]*"test":true.*"executable":"([^"]*/([^/"]*)-[0-9a-f]+)".*|\2 \1|p' >"$list"
+  mv "$list" "$test_programs"
 }
 
 test_program() {
@@ -264,12 +265,23 @@ need_object_stores() {
   export PATH=$PATH:$work/node_modules/.bin
 }
 
-# Installs what scripts/deploy/release needs besides Rust.
-need_release_tools() { need_conda_program helm kubernetes-helm && need_conda_program syft syft; }
+# Installs what scripts/deploy/release needs to write the given parts. Fails if a tool is not available.
+need_release_tools() {
+  local part
+  for part in "$@"; do
+    case $part in
+      wheel) need_virtualenv "$tools/hatchling" "$root/scripts/deploy/python/requirements.txt" ;;
+      deb) has dpkg-deb ;;
+      image) has buildah || install_packages --no-install-recommends buildah ca-certificates ;;
+      chart) need_conda_program helm kubernetes-helm ;;
+      sbom) need_conda_program syft syft ;;
+    esac || return 1
+  done
+}
 
 # Installs the tools that the tests of scripts/deploy use. Fails if one is not available.
 need_deploy_tools() {
-  need_release_tools &&
+  need_release_tools wheel deb image chart sbom &&
     need_conda_program etcd etcd &&
     need_conda_program kube-apiserver kubernetes-server=1.34 &&
     need_conda_program coredns coredns &&
@@ -278,8 +290,25 @@ need_deploy_tools() {
     need_conda_program kubectl kubernetes-client &&
     need_conda_program docker-compose docker-compose &&
     need_conda_program temporal "$temporal_cli" &&
-    { { has buildah && has openssl && has systemd-analyze; } ||
-      install_packages --no-install-recommends buildah ca-certificates openssl systemd; }
+    { { has openssl && has systemd-analyze; } || install_packages --no-install-recommends openssl systemd; }
+}
+
+# Creates a minimal Debian with Python and no compiler, and exports its directory as BRISTLECONE_DEBIAN_ROOT. Its
+# /wheels has the Python SDK, because the tests have no network.
+need_debian_root() {
+  export BRISTLECONE_DEBIAN_ROOT=$tools/debian
+  local dir=$BRISTLECONE_DEBIAN_ROOT
+  [ ! -d "$dir" ] || return 0
+  has debootstrap || install_packages debootstrap
+  say "creating a Debian root"
+  rm -rf "$dir.new"
+  # In a mount namespace, so that an interruption leaves nothing mounted.
+  unshare --mount debootstrap --variant=minbase --include=ca-certificates,python3-venv trixie "$dir.new" >/dev/null
+  rm "$dir.new"/var/cache/apt/archives/*.deb
+  "$BRISTLECONE_PYTHON" -m pip download --quiet --disable-pip-version-check --dest "$dir.new/wheels" \
+    --only-binary :all: --python-version "$(chroot "$dir.new" py3versions --default --version)" \
+    "$(grep ^temporalio "$root/cluster-tests/sdk/python/requirements.txt")"
+  mv "$dir.new" "$dir"
 }
 
 # Builds the server of Temporal's Web UI in the chart's version, and exports its directory as BRISTLECONE_WEB_UI.

@@ -100,9 +100,9 @@ def main():
     results, docs = Results(Path(sys.argv[1])), Path(sys.argv[2])
     if OURS not in results.systems:
         sys.exit(f"the results have no measurement of {OURS}")
-    plot(results, "concurrency", "Workflows in flight", docs / "benchmarks/concurrency.svg")
-    plot(results, "pollers", "Pollers per task type", docs / "benchmarks/pollers.svg")
-    for page in ("benchmarks.md", "capacity.md"):
+    plot(results, "concurrency", "Workflows in flight", docs / "reference/benchmarks/concurrency.svg")
+    plot(results, "pollers", "Pollers per task type", docs / "reference/benchmarks/pollers.svg")
+    for page in ("reference/benchmarks.md", "operate/capacity.md"):
         fill(docs / page, results)
 
 

@@ -18,7 +18,7 @@ from playwright.sync_api import expect, sync_playwright
 from harness import NODES, ROOT, TIMEOUT, BlockingClient, Cluster, eventually
 from visitor import DevServer
 
-ASSETS = ROOT / "src" / "console" / "assets"
+ASSETS = ROOT / "src" / "api" / "console" / "assets"
 # In order of preference. The headless shell needs less than half the CPU time of the whole browser.
 BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser")
 # Chromium logs every failed request as an error, but pages expect and handle those.

@@ -4,7 +4,7 @@ import re
 
 from harness import ROOT
 
-ASSETS = ROOT / "src" / "console" / "assets"
+ASSETS = ROOT / "src" / "api" / "console" / "assets"
 FILES = {path: path.read_text() for path in sorted(ASSETS.rglob("*")) if path.is_file()}
 
 MARKUP_OR_CODE_FROM_TEXT = (

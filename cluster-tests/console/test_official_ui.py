@@ -165,7 +165,7 @@ def running(command, environment, **options):
 
 @pytest.fixture(scope="module")
 def ui_url(cluster, tmp_path_factory):
-    """Runs the UI's server as docs/web-ui.md describes."""
+    """Runs the UI's server as docs/operate/console-access.md describes."""
     source, root = Path(os.environ["BRISTLECONE_WEB_UI"]), tmp_path_factory.mktemp("ui")
     (root / "config").mkdir()
     (root / "config/docker.yaml").write_text((source / "config/docker.yaml").read_text() + "host: 127.0.0.1\n")

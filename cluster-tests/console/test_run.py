@@ -114,7 +114,7 @@ def test_explains_what_the_server_reports(page, cluster, client, queue, screensh
     failing = start_failing(client, queue)
     expected = [
         (start(client, queue, ["echo", 1, limited], priority=Priority(fairness_key="acme")), "limit of key acme"),
-        (start(client, queue, ["echo", 1, slow]), f"held by the rate limit of task queue {slow}"),
+        (start(client, queue, ["echo", 1, slow]), f"throttled by the rate limit of task queue {slow}"),
         (start(client, queue, start_delay=HOUR), "begins after its start delay"),
         (start(client, queue, ["sleep", 3600]), "waiting for timer 1, which fires at"),
         (failing, "The workflow task keeps failing"),

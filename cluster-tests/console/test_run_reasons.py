@@ -68,7 +68,7 @@ FAILURE = {"message": "declined\nsecond line", "applicationFailureInfo": {"type"
 PINNED = {"versioningInfo": {"behavior": "VERSIONING_BEHAVIOR_PINNED", "deploymentVersion": version("1")}}
 CURRENT_2 = {"versioningInfo": {"currentDeploymentVersion": version("2")}, "pollers": [poller(build="2")]}
 RAMP = {"rampingDeploymentVersion": version("3"), "rampingVersionPercentage": 10}
-KEY_FULL = {"status": {"keys": [{"fairnessKey": "acme", "running": "5", "max": 5, "hold": "LIMIT_HOLD_KEY"}]}}
+KEY_FULL = {"status": {"keys": [{"fairnessKey": "acme", "running": "5", "max": 5, "throttle": "THROTTLE_KEY"}]}}
 ACME = {"priority": {"fairnessKey": "acme"}}
 DISPATCH = "dispatch: Activity [pay] is waiting for a worker of task queue [q] to take it."
 LATER = {"executionTime": at(60), "historyLength": "1"}
@@ -105,15 +105,15 @@ CASES = {
     "backlog": (queued(POLLED | {"stats": {"approximateBacklogCount": "1200"}}), "backlog of about 1,200 tasks"),
     "rate limit": (
         queued(POLLED | {"stats": {"rateLimitingActive": True}, "effectiveRateLimit": {"requestsPerSecond": 2}}),
-        "rate-limit: Activity [pay] is held by the rate limit of task queue [q]: 2 per second.",
+        "rate-limit: Activity [pay] is throttled by the rate limit of task queue [q]: 2 per second.",
     ),
     "queue limit, with polls that wait": (
-        queued({"pollers": [poller(-55)]}, {"limit": {"queueMax": 0}, "status": {"hold": "LIMIT_HOLD_QUEUE"}}),
-        "concurrency limit of task queue [q]: 0 of 0 places",
+        queued({"pollers": [poller(-55)]}, {"limit": {"queueMax": 0}, "status": {"throttle": "THROTTLE_QUEUE"}}),
+        "concurrency limit of task queue [q]: 0 of 0 permits",
     ),
-    "inherited key at its limit": (queued(POLLED, KEY_FULL, ACME), "key [acme] on task queue [q]: 5 of 5 places"),
+    "inherited key at its limit": (queued(POLLED, KEY_FULL, ACME), "key [acme] on task queue [q]: 5 of 5 permits"),
     "other key at its limit": (queued(POLLED, KEY_FULL, ACME, priority={"fairnessKey": "b"}), DISPATCH),
-    "limit counting": (queued(POLLED, {"status": {"hold": "LIMIT_HOLD_COUNTING"}}), "counts the running attempts"),
+    "limit counting": (queued(POLLED, {"status": {"throttle": "THROTTLE_COUNTING"}}), "counts the running attempts"),
     "pinned version has no worker": (queued(CURRENT_2, info=PINNED), "needs the workflow's version [shop:1]"),
     "pinned, on another queue": (
         queued(CURRENT_2, info=PINNED, activityOptions={"taskQueue": {"name": "other"}}),

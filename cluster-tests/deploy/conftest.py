@@ -61,8 +61,9 @@ def network(tmp_path_factory):
 @pytest.fixture(scope="session")
 def release_files(tmp_path_factory):
     """The output directory of the release script."""
-    directory = tmp_path_factory.mktemp("release")
-    run(DEPLOY / "release", directory)
+    directory, base = tmp_path_factory.mktemp("release"), tmp_path_factory.mktemp("base")
+    Image(base, ["install", "rm", "sleep"]).export(base / "image.tar", "base:1")
+    run(DEPLOY / "release", "--out", directory, "--base", f"docker-archive:{base}/image.tar")
     return directory
 
 
@@ -75,8 +76,9 @@ def archive(release_files, tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def image(archive, tmp_path_factory):
-    return Image(tmp_path_factory.mktemp("image"), ["install", "rm", "sleep"], context=archive)
+def image(release_files, tmp_path_factory):
+    [path] = release_files.glob("*.image.tar")
+    return Image(tmp_path_factory.mktemp("image"), archive=path)
 
 
 @pytest.fixture(scope="session")

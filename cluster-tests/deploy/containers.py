@@ -8,7 +8,7 @@ import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from support import run, until
+from support import PROGRAM, run, until
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # This process's address on the bridge.
@@ -52,21 +52,22 @@ class Network:
 class Image:
     """A container image that buildah keeps in `directory`. Its files are in `root`."""
 
-    def __init__(self, directory, programs, entrypoint=(), files=None, context=None):
-        """Copies `programs` of this machine and the directory `files`, then builds the container file in `context`."""
+    def __init__(self, directory, programs=(), entrypoint=(), files=None, archive=None):
+        """Copies `programs` of this machine and the directory `files`, or else loads the image in `archive`."""
         self.directory = directory
-        base = self.buildah("from", "scratch")
-        root = Path(self.buildah("mount", base))
-        fill_base(root, programs, [context / "bristlecone"] if context else [])
-        if files:
-            shutil.copytree(files, root, dirs_exist_ok=True)
-        self.buildah("config", "--env", f"PATH={PATH}", "--entrypoint", json.dumps(entrypoint), base)
-        self.buildah("commit", "--rm", base, "image")
-        if context:
-            flags = ["--isolation=chroot", "--pull-never", "--build-arg=BASE_IMAGE=image", "--tag=image"]
-            self.buildah("bud", *flags, context)
-        config = json.loads(self.buildah("inspect", "--type=image", "image"))["OCIv1"]["config"]
-        self.user, self.entrypoint = config.get("User"), config["Entrypoint"]
+        if archive:
+            self.buildah("tag", self.buildah("pull", "--quiet", f"docker-archive:{archive}"), "image")
+        else:
+            base = self.buildah("from", "scratch")
+            root = Path(self.buildah("mount", base))
+            fill_base(root, programs)
+            if files:
+                shutil.copytree(files, root, dirs_exist_ok=True)
+            self.buildah("config", "--env", f"PATH={PATH}", "--entrypoint", json.dumps(entrypoint), base)
+            self.buildah("commit", "--rm", base, "image")
+        config = json.loads(self.buildah("inspect", "--type=image", "image"))["OCIv1"]
+        self.architecture = config["architecture"]
+        self.user, self.entrypoint = config["config"].get("User"), config["config"].get("Entrypoint")
         self.root = Path(self.buildah("mount", self.buildah("from", "--pull-never", "image")))
 
     def export(self, path, name):
@@ -77,10 +78,10 @@ class Image:
         return run("buildah", *storage, *arguments).strip()
 
 
-def fill_base(root, names, others):
-    """Copies what Debian's image would provide: programs, and the libraries that they and `others` need."""
+def fill_base(root, names):
+    """Copies what Debian's image would provide: programs, and the libraries that they and the server need."""
     programs = [shutil.which(name, path="/usr/bin:/bin") for name in names] + ["/bin/sh"]
-    libraries = re.findall(r"(/\S+) \(0x", run("ldd", *others, *programs))
+    libraries = re.findall(r"(/\S+) \(0x", run("ldd", PROGRAM, *programs))
     for path in {*programs, *libraries, "/etc/ssl/certs/ca-certificates.crt"}:
         copy = root / path.lstrip("/")
         copy.parent.mkdir(parents=True, exist_ok=True)

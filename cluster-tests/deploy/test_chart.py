@@ -7,78 +7,10 @@ import tomllib
 import pytest
 
 from support import CHART, DEPLOY, PROGRAM, ROOT, CommandFailed, run, until
+from values import EVERYTHING, EXISTING_SECRETS, INGRESS, JWT, OIDC, render
 
-OIDC = {
-    "providerUrl": "https://id.test",
-    "clientId": "ui",
-    "existingSecret": "oidc",
-    "callbackUrl": "https://ui.test/cb",
-}
-JWT = [{"issuer": "https://id.test", "audience": ["bristlecone"], "allow-http": False}]
-SSO = {"client-id": "c", "redirect-uri": "https://c.test/ui/console/sso/callback", "parameters": {"audience": "a"}}
-EVERYTHING = {
-    "replicas": 5,
-    "ipv6": True,
-    "image": {"digest": "sha256:" + "0" * 64},
-    "imagePullSecrets": [{"name": "pull"}],
-    "tls": {
-        "certManager": {"enabled": True, "issuerRef": {"name": "ca", "kind": "ClusterIssuer"}},
-        "extraDnsNames": ["*.example.com"],
-        "clientCASecret": "clients",
-    },
-    "auth": {
-        "jwt": [JWT[0] | {"console": SSO}],
-        "certificate": [{"common-name": "worker", "permissions": ["orders:write"]}],
-        "console": {"session-lifetime": "1h"},
-    },
-    "console": {"publicPath": "/ui", "codecEndpoint": "https://codec.test", "existingFilesSecret": "sso"},
-    "dynamicConfig": {"limit.blobSize.error": [{"value": 4194304, "constraints": {"namespace": "reports"}}]},
-    "persistence": {"storageClass": "fast"},
-    "service": {"type": "LoadBalancer", "annotations": {"a": "b"}, "loadBalancerSourceRanges": ["10.0.0.0/8"]},
-    "spread": {"hosts": "preferred", "zones": "required"},
-    "networkPolicy": {"apiFrom": [{"namespaceSelector": {"matchLabels": {"team": "orders"}}}]},
-    "metrics": {
-        "serviceMonitor": {"enabled": True, "apiKeySecret": "scrape", "labels": {"release": "prometheus"}},
-        "prometheusRule": {"enabled": True, "disabled": ["BristleconeNoRedundancy"], "runbookUrl": "https://wiki.test/rb"},
-        "dashboard": {"enabled": True, "annotations": {"grafana_folder": "Workflows"}},
-    },
-    "objectStorage": {
-        "env": {"AWS_ALLOW_HTTP": True},
-        "existingEnvSecret": "cloud",
-        "existingFilesSecret": "cloud-files",
-        "existingClaim": "shared",
-    },
-    "archival": {
-        "uri": "s3://b/a",
-        "allow": ["gs://b", "file:///mnt/bristlecone"],
-        "default": ["history"],
-        "existingKeySecret": "archive-key",
-    },
-    "backup": {"existingKeySecret": "backup-key"},
-    "restore": {"from": "s3://b/backups?env=far", "time": "2026-03-14T09:26:00Z", "cluster": "old", "clone": True},
-    "ui": {"enabled": True, "oidc": OIDC, "extraEnv": [{"name": "A", "value": "b"}]},
-    "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
-    "serviceAccountAnnotations": {"eks.amazonaws.com/role-arn": "arn"},
-    "podLabels": {"team": "platform"},
-    "podAnnotations": {"a": "b"},
-    "nodeSelector": {"disk": "ssd"},
-    "nodeAffinity": {
-        "requiredDuringSchedulingIgnoredDuringExecution": {
-            "nodeSelectorTerms": [{"matchExpressions": [{"key": "pool", "operator": "Exists"}]}]
-        }
-    },
-    "tolerations": [{"key": "pool", "operator": "Exists"}],
-    "extraArgs": ["--audit-log=/audit/log"],
-    "extraEnv": [{"name": "A", "value": "b"}],
-    "extraVolumes": [{"name": "audit", "emptyDir": {}}],
-    "extraVolumeMounts": [{"name": "audit", "mountPath": "/audit"}],
-}
 # The checks are jobs, which never end without a kubelet.
 UNCHECKED = {"upgradeChecks": {"health": False, "config": False}}
-
-
-def render(values, release="test"):
-    return run("helm", "template", release, CHART, "--values=-", input=json.dumps(values))
 
 
 def wait_for_pods(namespace, count):
@@ -128,6 +60,16 @@ def test_lints_and_has_the_servers_version():
         ({"restore": {"from": "s3://b"}}, "the same point"),
         ({"restore": {"from": "s3://b", "point": "p"}, "backup": {"uri": "s3://b"}}, "restore first"),
         ({"console": {"enabled": False, "publicPath": "/ui"}}, "need console.enabled"),
+        ({"tls": {"extraDnsNames": ["192.0.2.7"]}}, "tls.extraIpAddresses"),
+        ({"image": {"tag": 1.10}}, "tag"),
+        ({"enabled": False}, "condition"),
+        ({"global": {"imageRegistery": "a"}}, "global.imageRegistery"),
+        ({"podLabels": {"app.kubernetes.io/name": "a"}}, "sets the label"),
+        ({"service": {"nodePort": 30233}}, "need service.type"),
+        ({"insecure": True, "ingress": INGRESS}, "networkPolicy.consoleFrom"),
+        ({"ingress": {"enabled": True}}, "hosts"),
+        ({"namespaces": [{"name": "a"}, {"name": "a"}]}, "listed twice"),
+        ({"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}}, "whenScaled"),
         ({"ui": {"enabled": True}}, "sign in"),
         ({"ui": {"enabled": True, "oidc": OIDC}}, "auth.jwt"),
     ],
@@ -149,14 +91,9 @@ def test_tracing_values_become_flags_and_mounts():
 
 
 def test_renders_the_same_every_time_with_existing_secrets():
-    values = {
-        "tls": {"existingSecret": "a"},
-        "nodeTls": {"existingTokenSecret": "b"},
-        "auth": {"existingAdminKeySecret": "c"},
-    }
-    manifest = render(values)
+    manifest = render(EXISTING_SECRETS)
     assert "kind: Secret" not in manifest
-    assert render(values) == manifest
+    assert render(EXISTING_SECRETS) == manifest
 
 
 def test_the_console_can_be_turned_off():
@@ -168,7 +105,9 @@ def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     namespace.deploy(release, EVERYTHING)
     pods = wait_for_pods(namespace, 6)
     [name] = namespace.objects("statefulsets")
-    assert name not in render({"insecure": True}, release[:-1] + "y"), "truncated names must stay unique"
+    assert name not in render({"insecure": True, "nameOverride": "workflows"}, release[:-1] + "y"), (
+        "truncated names must stay unique"
+    )
 
     volumes = {volume["name"]: volume for volume in pods[f"{name}-4"]["spec"]["volumes"]}
     certificate = namespace.get(f"certificates/{name}")["spec"]
@@ -193,8 +132,8 @@ def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
 
     server = pods[f"{name}-4"]["spec"]
     account = namespace.get(f"serviceaccounts/{server['serviceAccountName']}")
-    assert EVERYTHING["serviceAccountAnnotations"].items() <= account["metadata"]["annotations"].items()
-    [restore], [node] = server["initContainers"], server["containers"]
+    assert EVERYTHING["serviceAccount"]["annotations"].items() <= account["metadata"]["annotations"].items()
+    [_, restore], [node, _] = server["initContainers"], server["containers"]
     assert all(restore[key] == node[key] for key in ["env", "envFrom", "volumeMounts"])
     assert {"--ui-public-path=/ui", "--ui-codec-endpoint=https://codec.test"} <= set(node["args"])
     assert volumes["console"]["secret"]["secretName"] == "sso"
@@ -207,7 +146,8 @@ def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     assert sources == [{"secretKeyRef": {"name": "oidc", "key": "client-secret"}}]
 
     files = namespace.get(f"configmaps/{name}")["data"]
-    assert tomllib.loads(files["auth.toml"]) == EVERYTHING["auth"]
+    tables = {key: EVERYTHING["auth"][key] for key in ["jwt", "certificate", "console"]}
+    assert tomllib.loads(files["auth.toml"]) == tables | {"api-keys": EVERYTHING["auth"]["apiKeys"]}
     (tmp_path / "dynamic.yaml").write_text(files["dynamic.yaml"])
     assert "errors 0, warnings 0" in run(PROGRAM, "config", "validate", tmp_path / "dynamic.yaml")
 
@@ -272,6 +212,7 @@ def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
     for values, message in [
         ({"bootstrap": {"shards": 8}}, "was fixed"),
         ({"insecure": True}, "replicas=0"),
+        ({"replicas": 6, "spread": {"hosts": "preferred"}}, "in one upgrade"),
         ({"restore": EVERYTHING["restore"]}, "a new release"),
     ]:
         with pytest.raises(CommandFailed, match=message):

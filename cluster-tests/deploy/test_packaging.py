@@ -1,17 +1,21 @@
 """The release files, the image, the compose file and the systemd unit."""
 
 import json
+import os
+import platform
 import re
 import shlex
 import shutil
 import ssl
+import sys
+from pathlib import Path
 
 import pytest
 
 from containers import Container
 from control_plane import http_client
 from load import Load
-from support import CommandFailed, run, until
+from support import DEPLOY, PROGRAM, CommandFailed, run, until
 
 
 @pytest.fixture
@@ -38,6 +42,89 @@ def test_release_files(release_files, archive):
     assert sbom["bomFormat"] == "CycloneDX"
     assert {"bristlecone", "librocksdb-sys", "openraft", "rustls"} <= crates
     assert not {"bristlecone-sim", "proptest", "temporalio-sdk-core"} & crates, "only tests use these"
+
+
+def test_the_chart_names_the_published_image(tmp_path):
+    run(DEPLOY / "release", "--out", tmp_path, "--image", "registry.test/team/bristlecone", "chart")
+    manifest = run("helm", "template", *tmp_path.glob("*.tgz"), "--set=insecure=true")
+    assert 'image: "registry.test/team/bristlecone:' in manifest
+
+
+def test_the_wheel_runs_a_workflow(release_files, tmp_path):
+    run(sys.executable, "-m", "pip", "install", "--no-index", "--target", tmp_path, *release_files.glob("*.whl"))
+    env = os.environ | {"PYTHONPATH": str(tmp_path)}
+    assert run(tmp_path / "bin/bristlecone", "version", env=env) == run(PROGRAM, "version")
+    assert "Hello, world" in run(sys.executable, Path(__file__).with_name("first_workflow.py"), env=env)
+
+
+def test_the_development_server_needs_no_privileges_and_no_writable_directory(image, network, containers, tmp_path):
+    command, log = [*image.entrypoint, "start-dev"], tmp_path / "dev.log"
+    server = containers["dev"] = Container(image, network, network.attach(), command, image.user, log)
+    server.start()
+    until("it serves or exits", lambda: "Server:" in log.read_text() or not server.is_running())
+    assert server.is_running()
+
+
+def test_the_packages_state_their_platform(release_files, image):
+    [deb], [wheel] = release_files.glob("*.deb"), release_files.glob("*.whl")
+    architecture = {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
+    assert image.architecture == run("dpkg-deb", "--field", deb, "Architecture").strip() == architecture
+    # pip and apt must not install a binary that cannot start.
+    is_portable = not needs_of(PROGRAM)
+    assert wheel.name.endswith(f"-py3-none-{'manylinux_2_28' if is_portable else 'linux'}_{platform.machine()}.whl")
+    assert (run("dpkg-deb", "--field", deb, "Depends") == "libc6 (>= 2.28), passwd\n") == is_portable
+
+
+def test_the_debian_package_has_the_service_and_its_settings(release_files, tmp_path):
+    run("dpkg-deb", "--raw-extract", *release_files.glob("*.deb"), tmp_path / "root")
+    unit = (tmp_path / "root/usr/lib/systemd/system/bristlecone.service").read_text()
+    program, _, _, config, *_ = re.search("ExecStart=(.*)", unit)[1].split()
+    assert (tmp_path / "root/DEBIAN/conffiles").read_text().split() == [config]
+    run(
+        f"{tmp_path}/root{program}", "config", "validate", f"--config={tmp_path}/root{config}", f"--data-dir={tmp_path}"
+    )
+
+
+def needs_of(binary):
+    """Returns why a binary is not portable, or an empty string."""
+    try:
+        return run(DEPLOY / "check-binary", binary)
+    except CommandFailed as error:
+        return str(error)
+
+
+@pytest.mark.parametrize(
+    "call, flags, need",
+    [
+        ("getpid", [], ""),
+        ("gettid", [], "GLIBC_2.30"),
+        ("getpid", ["-Wl,--no-as-needed", "-lstdc++"], "libstdc++.so.6"),
+        ("getpid", ["-Wl,-rpath,/opt/lib"], "library path /opt/lib"),
+    ],
+)
+def test_the_check_finds_what_an_old_system_lacks(call, flags, need, tmp_path):
+    source = f"int {call}(void); int f(void) {{ return {call}(); }}"
+    run("cc", "-shared", "-fPIC", "-o", tmp_path / "a", "-xc", "-", *flags, input=source)
+    assert need in needs_of(tmp_path / "a") if need else not needs_of(tmp_path / "a")
+
+
+def test_an_arm_build_allows_large_pages_and_must_be_portable(tmp_path):
+    triple, stubs = "aarch64-unknown-linux-gnu", tmp_path / "bin"
+    stubs.mkdir()
+    for name, script in {
+        "rustc": f"echo rustc 1.99.0; [ $1 = --version ] || echo host: {triple}",
+        "cargo": 'echo "page bits: $JEMALLOC_SYS_WITH_LG_PAGE"',
+        "aarch64-conda-linux-gnu-c++": "",
+        "aarch64-conda-linux-gnu-cc": "echo /dev/null",
+    }.items():
+        (stubs / name).write_text(f"#!/bin/sh\n{script}\n")
+        (stubs / name).chmod(0o755)
+    (tmp_path / triple / "dist").mkdir(parents=True)
+    run("cc", "-o", tmp_path / triple / "dist/bristlecone", "-Wl,-rpath,/opt", "-xc", "-", input="int main(void) {}")
+    env = {"PATH": f"{stubs}:{os.environ['PATH']}", "CARGO_TARGET_DIR": str(tmp_path), "LIBCLANG_PATH": "/"}
+    with pytest.raises(CommandFailed, match="(?s)page bits: 16.*needs .*the library path"):
+        run(DEPLOY / "release", "--no-pgo", "archive", env=env)
+    assert not list((tmp_path / "release-files").iterdir())
 
 
 def test_compose_file_runs_a_secured_cluster(archive, image, network, containers, tmp_path):

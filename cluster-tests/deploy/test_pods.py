@@ -1,4 +1,4 @@
-"""Runs the chart's pods, and the commands of docs/kubernetes.md against them."""
+"""Runs the chart's pods, and the commands of docs/operate/kubernetes.md against them."""
 
 import json
 import re
@@ -8,19 +8,21 @@ import urllib.request
 from datetime import datetime, timezone
 
 import pytest
+import yaml
 
 from control_plane import http_client
 from load import Load
 from release import QUICK
-from support import PROGRAM, CommandFailed, documented_commands, run, until
+from support import PROGRAM, ROOT, CommandFailed, documented_commands, run, until
 
 
 def procedure(heading):
-    return documented_commands("kubernetes.md", heading)
+    return documented_commands("operate/kubernetes.md", heading)
 
 
 def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release):
-    notes = release.deploy({"extraArgs": ["--feature-level-max=0"]}).split("NOTES:")[1]
+    orders = {"name": "orders", "retention": "7d", "searchAttributes": {"CustomerId": "Keyword"}}
+    notes = release.deploy({"extraArgs": ["--feature-level-max=1"], "namespaces": [orders]}).split("NOTES:")[1]
     release.wait_until_healthy(3)
     # The Service gets its backends a moment after the pods become ready.
     anonymous = [PROGRAM, "cluster", "status", "--address", release.address, f"--tls-ca-data={release.ca()}"]
@@ -29,6 +31,7 @@ def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release)
     cluster_id = release.cli("cluster", "status")["cluster_id"]
 
     assert "default" in release.get("/api/v1/namespaces")
+    assert namespace_settings(release, "orders") == ("604800s", {"CustomerId"})
     assert '"signedIn":true' in release.get("/console/session", "bristlecone-console", 8233)
     with Load(release.address, release.ca(), release.admin_key()) as load:
         upgrade, finalize = procedure("Upgrade")
@@ -47,6 +50,24 @@ def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release)
         assert status["cluster_id"] == cluster_id
         assert [node["name"] for node in status["nodes"] if node["state"] == "removed"] == ["bristlecone-0"]
     assert release.restarts() == 0
+
+
+def namespace_settings(release, name):
+    config = json.loads(release.get(f"/api/v1/namespaces/{name}"))["config"]
+    return config["workflowExecutionRetentionTtl"], set(config.get("customSearchAttributeAliases", {}).values())
+
+
+@pytest.mark.full
+def test_an_upgrade_creates_and_completes_namespaces_and_deletes_nothing(release):
+    release.deploy({"namespaces": [{"name": "orders", "searchAttributes": {"Old": "Int"}}, {"name": "unlisted"}]})
+    release.wait_until_healthy(3)
+    assert namespace_settings(release, "orders") == ("86400s", {"Old"})
+    values = (ROOT / "docs/operate/kubernetes.md").read_text().split("```yaml\n")[1].split("```")[0]
+    release.deploy(yaml.safe_load(values))
+    release.shell("kubectl rollout status statefulset/bristlecone")
+    release.wait_until_healthy(3)
+    assert namespace_settings(release, "orders") == ("604800s", {"Old", "CustomerId"})
+    assert namespace_settings(release, "billing") == namespace_settings(release, "unlisted") == ("86400s", set())
 
 
 @pytest.mark.full
@@ -156,8 +177,11 @@ def test_backs_up_on_a_schedule_and_restores_into_a_new_release(release, namespa
     namespace.send("POST", "persistentvolumeclaims", {"metadata": {"name": "shared"}, "spec": claim})
     storage = {"objectStorage": {"existingClaim": "shared"}, "archival": {"uri": "file:///mnt/bristlecone/archive"}}
     environment = f"PATH=$PATH:{PROGRAM.parent} BACKUPS=file:///mnt/bristlecone/backups\n"
-    release.deploy(storage)
+    release.deploy(
+        storage | {"namespaces": [{"name": "a"}], "archival": storage["archival"] | {"default": ["history"]}}
+    )
     release.wait_until_healthy(3)
+    assert "ENABLED" in json.loads(release.get("/api/v1/namespaces/a"))["config"]["historyArchivalState"]
     release.shell(environment + procedure("Back up")[0])
     release.shell("kubectl rollout status statefulset/bristlecone")
     release.wait_until_healthy(3)

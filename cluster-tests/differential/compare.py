@@ -16,7 +16,7 @@ from google.protobuf import symbol_database
 from google.protobuf.descriptor import FieldDescriptor
 from temporalio.service import RPCError
 
-GUIDE = Path(__file__).parents[2] / "docs" / "compatibility.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "compatibility.md"
 UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
 # Fields whose values depend on timing or on the server's encoding.

@@ -63,7 +63,7 @@ class MonitoredCluster(Cluster):
 
 
 class Prometheus:
-    """Runs the scrape configuration of docs/monitoring.md and the alert rules, every second."""
+    """Runs the scrape configuration of docs/operate/monitoring.md and the alert rules, every second."""
 
     def __init__(self, cluster):
         directory = cluster.directory / "prometheus"
@@ -71,7 +71,8 @@ class Prometheus:
         (directory / "metrics-key").write_text(cluster.create_key("prometheus", "read"))
         (directory / "ca.crt").write_bytes((cluster.certs / "ca.crt").read_bytes())
         (directory / "alerts.yaml").write_text(ALERTS.read_text())
-        config = (ROOT / "docs" / "monitoring.md").read_text().split("```yaml\n")[1].split("```")[0]
+        page = (ROOT / "docs" / "operate" / "monitoring.md").read_text()
+        config = page.split("```yaml\n")[1].split("```")[0]
         for n in NODES:
             config = config.replace(f"n{n}.example.com:9090", cluster.address(n, "metrics"))
         (directory / "prometheus.yaml").write_text(config.replace("15s", "1s"))

@@ -213,7 +213,7 @@ def test_alerts_fire_exactly_when_they_should(tmp_path):
             expect('last_over_time(ALERTS{alertstate="firing", job=~".*quiet.*"}[1h])', []),
         ],
     }
-    down = {"summary": "No node can be scraped.", "runbook_url": "docs/runbook.md#bristleconedown"}
+    down = {"summary": "No node can be scraped.", "runbook_url": "docs/operate/runbook.md#bristleconedown"}
     no_matching_job = {
         "interval": "1m",
         "alert_rule_test": [
@@ -231,7 +231,7 @@ def test_alerts_fire_exactly_when_they_should(tmp_path):
 
 
 def runbook_entries():
-    runbook = (ROOT / "docs" / "runbook.md").read_text()
+    runbook = (ROOT / "docs" / "operate" / "runbook.md").read_text()
     return dict(re.findall(r"^### (\w+)\n(.*?)(?=^#|\Z)", runbook, re.MULTILINE | re.DOTALL))
 
 
@@ -240,13 +240,13 @@ def test_every_alert_links_to_a_complete_runbook_entry():
     assert list(entries) == alert_names()
     for rule in ALERTS.read_text().split("- alert: ")[1:]:
         name, severity = rule.split()[0], re.search(r"severity: (\w+)", rule)[1]
-        assert f"runbook_url: docs/runbook.md#{name.lower()}\n" in rule
+        assert f"runbook_url: docs/operate/runbook.md#{name.lower()}\n" in rule
         for part in (severity.capitalize(), "Impact", "Diagnosis", "Remedy"):
             assert f"**{part}.**" in entries[name], (name, part)
 
 
 def test_the_runbooks_commands_and_flags_exist():
-    runbook = (ROOT / "docs" / "runbook.md").read_text()
+    runbook = (ROOT / "docs" / "operate" / "runbook.md").read_text()
     for command in set(re.findall(r"`bristlecone ([^`]+)`", runbook)):
         words = re.match(r"[a-z][a-z-]*(?: [a-z][a-z-]*(?= |$))*", command)[0].split()
         result = subprocess.run([PROGRAM, *words, "--help"], capture_output=True, text=True, timeout=TIMEOUT)

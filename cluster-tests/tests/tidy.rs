@@ -27,75 +27,39 @@ const TOP: [&str; 16] = [
     "storage",
 ];
 
-/// Each crate's directory and name, and the workspace crates that it may depend on.
-const CRATES: [(&str, &str, &[&str]); 9] = [
-    ("proto/api", "bristlecone-api", &[]),
-    ("proto/raft", "bristlecone-raft-proto", &[]),
-    ("proto", "bristlecone-proto", &["bristlecone-api", "bristlecone-raft-proto"]),
-    ("storage", "bristlecone-storage", &["bristlecone-raft-proto"]),
-    ("raft", "bristlecone-raft", &["bristlecone-raft-proto", "bristlecone-storage"]),
-    ("src/machine", "bristlecone-machine", &["bristlecone-proto"]),
-    ("", "bristlecone", &["bristlecone-machine", "bristlecone-proto", "bristlecone-raft", "bristlecone-storage"]),
-    // The harness runs the server's binary instead of depending on its crate, so server edits do not recompile it.
-    ("cluster-tests", "bristlecone-cluster-tests", &["bristlecone-proto", "bristlecone-storage"]),
-    (
-        "cluster-tests/sim",
-        "bristlecone-sim",
-        &["bristlecone", "bristlecone-machine", "bristlecone-proto", "bristlecone-raft", "bristlecone-storage"],
-    ),
+/// The directories of the crates. Each may depend only on those before it.
+const CRATES: [&str; 20] = [
+    "proto/api",
+    "proto/raft",
+    "proto",
+    "storage",
+    "raft",
+    "src/machine",
+    // The harness runs the server's binary instead of linking its crates, so edits to them do not recompile it.
+    "cluster-tests",
+    "src/base",
+    "src/query",
+    "src/transport",
+    "src/objects",
+    "src/engine",
+    "src/backup",
+    "src/archive",
+    "src/control",
+    "src/api",
+    "src/node",
+    "src/cli",
+    "",
+    "cluster-tests/sim",
 ];
 
-/// The server's top-level modules in layer order. Each may use only those before it.
-const LAYERS: &[&str] = &[
-    "process",
-    "stdio",
-    "in_flight",
-    "rate_limit",
-    "token",
-    "memory",
-    "listen",
-    "telemetry",
-    "proto_json",
-    "statistics",
-    "query",
-    "config",
-    "tls",
-    "trace",
-    "transport",
-    "health",
-    "diagnostics",
-    "blob",
-    "backup",
-    "archive",
-    "nexus",
-    "metadata",
-    "overview",
-    "loader",
-    "visibility",
-    "matching",
-    "shard",
-    "routing",
-    "auth",
-    "connection",
-    "frontend",
-    "grpc",
-    "http",
-    "console",
-    "jobs",
-    "node",
-    "recovery",
-    "server",
-    "bench",
-    "cli",
+/// The modules of the two largest crates. Each may use only those before it.
+const LAYERS: [(&str, &[&str]); 2] = [
+    ("src/engine/", &["nexus", "metadata", "loader", "visibility", "matching", "shard", "routing"]),
+    ("src/api/", &["auth", "connection", "frontend", "grpc", "http", "console"]),
 ];
 
-/// External libraries, and the directories of the crates that may depend on them.
-const TECHNOLOGIES: [(&str, &[&str]); 3] = [
-    ("rocksdb", &["storage"]),
-    ("openraft", &["raft"]),
-    // The generated stubs are in the proto crates.
-    ("tonic", &["proto", "proto/api", "", "cluster-tests", "cluster-tests/sim"]),
-];
+/// External libraries, and the directory of the one crate that may depend on each.
+const TECHNOLOGIES: [(&str, &str); 3] = [("rocksdb", "storage"), ("openraft", "raft"), ("object_store", "src/objects")];
 
 /// The state machine's allowed dependencies. None gives it a clock, files, threads or randomness.
 const MACHINE: [&str; 8] = ["bristlecone-proto", "bytes", "jiff", "prost", "prost-types", "serde", "serde_json", "url"];
@@ -149,7 +113,7 @@ fn every_file_has_a_module_doc() {
     assert_none(sources().into_iter().filter(|(_, text)| !text.starts_with("//! ")).map(|(name, _)| name).collect());
 }
 
-/// Support bundles hold each warning's message up to its first placeholder (`src/diagnostics/warnings.rs`).
+/// Support bundles hold each warning's message up to its first placeholder (`src/control/doctor/warnings.rs`).
 #[test]
 fn warnings_begin_with_literal_text() {
     let begins_with_placeholder = |call: &str| {
@@ -197,13 +161,15 @@ fn dependencies(dir: &str, all: bool) -> Vec<String> {
 
 #[test]
 fn dependencies_point_one_way() {
-    let ours: Vec<&str> = CRATES.iter().map(|(_, name, _)| *name).collect();
-    let mut wrong = Vec::new();
-    for (dir, name, allowed) in CRATES {
-        let named = dependencies(dir, true);
-        assert!(!named.is_empty(), "no dependencies were found for {name}");
-        let found = named.into_iter().filter(|used| ours.contains(&used.as_str()) && !allowed.contains(&used.as_str()));
-        wrong.extend(found.map(|used| format!("{name} depends on {used}")));
+    let name_of = |dir: &&str| {
+        let manifest = fs::read_to_string(root().join(dir).join("Cargo.toml")).expect("a manifest");
+        let package = manifest.split_once("[package]\nname = \"").expect("a package").1;
+        package.split('"').next().unwrap_or_default().to_owned()
+    };
+    let (names, mut wrong): (Vec<String>, _) = (CRATES.iter().map(name_of).collect(), Vec::new());
+    for (position, dir) in CRATES.iter().enumerate() {
+        let later = dependencies(dir, true).into_iter().filter(|used| names[position..].contains(used));
+        wrong.extend(later.map(|used| format!("{dir} depends on {used}")));
     }
     assert_none(wrong);
 }
@@ -212,9 +178,9 @@ fn dependencies_point_one_way() {
 fn libraries_are_confined_to_their_crates() {
     let mut wrong = Vec::new();
     for (technology, allowed) in TECHNOLOGIES {
-        for (dir, name, _) in CRATES.iter().filter(|(dir, _, _)| !allowed.contains(dir)) {
+        for dir in CRATES.iter().filter(|dir| **dir != allowed) {
             let used = dependencies(dir, true).into_iter().filter(|used| used.split('-').next() == Some(technology));
-            wrong.extend(used.map(|used| format!("{name} depends on {used}")));
+            wrong.extend(used.map(|used| format!("{dir} depends on {used}")));
         }
     }
     assert_none(wrong);
@@ -252,7 +218,7 @@ fn http_routes_are_those_of_the_api() {
         }
     }
     assert_eq!(bodies, expected.matches(" POST ").count(), "the server assumes that each POST has the whole request");
-    let path = root().join("src/http/routes.txt");
+    let path = root().join("src/api/http/routes.txt");
     if std::env::var_os("BRISTLECONE_REWRITE").is_some() {
         fs::write(&path, &expected).expect("the list is writable");
     }
@@ -300,7 +266,7 @@ fn tests_wait_for_conditions_instead_of_sleeping() {
     let mut found = Vec::new();
     for (name, text) in sources() {
         // The load generator paces itself on a dedicated thread.
-        if text.contains(concat!("thread::", "sleep")) && name != "src/bench/load.rs" {
+        if text.contains(concat!("thread::", "sleep")) && name != "src/cli/bench/load.rs" {
             found.push(format!("{name} blocks a thread"));
         }
         let sleeps = text.contains(concat!("time::", "sleep("));
@@ -375,6 +341,34 @@ fn documentation_anchors_exist() {
             let target = fs::read_to_string(target).unwrap_or_default();
             if !target.lines().filter(|line| line.starts_with('#')).any(|heading| anchor_of(heading) == anchor) {
                 found.push(format!("{page} links to {file}#{anchor}"));
+            }
+        }
+    }
+    assert_none(found);
+}
+
+/// The book's table of contents lists every page.
+#[test]
+fn summary_lists_every_page() {
+    let summary = fs::read_to_string(root().join("docs/SUMMARY.md")).expect("readable");
+    let is_missing = |page: &str| page != "SUMMARY.md" && !summary.contains(&format!("]({page})"));
+    let pages = files().into_iter().map(|(name, _)| name).filter(|name| name.ends_with(".md"));
+    assert_none(pages.filter(|name| name.strip_prefix("docs/").is_some_and(is_missing)).collect());
+}
+
+/// Every page and section that code or configuration refers to exists, such as in an error message or an alert.
+#[test]
+fn pages_named_outside_the_documentation_exist() {
+    let is_in_path = |c: char| c.is_ascii_alphanumeric() || "/-_.#".contains(c);
+    let mut found = Vec::new();
+    for (name, text) in texts().into_iter().filter(|(name, _)| !name.ends_with(".md") && !name.ends_with(".proto")) {
+        for word in text.split(|c: char| !is_in_path(c)).filter(|word| word.starts_with("docs/")) {
+            let Some((stem, rest)) = word.split_once(".md") else { continue };
+            let page = fs::read_to_string(root().join(format!("{stem}.md"))).unwrap_or_default();
+            let anchor = rest.trim_matches(['#', '.']);
+            let mut headings = page.lines().filter(|line| line.starts_with('#'));
+            if !headings.any(|heading| anchor.is_empty() || anchor_of(heading) == anchor) {
+                found.push(format!("{name} names {word}"));
             }
         }
     }
@@ -484,15 +478,18 @@ fn finds_references_to_the_crate_root() {
 }
 
 #[test]
-fn server_modules_use_only_lower_layers() {
+fn modules_use_only_lower_layers() {
     let sources = sources();
-    let layer = |module: &str| LAYERS.iter().position(|listed| *listed == module);
     let mut wrong = Vec::new();
     for (name, text) in &sources {
-        let Some(path) = name.strip_prefix("src/") else { continue };
+        let Some((path, layers)) = LAYERS.iter().find_map(|(dir, layers)| Some((name.strip_prefix(dir)?, layers)))
+        else {
+            continue;
+        };
+        let layer = |module: &str| layers.iter().position(|listed| *listed == module);
         let path = path.trim_end_matches(".rs").trim_end_matches("/mod");
         let module = path.split('/').next().unwrap_or_default();
-        if ["build", "lib", "main", "machine"].contains(&module) {
+        if ["build", "lib"].contains(&module) {
             continue;
         }
         let Some(own) = layer(module) else {

@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bristlecone::Server;
 use bristlecone::auth::{
     AuthError, Authorizer, CallTarget, ClaimMapper, Claims, Credentials, Decision, DefaultAuthorizer, Roles,
 };
-use bristlecone::server::Server;
 use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     CountWorkflowExecutionsRequest, DeleteWorkflowExecutionRequest,

@@ -3,37 +3,13 @@
 use std::fmt;
 
 /// The lowest feature level at which this binary can run.
-pub const FEATURE_LEVEL_MIN: u32 = 0;
+pub const FEATURE_LEVEL_MIN: u32 = 1;
 /// The highest feature level that this binary understands. A new cluster starts at this level.
 pub const FEATURE_LEVEL_MAX: u32 = 2;
 
 /// A format change that older binaries do not understand. It may be used only once the cluster has reached its level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Feature {
-    /// API keys in the metadata.
-    ApiKeys,
-    /// Archival settings of namespaces, and the rows that track which runs are due for archival.
-    Archival,
-    /// A cluster that was restored from a backup: its hold and its timeline.
-    Restore,
-    /// Join tokens and certificate authorities for traffic between nodes, in the metadata.
-    PeerCredentials,
-    /// Backup settings and progress in the metadata, and the calls that take backups.
-    Backups,
-    /// Comparing the rows of replicas, and repairing a state store from other replicas.
-    SelfRepair,
-    /// Worker deployments in the metadata, and tasks that are keyed and routed by deployment version.
-    WorkerDeployments,
-    /// Nexus operations of workflows, standalone Nexus operations, and the dispatch of Nexus tasks.
-    Nexus,
-    /// The delivery of completion callbacks.
-    Callbacks,
-    /// Runs whose clock skips ahead while they only wait for timers.
-    TimeSkipping,
-    /// Limits on the running activity attempts of a task queue.
-    ConcurrencyLimits,
-    /// Workflow task completions in several pages, principals in inputs, and batch jobs on standalone activities.
-    NewerRequests,
     /// The actual voters of each shard, and its move in progress, in the metadata.
     ReplicaMoves,
     /// Intervals for verification and full backups, the writers of log segments, and a restore point on shutdown.
@@ -41,7 +17,7 @@ pub enum Feature {
     /// A hold on a running cluster, and the permission for a clone to make outbound calls.
     OperatorHold,
     /// Archiving runs again after their archive was lost or moved.
-    ArchiveRepair,
+    Rearchival,
     /// Asking a node which workflow tasks it received before a connection failed.
     DeliveryChecks,
     /// Narrow roles and the last use of API keys, the callers of Nexus endpoints, the rotation of the token key, and
@@ -55,22 +31,10 @@ impl Feature {
     /// Returns the feature level that introduced this feature.
     pub const fn level(self) -> u32 {
         match self {
-            Self::ApiKeys
-            | Self::Backups
-            | Self::Archival
-            | Self::Restore
-            | Self::PeerCredentials
-            | Self::SelfRepair
-            | Self::WorkerDeployments
-            | Self::NewerRequests
-            | Self::Nexus
-            | Self::Callbacks
-            | Self::TimeSkipping
-            | Self::ConcurrencyLimits => 1,
             Self::ReplicaMoves
             | Self::BackupVerification
             | Self::OperatorHold
-            | Self::ArchiveRepair
+            | Self::Rearchival
             | Self::DeliveryChecks
             | Self::LeastPrivilege
             | Self::Quotas => 2,
@@ -78,7 +42,7 @@ impl Feature {
     }
 }
 
-/// The range of feature levels that a process supports. A binary that predates feature levels supports only level 0.
+/// The range of feature levels that a process supports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FeatureLevels {
     /// The lowest level.

@@ -18,8 +18,8 @@ mod own {
 mod origin;
 mod secret;
 
-pub use bristlecone_api::{API_DESCRIPTORS, google, temporal};
 pub use bristlecone_raft_proto::record as raft;
+pub use bristlecone_temporal_proto::{API_DESCRIPTORS, google, temporal};
 pub use entity_id::EntityKind;
 pub use feature_level::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, Feature, FeatureLevels};
 pub use own::bristlecone::{

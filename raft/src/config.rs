@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use openraft::{Config, SnapshotPolicy};
 
 use crate::GroupId;
@@ -42,7 +42,7 @@ pub struct RaftConfig {
     pub commit_delay: Duration,
     /// How long a follower that was not needed for a commit is sent nothing, so that it syncs several entries at once.
     /// A commit can take this much longer when another follower fails. It must be shorter than `heartbeat`.
-    pub standby_delay: Duration,
+    pub deferral_delay: Duration,
     /// A group whose followers serve reads, and therefore get entries and commits without these two delays.
     pub prompt_group: Option<GroupId>,
     /// Capacity of each group's openraft channels. Senders wait when a channel is full.
@@ -93,7 +93,7 @@ impl Default for RaftConfig {
             append_bytes_max: 2 << 20,
             append_timeout: Duration::from_secs(1),
             commit_delay: Duration::from_millis(50),
-            standby_delay: Duration::from_millis(40),
+            deferral_delay: Duration::from_millis(40),
             prompt_group: None,
             channel_size: 1024,
             apply_entries_max: 256,
@@ -145,7 +145,7 @@ impl RaftConfig {
             enable_pre_vote: Some(true),
             // A leader that crashed before syncing its own log must not resume its term, or it could assign the same
             // log id to two different payloads.
-            enable_leader_restore: Some(planted::has(Bug::TermResumed)),
+            enable_leader_restore: Some(planted!(TermResumed)),
             allow_log_reversion: Some(false),
             ..Config::default()
         };

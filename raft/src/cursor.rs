@@ -20,7 +20,7 @@
 use std::fmt;
 
 use bristlecone_raft_proto::record;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::entry::{Envelope, Kind};
@@ -72,14 +72,14 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
             (0, cursor.time)
         }
         Kind::Decision => {
-            if planted::has(Bug::LostMemoryApplied) {
+            if planted!(LostMemoryApplied) {
                 let hash_chain = xxh3_64_with_seed(raw, cursor.hash_chain);
                 return Ok(record::Cursor { number: entry.number, time: entry.time, hash_chain, ..*cursor });
             }
             if entry.epoch != current {
                 return Err(RejectReason::Epoch);
             }
-            let follows = planted::has(Bug::HoleApplied) && entry.number > cursor.number;
+            let follows = planted!(HoleApplied) && entry.number > cursor.number;
             if entry.number != cursor.number.wrapping_add(1) && !follows {
                 return Err(RejectReason::Number);
             }

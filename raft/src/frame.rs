@@ -15,7 +15,7 @@
 //! | 5 snapshot open | [`SnapshotOpen`] | [`SnapshotResponse`] |
 //! | 6 snapshot chunk | [`SnapshotChunk`], bytes | [`SnapshotResponse`] |
 //! | 7 snapshot done | [`SnapshotDone`] | [`SnapshotResponse`] |
-//! | 8 quarantine | [`Quarantine`] | [`Quarantine`] |
+//! | 8 suspension | [`Suspension`] | [`Suspension`] |
 //! | 9 snapshot fetch | [`SnapshotFetch`] | [`SnapshotResponse`] |
 //!
 //! Field numbers are never reused. A request of an unknown kind gets `Status::Unknown`.
@@ -39,7 +39,7 @@ pub(crate) enum Kind {
     SnapshotOpen,
     SnapshotChunk,
     SnapshotDone,
-    Quarantine,
+    Suspension,
     SnapshotFetch,
 }
 
@@ -56,7 +56,7 @@ pub(crate) enum Status {
     /// The callee does not support the kind or the version.
     Unknown,
     /// The replica lost entries and does not participate until it is replaced.
-    Quarantined,
+    Suspended,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -208,7 +208,7 @@ pub(crate) struct SnapshotFetch {
 
 /// Tells a replica that it has lost entries it had acknowledged. The response uses the same message.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Quarantine {
+pub(crate) struct Suspension {
     #[prost(message, optional, tag = "1")]
     pub vote: Option<record::Vote>,
     /// The last log id that the replica had acknowledged.
@@ -286,7 +286,7 @@ pub(crate) fn decode_request(mut raw: Bytes) -> Result<Request, Status> {
         5 => Kind::SnapshotOpen,
         6 => Kind::SnapshotChunk,
         7 => Kind::SnapshotDone,
-        8 => Kind::Quarantine,
+        8 => Kind::Suspension,
         9 => Kind::SnapshotFetch,
         _ => return Err(Status::Unknown),
     };
@@ -321,7 +321,7 @@ pub(crate) fn decode_response<M: Message + Default>(mut raw: Bytes) -> Result<M,
         1 => Err(Status::NoSuchGroup),
         2 => Err(Status::Stopped),
         3 => Err(Status::Malformed),
-        5 => Err(Status::Quarantined),
+        5 => Err(Status::Suspended),
         _ => Err(Status::Unknown),
     }
 }
@@ -333,7 +333,7 @@ fn status_byte(status: Status) -> u8 {
         Status::Stopped => 2,
         Status::Malformed => 3,
         Status::Unknown => 4,
-        Status::Quarantined => 5,
+        Status::Suspended => 5,
     }
 }
 
@@ -347,7 +347,7 @@ fn put_request_head(kind: Kind, group: GroupId, to: &mut BytesMut) {
         Kind::SnapshotOpen => 5,
         Kind::SnapshotChunk => 6,
         Kind::SnapshotDone => 7,
-        Kind::Quarantine => 8,
+        Kind::Suspension => 8,
         Kind::SnapshotFetch => 9,
     });
     to.put_u64_le(group);

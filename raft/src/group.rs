@@ -1,6 +1,6 @@
 //! This node's replica of one Raft group: epochs, proposals, read barriers and status.
 //!
-//! Membership changes and leadership transfers are in `membership.rs`. Backups use `hold.rs` and `shipping.rs`.
+//! Membership changes and leadership transfers are in `membership.rs`. Backups use `gate.rs` and `shipping.rs`.
 //!
 //! # Contract
 //! - [`Group::begin`] opens an epoch. When it returns, every entry that was ever acknowledged is applied on this node.
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::Log;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bristlecone_storage::state::Batch;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError};
@@ -30,8 +30,8 @@ use crate::config::RaftConfig;
 use crate::cursor::EpochId;
 use crate::entry::{ENTRY_OVERHEAD, Envelope, Kind, Proposal};
 use crate::error::{Error, ProposeError, ReadError};
+use crate::gate::Gate;
 use crate::heartbeat::LeaderContact;
-use crate::hold::Gate;
 use crate::network::Link;
 use crate::shared::Shared;
 use crate::state_machine::StateMachine;
@@ -64,7 +64,7 @@ pub(crate) struct Inner {
     /// The highest index that backups allow to be purged.
     pub kept_for_backup: AtomicU64,
     /// Set when a leader reports that this replica lost acknowledged entries. The replica must then not vote.
-    pub quarantined: AtomicBool,
+    pub suspended: AtomicBool,
     /// See [`Group::forked_at`].
     pub forked_at: OnceLock<u64>,
     /// See [`Group::refuse_entries`].
@@ -194,7 +194,8 @@ impl Group {
     }
 
     /// Replicates `decision` and waits until a quorum has synced it and this node has applied it, for at most
-    /// [`RaftConfig::proposal_timeout`], or longer while starved. A [hold](Group::hold) can delay the start.
+    /// [`RaftConfig::proposal_timeout`], or longer while starved. A [closed gate](Group::close_gate) can delay the
+    /// start.
     ///
     /// # Errors
     /// - [`ProposeError::NotLeader`]: not appended. The epoch has ended; retry on the leader.
@@ -255,7 +256,7 @@ impl Group {
     /// # Errors
     /// [`ReadError::NotLeader`] if the epoch has ended, or any error of [`Group::read_barrier`].
     pub async fn confirm(&self, epoch: &Epoch) -> Result<(), ReadError> {
-        if !planted::has(Bug::ReadWithoutBarrier) {
+        if !planted!(ReadWithoutBarrier) {
             self.read_barrier().await?;
         }
         if self.inner.shared.epoch() == epoch.id { Ok(()) } else { Err(ReadError::NotLeader { hint: None }) }
@@ -287,8 +288,8 @@ impl Group {
             .collect();
         let extent = applied.extent.unwrap_or_default();
         // The link also remembers replicas that have since been removed.
-        let mut quarantined = self.inner.link.quarantined();
-        quarantined.retain(|node| membership.get_node(node).is_some());
+        let mut suspended = self.inner.link.suspended();
+        suspended.retain(|node| membership.get_node(node).is_some());
         let is_joint = membership.get_joint_config().len() > 1;
         let joint_configs = if is_joint { types::membership_to(None, membership).configs } else { Vec::new() };
         record::GroupStatus {
@@ -306,7 +307,7 @@ impl Group {
             generation: extent.generation,
             matched,
             state_hash: applied.cursor.hash_chain,
-            quarantined,
+            suspended,
             joint_configs,
             feature_level: applied.cursor.feature_level,
             snapshots: self.inner.link.sending.lock().clone(),
@@ -315,12 +316,12 @@ impl Group {
 
     /// Returns whether a leader found that this replica lost entries it had acknowledged. Such a replica does not vote
     /// and must be replaced under a new node id.
-    pub fn is_quarantined(&self) -> bool {
-        self.inner.quarantined.load(Ordering::Acquire)
+    pub fn is_suspended(&self) -> bool {
+        self.inner.suspended.load(Ordering::Acquire)
     }
 
     /// Returns the index of an entry of the leader that contradicts what this replica has applied. That happens if a
-    /// majority starts from older copies of its disks. The replica then takes no entries, and its rows must be replaced.
+    /// majority starts from older copies of its disks. The replica then takes no entries until it has new rows.
     pub fn forked_at(&self) -> Option<u64> {
         self.inner.forked_at.get().copied()
     }
@@ -330,15 +331,15 @@ impl Group {
         self.inner.refuses_entries.store(refuses, Ordering::Relaxed);
     }
 
-    /// Marks this replica as quarantined, which stops it from voting and from starting elections.
-    pub(crate) fn quarantine(&self) {
-        self.inner.quarantined.store(true, Ordering::Release);
+    /// Marks this replica as suspended, which stops it from voting and from starting elections.
+    pub(crate) fn suspend(&self) {
+        self.inner.suspended.store(true, Ordering::Release);
         self.inner.core.runtime_config().elect(false);
     }
 
     fn role(&self, state: ServerState) -> String {
         let role = match state {
-            _ if self.is_quarantined() => "quarantined",
+            _ if self.is_suspended() => "suspended",
             ServerState::Leader => "leader",
             ServerState::Follower => "follower",
             ServerState::Candidate => "candidate",

@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Log, LogError};
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{BatchBuilder, Direction, StateStore, keys};
 use bristlecone_storage::vfs::Vfs;
@@ -35,9 +35,9 @@ use tokio::task::AbortHandle;
 use crate::config::RaftConfig;
 use crate::cursor::EpochId;
 use crate::error::{Error, UnsupportedLevel};
+use crate::gate::Gate;
 use crate::group::{Core, Group, Inner, Leadership, fatal_reason};
 use crate::heartbeat::{LeaderContact, run_ticker};
-use crate::hold::Gate;
 use crate::log_store::{LogStore, decode_vote};
 use crate::network::{Factory, Link};
 use crate::observer::Observer;
@@ -351,7 +351,7 @@ impl Node {
             leader_contact: LeaderContact::new(),
             gate: Gate::default(),
             kept_for_backup: AtomicU64::new(u64::MAX),
-            quarantined: AtomicBool::new(false),
+            suspended: AtomicBool::new(false),
             forked_at: OnceLock::new(),
             refuses_entries: AtomicBool::new(false),
             is_starved: Arc::clone(&self.is_starved),
@@ -485,7 +485,7 @@ async fn flush_and_purge(groups: Groups) {
         let applied: BTreeMap<GroupId, u64> = open.iter().map(|group| (group.id(), group.applied())).collect();
         // A flush that fails would stop the node, whereas the log has its space already.
         let fits = || env.state.usage().map_or(true, |usage| usage.unflushed < free);
-        if applied != flushed && fits() && !planted::has(Bug::PurgeAboveFlushed) {
+        if applied != flushed && fits() && !planted!(PurgeAboveFlushed) {
             let store = env.state.clone();
             if let Err(error) = env.tasks.blocking(move || store.flush()).await {
                 env.observer.fatal(None, &error.to_string());

@@ -14,7 +14,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use futures::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
@@ -53,7 +53,7 @@ impl LeaderContact {
 
     /// Returns whether a leader has reached this process within the given time.
     fn is_within(&self, time: Duration) -> bool {
-        let has_contact = self.last_contact_ms.load(Ordering::Relaxed) > 0 || planted::has(Bug::ReadyWhileUnreachable);
+        let has_contact = self.last_contact_ms.load(Ordering::Relaxed) > 0 || planted!(ReadyWhileUnreachable);
         has_contact && self.silence() < time
     }
 

@@ -11,8 +11,8 @@ use prost::Message;
 
 use crate::error::UnsupportedLevel;
 use crate::frame::{
-    self, AppendResponse, Kind, Quarantine, Request, SnapshotChunk, SnapshotDone, SnapshotOpen, SnapshotResponse,
-    Status, TransferRequest, TransferResponse,
+    self, AppendResponse, Kind, Request, SnapshotChunk, SnapshotDone, SnapshotOpen, SnapshotResponse, Status,
+    Suspension, TransferRequest, TransferResponse,
 };
 use crate::group::Group;
 use crate::groups::{Groups, Node};
@@ -59,7 +59,7 @@ async fn serve(node: &Node, from: NodeId, request: Request) -> Result<Bytes, Sta
             Ok(snapshot_response(node.snapshots.chunk(request.group, chunk, bytes).await))
         }
         Kind::SnapshotDone => snapshot_done(node, &group, request.body).await,
-        Kind::Quarantine => quarantine(&group, from, request.body),
+        Kind::Suspension => suspend(&group, from, request.body),
         Kind::SnapshotFetch => {
             let (link, log) = (&group.inner.link, &group.inner.log);
             Ok(snapshot_response(snapshot_send::serve_fetch(link, log, from, decode(request.body)?).await))
@@ -74,8 +74,8 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     if vote.leader_id.node_id != from || !vote.committed || !consecutive(previous, &entries) {
         return Err(Status::Malformed);
     }
-    if group.is_quarantined() {
-        return Err(Status::Quarantined);
+    if group.is_suspended() {
+        return Err(Status::Suspended);
     }
     if is_forked(group, &vote, previous.into_iter().chain(entries.iter().map(|entry| entry.log_id)))
         || (!entries.is_empty() && group.inner.refuses_entries.load(Ordering::Relaxed))
@@ -128,8 +128,8 @@ async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
     let rpc: frame::VoteRequest = decode(body)?;
     let candidate = rpc.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
     let last_log_id = rpc.last.as_ref().map(types::log_id_from);
-    // A quarantined replica has lost track of what it acknowledged, so it must not grant votes.
-    if group.is_quarantined() || tombstone::forbids(&group.inner.log, group.id(), last_log_id) {
+    // A suspended replica has lost track of what it acknowledged, so it must not grant votes.
+    if group.is_suspended() || tombstone::forbids(&group.inner.log, group.id(), last_log_id) {
         let (vote, last) = local_vote(group);
         let response = frame::VoteResponse { vote: vote.as_ref().map(types::vote_to), last, granted: false };
         return Ok(frame::response(&response));
@@ -148,8 +148,8 @@ async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
 async fn transfer(group: &Group, body: Bytes) -> Result<Bytes, Status> {
     let rpc: TransferRequest = decode(body)?;
     let from = rpc.from.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
-    let rejection = if group.is_quarantined() {
-        "quarantined".to_string()
+    let rejection = if group.is_suspended() {
+        "suspended".to_string()
     } else {
         let request = TransferLeaderRequest::new(from, rpc.to, rpc.last.as_ref().map(types::log_id_from));
         let response = group.inner.core.handle_transfer_leader(request).await.map_err(|_| Status::Stopped)?;
@@ -160,8 +160,8 @@ async fn transfer(group: &Group, body: Bytes) -> Result<Bytes, Status> {
 
 fn snapshot_open(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Status> {
     let open: SnapshotOpen = decode(body)?;
-    if group.is_quarantined() {
-        return Err(Status::Quarantined);
+    if group.is_suspended() {
+        return Err(Status::Suspended);
     }
     let level = open.state.as_ref().and_then(|state| state.cursor).map_or(0, |cursor| cursor.feature_level);
     // Stop before the transfer, while the replica's rows and log are untouched.
@@ -189,20 +189,20 @@ async fn install_snapshot(group: &Group, transfer: u64) -> Result<Bytes, Status>
     Ok(frame::response(&SnapshotResponse { vote: Some(types::vote_to(&response.vote)), ..Default::default() }))
 }
 
-fn quarantine(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status> {
-    let notice: Quarantine = decode(body)?;
+fn suspend(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status> {
+    let notice: Suspension = decode(body)?;
     let vote = notice.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
-    // Only the current leader may quarantine a replica.
+    // Only the current leader may suspend a replica.
     let (known, last) = local_vote(group);
     if vote.leader_id.node_id == from && vote.committed && known.is_none_or(|known| known.leader_id <= vote.leader_id) {
-        if !group.is_quarantined() {
-            tracing::error!(group = group.id(), leader = from, "this replica lost entries and is now quarantined");
-            // The quarantine flag is lost on restart, so persist a tombstone for the lost entries.
+        if !group.is_suspended() {
+            tracing::error!(group = group.id(), leader = from, "this replica lost entries and is now suspended");
+            // The suspension flag is lost on restart, so persist a tombstone for the lost entries.
             tombstone::raise(&group.inner.log, group.id(), notice.acknowledged, Box::new(drop));
         }
-        group.quarantine();
+        group.suspend();
     }
-    Ok(frame::response(&Quarantine { vote: known.as_ref().map(types::vote_to), acknowledged: last }))
+    Ok(frame::response(&Suspension { vote: known.as_ref().map(types::vote_to), acknowledged: last }))
 }
 
 fn local_vote(group: &Group) -> (Option<Vote>, Option<bristlecone_raft_proto::record::LogId>) {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{GroupLog, Log, LogEntry, LogError};
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -127,7 +127,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        if planted::has(Bug::VoteNotKept) {
+        if planted!(VoteNotKept) {
             return Ok(());
         }
         let (done, saved) = oneshot::channel();

@@ -136,10 +136,10 @@ impl Group {
     /// Starts an election immediately, for example after all replicas of a new group have been created.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if this replica is quarantined, or [`Error::Stopped`] if the group has stopped.
+    /// [`Error::Rejected`] if this replica is suspended, or [`Error::Stopped`] if the group has stopped.
     pub async fn elect(&self) -> Result<(), Error> {
-        if self.is_quarantined() {
-            return Err(Error::Rejected("the replica is quarantined".to_string()));
+        if self.is_suspended() {
+            return Err(Error::Rejected("the replica is suspended".to_string()));
         }
         self.inner.core.trigger().elect(true).await.map_err(|_| Error::Stopped)
     }

@@ -3,8 +3,8 @@
 //! # Contract
 //! - Appends to a replica are pipelined: several are in flight, and responses are processed in order.
 //! - Requests that no commit is waiting for are delayed briefly and combined (`pacing.rs`).
-//! - If a response shows that a replica lost entries it had acknowledged, the replica is *quarantined* until it is
-//!   removed from the membership. It then receives only quarantine notices. The response is not passed on to openraft,
+//! - If a response shows that a replica lost entries it had acknowledged, the replica is *suspended* until it is
+//!   removed from the membership. It then receives only suspension notices. The response is not passed on to openraft,
 //!   because openraft assumes that a replica never loses acknowledged entries.
 
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ use prost::Message;
 
 use crate::NodeId;
 use crate::config::{RaftConfig, replication_time};
-use crate::frame::{self, AppendHead, AppendResponse, Kind, Quarantine, Status, TransferRequest, TransferResponse};
+use crate::frame::{self, AppendHead, AppendResponse, Kind, Status, Suspension, TransferRequest, TransferResponse};
 use crate::pacing::{LastStall, Pace};
 use crate::pipeline::Pipeline;
 use crate::shared::Shared;
@@ -64,7 +64,7 @@ pub(crate) struct Link {
 pub(crate) struct Peer {
     /// The highest log id that the replica has acknowledged.
     acknowledged: Mutex<Option<LogId>>,
-    quarantined: AtomicBool,
+    suspended: AtomicBool,
     /// How often the time that an append gets for its bytes is doubled, because the link has been too slow for it.
     doublings: AtomicU32,
     pub pace: Arc<Pace>,
@@ -131,9 +131,9 @@ impl Link {
     }
 
     /// Returns the replicas that lost entries they had acknowledged to this node.
-    pub fn quarantined(&self) -> Vec<NodeId> {
+    pub fn suspended(&self) -> Vec<NodeId> {
         let peers = self.peers.lock();
-        peers.iter().filter(|(_, peer)| peer.is_quarantined()).map(|(node, _)| *node).collect()
+        peers.iter().filter(|(_, peer)| peer.is_suspended()).map(|(node, _)| *node).collect()
     }
 
     /// Sends everything that is delayed for a replica now.
@@ -177,8 +177,8 @@ impl Peer {
         replication_time(bytes) * (1 << self.doublings.load(Ordering::Relaxed))
     }
 
-    /// Adapts [`Peer::transfer_time`] to an append that `took` this much of its `timeout`. Without that, a slow link would
-    /// carry the same entries for ever.
+    /// Adapts [`Peer::transfer_time`] to an append that `took` this much of its `timeout`. Without that, a slow link
+    /// would carry the same entries for ever.
     pub fn note_transfer(&self, took: Duration, timeout: Duration) {
         let doublings = self.doublings.load(Ordering::Relaxed);
         if took >= timeout {
@@ -188,12 +188,12 @@ impl Peer {
         }
     }
 
-    pub fn is_quarantined(&self) -> bool {
-        self.quarantined.load(Ordering::Acquire)
+    pub fn is_suspended(&self) -> bool {
+        self.suspended.load(Ordering::Acquire)
     }
 
-    pub fn quarantine(&self) {
-        self.quarantined.store(true, Ordering::Release);
+    pub fn suspend(&self) {
+        self.suspended.store(true, Ordering::Release);
     }
 
     pub fn acknowledge(&self, id: Option<LogId>) {
@@ -207,16 +207,16 @@ impl Peer {
 }
 
 impl Client {
-    /// Tells a replica that it is quarantined, so that it stops voting and campaigning. This is best effort.
-    async fn notify_quarantined(&self, peer: &Peer, vote: &Vote) {
-        let notice = Quarantine {
+    /// Tells a replica that it is suspended, so that it stops voting and campaigning. This is best effort.
+    async fn notify_suspended(&self, peer: &Peer, vote: &Vote) {
+        let notice = Suspension {
             vote: Some(types::vote_to(vote)),
             acknowledged: peer.acknowledged().as_ref().map(types::log_id_to),
         };
-        let request = frame::request(Kind::Quarantine, self.link.shared.group, &notice);
-        let sent: Rpc<Quarantine> = self.link.call(self.to, Lane::Control, request, self.link.config.heartbeat).await;
+        let request = frame::request(Kind::Suspension, self.link.shared.group, &notice);
+        let sent: Rpc<Suspension> = self.link.call(self.to, Lane::Control, request, self.link.config.heartbeat).await;
         if let Err(error) = sent {
-            tracing::debug!(group = self.link.shared.group, peer = self.to, %error, "failed to send quarantine notice");
+            tracing::debug!(group = self.link.shared.group, peer = self.to, %error, "failed to send suspension notice");
         }
     }
 }
@@ -248,19 +248,19 @@ impl RaftNetworkV2<TypeConfig> for Client {
             Role::Main | Role::Snapshot => self.peer.get_or_insert_with(|| self.link.new_peer(self.to)).clone(),
         };
         Box::pin(async move {
-            if peer.is_quarantined() {
+            if peer.is_suspended() {
                 // openraft backs off before retrying only if the request has been consumed.
                 let request = input.next().await;
-                // Send a notice in place of every heartbeat, because the replica forgets its quarantine on restart.
+                // Send a notice in place of every heartbeat, because the replica forgets its suspension on restart.
                 if let (Role::Heartbeat, Some(request)) = (self.role, request) {
-                    self.notify_quarantined(&peer, &request.vote).await;
+                    self.notify_suspended(&peer, &request.vote).await;
                 }
-                return Err(quarantine_error());
+                return Err(suspension_error());
             }
             let stream = match self.role {
                 Role::Heartbeat => {
                     // The replicas that serve the commits also confirm the read barriers.
-                    peer.pace.standby_ended().await;
+                    peer.pace.deferral_ended().await;
                     Pipeline::heartbeat(
                         self.link.clone(),
                         self.to,
@@ -379,7 +379,7 @@ pub(crate) fn status_error(to: NodeId, status: Status) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(format!("node {to} responded with {status:?}")))
 }
 
-/// Returns the error that makes openraft treat a quarantined replica as unreachable.
-pub(crate) fn quarantine_error() -> RPCError<TypeConfig> {
+/// Returns the error that makes openraft treat a suspended replica as unreachable.
+pub(crate) fn suspension_error() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("the replica lost entries that it had acknowledged"))
 }

@@ -1,21 +1,21 @@
 //! Decides when a leader sends entries and commit indexes to one replica, so that a commit costs few messages.
 //!
 //! A commit needs only a quorum. A replica whose acknowledgement arrives after the commit did not contribute to it, and
-//! goes on *standby*: for [`RaftConfig::standby_delay`] it is sent nothing, and then it gets all new entries in one
+//! is *deferred*: for [`RaftConfig::deferral_delay`] it is sent nothing, and then it gets all new entries in one
 //! request, which costs it one sync. That request races with the other replicas, so the fastest ones end up serving
-//! the commits. An idle group has no replica on standby.
+//! the commits. An idle group has no deferred replica.
 //!
 //! The other replicas learn of commits once per [`RaftConfig::commit_delay`], so they apply many entries in one write.
 //!
 //! # Contract
 //! - Pacing only delays requests and understates the commit index. Raft is safe under both, because to a replica they
 //!   look like a slow network. Only a replica's own response counts towards a commit or a read barrier.
-//! - A standby ends on a timer that nothing extends. So if a replica that serves the commits fails or stalls, a commit
-//!   or barrier waits at most one `standby_delay` longer, and the replica on standby takes over.
-//! - For [`STALL_MEMORY`] after a replica has stalled, no other one goes on standby. A replica that is starved of CPU
+//! - A deferral ends on a timer that nothing extends. So if a replica that serves the commits fails or stalls, a commit
+//!   or barrier waits at most one `deferral_delay` longer, and the deferred replica takes over.
+//! - For [`STALL_MEMORY`] after a replica has stalled, no other one is deferred. A replica that is starved of CPU
 //!   time wins some races between its stalls, and would otherwise delay a commit with each of them.
 //! - A commit index is understated only in a request whose own commit will cause another request.
-//! - [`RaftConfig::prompt_group`] has no standby, and its commit index is never understated.
+//! - [`RaftConfig::prompt_group`] has no deferral, and its commit index is never understated.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
 use std::time::Duration;
 
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -35,9 +35,9 @@ use crate::{GroupId, NodeId};
 
 /// How long a commit notification of the prompt group waits for an append that can carry it.
 const PROMPT_COMMIT_DELAY: Duration = Duration::from_millis(2);
-/// A request of this size does not put its replica on standby. Its fixed cost is small in comparison, and the replica
+/// A request of this size does not defer its replica. Its fixed cost is small in comparison, and the replica
 /// may be catching up.
-const STANDBY_REQUEST_BYTES: usize = 256 << 10;
+const DEFERRAL_REQUEST_BYTES: usize = 256 << 10;
 /// The commit index is announced after this many bytes at the latest, which keeps a replica's writes short.
 const UNANNOUNCED_BYTES_MAX: usize = 128 << 10;
 /// A replica has stalled if its response to a small request takes this long.
@@ -48,7 +48,7 @@ const STALL_MEMORY: Duration = Duration::from_secs(2);
 /// The part of a replica's pacing that other tasks can observe and influence.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
-    on_standby: watch::Sender<bool>,
+    deferred: watch::Sender<bool>,
     hurried: AtomicBool,
     /// Wakes the replication task.
     waker: AtomicWaker,
@@ -61,13 +61,13 @@ pub(crate) struct LastStall(Mutex<Option<(NodeId, Instant)>>);
 /// Paces one stream of requests to a replica.
 pub(crate) struct Pacer {
     pace: Arc<Pace>,
-    standby_delay: Duration,
-    /// How long a request without entries is held back.
-    hold_delay: Duration,
+    deferral_delay: Duration,
+    /// How long a request without entries is delayed.
+    empty_request_delay: Duration,
     /// For how long the commit index may be understated.
     announce_delay: Duration,
-    /// The end of the standby, if the replica is on standby.
-    standby: Option<Pin<Box<Sleep>>>,
+    /// The end of the deferral, if the replica is deferred.
+    deferral: Option<Pin<Box<Sleep>>>,
     /// The last commit index that was sent in full.
     announced: Option<LogId>,
     announce_at: Instant,
@@ -81,12 +81,12 @@ impl Pace {
         self.waker.wake();
     }
 
-    /// Waits for the end of the current standby, if there is one. The next may already have begun on return.
-    pub async fn standby_ended(&self) {
-        let mut on_standby = self.on_standby.subscribe();
-        if *on_standby.borrow_and_update() {
+    /// Waits for the end of the current deferral, if there is one. The next may already have begun on return.
+    pub async fn deferral_ended(&self) {
+        let mut deferred = self.deferred.subscribe();
+        if *deferred.borrow_and_update() {
             // `self` owns the sender, so the channel cannot close.
-            drop(on_standby.changed().await);
+            drop(deferred.changed().await);
         }
     }
 }
@@ -95,7 +95,7 @@ impl LastStall {
     /// Notes that `replica` has just acknowledged a request of `bytes` that was sent at `sent_at`.
     pub fn note_response(&self, replica: NodeId, bytes: usize, sent_at: Instant) {
         let now = Instant::now();
-        if bytes < STANDBY_REQUEST_BYTES && now >= sent_at + STALL_TIME {
+        if bytes < DEFERRAL_REQUEST_BYTES && now >= sent_at + STALL_TIME {
             *self.0.lock() = Some((replica, now));
         }
     }
@@ -112,7 +112,7 @@ impl Pacer {
         if config.prompt_group == Some(group) {
             return Self::new(pace, Duration::ZERO, PROMPT_COMMIT_DELAY, Duration::ZERO);
         }
-        Self::new(pace, config.standby_delay, config.commit_delay, config.commit_delay)
+        Self::new(pace, config.deferral_delay, config.commit_delay, config.commit_delay)
     }
 
     /// Creates a pacer that delays nothing.
@@ -120,49 +120,49 @@ impl Pacer {
         Self::new(Arc::default(), Duration::ZERO, Duration::ZERO, Duration::ZERO)
     }
 
-    fn new(pace: Arc<Pace>, standby_delay: Duration, hold_delay: Duration, announce_delay: Duration) -> Self {
+    fn new(pace: Arc<Pace>, deferral_delay: Duration, empty_request_delay: Duration, announce_delay: Duration) -> Self {
         Self {
             pace,
-            standby_delay,
-            hold_delay,
+            deferral_delay,
+            empty_request_delay,
             announce_delay,
-            standby: None,
+            deferral: None,
             announced: None,
             announce_at: Instant::now(),
             unannounced_bytes: 0,
         }
     }
 
-    /// Ends a standby that is over, and registers the task for its end otherwise. Returns whether [`Pace::hurry`] was
+    /// Ends a deferral that is over, and registers the task for its end otherwise. Returns whether [`Pace::hurry`] was
     /// called since the last poll.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> bool {
         self.pace.waker.register(cx.waker());
         let is_hurried = self.pace.hurried.swap(false, Ordering::AcqRel);
-        let is_over = self.standby.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready());
+        let is_over = self.deferral.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready());
         if is_hurried || is_over {
-            self.end_standby();
+            self.end_deferral();
         }
         is_hurried
     }
 
-    pub fn is_on_standby(&self) -> bool {
-        self.standby.is_some()
+    pub fn is_deferred(&self) -> bool {
+        self.deferral.is_some()
     }
 
     /// Returns how long a request without entries waits for an append that makes it unnecessary.
-    pub fn hold_delay(&self) -> Duration {
-        self.hold_delay
+    pub fn empty_request_delay(&self) -> Duration {
+        self.empty_request_delay
     }
 
     /// Notes that the replica acknowledged a request of `bytes` with entries. `is_needed` says whether the last of
     /// them was still uncommitted, or the replica covers for one that stalls.
     pub fn acknowledged(&mut self, bytes: usize, is_needed: bool) {
         if is_needed {
-            self.end_standby();
-        } else if self.standby.is_none() && bytes < STANDBY_REQUEST_BYTES && !self.standby_delay.is_zero() {
-            let factor = if planted::has(Bug::StandbyProlonged) { 12 } else { 1 };
-            self.standby = Some(Box::pin(sleep(self.standby_delay * factor)));
-            self.pace.on_standby.send_replace(true);
+            self.end_deferral();
+        } else if self.deferral.is_none() && bytes < DEFERRAL_REQUEST_BYTES && !self.deferral_delay.is_zero() {
+            let factor = if planted!(DeferralProlonged) { 12 } else { 1 };
+            self.deferral = Some(Box::pin(sleep(self.deferral_delay * factor)));
+            self.pace.deferred.send_replace(true);
         }
     }
 
@@ -171,7 +171,7 @@ impl Pacer {
         let now = Instant::now();
         self.unannounced_bytes += bytes;
         let is_due = now >= self.announce_at || self.unannounced_bytes >= UNANNOUNCED_BYTES_MAX;
-        if planted::has(Bug::LastCommitUnannounced) && last <= committed && !self.announce_delay.is_zero() {
+        if planted!(LastCommitUnannounced) && last <= committed && !self.announce_delay.is_zero() {
             return self.announced;
         }
         if is_due || last <= committed {
@@ -180,15 +180,15 @@ impl Pacer {
         self.announced
     }
 
-    fn end_standby(&mut self) {
-        if self.standby.take().is_some() {
-            self.pace.on_standby.send_replace(false);
+    fn end_deferral(&mut self) {
+        if self.deferral.take().is_some() {
+            self.pace.deferred.send_replace(false);
         }
     }
 }
 
 impl Drop for Pacer {
     fn drop(&mut self) {
-        self.end_standby();
+        self.end_deferral();
     }
 }

@@ -1,7 +1,7 @@
 //! Pipelines append requests to one replica: several are in flight, and responses are processed in order.
 //!
 //! # Contract
-//! - Requests are sent when `pacing.rs` allows it. While a replica is on standby, none is taken from openraft, which
+//! - Requests are sent when `pacing.rs` allows it. While a replica is deferred, none is taken from openraft, which
 //!   then puts all new entries into the next one.
 //! - A response is never credited to a request that was created after its own. openraft matches responses to requests
 //!   by log id, and takes the creation time of the newest match as proof of leadership, also for read barriers. A later
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt};
@@ -23,7 +23,7 @@ use tokio::time::{Instant, Sleep};
 
 use crate::NodeId;
 use crate::frame::{self, AppendResponse, Status};
-use crate::network::{Link, Peer, Rpc, decode_append_response, encode_append, quarantine_error, status_error};
+use crate::network::{Link, Peer, Rpc, decode_append_response, encode_append, status_error, suspension_error};
 use crate::pacing::Pacer;
 use crate::transport::{Lane, TransportError};
 use crate::types::{LogId, TypeConfig};
@@ -49,8 +49,8 @@ pub(crate) struct Pipeline<S> {
     bytes_in_flight: usize,
     /// A delayed request without entries. It is dropped if another request follows, because that one also carries a
     /// commit index.
-    held: Option<Request>,
-    hold_timer: Option<Pin<Box<Sleep>>>,
+    delayed: Option<Request>,
+    delay_timer: Option<Pin<Box<Sleep>>>,
     input_ended: bool,
     /// Set after the first error, which ends the stream.
     ended: bool,
@@ -108,8 +108,8 @@ where
             pacer,
             in_flight: VecDeque::new(),
             bytes_in_flight: 0,
-            held: None,
-            hold_timer: None,
+            delayed: None,
+            delay_timer: None,
             input_ended: false,
             ended: false,
         }
@@ -124,13 +124,13 @@ where
                 Poll::Pending => break,
             }
         }
-        if self.held.is_none() || self.in_flight.len() >= self.window {
+        if self.delayed.is_none() || self.in_flight.len() >= self.window {
             return;
         }
-        let due = self.hold_timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
-        // The end of a standby is likely to bring entries, which make the held request unnecessary.
-        if ((due && !self.pacer.is_on_standby()) || is_hurried || self.input_ended)
-            && let Some(request) = self.held.take()
+        let due = self.delay_timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
+        // The end of a deferral is likely to bring entries, which make the delayed request unnecessary.
+        if ((due && !self.pacer.is_deferred()) || is_hurried || self.input_ended)
+            && let Some(request) = self.delayed.take()
         {
             self.send(request);
         }
@@ -138,7 +138,7 @@ where
 
     fn takes_requests(&self) -> bool {
         !self.input_ended
-            && (!self.pacer.is_on_standby() || planted::has(Bug::StandbyCounted))
+            && (!self.pacer.is_deferred() || planted!(DeferredFollowerCounted))
             && self.in_flight.len() < self.window
             && self.bytes_in_flight < self.link.config.append_window_bytes.max(1)
     }
@@ -149,22 +149,22 @@ where
                 sent.is_shadowed = true;
             }
             // While an entry is uncommitted, its commit may need the response to this request.
-            if request.leader_commit >= request.prev_log_id && !self.pacer.hold_delay().is_zero() {
-                return self.hold_request(request);
+            if request.leader_commit >= request.prev_log_id && !self.pacer.empty_request_delay().is_zero() {
+                return self.delay_request(request);
             }
         }
-        self.held = None;
+        self.delayed = None;
         self.send(request);
     }
 
-    fn hold_request(&mut self, request: Request) {
-        if self.held.replace(request).is_some() {
+    fn delay_request(&mut self, request: Request) {
+        if self.delayed.replace(request).is_some() {
             return;
         }
-        let delay = self.pacer.hold_delay();
-        match &mut self.hold_timer {
+        let delay = self.pacer.empty_request_delay();
+        match &mut self.delay_timer {
             Some(timer) => timer.as_mut().reset(Instant::now() + delay),
-            None => self.hold_timer = Some(Box::pin(tokio::time::sleep(delay))),
+            None => self.delay_timer = Some(Box::pin(tokio::time::sleep(delay))),
         }
     }
 
@@ -178,7 +178,7 @@ where
         let timeout = self.timeout + self.peer.transfer_time(self.bytes_in_flight);
         let previous = request.prev_log_id;
         let mut response = self.link.transport.call(self.to, self.lane, frame, timeout);
-        if planted::has(Bug::StandbyCounted) && self.pacer.is_on_standby() {
+        if planted!(DeferredFollowerCounted) && self.pacer.is_deferred() {
             response = std::future::ready(Ok(frame::response(&AppendResponse::default()))).boxed();
         }
         self.link.shared.meters.append_requests.increment(1);
@@ -229,9 +229,9 @@ where
     fn handle_response(&self, sent: &InFlight, response: Result<Bytes, TransportError>) -> Outcome {
         let raw = response.map_err(|error| self.link.failed(self.to, error, sent.timeout))?;
         let response: AppendResponse = frame::decode_response(raw).map_err(|status| {
-            if status == Status::Quarantined {
-                // An earlier leader quarantined the replica.
-                self.peer.quarantine();
+            if status == Status::Suspended {
+                // An earlier leader suspended the replica.
+                self.peer.suspend();
             }
             status_error(self.to, status)
         })?;
@@ -248,10 +248,10 @@ where
                     group = self.link.shared.group,
                     peer = self.to,
                     entry = %at,
-                    "quarantining a replica that lost entries it had acknowledged"
+                    "suspending a replica that lost entries it had acknowledged"
                 );
-                self.peer.quarantine();
-                return Err(quarantine_error());
+                self.peer.suspend();
+                return Err(suspension_error());
             }
             Err(StreamAppendError::Conflict(_) | StreamAppendError::HigherVote(_)) => {}
         }
@@ -270,16 +270,16 @@ where
         if this.ended {
             return Poll::Ready(None);
         }
-        if this.peer.is_quarantined() {
+        if this.peer.is_suspended() {
             this.ended = true;
-            return Poll::Ready(Some(Err(quarantine_error())));
+            return Poll::Ready(Some(Err(suspension_error())));
         }
-        // Responses come first, because they may begin a standby, and a new request may shadow them.
+        // Responses come first, because they may begin a deferral, and a new request may shadow them.
         let outcome = this.take_response(cx).or_else(|| {
             this.take_requests(cx);
             this.take_response(cx)
         });
-        let is_finished = this.input_ended && this.held.is_none() && this.in_flight.is_empty();
+        let is_finished = this.input_ended && this.delayed.is_none() && this.in_flight.is_empty();
         if outcome.is_some() || is_finished { Poll::Ready(outcome) } else { Poll::Pending }
     }
 }

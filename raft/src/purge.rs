@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::Notify;
@@ -95,7 +95,7 @@ impl Purger {
 
     /// Purges one group's log as far as is safe.
     pub async fn purge(&mut self, group: &Group, config: &RaftConfig) -> Result<(), Error> {
-        let durable = match planted::has(Bug::PurgeAboveFlushed) {
+        let durable = match planted!(PurgeAboveFlushed) {
             true => group.applied(),
             false => group.inner.shared.persisted()?.last_log_id.map_or(0, |id| id.index),
         };

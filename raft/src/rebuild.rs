@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bristlecone_storage::state::{self, Batch, StateStore};
 use bytes::Bytes;
 use futures::FutureExt;
@@ -124,7 +124,7 @@ impl Rebuild {
                 let link = Link::new(env.node_id, shared, transport, snapshots.clone(), config, env.log.clone());
                 Ok(snapshot_response(snapshot_send::serve_fetch(&link, &env.log, from, decode(body)?).await))
             }
-            Kind::Append | Kind::Vote | Kind::PreVote | Kind::Transfer | Kind::SnapshotDone | Kind::Quarantine => {
+            Kind::Append | Kind::Vote | Kind::PreVote | Kind::Transfer | Kind::SnapshotDone | Kind::Suspension => {
                 Err(Status::NoSuchGroup)
             }
         }
@@ -175,7 +175,7 @@ impl Rebuild {
         claimed.map_err(|other| Error::Rejected(format!("group {other} holds some of its slots")))?;
         let leader_id = source_vote.map_or(applied.leader_id, |vote| vote.leader_id.max(applied.leader_id));
         self.raise_vote(group, Vote { leader_id, committed: false }).await?;
-        if planted::has(Bug::RepairDropsLogTail) {
+        if planted!(RepairDropsLogTail) {
             wait_for(|done| env.log.reset(group, types::log_id_to(&applied), done)).await?;
         }
         let store = env.state.clone();
@@ -197,7 +197,7 @@ impl Rebuild {
         let log = &self.inner.env.log;
         let own = log.state(group).vote.map(decode_vote).transpose();
         let own = own.map_err(|error| Error::Storage(error.to_string()))?;
-        if own.is_some_and(|own| own.leader_id >= vote.leader_id) && !planted::has(Bug::RepairLowersVote) {
+        if own.is_some_and(|own| own.leader_id >= vote.leader_id) && !planted!(RepairLowersVote) {
             return Ok(());
         }
         wait_for(|done| log.save_vote(group, Bytes::from(types::vote_to(&vote).encode_to_vec()), done)).await

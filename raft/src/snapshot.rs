@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::{Batch, KeyRange, SnapshotFile, StateStore, keys};
 use bristlecone_storage::vfs::{FileType, Open, Space, Vfs, VfsFile};
@@ -373,7 +373,7 @@ pub(crate) fn snapshot_ranges(group: GroupId, applied: &AppliedState) -> Vec<Key
         // it, the cluster could not bootstrap.
         let half = (extent.first_slot + extent.end_slot).div_ceil(2);
         let short = record::Extent { end_slot: half, ..extent };
-        slots(if planted::has(Bug::SnapshotCutShort) { &short } else { &extent })
+        slots(if planted!(SnapshotCutShort) { &short } else { &extent })
     });
     rows.into_iter().chain([keys::group_rows(group)]).collect()
 }

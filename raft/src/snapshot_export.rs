@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bristlecone_storage::state::{SnapshotFile, SnapshotPart};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -93,7 +93,7 @@ async fn run(
     let (mut number, mut total) = (0, 0);
     while let Some(mut range) = ranges.next() {
         while !range.is_empty() {
-            if planted::has(Bug::SnapshotViewReopened) {
+            if planted!(SnapshotViewReopened) {
                 view = shared.store.view();
             }
             let bytes = (total / GROWTH_DIVISOR).max(bytes_min).min(FILE_BYTES_MAX);

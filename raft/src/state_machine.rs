@@ -13,7 +13,7 @@
 use std::io;
 use std::sync::Arc;
 
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, keys};
 use futures::{Stream, StreamExt};
@@ -226,11 +226,11 @@ impl RaftSnapshotBuilder<TypeConfig> for MetadataSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        if self.flush && !planted::has(Bug::PurgeAboveFlushed) {
+        if self.flush && !planted!(PurgeAboveFlushed) {
             let store = self.shared.store.clone();
             self.tasks.blocking(move || store.flush()).await.map_err(io::Error::other)?;
         }
-        let meta = match planted::has(Bug::PurgeAboveFlushed) {
+        let meta = match planted!(PurgeAboveFlushed) {
             true => self.shared.with_applied(AppliedState::meta),
             false => self.shared.persisted().map_err(io::Error::other)?,
         };

@@ -1,4 +1,4 @@
-# Three nodes on one machine, with TLS and authorization. See docs/packaging.md.
+# Three nodes on one machine, with TLS and authorization. See docs/start/install.md.
 #
 # This is for development and trials: the nodes share a disk, and the certificate cannot be renewed.
 name: bristlecone

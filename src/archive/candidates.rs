@@ -8,10 +8,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use bristlecone_machine::time::UnixNanos;
+use bristlecone_query::Condition;
 
 use super::names::{self, DAY, HOUR, MINUTE, RecordsName};
 use super::{Archive, REQUESTS_MAX, Result, scope};
-use crate::query::Condition;
 
 /// Objects per listing request.
 const LIST_OBJECTS: usize = 500;

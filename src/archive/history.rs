@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bristlecone_base::memory;
 use bristlecone_proto::archive::header::Kind;
 use bristlecone_proto::archive::{Batches, Block};
 use bytes::Bytes;
 
 use super::object::{self, Layout};
 use super::{Archive, Error, Result, Run, names, unless_missing};
-use crate::memory;
 
 /// Size of the first request for a history. It covers the header, and all of a typical history.
 const START_BYTES: u64 = 32 << 10;

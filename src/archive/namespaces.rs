@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_objects::Store;
 use bristlecone_proto::archive::NamespaceHeader;
 use bristlecone_proto::archive::header::Kind;
 use bristlecone_storage::runtime::Tasks;
@@ -9,7 +10,6 @@ use futures::{StreamExt, stream};
 
 use super::object::Layout;
 use super::{Archive, Error, REQUESTS_MAX, Result, names};
-use crate::blob::Store;
 
 /// Maximum versions of a namespace that are listed, and how many of the latest are read.
 const VERSIONS_LISTED_MAX: usize = 100_000;

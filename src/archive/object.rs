@@ -14,12 +14,12 @@
 
 use std::ops::Range;
 
+use bristlecone_objects::{Keys, frame};
 use bristlecone_proto::archive::{Block, Header, header};
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 
 use super::{Archive, Error, Result};
-use crate::backup::{self, Keys, frame};
 
 const MAGIC: [u8; 4] = *b"BCAR";
 const VERSION_PLAIN: u32 = 1;
@@ -189,7 +189,7 @@ fn decrypt(key: &str, name: &str, stored: &[u8], archive: &Archive) -> Result<By
     let locked = |reason: String| Error::Key { key: key.to_owned(), reason };
     let keys = archive.keys.as_ref().ok_or_else(|| locked("it is encrypted, and there is no key file".into()))?;
     frame::open(name, stored, Some(keys)).map_err(|error| match error {
-        backup::Error::Key(reason) => locked(reason),
+        frame::Error::Key(reason) => locked(reason),
         other => Error::corrupt(key, other.to_string()),
     })
 }

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use bristlecone_machine::time::UnixNanos;
-
-use crate::query::{Check, Condition, Order, Value};
+use bristlecone_query::{Check, Condition, Order, Value};
 
 /// Inclusive bounds on a time, in nanoseconds. A query can name times that do not fit in 64 bits.
 type Bounds = (i128, i128);

@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bristlecone_base::memory;
 use bristlecone_machine::time::UnixNanos;
+use bristlecone_query::{Filter, Sort};
 use futures::future::try_join_all;
 use prost::Message;
 use tokio::time::Instant;
@@ -17,8 +19,6 @@ use super::candidates::Candidates;
 use super::names::RecordsName;
 use super::records::RecordsObject;
 use super::{Archive, Error, Record, Result, Run, scope, unless_missing};
-use crate::memory;
-use crate::query::{Filter, Sort};
 
 /// Maximum encoded size of a page's records. A single larger record gets a page to itself.
 const PAGE_BYTES_MAX: usize = 2 << 20;

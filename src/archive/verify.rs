@@ -1,5 +1,7 @@
 //! Checks an archive's objects completely, one at a time.
 
+use bristlecone_objects as objects;
+use bristlecone_objects::Object;
 use bristlecone_proto::archive::header::Kind;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{self as api, HistoryEvent};
@@ -9,7 +11,6 @@ use prost::Message;
 use super::names::{self, RecordsName};
 use super::records::RecordsObject;
 use super::{Archive, Batch, Error, History, HistoryLocation, REQUESTS_MAX, Result, Run, unless_missing};
-use crate::blob::{self, Object};
 
 /// The contents of an intact object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -144,7 +145,7 @@ impl Archive {
 /// Turns an error that a retry would repeat, such as that of a corrupt object or one in cold storage, into `false`.
 fn unless_unreadable(outcome: Result<bool>) -> Result<bool> {
     match outcome {
-        Ok(_) | Err(Error::Store(blob::Error::Unavailable(_)) | Error::Exhausted(_) | Error::Key { .. }) => outcome,
+        Ok(_) | Err(Error::Store(objects::Error::Unavailable(_)) | Error::Exhausted(_) | Error::Key { .. }) => outcome,
         Err(Error::Store(_) | Error::Corrupt { .. } | Error::NewerFormat { .. } | Error::Invalid(_)) => Ok(false),
     }
 }

@@ -1,13 +1,13 @@
 //! Errors of backups, grouped by what the caller can do about them.
 
-use crate::blob;
+use bristlecone_objects::{self as objects, frame};
 
 /// An error from writing or reading a backup. `object` is a key relative to the store's URI.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The object store failed. This says nothing about the backup, and a retry may succeed.
     #[error(transparent)]
-    Store(#[from] blob::Error),
+    Store(#[from] objects::Error),
     /// The node's own rows could not be read.
     #[error(transparent)]
     State(#[from] bristlecone_storage::state::Error),
@@ -24,7 +24,7 @@ pub enum Error {
     Missing(String),
     /// The store refuses to return an object, for example from cold storage. Other objects may be readable.
     #[error(transparent)]
-    Refused(blob::Error),
+    Refused(objects::Error),
     /// The key file is unreadable, or does not fit an object. The message names the remedy.
     #[error("{0}")]
     Key(String),
@@ -52,5 +52,16 @@ impl Error {
 
     pub(super) fn corrupt(object: &str, reason: impl ToString) -> Self {
         Self::Corrupt { object: object.to_owned(), reason: reason.to_string() }
+    }
+}
+
+impl From<frame::Error> for Error {
+    fn from(error: frame::Error) -> Self {
+        match error {
+            frame::Error::Corrupt { object, reason } => Self::Corrupt { object, reason },
+            frame::Error::Unsupported { object, reason } => Self::Unsupported { object, reason },
+            frame::Error::Key(reason) => Self::Key(reason),
+            frame::Error::Invalid(reason) => Self::Invalid(reason),
+        }
     }
 }

@@ -12,15 +12,14 @@
 //! index, so that a listing can start at the first segment that reaches past a position. Older versions end it after
 //! the random part, and ignore what follows.
 
+use bristlecone_objects::Object;
+use bristlecone_objects::frame::FRAMING_BYTES;
 use bristlecone_proto::backup::Point;
 use bristlecone_storage::runtime::UnixNanos;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use prost::Message;
-
-use super::frame::FRAMING_BYTES;
-use crate::blob::Object;
 
 pub(super) const BASES: &str = "bases";
 pub(super) const LEASES: &str = "leases";

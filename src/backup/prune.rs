@@ -16,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::time::Duration;
 
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_objects::Object;
+use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -24,7 +25,6 @@ use futures::{StreamExt, TryStreamExt};
 use super::chunk::group_of;
 use super::names::{self, SegmentRef};
 use super::{Error, PointRef, Progress, ReadLimits, Repository};
-use crate::blob::Object;
 
 /// How long a base without points must have been idle to count as abandoned, once a later one has started.
 const ABANDONED_AFTER: UnixNanos = 3_600 * 1_000_000_000;
@@ -156,7 +156,7 @@ impl Repository {
     /// Reads a point back, and returns why it cannot be restored.
     async fn fault_of(&self, point: &PointRef, limits: ReadLimits) -> Result<Option<Error>, Error> {
         let mut verified = self.read_back(std::slice::from_ref(point), limits).await?;
-        let is_restorable = verified.restorable.contains(&point.id) || planted::has(Bug::PrunedWithoutReadBack);
+        let is_restorable = verified.restorable.contains(&point.id) || planted!(PrunedWithoutReadBack);
         let unknown = || Error::Missing(format!("a part of point {}", point.id));
         Ok((!is_restorable).then(|| verified.faults.pop().unwrap_or_else(unknown)))
     }

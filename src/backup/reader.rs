@@ -109,7 +109,7 @@ impl Repository {
 }
 
 impl GroupReader {
-    /// Skips the chunks up to the one that has `key`, whose rows the caller has from an earlier reader of the same base.
+    /// Skips the chunks up to the one that has `key`, whose rows an earlier reader of the same base returned.
     /// Call this before [`GroupReader::next`].
     pub fn skip_chunks_through(&mut self, key: &[u8]) {
         self.skip(|part| matches!(part, Part::Chunk(chunk) if chunk.start_key.as_ref() <= key));

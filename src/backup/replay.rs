@@ -8,7 +8,7 @@ use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::backup::{Chunk, GroupPosition};
 use bristlecone_proto::raft::Cursor;
 use bristlecone_raft::Replay;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Op};
 use bytes::Bytes;
 
@@ -80,7 +80,7 @@ impl ChunkReplay {
     }
 
     fn is_newer_than(&self, chunk: &Chunk) -> bool {
-        self.index() > chunk.index || planted::has(Bug::EntryReplayedTwice)
+        self.index() > chunk.index || planted!(EntryReplayedTwice)
     }
 
     /// Returns the chunk that covers `key`, and all later ones.

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use bristlecone_machine::time;
+use bristlecone_objects as objects;
+use bristlecone_objects::{BlobUri, KeyId, Keys, Object, Store, frame};
 use bristlecone_proto::backup::{Base, Chunk, LogSegment, Point};
 use bristlecone_storage::runtime::{Entropy, Tasks, UnixNanos};
 use bytes::Bytes;
@@ -11,8 +13,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
 use super::chunk::group_of;
-use super::{Cut, Error, KeyId, Keys, PointRef, frame, names, plan};
-use crate::blob::{self, BlobUri, Object, Store};
+use super::{Cut, Error, PointRef, names, plan};
 
 /// The size at which a writer should end a log segment, before compression.
 pub const SEGMENT_BYTES: usize = 8 << 20;
@@ -196,8 +197,8 @@ impl Repository {
     /// Reads at most the first `bytes` of an object, without verifying them.
     pub(super) async fn get_prefix(&self, key: &str, bytes: usize) -> Result<Bytes, Error> {
         self.store.get_range(key, 0..bytes as u64).await.map_err(|error| match error {
-            blob::Error::NotFound(_) => Error::Missing(self.name(key)),
-            blob::Error::Denied(_) => Error::Refused(error),
+            objects::Error::NotFound(_) => Error::Missing(self.name(key)),
+            objects::Error::Denied(_) => Error::Refused(error),
             other => other.into(),
         })
     }

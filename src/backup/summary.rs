@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 
+use bristlecone_objects::KeyId;
+use bristlecone_objects::frame::{HEADER_BYTES, Header};
 use bristlecone_storage::runtime::UnixNanos;
 use futures::TryStreamExt;
 
-use super::frame::{HEADER_BYTES, Header};
-use super::{Error, KeyId, PointRef, Repository, names};
+use super::{Error, PointRef, Repository, names};
 
 /// Points that are further apart than this belong to different ranges, unless the cluster was idle between them.
 pub(super) const RANGE_GAP_MAX: UnixNanos = 30 * 1_000_000_000;
@@ -119,7 +120,8 @@ impl Repository {
     async fn key_of_base(&self, id: &str) -> Result<Option<KeyId>, Error> {
         let mut objects = self.objects(&names::base_dir(id), None);
         while let Some(object) = objects.try_next().await? {
-            match self.get_prefix(&object.key, HEADER_BYTES).await.and_then(|it| Header::decode(&object.key, &it)) {
+            match self.get_prefix(&object.key, HEADER_BYTES).await.and_then(|it| Ok(Header::decode(&object.key, &it)?))
+            {
                 Ok(header) => return Ok(header.key),
                 Err(error @ Error::Store(_)) => return Err(error),
                 Err(Error::Refused(_)) => break,

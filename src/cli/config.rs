@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
+use bristlecone_base::config::{self, Problem, Setting, Severity};
+use bristlecone_node::PeerTlsOptions;
+use bristlecone_node::server::settings::Settings;
 use clap::{Args as _, Subcommand};
 use serde::Serialize;
 use serde_json::json;
@@ -12,9 +15,6 @@ use toml::{Spanned, Table, Value};
 use super::cluster::Output;
 use super::output::print_line;
 use super::{Outcome, help};
-use crate::config::{self, Problem, Setting, Severity};
-use crate::node::PeerTlsOptions;
-use crate::server::settings::Settings;
 
 const COMMAND_LINE: &str = "command line";
 

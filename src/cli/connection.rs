@@ -10,13 +10,12 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
+use bristlecone_base::tls::client::{ApiKey, ClientTls, Connector, Trust};
+use bristlecone_base::tls::pem::{self, Pem};
+use bristlecone_base::tls::reload::Files;
+use bristlecone_base::tls::{Purpose, unix_now};
 use clap::builder::BoolishValueParser;
 use serde::Deserialize;
-
-use crate::tls::client::{ApiKey, ClientTls, Connector, Trust};
-use crate::tls::pem::{self, Pem};
-use crate::tls::reload::Files;
-use crate::tls::{Purpose, unix_now};
 
 const ADDRESS_DEFAULT: &str = "127.0.0.1:7233";
 const HEADING: &str = "Connection";
@@ -151,7 +150,8 @@ impl ConnectionFlags {
         if self.api_key.is_some() {
             bail!("--api-key (TEMPORAL_API_KEY) and --api-key-file (BRISTLECONE_API_KEY_FILE) cannot be used together");
         }
-        let text = crate::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text =
+            bristlecone_base::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
         let key = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
         key.map(|key| Some(key.to_string())).with_context(|| format!("{} contains no key", path.display()))
     }
@@ -222,7 +222,7 @@ impl PemSetting {
 }
 
 fn read_config_file(path: &Path) -> anyhow::Result<ConfigFile> {
-    let text = crate::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = bristlecone_base::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
     // The parser's own rendering quotes the line, which may hold a key.
     toml::from_str(&text).map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);

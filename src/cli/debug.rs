@@ -1,11 +1,11 @@
 //! `bristlecone debug`: diagnostic commands for developers.
 
+use bristlecone_api::frontend::{RpcStatus, rpc_table};
 use serde_json::json;
 
 use super::cluster::{Output, table};
 use super::output::print_line;
 use super::{Outcome, rows};
-use crate::frontend::{RpcStatus, rpc_table};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {

@@ -6,15 +6,15 @@ use std::io::IsTerminal;
 use std::panic;
 use std::time::{Duration, Instant};
 
+use bristlecone_api::auth::AUDIT_TARGET;
+use bristlecone_base::stdio;
+use bristlecone_control::doctor::warnings::Recorder;
+use bristlecone_node::server::settings::LogFormat;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use self::writer::Lines;
-use crate::auth::AUDIT_TARGET;
-use crate::diagnostics::warnings::Recorder;
-use crate::server::settings::LogFormat;
-use crate::stdio;
 
 /// Filter directives for noisy libraries. openraft warns about every message to an unreachable node, which is thousands
 /// per second under load; the transport logs each outage once instead.
@@ -37,7 +37,8 @@ const PANIC_WAIT: Duration = Duration::from_millis(200);
 
 /// Starts logging to standard error. Logging never blocks or fails; see [`stdio`].
 ///
-/// `level` is `trace` … `error`, `off` (or `never`), or filter directives such as `info,bristlecone::shard=debug`.
+/// `level` is `trace` … `error`, `off` (or `never`), or filter directives such as
+/// `info,bristlecone_engine::shard=debug`.
 ///
 /// # Errors
 /// The level is invalid.

@@ -18,9 +18,9 @@ fn write(text: std::fmt::Arguments<'_>) {
     let mut out = io::stdout().lock();
     if let Err(error) = out.write_fmt(text).and_then(|()| out.flush()) {
         if error.kind() == ErrorKind::BrokenPipe {
-            crate::stdio::exit(0);
+            bristlecone_base::stdio::exit(0);
         }
-        crate::stdio::report(format_args!("cannot write to standard output: {error}"));
-        crate::stdio::exit(1);
+        bristlecone_base::stdio::report(format_args!("cannot write to standard output: {error}"));
+        bristlecone_base::stdio::exit(1);
     }
 }

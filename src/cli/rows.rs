@@ -24,7 +24,8 @@ pub(super) struct Rows {
     /// Data directory of a stopped node.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Count only the rows of the namespace with this id. Orphaned rows have no known namespace, and are always counted.
+    /// Count only the rows of the namespace with this id. Orphaned rows have no known namespace, and are always
+    /// counted.
     #[arg(long, value_name = "ID")]
     namespace: Option<String>,
     /// Output format.
@@ -102,7 +103,6 @@ fn classify(key: &Key<'_>) -> (&'static str, Vec<String>) {
         Key::Run { .. } => ("runs", Vec::new()),
         Key::History { .. } => ("history", Vec::new()),
         Key::Task { namespace, .. } => ("tasks", vec![namespace.to_string()]),
-        Key::TaskCount { namespace, .. } => ("task counts", vec![namespace.to_string()]),
         Key::Deadline { namespace, .. } => ("deadlines", vec![namespace.to_string()]),
         Key::Outbox { namespace, .. } => ("outbox", vec![namespace.to_string()]),
         Key::Quarantine { namespace, .. } => ("quarantined", vec![namespace.to_string()]),
@@ -113,8 +113,7 @@ fn classify(key: &Key<'_>) -> (&'static str, Vec<String>) {
         Key::Index { namespace, .. } => ("indexes", vec![namespace.to_string()]),
         Key::RunCount { namespace, .. } => ("run counts", vec![namespace.to_string()]),
         Key::Usage { namespace, .. } => ("usage", vec![namespace.to_string()]),
-        Key::Fence { namespace } => ("fences", vec![namespace.to_string()]),
-        Key::Place { namespace, .. } => ("places", vec![namespace.to_string()]),
+        Key::Permit { namespace, .. } => ("permits", vec![namespace.to_string()]),
         Key::LimitOwner { namespace, .. } => ("limit owners", vec![namespace.to_string()]),
         Key::Namespace { namespace } => ("namespaces", vec![namespace.to_string()]),
         _ => ("others", Vec::new()),

@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::future::Future;
 
 use anyhow::Context;
+use bristlecone_node::NodeConfig;
+use bristlecone_node::server::{Error, Server, ServerInfo};
 use tokio::runtime::Runtime;
 
 use super::Outcome;
 use super::signals::Signals;
-use crate::node::NodeConfig;
-use crate::server::{Error, Server, ServerInfo};
 
 /// Creates a runtime with one worker thread per core, unless `TOKIO_WORKER_THREADS` overrides that.
 pub(super) fn runtime() -> anyhow::Result<Runtime> {
@@ -32,7 +32,7 @@ pub(super) fn finish<T>(runtime: Runtime, command: impl Future<Output = T>) -> T
 }
 
 /// Starts the node, calls `announce` once it is serving, and returns after it has stopped. The node may not have
-/// released its resources by then, so the process must end with [`crate::stdio::exit`].
+/// released its resources by then, so the process must end with [`bristlecone_base::stdio::exit`].
 pub(super) async fn node(
     config: NodeConfig,
     signals: &Signals,

@@ -1,4 +1,4 @@
-//! Signal handling for a node. `docs/operations.md` lists the effect of each signal.
+//! Signal handling for a node. `docs/operate/upgrades.md` lists the effect of each signal.
 //!
 //! # Contract
 //! `start` and `start-dev` begin by installing a handler for every catchable signal that would terminate or suspend the
@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use anyhow::Context;
+use bristlecone_base::platform;
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{self, SignalKind};
@@ -27,10 +28,6 @@ const IGNORED: &[(Signal, &str)] = &[
     (Signal::XFSZ, "SIGXFSZ"),
     (Signal::TTIN, "SIGTTIN"),
     (Signal::TTOU, "SIGTTOU"),
-    #[cfg(target_os = "linux")]
-    (Signal::POWER, "SIGPWR"),
-    #[cfg(target_os = "linux")]
-    (Signal::STKFLT, "SIGSTKFLT"),
 ];
 
 /// Stop and reload requests received as signals.
@@ -56,7 +53,7 @@ impl Signals {
                     stop.send_replace(Some(name));
                 } else if signal == Signal::INT {
                     tracing::warn!("SIGINT while stopping: exiting immediately");
-                    crate::stdio::exit(INTERRUPTED);
+                    bristlecone_base::stdio::exit(INTERRUPTED);
                 } else {
                     // Supervisors repeat SIGTERM, or send it both to the process and to its group.
                     tracing::info!(signal = name, "already stopping");
@@ -65,12 +62,11 @@ impl Signals {
         }
         let reload = Arc::clone(&signals.reload);
         on(Signal::HUP, move || reload.notify_one())?;
-        for (signal, name) in IGNORED {
+        for (signal, name) in IGNORED.iter().chain(platform::OWN_SIGNALS) {
             ignore(*signal, name)?;
         }
         // Real-time signals. The C library may reserve some, which then cannot be caught.
-        #[cfg(target_os = "linux")]
-        for number in 34..=64 {
+        for number in platform::REAL_TIME_SIGNALS {
             drop(unix::signal(SignalKind::from_raw(number)));
         }
         Ok(signals)

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bristlecone_node::NodeConfig;
+use bristlecone_node::server::ServerInfo;
+use bristlecone_node::server::files::StartSettings;
+use bristlecone_node::server::settings::Settings;
+
 use super::signals::Signals;
 use super::{Outcome, environment, logging, serve};
-use crate::node::NodeConfig;
-use crate::server::ServerInfo;
-use crate::server::files::StartSettings;
-use crate::server::settings::Settings;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -56,7 +57,7 @@ fn announce(info: &ServerInfo) {
         api = info.api_address,
         internal = info.internal_address,
         console = info.console_address.map(tracing::field::display),
-        version = crate::node::VERSION,
+        version = bristlecone_node::VERSION,
         cluster_id = info.cluster_id,
         "node started"
     );

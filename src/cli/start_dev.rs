@@ -6,22 +6,22 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
-use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
+use bristlecone_api::console::ConsoleOptions;
+use bristlecone_base::config::{self, Setting};
+use bristlecone_base::stdio::{self, Urgency};
+use bristlecone_node::server::ServerInfo;
+use bristlecone_node::server::archival_flags::ArchivalFlags;
+use bristlecone_node::server::console_flags::{ConsoleFlags, parse_ip};
+use bristlecone_node::server::namespace_flags::search_attribute;
+use bristlecone_node::server::settings::LogFormat;
+use bristlecone_node::server::tls_flags::TlsFlags;
+use bristlecone_node::server::trace_flags::{OtelVariables, TraceFlags};
+use bristlecone_node::{NodeConfig, RequestedNamespace, Role, TestService};
 use clap::CommandFactory;
 
 use super::logging;
 use super::signals::Signals;
 use super::{Cli, Outcome, serve};
-use crate::config::{self, Setting};
-use crate::console::ConsoleOptions;
-use crate::node::{NodeConfig, Role, TestService};
-use crate::server::ServerInfo;
-use crate::server::archival_flags::ArchivalFlags;
-use crate::server::console_flags::{ConsoleFlags, parse_ip};
-use crate::server::settings::LogFormat;
-use crate::server::tls_flags::TlsFlags;
-use crate::server::trace_flags::{OtelVariables, TraceFlags};
-use crate::stdio::{self, Urgency};
 
 /// The prefixes of the flags that protect the server.
 const SECURITY_PREFIXES: [&str; 4] = ["--tls", "--auth", "--admin", "--archival"];
@@ -159,10 +159,11 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     if let Some(path) = args.db_filename.as_deref().filter(|path| path.is_file()) {
         bail!("{} is a file, but --db-filename must be a directory", path.display());
     }
-    let mut namespaces = vec!["default".to_string()];
-    for namespace in args.namespace {
-        if !namespaces.contains(&namespace) {
-            namespaces.push(namespace);
+    let mut namespaces: Vec<RequestedNamespace> = Vec::new();
+    for name in std::iter::once("default".to_string()).chain(args.namespace) {
+        if namespaces.iter().all(|namespace| namespace.name != name) {
+            let search_attributes = args.search_attribute.clone();
+            namespaces.push(RequestedNamespace { name, retention: None, search_attributes });
         }
     }
     // A persistent node may grow into a cluster. An in-memory node needs only one shard.
@@ -177,7 +178,6 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         data_dir: args.db_filename,
         role,
         namespaces,
-        search_attributes: args.search_attribute,
         http_listen: args.http_port.map(|port| SocketAddr::new(args.ip, port)),
         console,
         metrics_listen: args.metrics_port.map(|port| SocketAddr::new(args.ip, port)),
@@ -246,23 +246,8 @@ fn banner(
     let metrics = metrics.map_or(String::new(), |url| format!("Metrics:  {url}/metrics\n"));
     let scheme = if has_tls { "https" } else { "http" };
     let http = info.http_address.map_or(String::new(), |address| format!("HTTP:     {scheme}://{address}\n"));
-    let (version, api, ui) = (crate::node::VERSION, &info.api_address, ui.unwrap_or_default());
+    let (version, api, ui) = (bristlecone_node::VERSION, &info.api_address, ui.unwrap_or_default());
     format!("Bristlecone {version}\n\nServer:   {api}\n{ui}{http}{metrics}Data:     {data}\n")
-}
-
-fn search_attribute(text: &str) -> Result<(String, i32), String> {
-    let (name, kind) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=TYPE"))?;
-    let kind = match kind.to_ascii_lowercase().as_str() {
-        "text" => IndexedValueType::Text,
-        "keyword" => IndexedValueType::Keyword,
-        "int" => IndexedValueType::Int,
-        "double" => IndexedValueType::Double,
-        "bool" => IndexedValueType::Bool,
-        "datetime" => IndexedValueType::Datetime,
-        "keywordlist" => IndexedValueType::KeywordList,
-        _ => return Err(format!("{kind:?} is not a search attribute type")),
-    };
-    Ok((name.to_string(), kind.into()))
 }
 
 /// Runs `bristlecone PORT [FLAGS]` as `start-dev`. Time-skipping test environments launch their server that way. They
@@ -329,8 +314,11 @@ fn find<'a>(command: &'a clap::Command, word: &str) -> Option<&'a clap::Arg> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
+
     use clap::Parser;
+
+    use super::*;
 
     fn parse(argv: &str) -> anyhow::Result<NodeConfig> {
         let argv = std::iter::once("bristlecone").chain(argv.split_whitespace()).map(OsString::from).collect();
@@ -350,9 +338,12 @@ mod tests {
         );
         let config = config.expect("everything is known or ignored");
         assert_eq!(config.listen.to_string(), "127.0.0.1:4711");
-        assert_eq!(config.namespaces, ["default"]);
+        let search_attributes = vec![("Color".to_string(), i32::from(IndexedValueType::Keyword))];
+        assert_eq!(
+            config.namespaces,
+            [RequestedNamespace { search_attributes, ..RequestedNamespace::named("default") }]
+        );
         assert_eq!(config.settings.core.id_bytes_max, 5);
-        assert_eq!(config.search_attributes, [("Color".to_string(), i32::from(IndexedValueType::Keyword))]);
         assert_eq!(config.data_dir, None);
     }
 
@@ -360,7 +351,7 @@ mod tests {
     fn only_an_in_memory_server_has_the_test_service() {
         let config = parse("4711").expect("a port is enough");
         assert_eq!((config.listen.port(), config.test_service), (4711, Some(TestService::Locked)));
-        assert_eq!(config.search_attributes.len(), TEST_SERVER_ATTRIBUTES.len());
+        assert_eq!(config.namespaces[0].search_attributes.len(), TEST_SERVER_ATTRIBUTES.len());
         assert_eq!(parse("4711 --enable-time-skipping").expect("known").test_service, Some(TestService::Unlocked));
         assert_eq!(parse("start-dev -f /nowhere/dev").expect("known").test_service, None);
         assert!(parse("start-dev -f /nowhere/dev --enable-time-skipping").is_err());
@@ -379,7 +370,7 @@ mod tests {
     #[test]
     fn short_flags_keep_their_values() {
         let config = parse("start-dev -n one -n=two -p99 -x y -f /nowhere/dev").expect("known");
-        assert_eq!(config.namespaces, ["default", "one", "two"]);
+        assert_eq!(config.namespaces, ["default", "one", "two"].map(RequestedNamespace::named));
         assert_eq!(config.listen.port(), 99);
         assert_eq!(config.data_dir.as_deref(), Some(Path::new("/nowhere/dev")));
         assert_eq!(config.role, Role::Bootstrap { shards: 3, replication_factor: 3 });

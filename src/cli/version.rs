@@ -1,12 +1,12 @@
 //! `bristlecone version`: prints the version and the commit.
 
+use bristlecone_node::COMMIT;
 use bristlecone_proto::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 use serde_json::json;
 
 use super::Outcome;
 use super::cluster::Output;
 use super::output::print_line;
-use crate::node::COMMIT;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -16,7 +16,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let version = crate::node::VERSION;
+    let version = bristlecone_node::VERSION;
     match args.output {
         Output::Table => print_line(format_args!("bristlecone {version} (commit {COMMIT})")),
         Output::Json => {

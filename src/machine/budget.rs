@@ -7,7 +7,7 @@
 //! Some work can be split across steps, such as firing due timers and searching a schedule. That work stops when it
 //! reaches its budget, and sets the entity's deadline so that a later step continues it. Other work must be atomic,
 //! such as a workflow task completion or a reset. For that work, the number of items in the input is limited, and the
-//! time taken is linear in the input. `docs/limits.md` lists the limits for users.
+//! time taken is linear in the input. `docs/reference/limits.md` lists the limits for users.
 
 /// Maximum number of timers and activity timeouts that one wake handles.
 pub const DUE_PER_STEP_MAX: usize = 1_000;

@@ -14,7 +14,7 @@ pub(crate) mod draft;
 pub(crate) mod ids;
 pub mod load;
 pub(crate) mod outbox;
-pub(crate) mod places;
+pub(crate) mod permits;
 pub mod row;
 pub mod rows;
 pub(crate) mod soft_started;

@@ -28,6 +28,7 @@ pub mod callback;
 pub mod context;
 mod dispatch;
 pub mod entity;
+pub mod input;
 pub mod nexus;
 mod payload;
 pub mod reply;
@@ -41,7 +42,6 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::record;
 
 pub use bristlecone_proto::entity::{Input, Reply};
@@ -65,6 +65,7 @@ pub use workflow::workflow_task::pages::{CompletionPages, is_page};
 use dispatch::decide;
 use entity::draft::Draft;
 use entity::{batch, outbox, row};
+use input::{Class, Properties};
 
 /// The result of applying an input to an entity.
 #[derive(Debug, Clone)]
@@ -105,7 +106,7 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
         return Step::unchanged(reply::rejected(reply::not_understood("input")));
     };
     let quarantined = entity.record.as_ref().map_or("", |record| &record.quarantined);
-    if !quarantined.is_empty() && !ends_quarantine(kind) {
+    if !quarantined.is_empty() && Properties::of(input).class != Class::EndsQuarantine {
         let message = format!("the workflow is quarantined: {quarantined}");
         return Step::unchanged(reply::rejected(reply::failed_precondition(message)));
     }
@@ -130,17 +131,4 @@ pub fn reject(entity: &Entity, input: &Input, rejection: Rejection) -> Step {
         Some(origin) if origin.batch_job == 0 => outbox::with_receipt(entity, origin, step),
         _ => step,
     }
-}
-
-/// Returns whether a quarantined entity accepts the input. It can only be released or deleted.
-pub fn ends_quarantine(kind: &Kind) -> bool {
-    matches!(
-        kind,
-        Kind::Release(_)
-            | Kind::PurgeEntity(_)
-            | Kind::Delete(_)
-            | Kind::DeleteSchedule(_)
-            | Kind::DeleteStandalone(_)
-            | Kind::DeleteNexus(_)
-    )
 }

@@ -371,7 +371,7 @@ fn normalize_action(draft: &Draft<'_>, requested: &ApiSchedule) -> Result<Schedu
     validate::versioning_override(workflow.versioning_override.as_ref(), limits).map_err(invalid)?;
     // The override's version is looked up only when a workflow starts.
     if let Some(requested) = &workflow.versioning_override {
-        options::check_override_fields(requested, draft.ctx()).map_err(invalid)?;
+        options::check_override_fields(requested).map_err(invalid)?;
         if let Some(version) = versioning::of_override(requested) {
             validate::deployment::version_names(&version.deployment_name, &version.build_id, limits)
                 .map_err(invalid)?;

@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use bristlecone_api::auth::Origin;
+use bristlecone_api::frontend::admission::Endpoint;
+use bristlecone_api::frontend::rpcs::{self, RpcRequest};
+use bristlecone_api::frontend::{CallMetadata, Frontend, Result};
 use bristlecone_machine::reply::code;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
 
-use super::{Env, NodeConfig, start};
-use crate::auth::Origin;
-use crate::frontend::admission::Endpoint;
-use crate::frontend::rpcs::{self, RpcRequest};
-use crate::frontend::{CallMetadata, Frontend, Result};
+use super::{Env, NodeConfig, RequestedNamespace, start};
 
 async fn call<Q: RpcRequest>(frontend: &Frontend, metadata: CallMetadata<'_>, request: Q) -> Result<Q::Response> {
     let endpoint = Endpoint::new(rpcs::all().find(|rpc| rpc.name == Q::RPC).expect("the RPC is declared"));
@@ -20,7 +20,7 @@ async fn call<Q: RpcRequest>(frontend: &Frontend, metadata: CallMetadata<'_>, re
 #[tokio::test(flavor = "multi_thread")]
 async fn typed_calls_are_admitted_without_grpc() {
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
-    let config = NodeConfig { namespaces: vec!["shop".to_owned()], ..NodeConfig::development(listen) };
+    let config = NodeConfig { namespaces: vec![RequestedNamespace::named("shop")], ..NodeConfig::development(listen) };
     let env = Env::system(&config).expect("the environment opens");
     let node = start(config, env).await.expect("the node starts");
     let frontend = node.service().frontend().clone();

@@ -8,10 +8,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_proto::node::{BootstrapSettings, JoinReply, meta_call};
 use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity, RestoredData};
 use bristlecone_raft::Groups;
 use bristlecone_storage::log::Log;
+use bristlecone_transport::Peers;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::config::{NodeConfig, Role};
@@ -19,13 +21,11 @@ use super::discovery::{self, Found};
 use super::env::Env;
 use super::feature_level::NodeLevels;
 use super::founding::{self, FIRST_NODE_ID};
-use super::identity::format_at;
+use super::identity::FORMAT;
 use super::joins::JoinHandler;
 use super::ports::Ports;
 use super::restore::first_start;
 use super::second_cluster::{self, Callers};
-use crate::metadata::{META_GROUP, Meta};
-use crate::transport::Peers;
 
 /// Timeout of one attempt to commit the initial metadata.
 const INITIALIZE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -136,7 +136,7 @@ fn join(reply: JoinReply, restored: Option<&RestoredData>) -> anyhow::Result<Sta
 
 fn new_identity(cluster: Cluster, me: &Member, founding: Option<Founding>) -> NodeIdentity {
     NodeIdentity {
-        format: format_at(cluster.feature_level),
+        format: FORMAT,
         feature_level: cluster.feature_level,
         cluster_id: cluster.cluster_id,
         node_id: me.node_id,

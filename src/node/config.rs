@@ -6,19 +6,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_api::auth::AuthOptions;
+use bristlecone_api::console::ConsoleOptions;
+use bristlecone_archive::locations::ArchivalOptions;
+use bristlecone_base::config::Settings;
+use bristlecone_base::memory::Plan;
+use bristlecone_base::tls::TlsOptions;
+use bristlecone_base::traces::TraceOptions;
+use bristlecone_objects::Keys;
 use bristlecone_proto::{FEATURE_LEVEL_MAX, FeatureLevels};
 
 use super::ConfigSource;
 use super::identity::KEYRING_FILE;
 use super::peer_tls::PeerTlsOptions;
-use crate::auth::AuthOptions;
-use crate::backup::Keys;
-use crate::config::Settings;
-use crate::console::ConsoleOptions;
-use crate::memory::Plan;
-use crate::routing::ArchivalOptions;
-use crate::tls::TlsOptions;
-use crate::trace::TraceOptions;
 
 /// The default of [`NodeConfig::replace_after`].
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(30);
@@ -65,9 +65,7 @@ pub struct NodeConfig {
     /// Labels that say where the node runs, such as its zone. They are shown, but do not affect placement yet.
     pub locality: BTreeMap<String, String>,
     /// Namespaces to create at every start if they are missing. A new cluster always gets `default`.
-    pub namespaces: Vec<String>,
-    /// Search attributes of those namespaces: name to `IndexedValueType`.
-    pub search_attributes: Vec<(String, i32)>,
+    pub namespaces: Vec<RequestedNamespace>,
     /// Listen address for Prometheus metrics and HTTP probes; `None` disables them.
     pub metrics_listen: Option<SocketAddr>,
     /// Serves the metrics port without TLS or authorization, even if the API port has them.
@@ -146,6 +144,24 @@ impl Role {
     }
 }
 
+/// A namespace that a node creates, or completes, at every start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestedNamespace {
+    /// The namespace's name.
+    pub name: String,
+    /// Replaces the current retention. With `None`, a new namespace gets one day, and an existing one keeps its own.
+    pub retention: Option<prost_types::Duration>,
+    /// Search attributes to add: name to `IndexedValueType`.
+    pub search_attributes: Vec<(String, i32)>,
+}
+
+impl RequestedNamespace {
+    /// Requests only that the namespace exists.
+    pub fn named(name: impl Into<String>) -> Self {
+        Self { name: name.into(), retention: None, search_attributes: Vec::new() }
+    }
+}
+
 impl NodeConfig {
     /// Returns whether the node requires TLS between nodes: it is configured for TLS, or has used it before.
     pub fn has_peer_tls(&self) -> bool {
@@ -178,7 +194,6 @@ impl NodeConfig {
             replace_after: Some(REPLACE_AFTER_DEFAULT),
             locality: BTreeMap::new(),
             namespaces: Vec::new(),
-            search_attributes: Vec::new(),
             metrics_listen: None,
             metrics_insecure: false,
             tracing: None,

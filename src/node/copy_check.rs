@@ -14,7 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
+use bristlecone_base::node_health::Health;
+use bristlecone_engine::metadata::MetaView;
 use bristlecone_proto::node::Refusal;
+use bristlecone_transport::{Peers, ProbeResult};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc::UnboundedSender;
@@ -22,9 +25,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::identity::removed_message;
-use crate::health::Health;
-use crate::metadata::MetaView;
-use crate::transport::{Peers, ProbeResult};
 
 /// Timeout of a probe. An address that drops packets delays startup by this much.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -213,7 +213,7 @@ impl CopyCheck {
     fn exit_message(&self, evidence: &str) -> String {
         format!(
             "the process at {} cannot run as node {}: {evidence}. Only one copy of a data directory may be used (see \
-             \"Copied or restored disks\" in docs/operations.md)",
+             \"Copied or restored disks\" in docs/reference/durability.md)",
             self.peers.own_addresses().current,
             self.node_id
         )

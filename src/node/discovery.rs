@@ -37,12 +37,13 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 pub(super) use self::applicant::Applicant;
+use bristlecone_transport::PeerError;
+
 use self::survey::{Answer, Survey};
 use super::bootstrap::Newcomer;
 use super::joins::JoinHandler;
 use super::restore::first_start;
 use super::second_cluster::{self, LISTEN_TIME, LISTENING};
-use crate::transport::PeerError;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOKUP_WAIT: Duration = Duration::from_secs(1);

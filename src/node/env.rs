@@ -6,20 +6,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context;
+use bristlecone_base::listen::FileBudget;
+use bristlecone_objects::Stores;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
 use bristlecone_storage::runtime::{Clock, Entropy, SystemClock, Tasks};
 use bristlecone_storage::state::{RocksOptions, RocksStore, StateStore};
 use bristlecone_storage::vfs::{DirLock, ModelVfs, RealVfs, Vfs};
+use bristlecone_transport::{Network, TcpNetwork};
 use tokio::sync::watch;
 
 use super::config::NodeConfig;
 use super::identity::DataDir;
 use super::repair::{self, Repairable, RocksFiles, StoreFiles};
-use crate::blob::Stores;
 use crate::jobs::outbound::http::{HttpTransport, SystemHttp};
-use crate::listen::FileBudget;
-use crate::transport::{Network, TcpNetwork};
 
 /// Everything through which a node reaches the outside world.
 #[derive(Debug, Clone)]
@@ -145,7 +145,7 @@ impl Env {
         }
     }
 
-    /// Prepares an empty data directory for its first start. Call this before [`super::start`] if the environment was
+    /// Prepares an empty data directory for its first start. Call this before [`super::start()`] if the environment was
     /// created with [`Env::new`].
     ///
     /// # Errors

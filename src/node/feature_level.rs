@@ -9,24 +9,22 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use bristlecone_control::node::LocalLevels;
 use bristlecone_machine::reply;
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::node::meta_call;
-use bristlecone_proto::record::{Member, NodeIdentity};
+use bristlecone_proto::record::NodeIdentity;
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics::gauge;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::config::NodeConfig;
 use super::env::Env;
-use super::identity::{DataDir, format_at};
+use super::identity::DataDir;
 use super::reconciler::ReconcilerContext;
-use crate::metadata::feature_level::reported_by;
-use crate::routing::LocalLevels;
 
 /// Timeout of one attempt to correct the member record or the lock, and the pause after it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -78,7 +76,7 @@ impl LocalLevels for NodeLevels {
             let dir = dir.lock();
             if locked.load(Ordering::Acquire) < level {
                 let identity = dir.identity()?.context("the identity file is missing")?;
-                dir.write_identity(&NodeIdentity { format: format_at(level), feature_level: level, ..identity })?;
+                dir.write_identity(&NodeIdentity { feature_level: level, ..identity })?;
                 locked.store(level, Ordering::Release);
                 tracing::info!(
                     level,
@@ -98,9 +96,8 @@ impl LocalLevels for NodeLevels {
     }
 }
 
-/// Publishes the levels as gauges, and keeps this node's member record and lock in line with them. `me` is the record
-/// that the node reports.
-pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>, me: Member) {
+/// Publishes the levels as gauges, and keeps this node's lock in line with the cluster's level.
+pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>) {
     let levels = &ctx.control.node().levels;
     let supported = levels.supported();
     gauge!("node_feature_level_min").set(supported.min);
@@ -115,30 +112,16 @@ pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>, me: Member) {
             gauge!("cluster_feature_level").set(level);
             tracing::info!(level, supported_max = supported.max, "cluster feature level");
         }
-        let corrected = if levels.locked() < level {
-            // The identity file was restored from an older copy.
-            levels.lock(level).await
-        } else if record.is_some_and(|record| reported_by(record) != supported) {
-            report(&ctx, &me).await
-        } else if views.changed().await.is_ok() {
+        if levels.locked() >= level {
+            if views.changed().await.is_err() {
+                return;
+            }
             continue;
-        } else {
-            return;
-        };
-        if let Err(rejection) = corrected {
-            tracing::debug!(reason = rejection.message, "failed to record this node's feature levels; will retry");
+        }
+        // The identity file was restored from an older copy.
+        if let Err(rejection) = levels.lock(level).await {
+            tracing::debug!(reason = rejection.message, "failed to lock the data directory; will retry");
         }
         sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// Repeats the registration of this node. Once at startup is not enough, because a metadata leader that predates
-/// feature levels drops them from every record that it writes.
-async fn report(ctx: &ReconcilerContext, me: &Member) -> Result<(), Rejection> {
-    // The first registration is still in progress.
-    if !ctx.health.is_caught_up() {
-        return Ok(());
-    }
-    let update = meta_call::Kind::UpdateMember(Member { node_id: ctx.me, ..me.clone() });
-    ctx.meta.call(update, Instant::now() + RETRY_INTERVAL).await.map(drop)
 }

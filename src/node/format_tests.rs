@@ -19,7 +19,8 @@ const LEVEL_RELEASED: u32 = 1;
 const API_DIGEST: &str = "digest of temporal.api";
 const HEADER: &str = "\
 # The stored and peer formats. Each line is LEVEL NAME = DEFINITION, with the feature level that introduced the item.
-# See \"A format change\" in ARCHITECTURE.md. To add new items: BRISTLECONE_REWRITE=1 scripts/test unit
+# See \"A format change\" in docs/internals/extending.md.
+# To add new items: BRISTLECONE_REWRITE=1 scripts/test unit
 ";
 
 /// Definitions by name.
@@ -97,5 +98,5 @@ fn render(listing: &Listing) -> String {
 }
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).to_path_buf()
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).to_path_buf()
 }

@@ -5,6 +5,8 @@
 //! its voters, so even the first write needs a quorum, and losing a first member is like losing any other member.
 
 use anyhow::Context;
+use bristlecone_engine::metadata::{META_GROUP, META_VOTERS_MAX};
+use bristlecone_engine::routing::new_id;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::BootstrapSettings;
 use bristlecone_proto::raft::Extent;
@@ -15,8 +17,6 @@ use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
 use super::env::Env;
 use super::namespaces;
 use super::restore::id_of;
-use crate::metadata::{META_GROUP, META_VOTERS_MAX};
-use crate::routing::new_id;
 
 /// The id of the node that draws up the `Founding`.
 pub(super) const FIRST_NODE_ID: u64 = 1;

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use anyhow::ensure;
+use bristlecone_api::auth::{
+    AuditLog, AuthError, AuthOptions, BuiltinClaimMapper, ClaimMapper, ClaimMapperWrapper, Claims, Credentials,
+    DefaultAuthorizer, Guard,
+};
 use bristlecone_storage::runtime::{Clock, Tasks};
 use futures::future::BoxFuture;
 
 use super::NodeConfig;
-use crate::auth::{
-    AuditLog, AuthError, AuthOptions, BuiltinClaimMapper, ClaimMapper, ClaimMapperWrapper, Claims, Credentials,
-    DefaultAuthorizer, Guard,
-};
 
 /// Starts the built-in claim mapper, unless authorization is off or the application supplies its own mapper.
 ///

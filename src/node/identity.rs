@@ -31,7 +31,7 @@ use anyhow::{Context, bail, ensure};
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, Repair, RestoredData};
 use bristlecone_storage::log::{Log, is_log_file, mark_path};
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bristlecone_storage::state::is_store_file;
 use bristlecone_storage::vfs::{FileType, Vfs, create_temporary, read_head};
 use prost::Message;
@@ -40,11 +40,9 @@ use uuid::fmt::Hyphenated;
 use super::config::Role;
 
 const MAGIC: &[u8; 8] = b"BCNODE01";
-/// Version of the data directory layout at feature level 0.
-const FORMAT_LEVEL_ZERO: u32 = 3;
-/// Version of the layout at all higher levels. It differs so that binaries that predate feature levels refuse it.
-const FORMAT: u32 = 4;
-/// The log stores the record of the last start as the vote of this pseudo-group, which earlier versions ignore.
+/// Version of the data directory layout.
+pub(super) const FORMAT: u32 = 4;
+/// The log stores the record of the last start as the vote of this pseudo-group.
 const START_RECORD: u64 = 0;
 
 /// Read limit for the identity and marker files. The identity of a first member holds the initial metadata.
@@ -61,7 +59,7 @@ const MARKERS: [&str; 2] = ["founding", "join"];
 pub const REPLACE_ADVICE: &str = "keep this directory. If this is the only node, or the others have no quorum without \
                                   it, save its data with `bristlecone cluster recover`. Otherwise, to replace this \
                                   node, run `bristlecone cluster remove` on it and join with an empty data directory \
-                                  (see docs/disaster-recovery.md)";
+                                  (see docs/operate/disaster-recovery.md)";
 
 /// Returns the message with which a node exits after it has left its cluster or was removed from it.
 pub fn removed_message(node_id: u64) -> String {
@@ -73,11 +71,6 @@ pub fn removed_message(node_id: u64) -> String {
 }
 
 type IsOwnName = fn(&str) -> bool;
-
-/// Returns the format of a data directory that is locked to a feature level.
-pub const fn format_at(feature_level: u32) -> u32 {
-    if feature_level == 0 { FORMAT_LEVEL_ZERO } else { FORMAT }
-}
 
 /// A data directory, before anything in it is opened.
 #[derive(Debug)]
@@ -130,13 +123,6 @@ impl DataDir {
                 identity.format
             );
         }
-        // Format 1 has no index by start time, and format 2 has none by status and start time.
-        ensure!(
-            identity.format >= FORMAT_LEVEL_ZERO,
-            "the data directory {} has the pre-release format {}, but this version requires {FORMAT_LEVEL_ZERO}",
-            self.dir.display(),
-            identity.format
-        );
         self.check_feature_level(&identity, FeatureLevels::SUPPORTED)?;
         Ok(Some(identity))
     }
@@ -195,7 +181,7 @@ impl DataDir {
         }
         let logged = last.map_or(0, |last| last.incarnation);
         ensure!(
-            !identity.log_tracked || logged >= identity.incarnation || planted::has(Bug::LostTailAccepted),
+            !identity.log_tracked || logged >= identity.incarnation || planted!(LostTailAccepted),
             "{log_dir} is an older copy: it ends during start {logged} of this node, but {file} has seen start {}",
             identity.incarnation
         );
@@ -524,10 +510,11 @@ fn is_join_key(bytes: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bristlecone_storage::log::LogOptions;
     use bristlecone_storage::runtime::Tasks;
     use bristlecone_storage::vfs::{ModelVfs, Open};
+
+    use super::*;
 
     fn directory() -> (ModelVfs, DataDir) {
         let vfs = ModelVfs::new(1);
@@ -548,7 +535,13 @@ mod tests {
         let (vfs, dir) = directory();
         assert!(dir.identity().expect("readable").is_none());
         dir.prepare(&bootstrap_role(), "").expect("empty");
-        let identity = NodeIdentity { format: FORMAT, cluster_id: "c".into(), node_id: 7, ..NodeIdentity::default() };
+        let identity = NodeIdentity {
+            format: FORMAT,
+            cluster_id: "c".into(),
+            node_id: 7,
+            feature_level: 1,
+            ..NodeIdentity::default()
+        };
         dir.write_identity(&identity).expect("written");
         vfs.crash();
         assert_eq!(dir.identity().expect("readable"), Some(identity));
@@ -574,14 +567,13 @@ mod tests {
     async fn open_log(vfs: &ModelVfs, dir: &DataDir) -> Log {
         let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
         let tasks = Tasks::single_threaded();
-        Log::open(Arc::new(vfs.clone()), dir.log(), options, &tasks, &crate::node::SystemEntropy).await.expect("a log")
+        Log::open(Arc::new(vfs.clone()), dir.log(), options, &tasks, &crate::SystemEntropy).await.expect("a log")
     }
 
     #[tokio::test]
     async fn accepts_a_stale_identity_but_rejects_a_stale_or_foreign_log() {
         let (vfs, dir) = directory();
         let log = open_log(&vfs, &dir).await;
-        // A directory from an earlier version, which recorded no starts in the log.
         let mut identity = NodeIdentity { cluster_id: "c".into(), node_id: 7, incarnation: 4, ..Default::default() };
         dir.record_start(&log, &mut identity).await.expect("recorded");
         let (older_disk, mut older_identity) = (vfs.fork(1), identity.clone());

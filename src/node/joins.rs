@@ -11,12 +11,18 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_api::auth::{Caller, Guard, Method, Requirement};
+use bristlecone_api::frontend::admin_service::{Admin, remove_replaced};
+use bristlecone_control::peer_service::PeerHandler;
+use bristlecone_engine::metadata::feature_level::reported_by;
+use bristlecone_engine::metadata::{META_GROUP, Meta, MetaView};
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::join_reply::Conflict;
 use bristlecone_proto::node::{Done, JoinReply, JoinRequest, Notice, Request, Response, request, response};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Founding, Member, NodeIdentity};
+use bristlecone_transport::{Handler, Lane, PeerIdentity, Peers};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -25,12 +31,6 @@ use tokio::time::Instant;
 use super::discovery::Applicant;
 use super::founding::default_name;
 use super::restore::first_start;
-use crate::auth::{Caller, Guard, Method, Requirement};
-use crate::frontend::admin_service::{Admin, remove_replaced};
-use crate::metadata::feature_level::reported_by;
-use crate::metadata::{META_GROUP, Meta, MetaView};
-use crate::routing::PeerHandler;
-use crate::transport::{Handler, Lane, PeerIdentity, Peers};
 
 /// A node that has not heard from a quorum for this long says so, instead of letting the request time out.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(2);

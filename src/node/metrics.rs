@@ -14,17 +14,17 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
+use bristlecone_api::auth::Guard;
+use bristlecone_base::listen::FileBudget;
+use bristlecone_base::memory::Budget;
+use bristlecone_base::node_health::Health;
+use bristlecone_base::prometheus::{self, Recorder, SampledGauges};
+use bristlecone_base::tls::Listener;
 use bristlecone_storage::runtime::Tasks;
 use metrics::gauge;
 
 use self::server::Renderer;
 use super::reconciler::ReconcilerContext;
-use crate::auth::Guard;
-use crate::health::Health;
-use crate::listen::FileBudget;
-use crate::memory::Budget;
-use crate::telemetry::{self, Recorder, SampledGauges};
-use crate::tls::Listener;
 
 /// Interval between samples of the polled gauges. Series that have ended are removed after each.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -55,7 +55,7 @@ pub struct Collector {
 impl Collector {
     /// Samples `sources` until the node stops.
     pub fn spawn(self, sources: GaugeSources, tasks: &Tasks) {
-        telemetry::enable();
+        prometheus::enable();
         tasks.spawn_service("metrics collector", read_gauges(self.recorder, sources, tasks.clone()));
     }
 }
@@ -68,7 +68,7 @@ pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: 
     let (address, recorder) = (Some(listener.socket.local_addr()?), RECORDER.clone());
     // A node that restarts within its process samples nothing until its repair is done. Its last values would mislead.
     recorder.iter().for_each(Recorder::remove_unused);
-    telemetry::enable();
+    prometheus::enable();
     let metrics = match recorder.clone().map(|recorder| Renderer::new(recorder, tasks.clone())) {
         Some(renderer) => {
             let health = Arc::clone(&health);
@@ -156,7 +156,7 @@ async fn read_gauges(recorder: Option<Recorder>, sources: GaugeSources, tasks: T
 fn sample_namespaces(gauges: &mut SampledGauges, node: &ReconcilerContext) {
     let view = node.meta.view();
     for namespace in view.namespaces().filter(|entry| !entry.is_deleted()).take(ANNOUNCED_NAMESPACES_MAX) {
-        crate::shard::announce_counters(&namespace.metrics);
+        bristlecone_engine::shard::announce_counters(&namespace.metrics);
         let (used, quotas) = node.shard_context.quotas.describe(namespace);
         let values = [
             ("namespace_stored_bytes", used.stored_bytes),

@@ -2,12 +2,16 @@
 //!
 //! # Contract
 //! `default` and the system namespace are part of the cluster's first metadata entry, so they are created exactly once.
-//! Only `start-dev` requests namespaces and search attributes at every start, as Temporal's development server does. It
-//! never reuses the name of a deleted namespace that can still be undeleted.
+//! Requested namespaces and their search attributes are created at every start if they are missing, and any number of
+//! nodes may do so at once. Nothing is ever removed, and the name of a deleted namespace is not reused while that can
+//! still be undeleted.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_api::frontend::Frontend;
+use bristlecone_engine::metadata::{Meta, SYSTEM_NAMESPACE};
+use bristlecone_engine::routing::new_id;
 use bristlecone_machine::reply::code;
 use bristlecone_machine::time::{duration, timestamp};
 use bristlecone_proto::entity::Rejection;
@@ -18,9 +22,7 @@ use bristlecone_storage::runtime::{Clock, Entropy, UnixNanos};
 use tokio::time::Instant;
 
 use super::Env;
-use super::config::{NodeConfig, Role};
-use crate::metadata::{Meta, SYSTEM_NAMESPACE};
-use crate::routing::new_id;
+use super::config::{NodeConfig, RequestedNamespace};
 
 /// Retention of the namespaces created here: one day, in nanoseconds.
 const RETENTION: i64 = 86_400_000_000_000;
@@ -46,26 +48,22 @@ pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
 #[derive(Clone)]
 struct NamespaceContext {
     meta: Meta,
+    frontend: Frontend,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
 }
 
 /// Creates the configured namespaces and search attributes that are missing. Without a quorum this returns after
 /// [`START_WAIT`], and the work is retried in the background.
-pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta) {
-    let ctx = NamespaceContext { meta, clock: Arc::clone(&env.clock), entropy: Arc::clone(&env.entropy) };
-    let is_unfinished =
-        matches!(config.role, Role::Bootstrap { .. }) && ctx.meta.view().namespace(SYSTEM_NAMESPACE).is_none();
-    if config.namespaces.is_empty() && !is_unfinished {
+pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta, frontend: Frontend) {
+    let ctx = NamespaceContext { meta, frontend, clock: Arc::clone(&env.clock), entropy: Arc::clone(&env.entropy) };
+    if config.namespaces.is_empty() {
         return;
     }
-    let (names, attributes, owned) = (config.namespaces.clone(), config.search_attributes.clone(), ctx.clone());
+    let (namespaces, owned) = (config.namespaces.clone(), ctx.clone());
     let work = env.tasks.spawn_joined(async move {
-        if is_unfinished {
-            retry(SYSTEM_NAMESPACE, || finish_bootstrap(&owned)).await;
-        }
-        for name in &names {
-            retry(name, || ensure_one(&owned, name, &attributes)).await;
+        for namespace in &namespaces {
+            retry(&namespace.name, || ensure_one(&owned, namespace)).await;
         }
     });
     if tokio::time::timeout(START_WAIT, work).await.is_err() {
@@ -84,22 +82,8 @@ async fn retry<F: Future<Output = Result<(), Rejection>>>(namespace: &str, attem
     }
 }
 
-/// Creates the initial namespaces if the cluster's bootstrap did not. Earlier versions created them after the cluster
-/// itself, and could crash in between. The system namespace cannot be deleted, so its absence shows that this happened.
-async fn finish_bootstrap(ctx: &NamespaceContext) -> Result<(), Rejection> {
-    ctx.meta.catch_up().await?;
-    let view = ctx.meta.view();
-    if view.namespace(SYSTEM_NAMESPACE).is_none() {
-        for namespace in initial(&*ctx.entropy, ctx.clock.wall()) {
-            if view.namespace(&namespace.name).is_none() {
-                ctx.meta.call(meta_call::Kind::PutNamespace(namespace), Instant::now() + CALL_TIME).await?;
-            }
-        }
-    }
-    Ok(())
-}
-
-async fn ensure_one(ctx: &NamespaceContext, name: &str, attributes: &[(String, i32)]) -> Result<(), Rejection> {
+async fn ensure_one(ctx: &NamespaceContext, requested: &RequestedNamespace) -> Result<(), Rejection> {
+    let name = requested.name.as_str();
     // After a crash, the local copy of the metadata may lack a creation or a deletion.
     ctx.meta.catch_up().await?;
     let view = ctx.meta.view();
@@ -111,7 +95,11 @@ async fn ensure_one(ctx: &NamespaceContext, name: &str, attributes: &[(String, i
     }
     let mut namespace =
         existing.cloned().unwrap_or_else(|| new_namespace(new_id(&*ctx.entropy), name, ctx.clock.wall()));
-    for (attribute, kind) in attributes {
+    if existing.is_none() {
+        ctx.frontend.set_default_archival(&mut namespace, Instant::now() + CALL_TIME).await?;
+    }
+    namespace.retention = requested.retention.or(namespace.retention);
+    for (attribute, kind) in &requested.search_attributes {
         if namespace.search_attributes.entry(attribute.clone()).or_insert(*kind) != kind {
             tracing::warn!(
                 namespace = name,

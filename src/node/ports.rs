@@ -10,6 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use bristlecone_api::auth::{BuiltinClaimMapper, ClaimMapper, Guard};
+use bristlecone_api::connection::{Options, Pools};
+use bristlecone_api::console::{ConsoleOptions, ConsolePort};
+use bristlecone_api::grpc::ApiService;
+use bristlecone_api::grpc::unjoined::{self, Seed, Unjoined};
+use bristlecone_api::http::HttpService;
+use bristlecone_base::node_health::Health;
+use bristlecone_base::tls::{Listener, ServerTls};
 use bristlecone_storage::runtime::{SystemClock, Tasks};
 use futures::FutureExt;
 use futures::future::OptionFuture;
@@ -18,17 +26,10 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::timeout;
 
+use super::NodeConfig;
 use super::guard::{new_guard, start_builtin_mapper};
 use super::metrics::{self, Collector};
-use super::{NodeConfig, advertised};
-use crate::auth::{BuiltinClaimMapper, ClaimMapper, Guard};
-use crate::connection::{Options, Pools};
-use crate::console::{ConsoleOptions, ConsolePort};
-use crate::grpc::ApiService;
-use crate::grpc::unjoined::{self, Seed, Unjoined};
-use crate::health::Health;
-use crate::http::HttpService;
-use crate::tls::{Listener, ServerTls};
+use crate::start::advertised;
 
 /// The longest that a starting node leaves API connections unanswered.
 const QUIET_TIME: Duration = Duration::from_secs(5);
@@ -211,7 +212,8 @@ impl Listeners {
 }
 
 async fn bind(address: SocketAddr, tls: Option<ServerTls>) -> anyhow::Result<Listener> {
-    let socket = crate::listen::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    let socket =
+        bristlecone_base::listen::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     Ok(Listener { socket, tls })
 }
 
@@ -254,8 +256,9 @@ async fn serve_unjoined(
         _ = timeout(QUIET_TIME, waiting.notified()) => {}
     }
     let options = Options::while_starting();
-    let http =
-        http.map(|http| crate::http::serve_unjoined(http, node.clone(), options.clone(), &tasks, started.clone()));
+    let http = http.map(|http| {
+        bristlecone_api::http::serve_unjoined(http, node.clone(), options.clone(), &tasks, started.clone())
+    });
     let console = console.map(|console| console.serve_unjoined(node.clone(), options.clone(), &tasks, started.clone()));
     let api = unjoined::serve(api, node, options, &tasks, started);
     tokio::join!(api, OptionFuture::from(http), OptionFuture::from(console));

@@ -6,13 +6,13 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use bristlecone_control::doctor::settings::{local, origin, shared, shared_in_part};
+use bristlecone_control::doctor::{OMITTED, Profile};
+use bristlecone_objects::BlobUri;
 use bristlecone_proto::diagnostics::{Protection, Setting};
 
 use super::exposure::is_exposed;
 use super::{NodeConfig, PeerTlsOptions};
-use crate::blob::BlobUri;
-use crate::diagnostics::settings::{local, origin, shared, shared_in_part};
-use crate::diagnostics::{OMITTED, Profile};
 
 const OFF: &str = "off";
 
@@ -74,7 +74,7 @@ impl NodeConfig {
 
     fn storage_settings(&self) -> Vec<Setting> {
         let parts = self.archival.default_parts;
-        let key_file = |name, keys: Option<&crate::backup::Keys>| match keys {
+        let key_file = |name, keys: Option<&bristlecone_objects::Keys>| match keys {
             Some(keys) => shared_in_part(name, OMITTED, &keys.id().to_string()),
             None => shared(name, OFF),
         };

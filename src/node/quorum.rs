@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::node_health::quorum::Redundancy;
+use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name, voters_wanted};
 use bristlecone_proto::node::StopPhase;
 use futures::future::join_all;
 use metrics::gauge;
 use tokio::time::{Instant, sleep};
 
 use super::reconciler::{ReconcilerContext, alive};
-use crate::health::quorum::Redundancy;
-use crate::metadata::{META_GROUP, MetaView, group_name, voters_wanted};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a majority must stay silent. Peers also look silent for a moment after this process was paused.
@@ -84,7 +84,7 @@ fn assess(ctx: &ReconcilerContext, view: &MetaView, live: &BTreeSet<u64>) -> BTr
         // A replica that was dropped from its group keeps an outdated list of voters.
         let group = ctx.groups.group(group_id).filter(|group| is_assigned || group.leadership().borrow().is_local)?;
         let status = Some(group.status()).filter(|status| !status.voters.is_empty())?;
-        Some(Redundancy::of_group(&status, |node| if node == ctx.me { !group.is_quarantined() } else { is_live(node) }))
+        Some(Redundancy::of_group(&status, |node| if node == ctx.me { !group.is_suspended() } else { is_live(node) }))
     };
     let shards = view.shards().map(|shard| {
         let own = from_replica(shard.group_id, shard.replicas.contains(&ctx.me));

@@ -14,16 +14,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::node_health::quorum::Redundancy;
+use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_proto::node::StatusReply;
 use bristlecone_raft::Group;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
+use bristlecone_transport::DOWN_AFTER;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::reconciler::ReconcilerContext;
-use crate::health::quorum::Redundancy;
-use crate::metadata::{META_GROUP, group_name};
-use crate::transport::DOWN_AFTER;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A node that has not heard from a quorum for this long is cut off.
@@ -77,14 +77,14 @@ pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
     }
 }
 
-/// Reports a quarantined replica, or a shard that this node leads but cannot commit to.
+/// Reports a suspended replica, or a shard that this node leads but cannot commit to.
 fn failure(ctx: &ReconcilerContext) -> Option<String> {
     let shards = ctx.shards.all();
     let problems = shards.iter().filter_map(|shard| Some((group_name(shard.group.id()), shard.problem()?)));
     let problems: Vec<String> = problems.map(|(shard, problem)| format!("{shard} cannot commit: {problem}")).collect();
-    let quarantined = ctx.groups.list().into_iter().find(Group::is_quarantined);
-    let quarantined = quarantined.map(|group| format!("its replica of {} is quarantined", group_name(group.id())));
-    quarantined.or_else(|| problems.into_iter().next())
+    let suspended = ctx.groups.list().into_iter().find(Group::is_suspended);
+    let suspended = suspended.map(|group| format!("its replica of {} is suspended", group_name(group.id())));
+    suspended.or_else(|| problems.into_iter().next())
 }
 
 fn missing_quorum(ctx: &ReconcilerContext) -> Option<String> {
@@ -121,7 +121,7 @@ fn missing_link(ctx: &ReconcilerContext, failing: &mut BTreeMap<u64, Instant>) -
 
 /// Describes the direction in which the link with a member fails.
 fn link_fault(ctx: &ReconcilerContext, node: u64) -> Option<String> {
-    if node == ctx.me || planted::has(Bug::ReadyWhileUnreachable) {
+    if node == ctx.me || planted!(ReadyWhileUnreachable) {
         return None;
     }
     if ctx.peers.cannot_dial(node) {
@@ -192,8 +192,8 @@ async fn replica_lag(
     let Some(led) = reported.find(|status| status.group_id == group_id && status.leader == leader) else {
         return Some(format!("the leader of {name} has not reported its position"));
     };
-    if led.quarantined.contains(&ctx.me) {
-        return Some(format!("its replica of {name} is quarantined"));
+    if led.suspended.contains(&ctx.me) {
+        return Some(format!("its replica of {name} is suspended"));
     }
     // A newly elected leader cannot serve until it has applied its whole log.
     let position = if leader == ctx.me { led.last_index } else { led.applied_index };

@@ -15,11 +15,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::node_health::{Clocks, Disk, Health, clocks, stall};
+use bristlecone_control::node::ClusterControl;
+use bristlecone_engine::matching::Queues;
+use bristlecone_engine::metadata::{Meta, MetaView, placement};
+use bristlecone_engine::shard::{ShardContext, Shards};
 use bristlecone_proto::node::{MetaCall, Notice, Refusal, Request, StatusReply, StopPhase, meta_call, notice, request};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::Member;
 use bristlecone_proto::record::member::State;
 use bristlecone_raft::{Group, Groups};
+use bristlecone_transport::{Peers, ProbeResult};
 use futures::future::join_all;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
@@ -27,12 +33,6 @@ use tokio::time::{Instant, interval, sleep_until, timeout};
 
 use super::env::Env;
 use super::identity::removed_message;
-use crate::health::{Clocks, Disk, Health, clocks, stall};
-use crate::matching::Queues;
-use crate::metadata::{Meta, MetaView, placement};
-use crate::routing::ClusterControl;
-use crate::shard::{ShardContext, Shards};
-use crate::transport::{Peers, ProbeResult};
 
 /// Interval between reconciliation passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);

@@ -8,6 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::in_flight::wait_until;
+use bristlecone_base::node_health::Health;
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::vfs::{DirLock, Vfs};
@@ -15,8 +17,6 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::{Env, NodeConfig};
-use crate::health::Health;
-use crate::in_flight::wait_until;
 
 /// How long the release waits for work that cannot be aborted, such as a write to a slow disk.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);

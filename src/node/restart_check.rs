@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_base::config::{HUNG_READS_MAX, read_with_timeout};
+use bristlecone_base::node_health::Health;
 use bristlecone_proto::node::FileProblems;
 use bristlecone_storage::log::Log;
 use bristlecone_storage::vfs::Vfs;
@@ -19,8 +21,6 @@ use tokio::time::{Instant, sleep};
 
 use super::peer_tls::NodeTls;
 use super::{DataDir, Env, NodeConfig};
-use crate::config::{HUNG_READS_MAX, read_with_timeout};
-use crate::health::Health;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(30);

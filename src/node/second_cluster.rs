@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
+use bristlecone_base::node_health::Health;
+use bristlecone_engine::metadata::Meta;
 use bristlecone_proto::node::{Request, StatusRequest, request};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::bootstrap::Newcomer;
 use super::founding::FIRST_NODE_ID;
-use crate::health::Health;
-use crate::metadata::Meta;
 
 /// How long a bootstrapping node listens for calls.
 pub(super) const LISTEN_TIME: Duration = Duration::from_secs(2);

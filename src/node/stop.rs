@@ -10,23 +10,23 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_api::frontend::Frontend;
+use bristlecone_api::grpc::ApiService;
+use bristlecone_backup::agent::BackupAgent;
+use bristlecone_base::in_flight::{InFlight, wait_until};
+use bristlecone_base::node_health::quorum::Redundancy;
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_engine::shard::Paused;
 use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_raft::Group;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use futures::future::{join, join_all};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::reconciler::ReconcilerContext;
 use super::{Env, Node, failure, reconciler};
-use crate::frontend::Frontend;
-use crate::grpc::ApiService;
-use crate::health::quorum::Redundancy;
-use crate::in_flight::{InFlight, wait_until};
-use crate::metadata::META_GROUP;
-use crate::routing::BackupAgent;
-use crate::shard::Paused;
 
 // All deadlines count from the end of the shutdown delay, so a step that finishes early leaves more time for the next.
 const TRANSFERRED_BY: Duration = Duration::from_secs(4);
@@ -100,7 +100,7 @@ async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running
     let backup = Arc::clone(&running.backup);
     let finish = async {
         step("transferring leadership", began + TRANSFERRED_BY, wait_until(|| transfers(ctx).is_empty())).await;
-        if planted::has(Bug::PollsNotWithdrawn) {
+        if planted!(PollsNotWithdrawn) {
             env.stop_serving();
             return ctx.queues.end_all_polls();
         }

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::token::Tokens;
+use bristlecone_engine::metadata::{MetaView, token_keys};
 use bristlecone_storage::runtime::Clock;
 use tokio::sync::watch;
 use tokio::time::timeout;
-
-use crate::metadata::{MetaView, token_keys};
-use crate::token::Tokens;
 
 /// How often old keys are checked for expiry.
 const INTERVAL: Duration = Duration::from_secs(1);

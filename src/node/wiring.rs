@@ -2,37 +2,42 @@
 
 use std::sync::Arc;
 
+use bristlecone_api::auth::Guard;
+use bristlecone_api::frontend::admin_service::Admin;
+use bristlecone_api::frontend::deployments;
+use bristlecone_api::frontend::{Backends, Frontend};
+use bristlecone_archive::archiver::Archiver;
+use bristlecone_archive::locations::ArchiveLocations;
+use bristlecone_backup::agent::{BackupAgent, BackupContext};
+use bristlecone_backup::coordinator::BackupJob;
+use bristlecone_base::config::DynamicConfig;
+use bristlecone_base::memory::{Budget, CacheShare};
+use bristlecone_base::node_health::{Health, ReadFailures};
+use bristlecone_base::token::Tokens;
+use bristlecone_base::traces::Tracer;
+use bristlecone_control::doctor::{Diagnoser, Inspector};
+use bristlecone_control::node::{ClusterControl, NodeInfo, Sensors};
+use bristlecone_control::peer_service::PeerService;
+use bristlecone_engine::matching::Queues;
+use bristlecone_engine::metadata::{META_GROUP, Meta, MetaActor, MetaView};
+use bristlecone_engine::routing::{
+    HistoryClient, LocalStore, NamespaceData, Router, ShardSender, TaskDispatcher, VisibilityClient, WorkerRegistry,
+    WorkflowClient,
+};
+use bristlecone_engine::shard::{ShardContext, Shards, TestClock};
+use bristlecone_objects::Keys;
 use bristlecone_raft::Groups;
+use bristlecone_transport::Peers;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::reconciler::ReconcilerContext;
 use super::{Env, NodeConfig, TestService};
-use crate::auth::Guard;
-use crate::backup::Keys;
-use crate::config::DynamicConfig;
-use crate::diagnostics::Inspector;
-use crate::frontend::admin_service::Admin;
-use crate::frontend::{Backends, Frontend};
-use crate::health::{Health, ReadFailures};
-use crate::jobs::archival::Archiver;
-use crate::jobs::backup::BackupJob;
 use crate::jobs::namespace_deletion::NamespaceDeletion;
+use crate::jobs::outbound;
+use crate::jobs::outbound::call::Services;
 use crate::jobs::outbound::http::HttpClient;
-use crate::jobs::outbound::{self, call::Services};
-use crate::matching::Queues;
-use crate::memory::{Budget, CacheShare};
-use crate::metadata::{META_GROUP, Meta, MetaActor, MetaView};
-use crate::routing::{
-    ArchiveLocations, BackupAgent, BackupContext, ClusterControl, Diagnoser, HistoryClient, LocalStore, NamespaceData,
-    NodeInfo, PeerService, Router, Sensors, ShardSender, TaskDispatcher, VisibilityClient, WorkerRegistry,
-    WorkflowClient,
-};
-use crate::shard::{ShardContext, Shards, TestClock};
-use crate::token::Tokens;
-use crate::trace::Tracer;
-use crate::transport::Peers;
 
 /// Most idle entities that one shard caches.
 const ENTITIES_MAX: usize = 8_000;
@@ -40,8 +45,8 @@ const ENTITIES_MAX: usize = 8_000;
 /// The resources that startup has opened by the time the components can be constructed.
 pub(super) struct Foundation {
     pub info: NodeInfo,
-    pub inspector: Inspector,
-    pub tokens: Tokens,
+    pub inspector: Arc<Inspector>,
+    pub tokens: Arc<Tokens>,
     pub guard: Arc<Guard>,
     pub tracer: Tracer,
     pub sensors: Sensors,
@@ -62,54 +67,115 @@ pub(super) struct Components {
     pub peer_service: PeerService,
     pub frontend: Frontend,
     pub admin: Admin,
-    pub namespace_deletion: NamespaceDeletion,
-    pub backup_job: BackupJob,
-    pub archiver: BoxFuture<'static, ()>,
-    pub outbound: BoxFuture<'static, ()>,
+    pub backup: Arc<BackupAgent>,
+    /// The background jobs, with their names.
+    pub jobs: [(&'static str, BoxFuture<'static, ()>); 5],
     pub reconciler: Arc<ReconcilerContext>,
 }
 
-/// Constructs the components of a node. Starts no tasks.
-pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -> Components {
-    let Foundation {
-        info,
-        inspector,
-        tokens,
-        guard,
-        tracer,
-        sensors,
-        health,
-        memory,
-        dynamic,
-        backup_keys,
-        groups,
-        peers,
-        view,
-        fatal,
-    } = foundation;
-    let (me, tokens) = (info.node_id, Arc::new(tokens));
-    let (disk, clocks, statistics) = (sensors.disk.clone(), sensors.clocks.clone(), sensors.statistics.clone());
-    let quotas = sensors.quotas.clone();
-    let test_clock =
-        config.test_service.map(|start| Arc::new(TestClock::new(clocks.clone(), start == TestService::Locked)));
-    let read_failures = ReadFailures::new(fatal);
+/// The clients through which a node reaches the shards and the task queues of the cluster.
+struct Clients {
+    meta: Meta,
+    shards: Shards,
+    queues: Queues,
+    router: Router,
+    store: LocalStore,
+    history: HistoryClient,
+    dispatcher: TaskDispatcher,
+    visibility: Arc<VisibilityClient>,
+    namespace_data: Arc<NamespaceData>,
+    workers: Arc<WorkerRegistry>,
+    archive_locations: Arc<ArchiveLocations>,
+}
 
-    let group = groups.group(META_GROUP).expect("startup has opened the metadata group");
-    let (meta, meta_actor) = Meta::new(me, group, view.clone(), peers.clone(), env.clock.clone());
+/// Constructs the components of a node. Starts no tasks.
+pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Components {
+    let (me, clocks) = (base.info.node_id, &base.sensors.clocks);
+    let group = base.groups.group(META_GROUP).expect("startup has opened the metadata group");
+    let (meta, meta_actor) = Meta::new(me, group, base.view.clone(), base.peers.clone(), env.clock.clone());
+    let read_failures = ReadFailures::new(base.fatal.clone());
+    let clients = clients(config, env, base, meta, read_failures.clone());
+    let Clients { meta, shards, queues, router, dispatcher, visibility, namespace_data, .. } = &clients;
+    let control = Arc::new(ClusterControl::new(
+        base.info.clone(),
+        router.clone(),
+        base.groups.clone(),
+        queues.clone(),
+        base.health.clone(),
+        base.sensors.clone(),
+        clients.archive_locations.clone(),
+    ));
+    let backup = backup_agent(env, base, &clients);
+    let inspector = base.inspector.clone();
+    let diagnoser = Arc::new(Diagnoser::new(me, router.clone(), inspector, clocks.clone(), env.clock.clone()));
+    let peer_service = PeerService::new(
+        router.clone(),
+        clients.history.clone(),
+        dispatcher.clone(),
+        visibility.clone(),
+        namespace_data.clone(),
+        clients.workers.clone(),
+        control.clone(),
+        backup.clone(),
+        diagnoser.clone(),
+        queues.clone(),
+        clocks.clone(),
+        base.tracer.clone(),
+    );
+    let admin = Admin::new(
+        meta.clone(),
+        router.clone(),
+        dispatcher.clone(),
+        namespace_data.clone(),
+        visibility.clone(),
+        control.clone(),
+        backup.clone(),
+        diagnoser,
+        env.clock.clone(),
+    );
+    let (shard_context, archiver, outbound) = shard_context(config, env, base, &clients, read_failures);
+    let frontend = frontend(env, base, &clients, shard_context.test_clock.clone());
+    let deletion =
+        NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
+    let jobs = [
+        ("namespace deletion", deletion.run().boxed()),
+        ("worker deployments", deployments::job::run(frontend.clone()).boxed()),
+        ("backup", BackupJob::new(backup.clone(), clocks.clone()).run().boxed()),
+        ("archiver", archiver),
+        ("outbound calls", outbound),
+    ];
+    let reconciler = Arc::new(ReconcilerContext {
+        me,
+        meta: meta.clone(),
+        groups: base.groups.clone(),
+        shards: shards.clone(),
+        shard_context,
+        queues: queues.clone(),
+        peers: base.peers.clone(),
+        health: base.health.clone(),
+        clocks: clocks.clone(),
+        disk: base.sensors.disk.clone(),
+        control,
+    });
+    Components { meta_actor, peer_service, frontend, admin, backup, jobs, reconciler }
+}
+
+fn clients(config: &NodeConfig, env: &Env, base: &Foundation, meta: Meta, read_failures: ReadFailures) -> Clients {
+    let (me, Foundation { memory, peers, .. }) = (base.info.node_id, base);
     let shards = Shards::default();
     let brokers = CacheShare::new(&memory.brokers, me);
     let queues =
         Queues::new(me, peers.clone(), Arc::new(shards.clone()), env.tasks.clone(), env.clock.clone(), brokers);
 
     let router = Router::new(me, meta.clone(), shards.clone(), peers.clone());
-    let store = LocalStore::new(env.state.clone(), env.tasks.clone(), read_failures.clone());
+    let store = LocalStore::new(env.state.clone(), env.tasks.clone(), read_failures);
     let history = HistoryClient::new(router.clone(), store.clone(), memory.clone());
     let dispatcher = TaskDispatcher::new(
         router.clone(),
         history.clone(),
         queues.clone(),
-        tokens.clone(),
-        dynamic.clone(),
+        base.tokens.clone(),
+        base.dynamic.clone(),
         env.entropy.clone(),
         env.tasks.clone(),
     );
@@ -123,132 +189,112 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, foundation: Foundation) -
         router.clone(),
         env.entropy.clone(),
     ));
-    let control = ClusterControl::new(
-        info.clone(),
-        router.clone(),
-        groups.clone(),
-        queues.clone(),
-        health.clone(),
-        sensors,
-        archive_locations.clone(),
-    );
-    let control = Arc::new(control);
-    let backup = Arc::new(BackupAgent::new(BackupContext {
-        me,
-        meta: meta.clone(),
-        groups: groups.clone(),
-        peers: peers.clone(),
+    Clients {
+        meta,
+        shards,
+        queues,
+        router,
         store,
+        history,
+        dispatcher,
+        visibility,
+        namespace_data,
+        workers,
+        archive_locations,
+    }
+}
+
+fn backup_agent(env: &Env, base: &Foundation, clients: &Clients) -> Arc<BackupAgent> {
+    Arc::new(BackupAgent::new(BackupContext {
+        me: base.info.node_id,
+        meta: clients.meta.clone(),
+        groups: base.groups.clone(),
+        peers: base.peers.clone(),
+        store: clients.store.clone(),
         blobs: env.blobs.clone(),
-        keys: backup_keys,
-        memory: memory.clone(),
-        disk: disk.clone(),
-        dynamic: dynamic.clone(),
+        keys: base.backup_keys.clone(),
+        memory: base.memory.clone(),
+        disk: base.sensors.disk.clone(),
+        dynamic: base.dynamic.clone(),
         clock: env.clock.clone(),
         entropy: env.entropy.clone(),
         tasks: env.tasks.clone(),
-    }));
-    let diagnoser = Arc::new(Diagnoser::new(me, router.clone(), inspector, clocks.clone(), env.clock.clone()));
-    let backup_job = BackupJob::new(backup.clone(), clocks.clone());
+    }))
+}
 
+/// Returns what all shards share, and the two jobs that they feed: the archiver and the outbound calls.
+fn shard_context(
+    config: &NodeConfig,
+    env: &Env,
+    base: &Foundation,
+    clients: &Clients,
+    read_failures: ReadFailures,
+) -> (Arc<ShardContext>, BoxFuture<'static, ()>, BoxFuture<'static, ()>) {
+    let Clients { meta, shards, router, dispatcher, .. } = clients;
+    let Sensors { clocks, quotas, statistics, .. } = &base.sensors;
+    let test_clock =
+        config.test_service.map(|start| Arc::new(TestClock::new(clocks.clone(), start == TestService::Locked)));
     let (new_epochs, epochs) = mpsc::unbounded_channel();
     let (new_call_epochs, call_epochs) = mpsc::unbounded_channel();
-    let shard_context = Arc::new(ShardContext {
-        me,
+    let ctx = Arc::new(ShardContext {
+        me: base.info.node_id,
         store: env.state.clone(),
         clocks: clocks.clone(),
-        test_clock: test_clock.clone(),
+        test_clock,
         entropy: env.entropy.clone(),
         tasks: env.tasks.clone(),
-        meta: view,
+        meta: base.view.clone(),
         metadata: meta.clone(),
-        dynamic: dynamic.clone(),
-        queues: queues.clone(),
-        cluster: ShardSender::new(router.clone(), history.clone(), dispatcher.clone()),
+        dynamic: base.dynamic.clone(),
+        queues: clients.queues.clone(),
+        cluster: ShardSender::new(router.clone(), clients.history.clone(), dispatcher.clone()),
         entities_max: ENTITIES_MAX,
-        memory: memory.clone(),
-        quotas,
+        memory: base.memory.clone(),
+        quotas: quotas.clone(),
         read_failures,
         statistics: statistics.clone(),
         archiver: new_epochs,
         outbound: new_call_epochs,
         open_circuits: Default::default(),
         wide_batches: Default::default(),
-        tracer: tracer.clone(),
+        tracer: base.tracer.clone(),
     });
-    let archiver = Archiver::new(shard_context.clone(), shards.clone(), archive_locations.clone()).run(epochs).boxed();
+    let archiver = Archiver::new(ctx.clone(), shards.clone(), clients.archive_locations.clone());
     let console = config.console.as_ref().map(|console| console.listen);
     let own_ports = [Some(config.listen), Some(config.internal_listen), config.metrics_listen, console];
     let own_ports = own_ports.iter().flatten().map(std::net::SocketAddr::port).collect();
     let services = Services {
-        ctx: shard_context.clone(),
+        ctx: ctx.clone(),
         router: router.clone(),
         dispatcher: dispatcher.clone(),
-        tokens: tokens.clone(),
-        http: HttpClient::new(env.http.clone(), dynamic.clone(), meta.watch(), own_ports),
+        tokens: base.tokens.clone(),
+        http: HttpClient::new(env.http.clone(), base.dynamic.clone(), meta.watch(), own_ports),
     };
-    let outbound = outbound::run(services, shards.clone(), call_epochs).boxed();
-    let peer_service = PeerService::new(
-        router.clone(),
-        history.clone(),
-        dispatcher.clone(),
-        visibility.clone(),
-        namespace_data.clone(),
-        workers.clone(),
-        control.clone(),
-        backup.clone(),
-        diagnoser.clone(),
-        queues.clone(),
-        clocks.clone(),
-        tracer.clone(),
-    );
-    let admin = Admin::new(
-        meta.clone(),
-        router.clone(),
-        dispatcher.clone(),
-        namespace_data.clone(),
-        visibility.clone(),
-        control.clone(),
-        backup,
-        diagnoser,
-        env.clock.clone(),
-    );
-    let namespace_deletion =
-        NamespaceDeletion::new(meta.clone(), router.clone(), namespace_data.clone(), env.clock.clone(), clocks.clone());
-    let frontend = Frontend::new(Backends {
-        workflows: WorkflowClient::new(router.clone(), history.clone()),
-        router,
-        history,
-        dispatcher,
-        visibility,
-        namespace_data,
-        archive_locations,
-        workers,
-        metadata: meta.clone(),
-        node: info,
-        tokens,
-        guard,
-        tracer,
-        dynamic,
-        health: health.clone(),
-        memory,
+    (ctx, archiver.run(epochs).boxed(), outbound::run(services, shards.clone(), call_epochs).boxed())
+}
+
+fn frontend(env: &Env, base: &Foundation, clients: &Clients, test_clock: Option<Arc<TestClock>>) -> Frontend {
+    Frontend::new(Backends {
+        workflows: WorkflowClient::new(clients.router.clone(), clients.history.clone()),
+        router: clients.router.clone(),
+        history: clients.history.clone(),
+        dispatcher: clients.dispatcher.clone(),
+        visibility: clients.visibility.clone(),
+        namespace_data: clients.namespace_data.clone(),
+        archive_locations: clients.archive_locations.clone(),
+        workers: clients.workers.clone(),
+        metadata: clients.meta.clone(),
+        node: base.info.clone(),
+        tokens: base.tokens.clone(),
+        guard: base.guard.clone(),
+        tracer: base.tracer.clone(),
+        dynamic: base.dynamic.clone(),
+        health: base.health.clone(),
+        memory: base.memory.clone(),
         clock: env.clock.clone(),
         test_clock,
-        statistics,
+        statistics: base.sensors.statistics.clone(),
         entropy: env.entropy.clone(),
         tasks: env.tasks.clone(),
-    });
-    let reconciler =
-        ReconcilerContext { me, meta, groups, shards, shard_context, queues, peers, health, clocks, disk, control };
-    Components {
-        meta_actor,
-        peer_service,
-        frontend,
-        admin,
-        namespace_deletion,
-        backup_job,
-        archiver,
-        outbound,
-        reconciler: Arc::new(reconciler),
-    }
+    })
 }

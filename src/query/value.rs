@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, Work
 use super::FilterError;
 use super::attribute::Attribute;
 use super::syntax::Literal;
-use super::time::parse_duration;
+use bristlecone_base::duration::parse_duration;
 
 /// A value of a search attribute, or an operand that it is compared with.
 #[derive(Debug, Clone, PartialEq)]
@@ -179,7 +179,7 @@ fn type_name(literal: &Literal) -> &'static str {
 
 /// Decodes a search attribute's payload into its values. Nulls and values that are not of type `kind` are skipped.
 pub fn decode_payload(payload: &Payload, kind: Kind) -> Vec<Value> {
-    match crate::proto_json::parse(&payload.data) {
+    match bristlecone_base::proto_json::parse(&payload.data) {
         Ok(serde_json::Value::Array(items)) => items.iter().filter_map(|item| decode_one(item, kind)).collect(),
         Ok(item) => decode_one(&item, kind).into_iter().collect(),
         Err(_) => Vec::new(),

@@ -281,9 +281,10 @@ fn read_header(buffer: &[u8]) -> Result<Option<Header>, FrameError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::collection::vec;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn encode(frames: &[Frame]) -> BytesMut {
         let mut buffer = BytesMut::new();

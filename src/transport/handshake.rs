@@ -31,10 +31,10 @@ use super::history::{OWN_RUNS_MAX, PEER_RUNS_MAX, PEERS_REPORTED_MAX};
 use super::lane::Lane;
 use super::link::Context;
 use super::network::{ByteStream, Network};
-use super::outbox::{Item, Payload};
 use super::peer_log::Cause;
 use super::peer_state::{Attachment, PeerState, Process};
 use super::peers::Peers;
+use super::send_queue::{Item, Payload};
 use super::stream::{ConnectionError, FrameReader, FrameWriter, split_stream};
 use super::tls::{self, PeerCredential, Proof, Side, TlsError};
 

@@ -29,7 +29,7 @@ use std::time::Duration;
 use bristlecone_proto::node::{Hello, Refusal, RunReport};
 use bristlecone_proto::record::{NodeRun, NodeRuns};
 use bristlecone_storage::log::Log;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -266,8 +266,6 @@ impl History {
         let mut state = self.state.lock();
         state.validate(me, hello, peer_state, self.uptime())?;
         state.merge(&hello.peers);
-        // A peer on an older version sends no runs. Do not store its current run, because the peer will not list that
-        // run after it is upgraded.
         if let Some(current) = hello.runs.last() {
             let known = state.peers.entry(hello.node_id).or_default();
             if !known.runs.last().is_some_and(|last| runs::is_same(last, current)) {
@@ -320,7 +318,7 @@ impl State {
         if me.incarnation == 0 || self.phase == Phase::Loading || (self.phase == Phase::Checking && !hello.probe) {
             return Err(Refused::new(Refusal::NotYet, format!("node {} is starting", me.node_id)));
         }
-        if planted::has(Bug::CopyAdmitted) {
+        if planted!(CopyAdmitted) {
             return Ok(());
         }
         let (node_id, here) = (hello.node_id, me.node_id);
@@ -396,7 +394,7 @@ impl State {
     fn disputed(&self, theirs: &[NodeRuns]) -> Option<u64> {
         let differs =
             |peer: &&NodeRuns| self.peers.get(&peer.node_id).is_some_and(|known| !runs::agree(&known.runs, &peer.runs));
-        theirs.iter().find(differs).map(|peer| peer.node_id).filter(|_| !planted::has(Bug::CopyAdmitted))
+        theirs.iter().find(differs).map(|peer| peer.node_id).filter(|_| !planted!(CopyAdmitted))
     }
 
     /// Raises the tick counts of known runs to those in `theirs`. Unknown runs are ignored, because a new run is

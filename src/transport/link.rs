@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_base::memory::Budget;
 use bristlecone_proto::node::{Notice, Refusal, notice};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
@@ -32,13 +33,12 @@ use super::history::History;
 use super::lane::Lane;
 use super::long_polls::{LongPoll, LongPolls};
 use super::network::Network;
-use super::outbox::{Coalescing, Item, Outbox, Payload};
 use super::peer_log::RejectionLog;
 use super::peer_state::PeerState;
 use super::peers::Change;
+use super::send_queue::{Coalescing, Item, Payload, SendQueue};
 use super::stream::{ConnectionError, FrameReader};
 use super::tls::{LINGER, PeerTls, WITHDRAWN};
-use crate::memory::Budget;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -78,10 +78,10 @@ pub(super) struct Link {
     context: Arc<Context>,
     peer_state: Arc<PeerState>,
     lane: Lane,
-    outbox: Outbox,
+    send_queue: SendQueue,
     /// Whether the link's task was started.
     started: AtomicBool,
-    // Lock order: `calls`, then the outbox's lock.
+    // Lock order: `calls`, then the send queue's lock.
     calls: Mutex<Calls>,
 }
 
@@ -110,9 +110,9 @@ impl Link {
             // Raft has batched these already, and a commit waits for them.
             Lane::AppendEven | Lane::AppendOdd | Lane::Snapshot => Coalescing::None,
         };
-        let outbox = Outbox::new(lane.limits(), coalescing);
+        let send_queue = SendQueue::new(lane.limits(), coalescing);
         let calls = Calls { gate: Gate::Open, waiting: HashMap::new(), long_polls: LongPolls::default() };
-        Self { context, peer_state, lane, outbox, started: AtomicBool::new(false), calls: Mutex::new(calls) }
+        Self { context, peer_state, lane, send_queue, started: AtomicBool::new(false), calls: Mutex::new(calls) }
     }
 
     /// Queues a call immediately, and returns a future for the response's payload. Dropping the future discards the
@@ -151,11 +151,11 @@ impl Link {
         self.start();
         let mut calls = self.calls.lock();
         calls.check_open()?;
-        if is_periodic(&item.payload) && self.outbox.is_half_full() {
+        if is_periodic(&item.payload) && self.send_queue.is_half_full() {
             metrics::counter!("peer_messages_shed", "kind" => "task_queue_notice").increment(1);
             return Err(PeerError::Busy("the send queue is full"));
         }
-        self.outbox.offer(item).map(drop)
+        self.send_queue.offer(item).map(drop)
     }
 
     /// Ends the backoff, so that the next message dials immediately. Used when the peer may have returned or moved.
@@ -186,7 +186,7 @@ impl Link {
             metrics::counter!("peer_messages_shed", "kind" => "long_poll").increment(1);
             return Err(PeerError::Busy("too many updates, queries and history polls are in flight"));
         }
-        let number = self.outbox.offer(item)?;
+        let number = self.send_queue.offer(item)?;
         let (sender, answer) = oneshot::channel();
         calls.waiting.insert(number, sender);
         if let Some(poll) = &long_poll {
@@ -210,7 +210,7 @@ impl Link {
             tokio::select! {
                 biased;
                 () = self.peer_state.removed() => return,
-                () = self.outbox.filled() => {}
+                () = self.send_queue.filled() => {}
             }
             let start = Instant::now();
             let address = self.peer_state.address();
@@ -263,7 +263,7 @@ impl Link {
         let error = tokio::select! {
             biased;
             error = self.read_responses(&mut reader) => error,
-            error = writer.drain(&self.outbox) => error,
+            error = writer.drain(&self.send_queue) => error,
             why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
             error = proof.withdrawn() => error,
         };
@@ -312,7 +312,7 @@ impl Link {
     fn fail_all(&self, unsent: &PeerError, gate: Gate) {
         let mut calls = self.calls.lock();
         calls.gate = gate;
-        let (first_unsent, queued) = self.outbox.clear();
+        let (first_unsent, queued) = self.send_queue.clear();
         for (number, waiting) in calls.waiting.drain() {
             let error = match unsent {
                 _ if number >= first_unsent => unsent.clone(),
@@ -376,14 +376,14 @@ impl Call {
         if calls.waiting.remove(&self.number).is_none() {
             return true;
         }
-        if self.link.outbox.withdraw(self.number) {
+        if self.link.send_queue.withdraw(self.number) {
             return false;
         }
         if self.cancels
             && let Ok(cancel) = Item::new(Kind::Cancel, Payload::Raw(Bytes::new()))
         {
             // Best effort: if the queue is full, the peer stops at the request's deadline.
-            let _ = self.link.outbox.offer(cancel.for_call(self.number));
+            let _ = self.link.send_queue.offer(cancel.for_call(self.number));
         }
         true
     }

@@ -68,7 +68,7 @@ impl Network for TcpNetwork {
     fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
         let address = address.to_owned();
         async move {
-            let listener = crate::listen::bind(&address).await?;
+            let listener = bristlecone_base::listen::bind(&address).await?;
             let address = listener.local_addr()?.to_string();
             Ok(Box::new(TcpAcceptor { listener, address }) as Box<dyn Listener>)
         }

@@ -10,6 +10,8 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_base::memory::Budget;
+use bristlecone_base::traces::{self, Span, attribute};
 use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{Notice, PeerTlsStatus, Request, Response, StopPhase, request, response};
 use bristlecone_storage::runtime::Tasks;
@@ -26,13 +28,11 @@ use super::history::History;
 use super::lane::{Lane, PerLane};
 use super::link::{Context, Link};
 use super::network::Network;
-use super::outbox::{Coalescing, Item, Outbox, Payload};
 use super::peer_log::RejectionLog;
 use super::peer_state::PeerState;
+use super::send_queue::{Coalescing, Item, Payload, SendQueue};
 use super::stream::ConnectionError;
 use super::tls::PeerTls;
-use crate::memory::Budget;
-use crate::trace::{self, Span, attribute};
 
 /// Limit on the number of known peers.
 const PEERS_MAX: usize = 256;
@@ -228,10 +228,10 @@ impl Peers {
         // Set the timeout before the request is measured, so that its encoded size cannot grow later. The value is
         // replaced by the remaining time when the request is sent.
         request.timeout_ms = timeout_ms;
-        let span = trace::peer::call(to, &mut request);
+        let span = traces::peer::call(to, &mut request);
         let payload = Payload::Request(Box::new(request), deadline);
         let response = self.link(to, Lane::Calls).map(|link| link.call(Kind::Request, payload, deadline));
-        trace::within(span, async move { decode(response?.await?) }, record_outcome)
+        traces::within(span, async move { decode(response?.await?) }, record_outcome)
     }
 
     /// Like [`Peers::call`], but takes a deadline and works on the request and response kinds directly.
@@ -342,7 +342,7 @@ fn deadline(timeout: Duration) -> (Instant, u64) {
 /// Records how a traced call ended.
 fn record_outcome(span: &Span, outcome: &Result<Response, PeerError>) {
     let failure = match outcome {
-        Ok(response) => return trace::peer::record_response(span, response),
+        Ok(response) => return traces::peer::record_response(span, response),
         Err(PeerError::TimedOut { .. }) => "timed_out",
         Err(PeerError::Busy(_)) => "overloaded",
         Err(error) if error.outcome_unknown() => "outcome_unknown",
@@ -362,15 +362,15 @@ async fn call_once(
     payload: Payload,
     sent: &mut bool,
 ) -> Result<Bytes, PeerError> {
-    let outbox = Outbox::new(Lane::Calls.limits(), Coalescing::None);
-    let number = outbox.offer(Item::new(Kind::Request, payload)?)?;
+    let send_queue = SendQueue::new(Lane::Calls.limits(), Coalescing::None);
+    let number = send_queue.offer(Item::new(Kind::Request, payload)?)?;
     let dialled = handshake::dial(context, address, Expected::AnyNode, Lane::Calls).await;
     let mut connection = dialled.map_err(|failure| failure.error)?;
     *sent = true;
     let response = tokio::select! {
         biased;
         response = connection.reader.next() => response,
-        error = connection.writer.drain(&outbox) => Err(error),
+        error = connection.writer.drain(&send_queue) => Err(error),
     };
     connection.writer.close().await;
     let lost = |error: ConnectionError| PeerError::Lost(format!("{address}: {error}"));

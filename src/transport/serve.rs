@@ -14,6 +14,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::listen::{FileBudget, Pool, State, Usage};
+use bristlecone_base::memory::{self, CallMemory, LARGE_BYTES, Priority};
 use bristlecone_proto::node::{Notice, Refusal, Request, Response, notice, request};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -29,13 +31,11 @@ use super::handshake::{self, Connection, NotServed, PeerIdentity};
 use super::lane::{Lane, LaneLimits};
 use super::link::Context;
 use super::network::{ByteStream, Listener};
-use super::outbox::{Coalescing, Item, Outbox, Payload};
 use super::peer_state::{LaneGuard, PeerState, Process};
 use super::peers::Peers;
+use super::send_queue::{Coalescing, Item, Payload, SendQueue};
 use super::stream::{ConnectionError, FrameReader};
 use super::tls::{LINGER, WITHDRAWN};
-use crate::listen::{FileBudget, Pool, State, Usage};
-use crate::memory::{self, CallMemory, LARGE_BYTES, Priority};
 
 /// Memory charged for the task that serves a request, in addition to the request itself.
 const TASK_BYTES: usize = 8 << 10;
@@ -111,9 +111,10 @@ async fn serve_connection(
         Some(_) | None => None,
     };
     let coalescing = if lane == Lane::Calls { Coalescing::Yield } else { Coalescing::None };
-    let outbox = Arc::new(Outbox::new(lane.limits(), coalescing));
+    let send_queue = Arc::new(SendQueue::new(lane.limits(), coalescing));
     let calls = Arc::new(Calls::default());
-    let session = Session { context, handler, peer, process, peer_state: peer_state.as_deref(), lane, outbox, calls };
+    let session =
+        Session { context, handler, peer, process, peer_state: peer_state.as_deref(), lane, send_queue, calls };
     let superseded = async {
         let Some(peer_state) = &peer_state else { return std::future::pending().await };
         tokio::select! {
@@ -124,7 +125,7 @@ async fn serve_connection(
     let error = tokio::select! {
         biased;
         error = session.read(&mut reader) => error,
-        error = writer.drain(&session.outbox) => error,
+        error = writer.drain(&session.send_queue) => error,
         error = superseded => error,
         error = proof.withdrawn() => error,
     };
@@ -162,7 +163,7 @@ struct Session<'a> {
     /// `None` on a restricted connection.
     peer_state: Option<&'a PeerState>,
     lane: Lane,
-    outbox: Arc<Outbox>,
+    send_queue: Arc<SendQueue>,
     calls: Arc<Calls>,
 }
 
@@ -172,7 +173,7 @@ impl Session<'_> {
         let mut raft_responses = FuturesUnordered::new();
         loop {
             let next = async {
-                self.outbox.wait_for_capacity().await;
+                self.send_queue.wait_for_capacity().await;
                 reader.next().await
             };
             let frame = tokio::select! {
@@ -277,10 +278,10 @@ impl Session<'_> {
     /// Registers a call, or responds that this node is busy.
     fn register(&self, call: u64, bytes: usize) -> Option<Responder> {
         if !self.calls.register(call, bytes, self.lane.limits()) {
-            self.outbox.respond(Item::fault(Fault::Busy, "").for_call(call));
+            self.send_queue.respond(Item::fault(Fault::Busy, "").for_call(call));
             return None;
         }
-        Some(Responder { calls: Arc::clone(&self.calls), outbox: Arc::clone(&self.outbox), call })
+        Some(Responder { calls: Arc::clone(&self.calls), send_queue: Arc::clone(&self.send_queue), call })
     }
 }
 
@@ -389,7 +390,7 @@ impl Calls {
 /// Sends the response to one call. If it is dropped first, as when a handler panics, it sends an error instead.
 struct Responder {
     calls: Arc<Calls>,
-    outbox: Arc<Outbox>,
+    send_queue: Arc<SendQueue>,
     call: u64,
 }
 
@@ -398,7 +399,7 @@ impl Responder {
         let item =
             item.unwrap_or_else(|error| Item::fault(Fault::Failed, &format!("cannot send the response: {error}")));
         if self.calls.unregister(self.call).is_some() {
-            self.outbox.respond(item.for_call(self.call));
+            self.send_queue.respond(item.for_call(self.call));
         }
     }
 
@@ -415,7 +416,7 @@ impl Drop for Responder {
     fn drop(&mut self) {
         if self.calls.unregister(self.call).is_some() {
             let why = Item::fault(Fault::Failed, "the handler ended without a response");
-            self.outbox.respond(why.for_call(self.call));
+            self.send_queue.respond(why.for_call(self.call));
         }
     }
 }

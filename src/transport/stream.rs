@@ -18,8 +18,8 @@ use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 
 use super::frame::{self, Decoder, Frame, FrameError, HEADER_BYTES, Kind};
 use super::network::ByteStream;
-use super::outbox::{Item, Outbox, Payload};
 use super::peer_state::Attachment;
+use super::send_queue::{Item, Payload, SendQueue};
 
 pub(super) const PING_AFTER: Duration = Duration::from_millis(500);
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -162,13 +162,13 @@ pub(super) struct FrameWriter {
 }
 
 impl FrameWriter {
-    /// Writes the frames queued in `outbox` until the connection breaks.
-    pub(super) async fn drain(&mut self, outbox: &Outbox) -> ConnectionError {
+    /// Writes the frames queued in `send_queue` until the connection breaks.
+    pub(super) async fn drain(&mut self, send_queue: &SendQueue) -> ConnectionError {
         let mut batch = Vec::new();
         loop {
-            match timeout_at(self.written + PING_AFTER, outbox.due()).await {
+            match timeout_at(self.written + PING_AFTER, send_queue.due()).await {
                 Ok(()) => {
-                    outbox.take(&mut batch);
+                    send_queue.take(&mut batch);
                     for item in batch.drain(..) {
                         self.put(item);
                     }

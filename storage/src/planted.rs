@@ -1,18 +1,65 @@
 //! Deliberate bugs that the simulation plants to prove that its invariants detect them.
 //!
 //! # Contract
-//! Without the `simulation` feature, [`has`] is the constant `false` and there is no way to plant a bug, so a release
-//! contains none of the faulty branches. Each bug imitates a realistic mistake at that point in the code.
+//! Only a build with `debug_assertions` contains the faulty branches. No cargo feature turns that on, so a release
+//! cannot get them by being built together with the simulation. Each bug imitates a realistic mistake at its place.
 
-#[cfg(feature = "simulation")]
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::OnceLock;
 
-/// A bug that can be planted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Bug {
+/// Returns whether the named [`Bug`] is planted. In a release build this is the constant `false`.
+#[macro_export]
+macro_rules! planted {
+    ($bug:ident) => {
+        cfg!(debug_assertions) && $crate::planted::current() == Some($crate::planted::Bug::$bug)
+    };
+}
+
+static PLANTED: OnceLock<Bug> = OnceLock::new();
+
+/// Plants `bug` for the whole process.
+///
+/// # Panics
+/// If this build has no faulty branches, or a bug is planted already.
+pub fn plant(bug: Bug) {
+    assert!(cfg!(debug_assertions) && PLANTED.set(bug).is_ok(), "a debug build can plant one bug, and others none");
+}
+
+/// Returns the planted bug.
+#[inline]
+pub fn current() -> Option<Bug> {
+    PLANTED.get().copied()
+}
+
+macro_rules! bugs {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// A bug that can be planted.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Bug {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl Bug {
+            /// Every bug that can be planted.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+        }
+    };
+}
+
+impl Bug {
+    /// Returns the name used on the simulator's command line.
+    pub fn name(self) -> String {
+        format!("{self:?}")
+    }
+
+    /// Looks up a bug by its [`Bug::name`].
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|bug| bug.name() == name)
+    }
+}
+
+bugs! {
     /// Log entries are acknowledged after the write, without a sync.
-    AckBeforeSync = 1,
+    AckBeforeSync,
     /// A vote is granted before it is persisted.
     VoteNotKept,
     /// Reads are served without confirming leadership.
@@ -56,7 +103,7 @@ pub enum Bug {
     /// Request ids are ignored, so retries are not deduplicated.
     DedupOff,
     /// A restore point is taken while the groups keep committing.
-    PointWithoutHold,
+    PointWithoutGates,
     /// A restore point is stored before the log entries that it needs.
     PointBeforeLog,
     /// Old backups are pruned without reading back the restore point that replaces them.
@@ -123,10 +170,10 @@ pub enum Bug {
     ShortPages,
     /// A restarted leader resumes leadership in its previous term.
     TermResumed,
-    /// A follower on standby counts as having the entries that are meant for it.
-    StandbyCounted,
-    /// A follower stays on standby for half a second, even if the other followers have stopped responding.
-    StandbyProlonged,
+    /// A deferred follower counts as having the entries that are meant for it.
+    DeferredFollowerCounted,
+    /// A follower stays deferred for half a second, even if the other followers have stopped responding.
+    DeferralProlonged,
     /// Only a heartbeat tells followers of the commits that were left out of earlier appends.
     LastCommitUnannounced,
     /// Polls and tasks keep going to the queue's original broker.
@@ -142,7 +189,7 @@ pub enum Bug {
     /// A shard routes a pinned workflow's tasks as if the workflow were not pinned.
     PinIgnored,
     /// A new shard leader does not load the running attempts that count towards concurrency limits.
-    PlacesForgotten,
+    PermitsForgotten,
     /// A broker enforces a concurrency limit before all shards have reported their running attempts.
     SilentShardUncounted,
     /// Continue-as-new drops the receipts that deduplicate incoming messages.
@@ -167,135 +214,4 @@ pub enum Bug {
     NexusTimeoutMeansStarted,
     /// A bootstrapping node takes a seed that does not respond for one that has no cluster.
     SilenceMeansEmpty,
-}
-
-#[cfg(feature = "simulation")]
-impl Bug {
-    /// Every bug that can be planted.
-    pub const ALL: &[Self] = &[
-        Self::AckBeforeSync,
-        Self::VoteNotKept,
-        Self::ReadWithoutBarrier,
-        Self::RunOwnerUnchecked,
-        Self::StepNotMeasured,
-        Self::StaleMetadataFinal,
-        Self::StaleShardFinal,
-        Self::StaleKeyAccepted,
-        Self::WaiterGetsError,
-        Self::ReadyWhileUnreachable,
-        Self::StaleKeyDenied,
-        Self::RevokedKeyRecreated,
-        Self::StaleRetention,
-        Self::PurgedBeforeArchived,
-        Self::FailedUploadIgnored,
-        Self::NameFreedEarly,
-        Self::FenceForgotten,
-        Self::RoutingNotFenced,
-        Self::DrainedAtFirstCount,
-        Self::LevelUsedEarly,
-        Self::AbsentMemberTrusted,
-        Self::DedupOff,
-        Self::PointWithoutHold,
-        Self::PointBeforeLog,
-        Self::PrunedWithoutReadBack,
-        Self::EntryReplayedTwice,
-        Self::LostTimelineAccepted,
-        Self::HoldNotFenced,
-        Self::HeldShardAcceptsWrites,
-        Self::DeadlinesForgotten,
-        Self::DoubleCompletion,
-        Self::SnapshotCutShort,
-        Self::SnapshotViewReopened,
-        Self::OutgoingLeadersAlternate,
-        Self::WallClock,
-        Self::SkipMovesShardTime,
-        Self::LostMemoryApplied,
-        Self::OutboxForgotten,
-        Self::UnreadMessageOvertaken,
-        Self::BacklogTailForgotten,
-        Self::SweepSkipsNamespaces,
-        Self::CallsForgotten,
-        Self::CallbackTimeoutIgnored,
-        Self::PurgeAboveFlushed,
-        Self::StartedRewritten,
-        Self::SoftStartUnapplied,
-        Self::SoftStartWithoutLease,
-        Self::ResultBeforeCommit,
-        Self::SyncErrorIgnored,
-        Self::RetriedAsNew,
-        Self::HoleApplied,
-        Self::IngestOverOld,
-        Self::BufferedDeleteCanceled,
-        Self::OfferedOnce,
-        Self::ShortPages,
-        Self::TermResumed,
-        Self::StandbyCounted,
-        Self::StandbyProlonged,
-        Self::LastCommitUnannounced,
-        Self::BrokerKept,
-        Self::SpeculativeTaskNotHandedOver,
-        Self::SoftStartsNotInherited,
-        Self::DeliveriesNotChecked,
-        Self::ArchiveNotChecked,
-        Self::PinIgnored,
-        Self::PlacesForgotten,
-        Self::SilentShardUncounted,
-        Self::ReceiptsLost,
-        Self::LostTailAccepted,
-        Self::CopyAdmitted,
-        Self::PollsNotWithdrawn,
-        Self::UncommittedTailDropped,
-        Self::SendSequenceReused,
-        Self::RepairDropsLogTail,
-        Self::RepairLowersVote,
-        Self::RepairKeepsDivergedRows,
-        Self::NexusTimeoutMeansStarted,
-        Self::SilenceMeansEmpty,
-    ];
-
-    /// Returns the name used on the simulator's command line.
-    pub fn name(self) -> String {
-        format!("{self:?}")
-    }
-
-    /// Looks up a bug by its [`Bug::name`].
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|bug| bug.name() == name)
-    }
-}
-
-/// Whether this build can plant bugs.
-pub const ENABLED: bool = cfg!(feature = "simulation");
-
-#[cfg(feature = "simulation")]
-static PLANTED: AtomicU8 = AtomicU8::new(0);
-
-/// Plants `bug` for the whole process, replacing any previously planted bug.
-#[cfg(feature = "simulation")]
-pub fn plant(bug: Bug) {
-    PLANTED.store(bug as u8, Ordering::Relaxed);
-}
-
-/// Returns whether `bug` is planted.
-#[inline(always)]
-pub fn has(bug: Bug) -> bool {
-    planted() == bug as u8
-}
-
-/// Returns whether any bug is planted.
-#[inline(always)]
-pub fn any() -> bool {
-    planted() != 0
-}
-
-#[cfg(feature = "simulation")]
-#[inline(always)]
-fn planted() -> u8 {
-    PLANTED.load(Ordering::Relaxed)
-}
-
-#[cfg(not(feature = "simulation"))]
-#[inline(always)]
-const fn planted() -> u8 {
-    0
 }

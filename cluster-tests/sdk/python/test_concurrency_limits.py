@@ -66,10 +66,10 @@ async def test_workers_stay_within_the_limits_and_a_stopped_key_blocks_no_other(
     assert meter.peak.pop("total") <= 3
     assert meter.peak.keys() == {"a", "b", "c"} and max(meter.peak.values()) <= 2
 
-    async def all_places_are_free():
+    async def all_permits_are_free():
         described = await limit("describe", "-t", name, "--key=stopped", "--key=a")
-        holds = described and [key["held_by"] for key in described["status"]["keys"]]
+        holds = described and [key["throttled_by"] for key in described["status"]["keys"]]
         return holds == ["key-limit", None] and described["status"]["running"] == 0
 
-    await until(all_places_are_free)
+    await until(all_permits_are_free)
     await until(lambda: limit("unset", "-t", name, "--all"))

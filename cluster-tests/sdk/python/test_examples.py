@@ -59,6 +59,12 @@ async def test_failover_demo_finishes_after_the_workers_node_is_killed():
 test_failover_demo_finishes_after_the_workers_node_is_killed.timeout_seconds = 180
 
 
+async def test_first_workflow():
+    env = os.environ | {"TEMPORAL_ADDRESS": NODES[0]}
+    async with running(sys.executable, EXAMPLES / "python" / "hello.py", env=env) as hello:
+        assert await hello.stdout.readline() == b"Hello, Python!\n"
+
+
 async def test_workflow_commands():
     async with cli_example("workflows.sh") as (_, output):
         assert "WorkflowExecutionStarted" in output

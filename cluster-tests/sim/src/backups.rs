@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::backup::{GroupPlan, PointRef, Progress, Repository, RestorePlan};
-use bristlecone::blob::{Fault, Stores};
-use bristlecone::node::{DataDir, Role, restore};
+use bristlecone_backup::{GroupPlan, PointRef, Progress, Repository, RestorePlan};
+use bristlecone_node::{DataDir, Role, restore};
+use bristlecone_objects::{Fault, Stores};
 use bristlecone_proto::admin::{ResumeClusterRequest, ScheduleBackupRequest};
 use bristlecone_proto::record::RestoredData;
 use bristlecone_storage::runtime::Tasks;
@@ -83,7 +83,7 @@ pub async fn restore_cluster(world: &World, repository: &Repository, point: &Poi
         machine.crash(true);
         let all = Limit { rows: usize::MAX, bytes: usize::MAX };
         let rows = |machine: &SimNode| machine.store().page(&KeyRange::all(), Direction::Forward, all);
-        ensure!(rows(machine)? == rows(&machines[0])?, "violated: B-17: an interrupted restore has other rows");
+        ensure!(rows(machine)? == rows(&machines[0])?, "violated: restore: an interrupted restore has other rows");
         let seeds = machines.iter().map(|seed| format!("{}:7234", seed.host)).collect();
         let shards = world.options.shards;
         *machine.role.lock() = Some(Role::JoinOrBootstrap { seeds, expect: 3, shards, replication_factor: 3 });

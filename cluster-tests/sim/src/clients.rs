@@ -19,7 +19,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Status};
 
-use super::invariants::{b2_histories, b4_once, b5_reads};
+use super::invariants::{exactly_once, histories, reads};
 use super::linear::{Call, CallResult};
 use super::rng::Rng;
 use super::script;
@@ -97,7 +97,7 @@ pub async fn start(world: Arc<World>, plan: Plan, mut rng: Rng) {
                 world.counters.count("workflow started");
                 let run_id = response.into_inner().run_id;
                 world.calls.returned(&handle, CallResult::Started(run_id.clone()));
-                b4_once::started(&world, &plan.workflow_id, &plan.request_id, &run_id);
+                exactly_once::started(&world, &plan.workflow_id, &plan.request_id, &run_id);
                 // Simulate a client that forgot the response and retries. It must get the same run.
                 if rng.per_mille(150) {
                     world.counters.count("start repeated");
@@ -107,7 +107,7 @@ pub async fn start(world: Arc<World>, plan: Plan, mut rng: Rng) {
                     if let Ok(response) = world.service(&mut rng).start_workflow_execution(call).await {
                         let run_id = response.into_inner().run_id;
                         world.calls.returned(&handle, CallResult::Started(run_id.clone()));
-                        b4_once::started(&world, &plan.workflow_id, &plan.request_id, &run_id);
+                        exactly_once::started(&world, &plan.workflow_id, &plan.request_id, &run_id);
                     }
                 }
                 let more = Rng::of(world.options.seed, &format!("updates {}", plan.request_id));
@@ -118,7 +118,7 @@ pub async fn start(world: Arc<World>, plan: Plan, mut rng: Rng) {
             // Another client's run is open. Retry until it closes.
             Err(status) if status.code() == Code::AlreadyExists => {
                 world.calls.returned(&handle, CallResult::Exists);
-                b4_once::start_rejected(&world, &plan.workflow_id);
+                exactly_once::start_rejected(&world, &plan.workflow_id);
             }
             Err(status) if is_retryable(&status) => {}
             Err(status) => return world.report_violation(format!("start of {}: {status}", plan.workflow_id)),
@@ -224,7 +224,7 @@ pub async fn history(
     workflow_id: &str,
     run_id: &str,
 ) -> Result<Vec<HistoryEvent>, Status> {
-    let expected = b5_reads::expectations(world, workflow_id, run_id);
+    let expected = reads::expectations(world, workflow_id, run_id);
     let handle = world.calls.call(workflow_id, Call::Describe { run: Some(run_id.to_string()) });
     let mut events = Vec::new();
     let mut token = bytes::Bytes::new();
@@ -238,7 +238,7 @@ pub async fn history(
         });
         request.set_timeout(CALL_TIMEOUT);
         let page = world.service(rng).get_workflow_execution_history(request).await;
-        let page = page.inspect_err(|status| b5_reads::failed(world, run_id, status))?.into_inner();
+        let page = page.inspect_err(|status| reads::failed(world, run_id, status))?.into_inner();
         events.extend(page.history.unwrap_or_default().events);
         token = page.next_page_token;
         if token.is_empty() {
@@ -249,9 +249,9 @@ pub async fn history(
     world.calls.returned(&handle, CallResult::Described { run: run_id.to_string(), running });
     world.counters.count("history read");
     world.trace.line(&format!("history of {workflow_id} {run_id}: {} events", events.len()));
-    b2_histories::contiguous(world, workflow_id, run_id, &events);
-    b2_histories::observed(world, workflow_id, run_id, &events);
-    b5_reads::history(world, run_id, &expected, &events);
+    histories::contiguous(world, workflow_id, run_id, &events);
+    histories::observed(world, workflow_id, run_id, &events);
+    reads::history(world, run_id, &expected, &events);
     Ok(events)
 }
 
@@ -299,7 +299,7 @@ async fn describe_at(
     workflow_id: &str,
     run_id: &str,
 ) -> Result<DescribeWorkflowExecutionResponse, Status> {
-    let expected = b5_reads::expectations(world, workflow_id, run_id);
+    let expected = reads::expectations(world, workflow_id, run_id);
     let mut request = Request::new(DescribeWorkflowExecutionRequest {
         namespace: NAMESPACE.to_string(),
         execution: Some(execution(workflow_id, run_id)),
@@ -308,19 +308,19 @@ async fn describe_at(
     let requested_run = Some(run_id.to_string()).filter(|run| !run.is_empty());
     let handle = world.calls.call(workflow_id, Call::Describe { run: requested_run });
     let response = service.describe_workflow_execution(request).await;
-    let response = response.inspect_err(|status| b5_reads::failed(world, run_id, status))?.into_inner();
+    let response = response.inspect_err(|status| reads::failed(world, run_id, status))?.into_inner();
     world.counters.count("description read");
     let info = response.workflow_execution_info.clone().unwrap_or_default();
     world.trace.line(&format!("{workflow_id} {run_id}: {:?}, {} events", info.status(), info.history_length));
     let running = info.status() == WorkflowExecutionStatus::Running;
     let run = info.execution.clone().unwrap_or_default().run_id;
     world.calls.returned(&handle, CallResult::Described { run, running });
-    b5_reads::described(world, run_id, &expected, &info);
+    reads::described(world, run_id, &expected, &info);
     Ok(response)
 }
 
 async fn query(world: &World, rng: &mut Rng, workflow_id: &str, run_id: &str) {
-    let expected = b5_reads::expectations(world, workflow_id, run_id);
+    let expected = reads::expectations(world, workflow_id, run_id);
     let mut request = Request::new(QueryWorkflowRequest {
         namespace: NAMESPACE.to_string(),
         execution: Some(execution(workflow_id, run_id)),
@@ -336,7 +336,7 @@ async fn query(world: &World, rng: &mut Rng, workflow_id: &str, run_id: &str) {
     world.counters.count("query answered");
     let signals = script::text(response.into_inner().query_result.as_ref()).parse().unwrap_or(0);
     world.trace.line(&format!("query of {workflow_id}: {signals} signals"));
-    b5_reads::queried(world, workflow_id, &expected, signals);
+    reads::queried(world, workflow_id, &expected, signals);
 }
 
 /// Returns whether the workflow's current run has closed without a successor, or `None` if the RPC fails.

@@ -3,7 +3,7 @@
 //! # Contract
 //! The copies start only after the original nodes have all communicated with each other since the disks were copied.
 //! Before that, a copy is indistinguishable from a node that changed its address. Clients never connect to a copy. The
-//! checks are in `invariants/b11_copies.rs`.
+//! checks are in `invariants/copies.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::invariants::b11_copies::{self, Wiretap};
+use super::invariants::copies::{self, Wiretap};
 use super::nemesis::restart_later;
 use super::node::{NodeEvent, SimNode};
 use super::rng::Rng;
@@ -64,7 +64,7 @@ impl DiskCopy {
             let NodeEvent::Ended(_, why) = event else { continue };
             world.trace.line(&format!("the copy of node {} exited: {why}", self.original.number));
             self.machine.crash(false);
-            as_copy |= b11_copies::check_exit(world, self, &why);
+            as_copy |= copies::check_exit(world, self, &why);
         }
         as_copy
     }
@@ -156,7 +156,7 @@ async fn run(world: Arc<World>, mut rng: Rng) {
             _ => copy.start(&world, seeds),
         }
         sleep(length).await;
-        b11_copies::check_addresses(&world);
+        copies::check_addresses(&world);
     }
 }
 
@@ -194,11 +194,11 @@ pub async fn finish(world: &World) {
             }
         }
         if !has_ended {
-            world.report_violation(format!("B-11: the copy of node {} did not exit", copy.original.number));
+            world.report_violation(format!("copies: the copy of node {} did not exit", copy.original.number));
         }
     }
     for copy in copies {
         copy.machine.crash(false);
     }
-    b11_copies::check_addresses(world);
+    copies::check_addresses(world);
 }

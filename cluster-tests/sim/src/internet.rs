@@ -1,4 +1,4 @@
-//! The HTTP servers that the nodes call: a model for [`bristlecone::node::Env::http`].
+//! The HTTP servers that the nodes call: a model for [`bristlecone_node::Env::http`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,7 +6,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone::jobs::outbound::http::{Exchange, HttpError, HttpTransport};
+use bristlecone_node::jobs::outbound::http::{Exchange, HttpError, HttpTransport};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;

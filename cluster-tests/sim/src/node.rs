@@ -10,12 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use bristlecone::blob::Stores;
-use bristlecone::config::{DeploymentSettings, Settings};
-use bristlecone::grpc::ApiService;
-use bristlecone::node::Internals;
-use bristlecone::node::{Ending, Env, NodeConfig, Restart, Role, Tuning};
+use bristlecone_api::grpc::ApiService;
+use bristlecone_base::config::{DeploymentSettings, Settings};
 use bristlecone_machine::context::CallbackAddress;
+use bristlecone_node::{Ending, Env, Internals, NodeConfig, Restart, Role, Tuning};
+use bristlecone_objects::Stores;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
@@ -28,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::clock::SimClock;
-use super::invariants::b11_copies::Wiretap;
+use super::invariants::copies::Wiretap;
 use super::options::Options;
 use super::rng::Rng;
 use super::store_files::ModelFiles;
@@ -257,7 +256,7 @@ impl SimNode {
             let started = async {
                 env.prepare(&config)?;
                 env.open_store(&config, Arc::new(ModelFiles(Arc::downgrade(&this))))?;
-                bristlecone::node::start(config, env).await
+                bristlecone_node::start(config, env).await
             };
             let mut node = match started.await {
                 Ok(node) => node,
@@ -411,7 +410,7 @@ impl SimNode {
         let mut repair = usual.settings.repair.clone();
         // Any repair of a sound node is a violation, so this looks for false alarms. With a planted bug, a repair would
         // end the run before the invariant that is meant to find the bug.
-        if options.mixed && !planted::any() {
+        if options.mixed && planted::current().is_none() {
             repair.check_interval_ms = 20_000;
         }
         NodeConfig {

@@ -114,9 +114,9 @@ pub struct Options {
     pub fault_pause_ms: u64,
     /// Faults that follow the previous one almost at once, per mille.
     pub quick_faults: u64,
-    /// Whether clients make long polls throughout the run; see `b40_waiters.rs`.
+    /// Whether clients make long polls throughout the run; see `waiters.rs`.
     pub waiters: bool,
-    /// Whether an idle period with a rolling restart follows the workload; see `b41_readiness.rs`.
+    /// Whether an idle period with a rolling restart follows the workload; see `readiness.rs`.
     pub idle_period: bool,
     /// Number of workers.
     pub workers: u64,
@@ -150,7 +150,7 @@ pub struct Options {
     pub copies_after: Option<Duration>,
     /// Whether nodes have different limits, as in a mixed-version cluster.
     pub mixed: bool,
-    /// Whether the cluster starts at feature level 0 and is upgraded under faults; see `upgrade.rs`.
+    /// Whether the cluster starts at the lowest feature level and is upgraded under faults; see `upgrade.rs`.
     pub upgrade: bool,
     /// Whether caches fit only a few task queues and deadlines, which forces eviction and reloading.
     pub small_caches: bool,

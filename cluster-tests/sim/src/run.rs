@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, interval, sleep};
 use tonic::Status;
 
-use super::invariants::b2_replicas::{self, Replicas};
+use super::invariants::replicas::{self, Replicas};
 use super::invariants::{
-    b1_durable, b2_visibility, b3_liveness, b3_rows, b4_once, b4_schedules, b5_linear, b6_timers, b12_shutdown,
-    b13_levels, b25_concurrency, b31_coalescing, b40_waiters, b41_readiness,
+    coalescing, concurrency, durability, exactly_once, feature_levels, linearizability, liveness, readiness, rows,
+    shutdown, timers, visibility, waiters,
 };
 use super::ledger;
 use super::options::Options;
@@ -84,14 +84,14 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     }
     if !until(world, || is_formed(world)).await {
         // Check whether a replica with missing rows is the cause.
-        b2_replicas::rows(world);
+        replicas::rows(world);
         report_timeout(world, "the cluster did not form");
         return None;
     }
     world.trace.line("the cluster has formed");
     let replicas = Arc::new(Replicas::default());
-    let limit = b25_concurrency::begin(world).await;
-    let limit_watch = limit.map(|max| tokio::spawn(b25_concurrency::watch(Arc::clone(world), max)));
+    let limit = concurrency::begin(world).await;
+    let limit_watch = limit.map(|max| tokio::spawn(concurrency::watch(Arc::clone(world), max)));
     let watch = tokio::spawn({
         let (world, replicas) = (Arc::clone(world), Arc::clone(&replicas));
         async move {
@@ -99,16 +99,16 @@ async fn phases(world: &Arc<World>) -> Option<String> {
             for tick in 0_u64.. {
                 every.tick().await;
                 replicas.sample(&world);
-                b13_levels::sample(&world);
-                b31_coalescing::check(&world);
-                b6_timers::track_readiness(&world);
+                feature_levels::sample(&world);
+                coalescing::check(&world);
+                timers::track_readiness(&world);
                 if tick % 50 == 0 {
-                    b3_rows::check(&world);
+                    rows::check(&world);
                 }
             }
         }
     });
-    let waiters = b40_waiters::begin(world).await;
+    let waiters = waiters::begin(world).await;
     let workload = workload(world);
     let tenants = tokio::spawn(tenants::run(Arc::clone(world)));
     let upgrade = world.options.upgrade.then(|| tokio::spawn(upgrade::run(Arc::clone(world))));
@@ -119,12 +119,12 @@ async fn phases(world: &Arc<World>) -> Option<String> {
             upgrade::finish(world, upgrade).await;
         }
         world.ledger.known.lock().healed_since = Some(Instant::now());
-        tokio::join!(b3_liveness::wait(world), super::invariants::moves::wait(world));
+        tokio::join!(liveness::wait(world), super::invariants::moves::wait(world));
     }
     if let Some(limit_watch) = limit_watch {
         limit_watch.abort();
         if !world.ledger.has_failed() {
-            b25_concurrency::finish(world).await;
+            concurrency::finish(world).await;
         }
     }
     while !tenants.is_finished() && !world.ledger.has_failed() {
@@ -139,7 +139,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     }
     if !world.ledger.has_failed() {
         copies::finish(world).await;
-        b41_readiness::run(world).await;
+        readiness::run(world).await;
     }
     waiters.finish(world).await;
     if !world.ledger.has_failed() {
@@ -147,7 +147,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
     }
     watch.abort();
     if !world.ledger.has_failed() {
-        b12_shutdown::run(world).await;
+        shutdown::run(world).await;
     }
     None
 }
@@ -207,11 +207,11 @@ async fn settle(world: &Arc<World>) {
         nemesis::is_fully_replicated(world) && replicas_converged(world)
     };
     if !until(world, is_settled).await {
-        report_timeout(world, "B-2: the replicas did not converge");
+        report_timeout(world, "consistency: the replicas did not converge");
         return;
     }
-    b2_replicas::rows(world);
-    b2_visibility::check(world);
+    replicas::rows(world);
+    visibility::check(world);
 }
 
 /// Cuts the power to all machines, and checks that everything acknowledged survives.
@@ -228,20 +228,20 @@ async fn check_power_cut_durability(world: &Arc<World>) {
     if !until(world, || world.nodes().iter().all(|node| node.up().is_some()) && nemesis::is_fully_replicated(world))
         .await
     {
-        report_timeout(world, "B-1: the cluster did not recover from a power cut");
+        report_timeout(world, "durability: the cluster did not recover from a power cut");
         return;
     }
     let after = histories(world).await;
     for (run_id, events) in &before {
         let kept = after.get(run_id).is_some_and(|now| now.starts_with(events));
         if !kept {
-            world.report_violation(format!("B-1: the history of {run_id} changed across the power cut"));
+            world.report_violation(format!("durability: the history of {run_id} changed across the power cut"));
         }
     }
-    b1_durable::check(world, &after);
-    b4_once::one_open_run(world, &after);
-    b4_schedules::check(world, &after);
-    b5_linear::check(world, &after);
+    durability::check(world, &after);
+    exactly_once::one_open_run(world, &after);
+    super::invariants::schedules::check(world, &after);
+    linearizability::check(world, &after);
     world.counters.add("run checked at the end", after.len() as u64);
 }
 
@@ -264,7 +264,7 @@ async fn histories(world: &Arc<World>) -> BTreeMap<String, Vec<HistoryEvent>> {
     };
     match retry_until_ok(async || clients::list(world, rng).await).await {
         Ok(listed) => runs.extend(listed),
-        Err(status) => world.report_violation(format!("B-1: the runs cannot be listed: {status}")),
+        Err(status) => world.report_violation(format!("durability: the runs cannot be listed: {status}")),
     }
     let mut histories = BTreeMap::new();
     for (run_id, workflow_id) in runs {
@@ -272,7 +272,9 @@ async fn histories(world: &Arc<World>) -> BTreeMap<String, Vec<HistoryEvent>> {
             Ok(events) => {
                 histories.insert(run_id, ledger::settled(&events).to_vec());
             }
-            Err(status) => world.report_violation(format!("B-1: the history of {run_id} cannot be read: {status}")),
+            Err(status) => {
+                world.report_violation(format!("durability: the history of {run_id} cannot be read: {status}"));
+            }
         }
     }
     histories

@@ -3,7 +3,7 @@
 //! # Contract
 //! A schedule is due at multiples of its interval, and each workflow id contains the due time. The send and response
 //! times of the calls therefore determine which actions are allowed and which are required. The checks are in
-//! `invariants/b4_schedules.rs`.
+//! `invariants/schedules.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -302,7 +302,8 @@ impl Client {
                 }
                 Err(status) if is_retryable(&status) => {}
                 Err(status) => {
-                    self.world.report_violation(format!("B-5: {what} of the schedule {}: {status}", self.id));
+                    self.world
+                        .report_violation(format!("linearizability: {what} of the schedule {}: {status}", self.id));
                     return Err(status);
                 }
             }

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
-use bristlecone::node::StoreFiles;
+use bristlecone_node::StoreFiles;
 use bristlecone_storage::state::{self, StateStore};
 
 use super::node::SimNode;

@@ -1,5 +1,5 @@
 //! A secondary workload that registers namespaces, tries one namespace's run ids in another, and sends inputs near the
-//! store's size limits. The checks are in `invariants/b9_isolation.rs` and `invariants/b10_limits.rs`.
+//! store's size limits. The checks are in `invariants/isolation.rs` and `invariants/limits.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
 
-use super::invariants::{b9_isolation, b10_limits};
+use super::invariants::{isolation, limits};
 use super::rng::Rng;
 use super::script;
 use super::wire::Service;
@@ -90,9 +90,9 @@ pub async fn run(world: Arc<World>) -> Option<()> {
         sleep(client.rng.millis(0..=6_000)).await;
         let tenant = register(&mut client, format!("tenant-{number}")).await?;
         if let Some(owner) = &previous {
-            b9_isolation::check_foreign_run_id(&mut client, owner, &tenant).await?;
+            isolation::check_foreign_run_id(&mut client, owner, &tenant).await?;
         }
-        b10_limits::send_boundary_input(&mut client, &tenant).await?;
+        limits::send_boundary_input(&mut client, &tenant).await?;
         previous = Some(tenant);
     }
     Some(())
@@ -104,15 +104,15 @@ async fn register(client: &mut Client, name: String) -> Option<Tenant> {
         workflow_execution_retention_period: script::millis(3 * 24 * 3_600_000),
         ..RegisterNamespaceRequest::default()
     };
-    match call!(client, "B-3", register_namespace, request) {
+    match call!(client, "liveness", register_namespace, request) {
         // An earlier attempt succeeded.
         Some(Err(status)) if status.code() == Code::AlreadyExists => {}
-        outcome => drop(client.succeeded("B-9", "registering a namespace", outcome)?),
+        outcome => drop(client.succeeded("isolation", "registering a namespace", outcome)?),
     }
-    b9_isolation::check_namespace_on_all_nodes(&client.world, &name).await;
+    isolation::check_namespace_on_all_nodes(&client.world, &name).await;
     let request = DescribeNamespaceRequest { namespace: name.clone(), ..DescribeNamespaceRequest::default() };
-    let described = call!(client, "B-3", describe_namespace, request);
-    let id = client.succeeded("B-9", "describing a registered namespace", described)?.namespace_info?.id;
+    let described = call!(client, "liveness", describe_namespace, request);
+    let id = client.succeeded("isolation", "describing a registered namespace", described)?.namespace_info?.id;
     Some(Tenant { name, id })
 }
 

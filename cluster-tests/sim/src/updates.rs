@@ -25,8 +25,8 @@ use tokio::time::sleep;
 use tonic::{Code, Request, Status};
 
 use super::clients::{self, Plan, execution};
-use super::invariants::b4_schedules::is_scheduled;
-use super::invariants::{b4_once, b5_reads};
+use super::invariants::schedules::is_scheduled;
+use super::invariants::{exactly_once, reads};
 use super::rng::Rng;
 use super::script;
 use super::worker::is_retryable;
@@ -71,7 +71,7 @@ async fn update_once(world: &Arc<World>, rng: &mut Rng, workflow_id: &str, id: &
         match response.map(|response| response.into_inner().outcome) {
             Ok(Some(outcome @ Outcome { value: Some(outcome::Value::Success(_)) })) => {
                 world.counters.count("update done");
-                b4_once::updated(world, workflow_id, id, &outcome_text(Some(&outcome)));
+                exactly_once::updated(world, workflow_id, id, &outcome_text(Some(&outcome)));
                 return true;
             }
             Ok(Some(_)) => {
@@ -225,12 +225,12 @@ async fn reset_once(world: &Arc<World>, rng: &mut Rng, (workflow_id, run_id): (&
         match response {
             Ok(response) => {
                 world.counters.count("workflow reset");
-                return b4_once::reset(world, workflow_id, request, &response.into_inner().run_id);
+                return exactly_once::reset(world, workflow_id, request, &response.into_inner().run_id);
             }
             Err(status) if is_retryable(&status) => {}
             Err(status) => {
                 world.counters.count("reset rejected");
-                return b5_reads::failed(world, run_id, &status);
+                return reads::failed(world, run_id, &status);
             }
         }
         let pause = rng.millis(50..=500);

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::admin::FinalizeUpgradeRequest;
+use bristlecone_proto::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use super::invariants::b13_levels;
+use super::invariants::feature_levels;
 use super::nemesis;
 use super::node::SimNode;
 use super::rng::Rng;
 use super::world::World;
 
 /// The highest feature levels of the two binaries.
-pub const OLD: u32 = 0;
+pub const OLD: u32 = FEATURE_LEVEL_MIN;
 pub const NEW: u32 = FEATURE_LEVEL_MAX;
 
 const REQUESTED: &str = "finalize requested";
@@ -58,13 +58,13 @@ pub async fn run(world: Arc<World>) {
 /// Waits for [`run`] to end, on a healed cluster.
 pub async fn finish(world: &World, operator: JoinHandle<()>) {
     if timeout(FINISH_TIMEOUT, operator).await.is_err() {
-        world.report_violation("B-13: the upgrade could not be finalized".to_string());
+        world.report_violation("feature-levels: the upgrade could not be finalized".to_string());
     }
 }
 
 /// Handles a node that exited because of its feature levels, by installing the new binary for its next start.
 pub fn recover(world: &World, node: &SimNode, why: &str) {
-    b13_levels::check_exit(world, node.number, why);
+    feature_levels::check_exit(world, node.number, why);
     world.counters.count("old binary refused");
     node.installed_level.store(NEW, Ordering::Relaxed);
 }

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Status};
 
-use super::invariants::{b2_histories, b4_once, replay};
+use super::invariants::{exactly_once, histories, replay};
 use super::linear::{Call, CallResult};
 use super::rng::Rng;
 use super::script;
@@ -115,7 +115,7 @@ impl Poller {
             debug_assert!(!query.query_type.is_empty());
             return world.service(&mut self.rng).respond_query_task_completed(answer).await.map(|_| ());
         }
-        b2_histories::observed(&world, &workflow_id, &run_id, &events);
+        histories::observed(&world, &workflow_id, &run_id, &events);
         replay::check(&world, &workflow_id, &run_id, &events);
         match self.rng.below(100) {
             0..=2 => {
@@ -183,7 +183,7 @@ impl Poller {
         if status.is_ok() {
             world.counters.count("workflow task done");
             if !unrecorded {
-                b4_once::task_accepted(&world, &run_id, started, &events);
+                exactly_once::task_accepted(&world, &run_id, started, &events);
             }
             if world.options.sticky {
                 self.cache.lock().insert(run_id.clone(), events.clone());
@@ -195,7 +195,7 @@ impl Poller {
         if twice {
             world.counters.count("workflow task done twice");
             if self.complete_task(&request, &workflow_id, &run_id).await.is_ok() && !unrecorded {
-                b4_once::task_accepted(&world, &run_id, started, &events);
+                exactly_once::task_accepted(&world, &run_id, started, &events);
             }
         }
         status
@@ -266,7 +266,7 @@ impl Poller {
         // worker's previous task.
         events.truncate(usize::try_from(first - 1).unwrap_or(0));
         events.extend(fresh);
-        b2_histories::contiguous(&self.world, workflow_id, run_id, &events);
+        histories::contiguous(&self.world, workflow_id, run_id, &events);
         Ok(Some(events))
     }
 
@@ -362,7 +362,7 @@ impl Poller {
             match status {
                 Ok(_) => {
                     self.world.counters.count("activity done");
-                    b4_once::activity_accepted(&self.world, &execution.run_id, &task.activity_id, task.attempt);
+                    exactly_once::activity_accepted(&self.world, &execution.run_id, &task.activity_id, task.attempt);
                     return;
                 }
                 Err(status) if is_retryable(&status) => {}

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use bristlecone::blob::ModelBlobs;
-use bristlecone::transport::Model;
+use bristlecone_objects::ModelBlobs;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
+use bristlecone_transport::Model;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use bristlecone_sim::campaign::{self, Campaign};
-use bristlecone_sim::invariants::b5_linear::{Runs, find_order};
+use bristlecone_sim::invariants::linearizability::{Runs, find_order};
 use bristlecone_sim::linear::{Call, CallResult, Op};
 use bristlecone_sim::scenarios;
 use bristlecone_storage::planted::Bug;

@@ -64,7 +64,7 @@ const ROUTES: [&str; 10] = [
     "/nexus/callback",
 ];
 
-/// What the attackers know.
+/// The addresses and credentials that the attackers have.
 struct Targets {
     /// Each port, and whether it speaks gRPC.
     ports: Vec<(String, bool)>,

@@ -60,7 +60,7 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
     describe(&cluster, 2, |state| {
         let first = &state["keys"][0];
         let has_counts = state["running"] == 3 && state["waiting"] == 5 && state["keys_at_limit"] == 2;
-        has_counts && state["held_by"].is_null() && first["key"] == "big" && first["held_by"] == "key-limit"
+        has_counts && state["throttled_by"].is_null() && first["key"] == "big" && first["throttled_by"] == "key-limit"
     })
     .await;
     until("the text output and the gauges", RECOVERY_TIMEOUT, || async {
@@ -83,7 +83,7 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
 
     limit(&cluster, survivor, &["unset", "-t", QUEUE, "--per-key"]).await;
     expect_running(&api, &open, [2, 2]).await;
-    describe(&cluster, survivor, |state| state["held_by"] == "queue-limit").await;
+    describe(&cluster, survivor, |state| state["throttled_by"] == "queue-limit").await;
     assert_eq!(limit(&cluster, survivor, &["list"]).await[0]["limit"]["max"], 4);
     assert_eq!(limit(&cluster, survivor, &["unset", "-t", QUEUE, "--all"]).await["limit"], Value::Null);
     expect_running(&api, &open, [3, 2]).await;

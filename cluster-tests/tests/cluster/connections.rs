@@ -7,7 +7,7 @@ use bristlecone_cluster_tests::api::Api;
 use futures::future::join_all;
 
 /// A burst of cancelled calls must not close the connection, which would fail the calls still in flight. This is a
-/// regression test for a bug that the overload test (F-19 in `scripts/faults`) found.
+/// regression test for a bug that the overload test of `scripts/faults` found.
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_calls_do_not_close_the_connection() {
     let mut cluster = Cluster::start("given-up", 1).await;

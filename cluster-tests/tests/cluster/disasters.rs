@@ -1,4 +1,4 @@
-//! Disaster recovery, by running the commands in docs/disaster-recovery.md.
+//! Disaster recovery, by running the commands in docs/operate/disaster-recovery.md.
 
 mod drill;
 mod lost_quorum;
@@ -16,7 +16,7 @@ use bristlecone_cluster_tests::{Cluster, Node, until};
 
 use crate::{assert_success, stdout};
 
-const PAGE: &str = include_str!("../../../docs/disaster-recovery.md");
+const PAGE: &str = include_str!("../../../docs/operate/disaster-recovery.md");
 /// The sections that have commands. A test runs all commands of each.
 const SECTIONS: [&str; 8] = [
     "One disk is lost",

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, execution, payloads};
 use bristlecone_cluster_tests::cluster::META_GROUP;
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::command::v1::{
     Command, ScheduleActivityTaskCommandAttributes, SignalExternalWorkflowExecutionCommandAttributes, command,
 };
@@ -22,10 +21,9 @@ use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
 use bristlecone_proto::temporal::api::{activity, update, workflow};
-use bristlecone_storage::state::keys::{Key, RunRow, slot_of};
+use bristlecone_storage::state::keys::{Key, slot_of};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
 use bytes::Bytes;
-use prost::Message;
 use prost_types::FieldMask;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
@@ -88,14 +86,6 @@ async fn a_run_cannot_be_reached_through_a_namespace_that_shares_its_slot() {
     start_activity(&api, INTRUDER, &owned.activity_id).await;
     intrude(&api, &owned).await;
     signal_from_a_workflow(&api, &owned).await;
-    assert_eq!(owners_view(&api, &owned).await, before);
-
-    assert!(cluster.node(1).stop().await.success());
-    assert!(strip_namespace_ids(&mut cluster) >= 3, "run heads record their namespace");
-    cluster.start_all();
-    cluster.wait_healthy().await;
-    let api = Api::new(&cluster.addresses());
-    intrude(&api, &owned).await;
     assert_eq!(owners_view(&api, &owned).await, before);
     super::assert_success(&cluster.command(1, "visibility", &["verify"]));
 }
@@ -509,15 +499,6 @@ async fn owners_view(api: &Api, owned: &Owned) -> (Vec<HistoryEvent>, i64) {
         }
     );
     (events, described.expect("the owner reads its activity").info.unwrap_or_default().state_transition_count)
-}
-
-/// Rewrites a stopped node's runs in the older format, which did not record the namespace. Returns how many changed.
-fn strip_namespace_ids(cluster: &mut Cluster) -> usize {
-    rewrite_rows(cluster, |key, value| {
-        let Key::Run { row: RunRow::Head, .. } = key else { return None };
-        let head = record::Head::decode(value).expect("a head");
-        (!head.namespace_id.is_empty()).then(|| record::Head { namespace_id: String::new(), ..head }.encode_to_vec())
-    })
 }
 
 // ---------------------------------------------------------------- shared with quarantine.rs

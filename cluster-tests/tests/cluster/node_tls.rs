@@ -173,9 +173,8 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plaintext_cluster_at_level_zero_turns_tls_on_and_off() {
+async fn a_plaintext_cluster_turns_tls_on_and_off() {
     let mut cluster = three_nodes("node-tls-convert");
-    set_flags(&mut cluster, "--feature-level-max=0");
     cluster.start_all();
     wait_members(&cluster, 3, "off").await;
     wait_cli_error(&cluster, 1, &["token", "create"], "does not use node TLS").await;
@@ -188,7 +187,6 @@ async fn a_plaintext_cluster_at_level_zero_turns_tls_on_and_off() {
     let nodes = wait_members(&cluster, 3, "built-in").await;
     assert!(nodes.iter().all(|node| node["cas"] == nodes[0]["cas"]));
     api.describe("before").await.expect("the workflow is still there");
-    wait_cli_error(&cluster, 1, &["ca", "rotate"], "needs feature level 1").await;
 
     // Once all members have a key, the CA is no longer given out for an unused node id.
     let (address, stolen) = (cluster.node(1).location.internal.clone(), Stolen::from(cluster.node(1)));

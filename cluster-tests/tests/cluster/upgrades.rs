@@ -1,4 +1,4 @@
-//! Rolling upgrades, rollbacks and `cluster upgrade`, with `--feature-level-max 0` standing in for an older version.
+//! Rolling upgrades, rollbacks and `cluster upgrade`, with `--feature-level-max 1` standing in for an older version.
 //!
 //! `restarts.rs` repeats the procedure with two real versions.
 
@@ -10,14 +10,13 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape::metric;
 use bristlecone_cluster_tests::{Cluster, Node, until};
-use bristlecone_proto::FEATURE_LEVEL_MAX as NEW;
+use bristlecone_proto::{FEATURE_LEVEL_MAX as NEW, FEATURE_LEVEL_MIN as OLD};
 use bristlecone_storage::state::keys::META_SLOT;
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 use serde_json::Value;
 
 use super::{assert_success, json, stdout, wait_cli_done, wait_cli_error, wait_cli_success};
 
-const OLD: u32 = 0;
 const FINALIZE: &[&str] = &["upgrade", "finalize"];
 /// Enough workflows to reach every shard.
 const WORKFLOWS: usize = 30;
@@ -32,14 +31,14 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     }
     cluster.start_all();
     cluster.wait_healthy().await;
-    assert!(stdout(&wait_cli_success(&cluster, 1, FINALIZE).await).contains("already at feature level 0"));
+    assert!(stdout(&wait_cli_success(&cluster, 1, FINALIZE).await).contains("already at feature level 1"));
     start_workflows(&cluster, "old").await;
 
     // The answer is the same from an old node and from a new one.
     restart(&mut cluster, 1, NEW).await;
     restart(&mut cluster, 2, NEW).await;
     for number in [1, 3] {
-        wait_cli_error(&cluster, number, FINALIZE, "(n3) supports only feature level 0").await;
+        wait_cli_error(&cluster, number, FINALIZE, "(n3) supports only feature level 1").await;
     }
     until("a blocked upgrade", RECOVERY_TIMEOUT, || async {
         let output = cluster.cli(1, &["upgrade", "status"]);
@@ -56,7 +55,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     cluster.node(3).kill();
     wait_cli_error(&cluster, 1, FINALIZE, "(n3) does not respond").await;
     restart(&mut cluster, 3, OLD).await;
-    wait_cli_error(&cluster, 1, FINALIZE, "(n3) supports only feature level 0").await;
+    wait_cli_error(&cluster, 1, FINALIZE, "(n3) supports only feature level 1").await;
     restart(&mut cluster, 3, NEW).await;
 
     // A new node joins at the old level. Once it is lost, it prevents finalizing until it is removed.
@@ -83,7 +82,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     assert!(stdout(&wait_cli_success(&cluster, 1, FINALIZE).await).contains("already at feature level"));
     assert_refused(cluster.node(3), &format!("data is at feature level {NEW}")).await;
     cluster.replace(lost);
-    assert_refused(cluster.node(lost), "the joining node supports only feature level 0").await;
+    assert_refused(cluster.node(lost), "the joining node supports only feature level 1").await;
 
     // With the identity file of the old level, its peers or its replicas stop it. The new version repairs the file.
     fs::write(&identity, old_identity).expect("writable");
@@ -184,7 +183,7 @@ async fn wait_group_levels(cluster: &Cluster, level: u32) {
 /// Waits for the gauges of a node whose upgrade is finalized.
 async fn wait_gauges(port: u16) {
     let meta_group = r#"raft_feature_level{group="1"}"#;
-    let gauges = [("cluster_feature_level", NEW), ("node_feature_level_min", 0), ("node_feature_level_max", NEW)];
+    let gauges = [("cluster_feature_level", NEW), ("node_feature_level_min", OLD), ("node_feature_level_max", NEW)];
     for (name, level) in gauges.into_iter().chain([(meta_group, NEW)]) {
         until(name, RECOVERY_TIMEOUT, || async {
             let value = metric(port, name).await;

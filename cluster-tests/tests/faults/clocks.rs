@@ -40,7 +40,7 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f13_clock_skew() {
+async fn clock_skew() {
     let (mut harness, skews) = Harness::preloaded("clocks", ClockSkew::install).await;
     let rounds = rounds(1);
     for round in 0..rounds {
@@ -79,5 +79,5 @@ async fn f13_clock_skew() {
         harness.recover().await;
     }
     harness.remarks.push(format!("none of {} timers was early", rounds * TIMERS));
-    harness.finish("F-13 a clock is an hour off, then jumps", rounds).await;
+    harness.finish("a clock is an hour off, then jumps", rounds).await;
 }

@@ -35,7 +35,7 @@ fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f11_torn_write_at_end_of_log() {
+async fn torn_write_at_end_of_log() {
     let rounds = rounds(3);
     let (mut harness, faults) = Harness::preloaded("torn", TornWrite::install).await;
     for round in 0..rounds {
@@ -53,11 +53,11 @@ async fn f11_torn_write_at_end_of_log() {
         assert_eq!(now, discarded + 1, "the node found no torn batch");
         harness.record_outage(&led);
     }
-    harness.finish("F-11 a torn write at the end of the log", rounds).await;
+    harness.finish("a torn write at the end of the log", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f12_bit_flip_in_log_or_table() {
+async fn bit_flip_in_log_or_table() {
     let rounds = rounds(2);
     let mut harness = Harness::start("flips").await;
     for round in 0..rounds {
@@ -89,7 +89,7 @@ async fn f12_bit_flip_in_log_or_table() {
             harness.recover().await;
         }
     }
-    harness.finish("F-12 a bit flip in the log or a table, all detected", rounds).await;
+    harness.finish("a bit flip in the log or a table, all detected", rounds).await;
 }
 
 /// Flips a random bit in the first `bytes` bytes of `file`, and returns its position.

@@ -23,7 +23,7 @@ const PAUSES: [Duration; 5] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f1_each_node_is_killed_in_turn() {
+async fn each_node_is_killed_in_turn() {
     let kills = rounds(3);
     let mut harness = Harness::start("kills").await;
     for kill in 0..kills {
@@ -41,11 +41,11 @@ async fn f1_each_node_is_killed_in_turn() {
     let warnings = harness.cluster.node(1).log().matches(" WARN ").count();
     assert!(warnings < kills * WARNINGS_MAX, "{warnings} warnings: a dead node floods its peers' logs");
     harness.target_outage(FAILOVER_TARGET);
-    harness.finish("F-1 kill -9 of a leader", kills).await;
+    harness.finish("kill -9 of a leader", kills).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f2_all_nodes_are_killed() {
+async fn all_nodes_are_killed() {
     let rounds = rounds(2);
     let mut harness = Harness::start("blackout").await;
     harness.open_workflows(OPEN).await;
@@ -60,11 +60,11 @@ async fn f2_all_nodes_are_killed() {
     }
     harness.assert_open(OPEN).await;
     harness.target_outage(Duration::from_secs(5));
-    harness.finish("F-2 kill -9 of all nodes, with 10,000 open workflows", rounds).await;
+    harness.finish("kill -9 of all nodes, with 10,000 open workflows", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f4_a_leader_hangs() {
+async fn a_leader_hangs() {
     let rounds = rounds(1);
     let mut harness = Harness::start("hang").await;
     for (round, length) in (0..rounds).zip(PAUSES.into_iter().cycle()) {
@@ -92,5 +92,5 @@ async fn f4_a_leader_hangs() {
         harness.recover().await;
     }
     harness.target_outage(FAILOVER_TARGET);
-    harness.finish("F-4 SIGSTOP of a leader", rounds).await;
+    harness.finish("SIGSTOP of a leader", rounds).await;
 }

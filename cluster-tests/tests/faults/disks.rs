@@ -21,7 +21,7 @@ const RECOVERY_TARGET: Duration = Duration::from_secs(10);
 
 /// Rounds alternate between filling one disk and all three.
 #[tokio::test(flavor = "multi_thread")]
-async fn f9_disks_fill_up() {
+async fn disks_fill_up() {
     let mut harness = Harness::on_machines("full").await;
     Api::new(&harness.cluster.addresses())
         .start("before", "W", "q", &(), "before")
@@ -68,7 +68,7 @@ async fn f9_disks_fill_up() {
     }
     let slowest = harness.times.percentile("time until starts succeed again", 100);
     harness.target(&format!("starts succeed again within {RECOVERY_TARGET:?}"), slowest < RECOVERY_TARGET);
-    harness.finish("F-9 full disks", rounds).await;
+    harness.finish("full disks", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

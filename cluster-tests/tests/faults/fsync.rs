@@ -14,7 +14,7 @@ const FILES: [&str; 4] = [".seg", ".seg", ".seg", ".sst"];
 const SYNCED_WITHIN: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f10_a_sync_fails_once() {
+async fn a_sync_fails_once() {
     let rounds = rounds(2);
     let (mut harness, faults) = Harness::preloaded("sync", SyncFault::install).await;
     for (round, file) in (0..rounds).zip(FILES.iter().cycle()) {
@@ -43,5 +43,5 @@ async fn f10_a_sync_fails_once() {
         harness.cluster.node(victim).start().expect("spawn the server");
         harness.recover().await;
     }
-    harness.finish("F-10 a sync fails once", rounds).await;
+    harness.finish("a sync fails once", rounds).await;
 }

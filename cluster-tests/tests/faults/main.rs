@@ -3,7 +3,7 @@
 //! Every test checks that load flows before, during and after the fault, that no acknowledged write is lost, that no
 //! workflow is stuck, that no read is stale, and that all replicas converge. It then prints its measurements.
 //!
-//! The `fN_` prefix is the test's number in `scripts/faults`. `BRISTLECONE_ROUNDS` sets the number of rounds.
+//! `BRISTLECONE_ROUNDS` sets the number of rounds.
 
 mod clocks;
 mod corruption;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{Harness, SETTLE_TIMEOUT, rounds};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f16_a_node_is_replaced_with_an_empty_disk() {
+async fn a_node_is_replaced_with_an_empty_disk() {
     let rounds = rounds(1);
     let mut harness = Harness::start("replaced").await;
     for round in 0..rounds {
@@ -29,11 +29,11 @@ async fn f16_a_node_is_replaced_with_an_empty_disk() {
         harness.recover().await;
         assert!(harness.cluster.id_of(victim).await > lost, "node ids are never reused");
     }
-    harness.finish("F-16 an empty disk", rounds).await;
+    harness.finish("an empty disk", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f17_drain_and_stop_fail_no_request() {
+async fn drain_and_stop_fail_no_request() {
     let rounds = rounds(1);
     let mut harness = Harness::start("drained").await;
     let shards = harness.shards().await;
@@ -63,7 +63,7 @@ async fn f17_drain_and_stop_fail_no_request() {
         clients.finish().await;
         harness.record_outage(&shards);
     }
-    harness.finish("F-17 drained and stopped", rounds).await;
+    harness.finish("drained and stopped", rounds).await;
 }
 
 /// Clients that never retry.

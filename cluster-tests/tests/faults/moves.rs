@@ -12,7 +12,7 @@ use super::{BASELINE, Harness, SETTLE_TIMEOUT, percentile, rounds};
 
 /// In each round, two nodes join. Then one of them and one of the older nodes leave, so the round also replaces a node.
 #[tokio::test(flavor = "multi_thread")]
-async fn f18_two_nodes_join_and_two_leave() {
+async fn two_nodes_join_and_two_leave() {
     let rounds = rounds(1);
     let mut harness = Harness::start("five").await;
     let before = harness.measure_throughput(BASELINE).await;
@@ -32,12 +32,12 @@ async fn f18_two_nodes_join_and_two_leave() {
     let p99 = percentile(&harness.probes.take_latencies(), 99);
     harness.remarks.push(format!("before: {before}; p99 during the moves {p99:.1?}"));
     harness.target("p99 under three times the baseline", p99 < 3 * before.p99);
-    harness.finish("F-18 from three nodes to five, and back", rounds).await;
+    harness.finish("from three nodes to five, and back", rounds).await;
 }
 
 /// Each round has two crashes: one while a node joins, and one while it leaves.
 #[tokio::test(flavor = "multi_thread")]
-async fn f26_leaders_crash_while_shards_move() {
+async fn leaders_crash_while_shards_move() {
     let rounds = rounds(1);
     let mut harness = Harness::start("moves").await;
     for round in 0..rounds {
@@ -61,7 +61,7 @@ async fn f26_leaders_crash_while_shards_move() {
         if replicas_follow_map(&status) { Ok(()) } else { Err(status) }
     })
     .await;
-    harness.finish("F-26 the meta or shard leader crashes while a shard moves", rounds).await;
+    harness.finish("the meta or shard leader crashes while a shard moves", rounds).await;
 }
 
 async fn kill_during_move(harness: &mut Harness, of_metadata: bool) {

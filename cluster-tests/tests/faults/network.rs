@@ -33,7 +33,7 @@ const DELAY_MS_MAX: u32 = 20;
 const LOSSY_DURATION: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f6_leader_is_partitioned() {
+async fn leader_is_partitioned() {
     let mut harness = Harness::on_machines("cut").await;
     let rounds = rounds(1);
     for round in 0..rounds {
@@ -86,11 +86,11 @@ async fn f6_leader_is_partitioned() {
             assert_eq!(signals.count(), 1);
         }
     }
-    harness.finish("F-6 a leader is partitioned", rounds).await;
+    harness.finish("a leader is partitioned", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f5_leader_cannot_send() {
+async fn leader_cannot_send() {
     let mut harness = Harness::on_machines("mute").await;
     let mut changes = 0;
     let rounds = rounds(1);
@@ -121,7 +121,7 @@ async fn f5_leader_cannot_send() {
     harness.remarks.push(format!("a group advanced at most {changes} terms while a node was muted"));
     assert!(changes <= LEADER_CHANGES_MAX, "a group advanced {changes} terms in one round");
     harness.target_outage(FAILOVER_TARGET);
-    harness.finish("F-5 a leader can receive but not send", rounds).await;
+    harness.finish("a leader can receive but not send", rounds).await;
 }
 
 /// Formats the throughput of the open-loop load. Closed-loop throughput would only reflect latency.
@@ -133,7 +133,7 @@ fn format_open_loop(before: f64, during: f64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f7_flapping_partition() {
+async fn flapping_partition() {
     let mut harness = Harness::on_machines("flaps").await;
     let rounds = rounds(3);
     let offer = harness.load.offer(OFFERED);
@@ -173,11 +173,11 @@ async fn f7_flapping_partition() {
     assert!(during > 0.0, "no workflow completed");
     harness.target("progress in every connected phase", idle == 0);
     harness.target("at least half of the baseline throughput", offered * 2.0 >= offered_before);
-    harness.finish("F-7 a flapping partition", rounds).await;
+    harness.finish("a flapping partition", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f14_packet_loss_duplication_and_delay() {
+async fn packet_loss_duplication_and_delay() {
     let mut harness = Harness::on_machines("rough").await;
     let rounds = rounds(1);
     let offer = harness.load.offer(OFFERED);
@@ -202,5 +202,5 @@ async fn f14_packet_loss_duplication_and_delay() {
     harness.remarks.push(format_open_loop(offered_before, offered));
     assert!(elections <= 1, "{elections} elections");
     harness.target("at least half of the baseline throughput", offered * 2.0 >= offered_before);
-    harness.finish("F-14 5 % packet loss, 1 % duplication, up to 20 ms delay", rounds).await;
+    harness.finish("5 % packet loss, 1 % duplication, up to 20 ms delay", rounds).await;
 }

@@ -134,7 +134,7 @@ async fn open_loop(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Dura
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f19_tenfold_overload() {
+async fn tenfold_overload() {
     let rounds = rounds(1);
     let mut cluster = three_nodes("overload");
     for number in cluster.numbers() {
@@ -186,7 +186,7 @@ async fn f19_tenfold_overload() {
     let peaks: Vec<u64> = harness.cluster.running_nodes().filter_map(|node| node.peak_memory()).collect();
     assert!(peaks.len() == 3 && peaks.iter().all(|peak| *peak < MEMORY_LIMIT_MIB), "peaks of {peaks:?} MiB");
     harness.remarks.push(format!("all {} acknowledged starts were found; peaks of {peaks:?} MiB", acknowledged.len()));
-    harness.finish("F-19 tenfold overload", rounds).await;
+    harness.finish("tenfold overload", rounds).await;
     // Assert these last, so that a failure still prints the measurements.
     assert_eq!(unavailable.first(), None, "load is shed with RESOURCE_EXHAUSTED, not UNAVAILABLE");
     assert_eq!(elections, 0, "overload causes no election");

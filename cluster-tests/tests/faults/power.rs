@@ -8,7 +8,7 @@ use super::{Harness, SETTLE_TIMEOUT, rounds};
 const FLOOD: usize = 20_000;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f3_power_failure_on_all_nodes() {
+async fn power_failure_on_all_nodes() {
     let mut harness = Harness::on_machines("power").await;
     let rounds = rounds(2);
     let flood = Flood::start(&harness.cluster.addresses());
@@ -23,13 +23,13 @@ async fn f3_power_failure_on_all_nodes() {
     }
     let signals = flood.finish(&harness.cluster.addresses()).await;
     harness.remarks.push(format!("{signals} flood signals, each recorded once"));
-    harness.finish("F-3 power failure on all nodes", rounds).await;
+    harness.finish("power failure on all nodes", rounds).await;
 }
 
 /// A leader that loses power may lose entries that it has already replicated. If it resumed leading in the same term,
 /// it would write different entries with the same log ids.
 #[tokio::test(flavor = "multi_thread")]
-async fn f27_leader_loses_power_and_restarts_immediately() {
+async fn leader_loses_power_and_restarts_immediately() {
     let mut harness = Harness::on_machines("blink").await;
     let rounds = rounds(2);
     for round in 0..rounds {
@@ -44,5 +44,5 @@ async fn f27_leader_loses_power_and_restarts_immediately() {
         assert!(led.iter().all(|group| after[group] > before[group]), "a shard of {led:?} kept its term: {after:?}");
         harness.recover().await;
     }
-    harness.finish("F-27 power failure and immediate restart of a leader", rounds).await;
+    harness.finish("power failure and immediate restart of a leader", rounds).await;
 }

@@ -26,7 +26,7 @@ async fn relays(cluster: &Cluster, repeat: bool) -> Vec<Relay> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f15_duplicated_and_reordered_requests() {
+async fn duplicated_and_reordered_requests() {
     let rounds = rounds(1);
     let cluster = three_nodes("twice");
     let relays = relays(&cluster, true).await;
@@ -40,11 +40,11 @@ async fn f15_duplicated_and_reordered_requests() {
     let copies: u64 = relays.iter().map(Relay::copies).sum();
     harness.remarks.push(format!("{signals} flood signals, each recorded once; {copies} duplicated requests"));
     assert!(copies > 100, "too few requests were duplicated");
-    harness.finish("F-15 duplicated and reordered requests", rounds).await;
+    harness.finish("duplicated and reordered requests", rounds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f21_a_worker_hangs_beyond_its_timeouts() {
+async fn a_worker_hangs_beyond_its_timeouts() {
     let rounds = rounds(1);
     let cluster = three_nodes("late");
     let relay = Relay::start(&[cluster.address(3)], false).await;
@@ -68,5 +68,5 @@ async fn f21_a_worker_hangs_beyond_its_timeouts() {
         "one of two workers hung for {PAUSE:?} per round; {} late completions were rejected, none counted twice",
         relay.rejected_completions()
     ));
-    harness.finish("F-21 a worker that completes too late", rounds).await;
+    harness.finish("a worker that completes too late", rounds).await;
 }

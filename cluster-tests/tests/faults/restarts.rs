@@ -42,7 +42,7 @@ async fn start_due(api: &Api, round: usize, due: Instant) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f22_a_restart_with_many_open_workflows() {
+async fn a_restart_with_many_open_workflows() {
     let rounds = rounds(1);
     let mut harness = Harness::start("restart").await;
     let open = if is_full() { OPEN_FULL } else { OPEN_SHORT };
@@ -76,5 +76,5 @@ async fn f22_a_restart_with_many_open_workflows() {
     let (serving, fired) = (longest("time until serving"), longest("time until all overdue timers fired"));
     harness.target("serving in 10 s, all fired in 30 s", serving < 10 && fired < 30);
     harness.remarks.push(format!("{due_meanwhile} timers came due during the outage; at most {memory} MiB per node"));
-    harness.finish(&format!("F-22 a restart with {open} open workflows"), rounds).await;
+    harness.finish(&format!("a restart with {open} open workflows"), rounds).await;
 }

@@ -41,7 +41,7 @@ const FAULTS: [Fault; 10] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f25_random_fault_sequence() {
+async fn random_fault_sequence() {
     let mut harness = Harness::on_machines("sequence").await;
     let rounds = rounds(4);
     let mut drawn = [0; FAULTS.len()];
@@ -111,5 +111,5 @@ async fn f25_random_fault_sequence() {
     assert!(last < first + GROWTH_MIB_MAX, "a node grew from {first} to {last} MiB");
     let drawn: Vec<String> = FAULTS.iter().zip(drawn).map(|(fault, times)| format!("{fault:?} {times}")).collect();
     harness.remarks.push(format!("{}; node memory {first} MiB at the start, {last} MiB at the end", drawn.join(", ")));
-    harness.finish("F-25 a random sequence of faults", rounds).await;
+    harness.finish("a random sequence of faults", rounds).await;
 }

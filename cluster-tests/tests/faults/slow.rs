@@ -20,16 +20,16 @@ const BYTES_PER_SECOND: u32 = 1 << 20;
 const CPU_PERCENT: u32 = 5;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f8_a_disk_is_slow() {
+async fn a_disk_is_slow() {
     let harness = Harness::on_machines("slow-disk").await;
     let limit = |node: &Node| Limit::writes(&node.disk().dir, WRITES_PER_SECOND, BYTES_PER_SECOND);
-    slowed(harness, "F-8 a slow disk", limit, DISK_SETTLES).await;
+    slowed(harness, "a slow disk", limit, DISK_SETTLES).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f24_a_node_is_starved() {
+async fn a_node_is_starved() {
     let limit = |_: &Node| Limit::cpu(CPU_PERCENT);
-    slowed(Harness::start("starved").await, "F-24 a node with 5 % of a core", limit, CPU_SETTLES).await;
+    slowed(Harness::start("starved").await, "a node with 5 % of a core", limit, CPU_SETTLES).await;
 }
 
 /// Throttles one node per round, and measures latency before the fault and after the cluster has adapted.

@@ -75,7 +75,7 @@ async fn end_snapshots(harness: &mut Harness, victim: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn f20_snapshot_transfer_is_interrupted_twice() {
+async fn snapshot_transfer_is_interrupted_twice() {
     let mut harness = start_with_large_state("snapshot").await;
     let rounds = rounds(1);
     for round in 0..rounds {
@@ -108,12 +108,12 @@ async fn f20_snapshot_transfer_is_interrupted_twice() {
     let p99 = |what| harness.times.percentile(what, 50);
     let is_met = p99("signal p99 during the transfer") < p99("signal p99 before").mul_f64(1.5);
     harness.target("p99 under 1.5 times the baseline", is_met);
-    harness.finish("F-20 a snapshot transfer is interrupted twice", rounds).await;
+    harness.finish("a snapshot transfer is interrupted twice", rounds).await;
 }
 
 /// The bit flips on the receiver's disk, after the transfer's checksums have been verified.
 #[tokio::test(flavor = "multi_thread")]
-async fn f12_bit_flip_in_snapshot() {
+async fn bit_flip_in_snapshot() {
     let mut harness = start_with_large_state("snapshot-flips").await;
     let rounds = rounds(1);
     for round in 0..rounds {
@@ -131,5 +131,5 @@ async fn f12_bit_flip_in_snapshot() {
         node.start().expect("spawn the server");
         end_snapshots(&mut harness, victim).await;
     }
-    harness.finish("F-12 a bit flip in a snapshot, all detected", rounds).await;
+    harness.finish("a bit flip in a snapshot, all detected", rounds).await;
 }

@@ -14,5 +14,6 @@ mod api {
 
 pub use api::{google, nexusannotations, temporal};
 
-/// Encoded `FileDescriptorSet` of the API that is served. It has no options, so `src/http/routes.txt` lists the routes.
+/// Encoded `FileDescriptorSet` of the API that is served. It has no options, so `src/api/http/routes.txt` lists the
+/// routes.
 pub const API_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/api_descriptors.bin"));

@@ -12,3 +12,11 @@ pub mod record {
     #![allow(clippy::all, clippy::pedantic, missing_docs, rustdoc::all)]
     include!(concat!(env!("OUT_DIR"), "/bristlecone.raft.v1.rs"));
 }
+
+impl record::GroupStatus {
+    /// Returns whether the reporting replica has lost entries that it had acknowledged, and so does not vote.
+    pub fn is_suspended(&self) -> bool {
+        // The second name is that of nodes that end at feature level 1.
+        matches!(self.role.as_str(), "suspended" | "quarantined")
+    }
+}

@@ -114,7 +114,7 @@ async fn resets_a_log_that_is_behind_the_rows() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quarantines_a_replica_that_lost_acknowledged_entries() {
+async fn suspends_a_replica_that_lost_acknowledged_entries() {
     let mut cluster = Cluster::of_three(25).await;
     let mut shard = cluster.lead(1).await;
     for number in 0..5u32 {
@@ -133,14 +133,14 @@ async fn quarantines_a_replica_that_lost_acknowledged_entries() {
     cluster.crash(victim);
     cluster.nodes.get_mut(&victim).expect("a node").vfs = old;
     cluster.start(victim).await;
-    cluster.until("a quarantine", |cluster| cluster.group(leader, 1).status().quarantined == [victim]).await;
-    cluster.until("the quarantine notice", |cluster| cluster.group(victim, 1).is_quarantined()).await;
+    cluster.until("a suspension", |cluster| cluster.group(leader, 1).status().suspended == [victim]).await;
+    cluster.until("the suspension notice", |cluster| cluster.group(victim, 1).is_suspended()).await;
     for number in 10..20u32 {
         shard.put(1, "a", &number.to_le_bytes()).await.expect("the leader still commits");
     }
     sleep(Duration::from_secs(5)).await;
     assert_eq!(cluster.group(leader, 1).status().role, "leader");
-    assert_eq!(cluster.group(victim, 1).status().role, "quarantined");
+    assert_eq!(cluster.group(victim, 1).status().role, "suspended");
     // Replacing the replica under a new node id restores the group.
     cluster.add_node(4).await;
     cluster.groups(4).create_empty(1).await.expect("created");

@@ -133,8 +133,8 @@ impl Run {
             }
         }
         self.cluster.assert_healthy();
-        let quarantined: Vec<_> = self.cluster.statuses(1).into_iter().flat_map(|s| s.quarantined).collect();
-        assert!(quarantined.is_empty(), "{quarantined:?}");
+        let suspended: Vec<_> = self.cluster.statuses(1).into_iter().flat_map(|s| s.suspended).collect();
+        assert!(suspended.is_empty(), "{suspended:?}");
     }
 }
 

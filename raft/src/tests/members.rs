@@ -78,7 +78,7 @@ async fn removed_replica_can_be_added_again() {
         shard.group.change_voters([1, 2, 3].into()).await.expect("voters");
         cluster.converge(1).await;
         assert_eq!(cluster.value(other, 1, "b"), Some(round.to_le_bytes().to_vec()));
-        assert!(shard.group.status().quarantined.is_empty());
+        assert!(shard.group.status().suspended.is_empty());
     }
     cluster.assert_healthy();
 }

@@ -7,7 +7,7 @@ mod elections;
 mod epochs;
 mod faults;
 mod feature_levels;
-mod holds;
+mod gate;
 mod members;
 mod mutated;
 mod network;

@@ -37,14 +37,14 @@ async fn a_follower_applies_many_entries_at_once_and_needs_no_heartbeat_for_the_
     }
     seen.dedup();
     assert!((2..WRITES / 4).contains(&(seen.len() as u64)), "{seen:?}");
-    sleep(cluster.config.standby_delay + cluster.config.commit_delay + 10 * MILLI).await;
+    sleep(cluster.config.deferral_delay + cluster.config.commit_delay + 10 * MILLI).await;
     for follower in followers {
         assert_eq!(cluster.group(follower, 1).applied(), shard.group.applied());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_follower_on_standby_takes_over_from_one_that_fails_or_slows_down() {
+async fn the_deferred_follower_takes_over_from_one_that_fails_or_slows_down() {
     for fails in [true, false] {
         let mut cluster = Cluster::of_three(73).await;
         let (mut shard, [fast, _]) = lead(&cluster).await;
@@ -57,7 +57,7 @@ async fn the_follower_on_standby_takes_over_from_one_that_fails_or_slows_down() 
         let began = Instant::now();
         shard.group.read_barrier().await.expect("a barrier");
         write(&mut shard, 1).await;
-        assert!(began.elapsed() < cluster.config.standby_delay * 2 + 10 * MILLI, "{:?}", began.elapsed());
+        assert!(began.elapsed() < cluster.config.deferral_delay * 2 + 10 * MILLI, "{:?}", began.elapsed());
         write(&mut shard, 50).await;
         let began = Instant::now();
         write(&mut shard, 50).await;
@@ -82,7 +82,7 @@ async fn only_the_first_of_repeated_stalls_delays_a_commit() {
         cluster.network.delay_responses(fast, MILLI);
     }
 
-    // Once the stalls have ended, the slower follower is on standby again.
+    // Once the stalls have ended, the slower follower is deferred again.
     sleep(Duration::from_secs(3)).await;
     let before = cluster.log(slow).stats().syncs;
     write(&mut shard, WRITES).await;
@@ -91,8 +91,8 @@ async fn only_the_first_of_repeated_stalls_delays_a_commit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transfer_does_not_wait_for_the_end_of_a_standby() {
-    let cluster = cluster_with(RaftConfig { standby_delay: 150 * MILLI, ..RaftConfig::default() }).await;
+async fn a_transfer_does_not_wait_for_the_end_of_a_deferral() {
+    let cluster = cluster_with(RaftConfig { deferral_delay: 150 * MILLI, ..RaftConfig::default() }).await;
     let (mut shard, [_, slow]) = lead(&cluster).await;
     write(&mut shard, 10).await;
     assert!(cluster.group(slow, 1).status().last_index < shard.group.applied());
@@ -102,7 +102,7 @@ async fn a_transfer_does_not_wait_for_the_end_of_a_standby() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_follower_on_standby_takes_over_from_one_that_is_removed() {
+async fn the_deferred_follower_takes_over_from_one_that_is_removed() {
     let cluster = Cluster::of_three(76).await;
     let (mut shard, [fast, slow]) = lead(&cluster).await;
     write(&mut shard, 10).await;
@@ -114,8 +114,8 @@ async fn the_follower_on_standby_takes_over_from_one_that_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_the_follower_on_standby_lacks_survives_the_leader() {
-    let mut cluster = cluster_with(RaftConfig { standby_delay: 150 * MILLI, ..RaftConfig::default() }).await;
+async fn a_write_that_the_deferred_follower_lacks_survives_the_leader() {
+    let mut cluster = cluster_with(RaftConfig { deferral_delay: 150 * MILLI, ..RaftConfig::default() }).await;
     let (mut shard, [_, slow]) = lead(&cluster).await;
     write(&mut shard, 10).await;
     let last = shard.put(1, "last", b"1").await.expect("a decision");

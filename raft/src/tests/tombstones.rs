@@ -88,7 +88,7 @@ async fn a_replica_that_lost_entries_neither_votes_nor_campaigns_without_them_af
     cluster.crash(victim);
     cluster.nodes.get_mut(&victim).expect("a node").vfs = older;
     cluster.start(victim).await;
-    cluster.until("a quarantine", |cluster| cluster.group(victim, 1).is_quarantined()).await;
+    cluster.until("a suspension", |cluster| cluster.group(victim, 1).is_suspended()).await;
     sleep(Duration::from_secs(1)).await;
 
     drop(shard);

@@ -1,4 +1,5 @@
-# Prometheus alert rules for Bristlecone. See docs/monitoring.md, and docs/runbook.md for the response to each alert.
+# Prometheus alert rules for Bristlecone. See docs/operate/monitoring.md.
+# See docs/operate/runbook.md for the response to each alert.
 #
 # Scrape each cluster as its own job, with "bristlecone" in its name. For other names, replace the `job` matcher
 # throughout. The Helm chart does that, and also replaces the start of each `runbook_url`.
@@ -17,7 +18,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No node can be scraped.
-          runbook_url: docs/runbook.md#bristleconedown
+          runbook_url: docs/operate/runbook.md#bristleconedown
 
       - alert: BristleconeQuorumLost
         expr: min by (job) (cluster_quorum_lost{job=~".*bristlecone.*"}) == 1
@@ -25,7 +26,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No node sees a quorum for every group.
-          runbook_url: docs/runbook.md#bristleconequorumlost
+          runbook_url: docs/operate/runbook.md#bristleconequorumlost
 
       - alert: BristleconeNoLeader
         expr: |
@@ -35,7 +36,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Group {{ $labels.group }} has a quorum, but no leader."
-          runbook_url: docs/runbook.md#bristleconenoleader
+          runbook_url: docs/operate/runbook.md#bristleconenoleader
 
       - alert: BristleconeShardCannotCommit
         expr: max by (job) (shards_unable_to_commit{job=~".*bristlecone.*"}) > 0
@@ -43,7 +44,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A shard has a leader, but cannot commit.
-          runbook_url: docs/runbook.md#bristleconeshardcannotcommit
+          runbook_url: docs/operate/runbook.md#bristleconeshardcannotcommit
 
       # The first condition keeps a single failure on a quiet cluster from paging.
       - alert: BristleconeErrorRateHigh
@@ -55,7 +56,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: More than 5 % of the calls fail because of the server.
-          runbook_url: docs/runbook.md#bristleconeerrorratehigh
+          runbook_url: docs/operate/runbook.md#bristleconeerrorratehigh
 
       - alert: BristleconeHeld
         expr: max by (job) (cluster_held{job=~".*bristlecone.*"}) == 1
@@ -63,7 +64,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A held cluster runs no workflows until it is resumed.
-          runbook_url: docs/runbook.md#bristleconeheld
+          runbook_url: docs/operate/runbook.md#bristleconeheld
 
       # --- Nodes and replication
 
@@ -74,7 +75,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.peer }} ({{ $labels.peer_name }}) is down."
-          runbook_url: docs/runbook.md#bristleconenodedown
+          runbook_url: docs/operate/runbook.md#bristleconenodedown
 
       # Each node has its own timer, so the restarts of a rolling restart do not add up.
       - alert: BristleconeNoRedundancy
@@ -85,7 +86,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Node {{ $labels.peer }} ({{ $labels.peer_name }}) is down, and the next failure is an outage."
-          runbook_url: docs/runbook.md#bristleconenoredundancy
+          runbook_url: docs/operate/runbook.md#bristleconenoredundancy
 
       - alert: BristleconeUnderReplicated
         expr: max by (job) (cluster_under_replicated_groups{job=~".*bristlecone.*"}) > 0
@@ -93,7 +94,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A group has fewer live replicas than the replication factor.
-          runbook_url: docs/runbook.md#bristleconeunderreplicated
+          runbook_url: docs/operate/runbook.md#bristleconeunderreplicated
 
       - alert: BristleconeNodeCutOff
         expr: |
@@ -103,7 +104,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot reach a quorum, but other nodes can."
-          runbook_url: docs/runbook.md#bristleconenodecutoff
+          runbook_url: docs/operate/runbook.md#bristleconenodecutoff
 
       - alert: BristleconeNodeNotScraped
         expr: |
@@ -113,7 +114,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped, although all members are up."
-          runbook_url: docs/runbook.md#bristleconenodenotscraped
+          runbook_url: docs/operate/runbook.md#bristleconenodenotscraped
 
       - alert: BristleconeNodeNotReady
         expr: |
@@ -123,14 +124,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} runs, but is not ready."
-          runbook_url: docs/runbook.md#bristleconenodenotready
+          runbook_url: docs/operate/runbook.md#bristleconenodenotready
 
       - alert: BristleconeNodeRestarting
         expr: changes(process_start_time_seconds{job=~".*bristlecone.*"}[30m]) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} restarted {{ $value }} times in 30 minutes."
-          runbook_url: docs/runbook.md#bristleconenoderestarting
+          runbook_url: docs/operate/runbook.md#bristleconenoderestarting
 
       - alert: BristleconeReplicaLagging
         expr: |
@@ -140,7 +141,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.peer }} is up, but {{ $value }} log entries behind."
-          runbook_url: docs/runbook.md#bristleconereplicalagging
+          runbook_url: docs/operate/runbook.md#bristleconereplicalagging
 
       - alert: BristleconeMoveStuck
         expr: max by (job) (cluster_moves_stuck{job=~".*bristlecone.*"}) > 0
@@ -148,7 +149,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} moves of replicas are making no progress."
-          runbook_url: docs/runbook.md#bristleconemovestuck
+          runbook_url: docs/operate/runbook.md#bristleconemovestuck
 
       # A rolling restart moves leaders more often the larger the cluster is, so no threshold can exclude it.
       - alert: BristleconeLeaderChangesFrequent
@@ -159,7 +160,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Leadership keeps moving, although no node has restarted.
-          runbook_url: docs/runbook.md#bristleconeleaderchangesfrequent
+          runbook_url: docs/operate/runbook.md#bristleconeleaderchangesfrequent
 
       - alert: BristleconeClockOffset
         expr: abs(clock_offset_seconds{job=~".*bristlecone.*"}) > 0.25
@@ -167,7 +168,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#bristleconeclockoffset
+          runbook_url: docs/operate/runbook.md#bristleconeclockoffset
 
       - alert: BristleconeNodeStalled
         expr: node_stalled{job=~".*bristlecone.*"} == 1
@@ -175,7 +176,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} declines leadership, because it lacks CPU or disk time."
-          runbook_url: docs/runbook.md#bristleconenodestalled
+          runbook_url: docs/operate/runbook.md#bristleconenodestalled
 
       # --- Latency and load
 
@@ -187,7 +188,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A tenth of the commits take longer than {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#bristleconecommitsslow
+          runbook_url: docs/operate/runbook.md#bristleconecommitsslow
 
       - alert: BristleconeOverloaded
         expr: sum by (job) (rate(service_starts_shed{job=~".*bristlecone.*"}[2m])) > 0
@@ -195,7 +196,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster keeps rejecting new workflows.
-          runbook_url: docs/runbook.md#bristleconeoverloaded
+          runbook_url: docs/operate/runbook.md#bristleconeoverloaded
 
       - alert: BristleconeTimersLate
         expr: |
@@ -205,7 +206,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A tenth of the timers fire more than {{ $value | humanizeDuration }} late."
-          runbook_url: docs/runbook.md#bristleconetimerslate
+          runbook_url: docs/operate/runbook.md#bristleconetimerslate
 
       - alert: BristleconeTasksWaiting
         expr: max by (job, namespace, taskqueue) (approximate_backlog_age_seconds{job=~".*bristlecone.*"}) > 600
@@ -213,7 +214,7 @@ groups:
         labels: {severity: warning, temporal_namespace: "{{ $labels.namespace }}"}
         annotations:
           summary: "Tasks have waited on {{ $labels.taskqueue }} for {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#bristleconetaskswaiting
+          runbook_url: docs/operate/runbook.md#bristleconetaskswaiting
 
       - alert: BristleconeWorkflowsQuarantined
         expr: sum by (job) (quarantined_workflows{job=~".*bristlecone.*"}) > 0
@@ -221,7 +222,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} workflows are quarantined, and make no progress."
-          runbook_url: docs/runbook.md#bristleconeworkflowsquarantined
+          runbook_url: docs/operate/runbook.md#bristleconeworkflowsquarantined
 
       # --- Disk and memory
 
@@ -233,7 +234,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left."
-          runbook_url: docs/runbook.md#bristleconediskalmostfull
+          runbook_url: docs/operate/runbook.md#bristleconediskalmostfull
 
       # An in-memory server has no capacity.
       - alert: BristleconeDiskHalfFull
@@ -244,7 +245,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no room for a second copy of its store."
-          runbook_url: docs/runbook.md#bristleconediskhalffull
+          runbook_url: docs/operate/runbook.md#bristleconediskhalffull
 
       - alert: BristleconeDiskSlow
         expr: |
@@ -254,7 +255,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A tenth of the syncs on {{ $labels.instance }} take over {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#bristleconediskslow
+          runbook_url: docs/operate/runbook.md#bristleconediskslow
 
       - alert: BristleconeWritesStalled
         expr: rate(storage_write_stall_seconds_total{job=~".*bristlecone.*"}[5m]) > 0.1
@@ -262,7 +263,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "RocksDB on {{ $labels.instance }} delays writes until compactions catch up."
-          runbook_url: docs/runbook.md#bristleconewritesstalled
+          runbook_url: docs/operate/runbook.md#bristleconewritesstalled
 
       # Shedding relieves the pressure for a moment, which must not reset the timer.
       - alert: BristleconeMemoryPressure
@@ -271,7 +272,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is close to its memory limit."
-          runbook_url: docs/runbook.md#bristleconememorypressure
+          runbook_url: docs/operate/runbook.md#bristleconememorypressure
 
       # --- Backups, archival and repair
 
@@ -281,14 +282,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Backups are behind their schedule.
-          runbook_url: docs/runbook.md#bristleconebackupoverdue
+          runbook_url: docs/operate/runbook.md#bristleconebackupoverdue
 
       - alert: BristleconeBackupGap
         expr: sum by (job) (increase(backup_gaps{job=~".*bristlecone.*"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: Continuous backup was interrupted, so some time has no restore points.
-          runbook_url: docs/runbook.md#bristleconebackupgap
+          runbook_url: docs/operate/runbook.md#bristleconebackupgap
 
       # A development server that keeps its data in memory reports no capacity.
       - alert: BristleconeBackupNotScheduled
@@ -299,14 +300,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster has no backup schedule.
-          runbook_url: docs/runbook.md#bristleconebackupnotscheduled
+          runbook_url: docs/operate/runbook.md#bristleconebackupnotscheduled
 
       - alert: BristleconeBackupDamaged
         expr: max by (job) (max_over_time(backup_damaged{job=~".*bristlecone.*"}[5m])) == 1
         labels: {severity: warning}
         annotations:
           summary: Some stored restore points cannot be restored.
-          runbook_url: docs/runbook.md#bristleconebackupdamaged
+          runbook_url: docs/operate/runbook.md#bristleconebackupdamaged
 
       - alert: BristleconeBackupUnverified
         expr: max by (job) (backup_verification_overdue{job=~".*bristlecone.*"}) == 1
@@ -314,7 +315,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The verification of backups is behind its schedule.
-          runbook_url: docs/runbook.md#bristleconebackupunverified
+          runbook_url: docs/operate/runbook.md#bristleconebackupunverified
 
       - alert: BristleconeBackupFailing
         expr: max by (job, step) (backup_failing{job=~".*bristlecone.*"}) == 1
@@ -322,14 +323,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The backup step {{ $labels.step }} keeps failing."
-          runbook_url: docs/runbook.md#bristleconebackupfailing
+          runbook_url: docs/operate/runbook.md#bristleconebackupfailing
 
       - alert: BristleconeBackupShared
         expr: max by (job) (max_over_time(backup_shared{job=~".*bristlecone.*"}[5m])) == 1
         labels: {severity: warning}
         annotations:
           summary: A copy of the cluster has written to the same backups.
-          runbook_url: docs/runbook.md#bristleconebackupshared
+          runbook_url: docs/operate/runbook.md#bristleconebackupshared
 
       - alert: BristleconeArchivalBehind
         expr: max by (job, namespace) (archival_oldest_age_seconds{job=~".*bristlecone.*"}) > 900
@@ -337,7 +338,7 @@ groups:
         labels: {severity: warning, temporal_namespace: "{{ $labels.namespace }}"}
         annotations:
           summary: "Archival of {{ $labels.namespace }} is {{ $value | humanizeDuration }} behind."
-          runbook_url: docs/runbook.md#bristleconearchivalbehind
+          runbook_url: docs/operate/runbook.md#bristleconearchivalbehind
 
       - alert: BristleconeReplicasDisputed
         expr: max by (job) (replica_check_disputed_groups{job=~".*bristlecone.*"}) > 0
@@ -345,7 +346,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Replicas differ, and no majority agrees, so none of them can be repaired.
-          runbook_url: docs/runbook.md#bristleconereplicasdisputed
+          runbook_url: docs/operate/runbook.md#bristleconereplicasdisputed
 
       - alert: BristleconeNodeRepaired
         expr: repairs_recent{job=~".*bristlecone.*"} > 0 or repair_in_progress{job=~".*bristlecone.*"} == 1
@@ -353,7 +354,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} had to repair its store."
-          runbook_url: docs/runbook.md#bristleconenoderepaired
+          runbook_url: docs/operate/runbook.md#bristleconenoderepaired
 
       # --- Certificates, configuration and audit
 
@@ -363,7 +364,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate of {{ $labels.instance }} should have been renewed."
-          runbook_url: docs/runbook.md#bristleconecertificateexpiring
+          runbook_url: docs/operate/runbook.md#bristleconecertificateexpiring
 
       - alert: BristleconeCertificateExpired
         expr: certificates_expired{job=~".*bristlecone.*"} > 0
@@ -371,7 +372,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A certificate of {{ $labels.instance }} has expired."
-          runbook_url: docs/runbook.md#bristleconecertificateexpired
+          runbook_url: docs/operate/runbook.md#bristleconecertificateexpired
 
       # A short-lived certificate is always close to its end, which is fine as long as it is being renewed.
       - alert: BristleconePeerCertificateExpiring
@@ -382,7 +383,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The node certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
-          runbook_url: docs/runbook.md#bristleconepeercertificateexpiring
+          runbook_url: docs/operate/runbook.md#bristleconepeercertificateexpiring
 
       - alert: BristleconeFileRejected
         expr: |
@@ -393,7 +394,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} rejected a changed file, and may not start with it."
-          runbook_url: docs/runbook.md#bristleconefilerejected
+          runbook_url: docs/operate/runbook.md#bristleconefilerejected
 
       - alert: BristleconeAuditRecordsLost
         expr: |
@@ -402,4 +403,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} lost audit records of administrative calls."
-          runbook_url: docs/runbook.md#bristleconeauditrecordslost
+          runbook_url: docs/operate/runbook.md#bristleconeauditrecordslost

@@ -1,7 +1,7 @@
 //! Deleting runs whose records share objects with those of other runs.
 
 use super::*;
-use crate::archive::names;
+use crate::names;
 
 /// Archives two runs of the workflow `w` and one of `other`, newest first. Two of the records are stored twice.
 async fn archived() -> (Fixture, [Run; 3]) {
@@ -49,7 +49,7 @@ async fn a_records_object_stays_if_its_replacement_cannot_be_read() {
     let old = fixture.blobs.objects();
     fixture.blobs.set_faults(move |call| {
         let is_new = call.name.ends_with(".records") && !old.contains_key(call.name);
-        (is_new && call.operation != crate::blob::Operation::Put).then_some(Fault::Deny)
+        (is_new && call.operation != bristlecone_objects::Operation::Put).then_some(Fault::Deny)
     });
     assert!(matches!(delete(&fixture, None).await, Err(Error::Corrupt { .. })));
     assert_eq!(listed(&fixture).await, runs);

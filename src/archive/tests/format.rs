@@ -1,19 +1,19 @@
 //! Pins the format, and feeds the decoders damaged objects.
 //!
 //! `golden.txt` has a key and the object in hexadecimal for each kind of object. They were encoded from
-//! `docs/archive-format.md` without this code. Never change them: archives with such objects exist.
+//! `docs/reference/formats.md` without this code. Never change them: archives with such objects exist.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bristlecone_objects::Object;
 use bristlecone_proto::archive::Batches;
 use bristlecone_proto::record::Namespace;
 use bytes::Bytes;
 
 use super::{Fixture, NEW_YEAR, SECOND, record, run};
-use crate::archive::object::{Builder, Layout, decode_block, slice};
-use crate::archive::{Archive, Description, Error, HistoryLocation, Result, Run, Verified, names};
-use crate::blob::Object;
+use crate::object::{Builder, Layout, decode_block, slice};
+use crate::{Archive, Description, Error, HistoryLocation, Result, Run, Verified, names};
 
 const CLOSE_TIME: i64 = NEW_YEAR + (13 * 3_600 + 90) * SECOND;
 

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bristlecone_proto::temporal::api::common::v1::{Memo, Payload};
+use bristlecone_query::Filter;
 
 use super::{Fixture, NEW_YEAR, SECOND, record, run};
-use crate::archive::names::{DAY, HOUR, MINUTE};
-use crate::archive::{Error, HistoryLocation, Record, Run, run_of};
-use crate::query::Filter;
+use crate::names::{DAY, HOUR, MINUTE};
+use crate::{Error, HistoryLocation, Record, Run, run_of};
 
 const AMPLE: Duration = Duration::from_secs(3_600);
 

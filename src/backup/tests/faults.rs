@@ -1,7 +1,8 @@
 //! Tests of reading and verifying objects that are missing, corrupt, foreign, late or duplicated.
 
+use bristlecone_objects::{Fault, Operation};
+
 use super::*;
-use crate::blob::{Fault, Operation};
 
 #[tokio::test]
 async fn every_needed_object_is_rejected_if_missing_corrupt_or_swapped() {

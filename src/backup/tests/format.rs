@@ -6,7 +6,7 @@ use ring::digest::{SHA256, digest};
 
 use super::*;
 
-/// Two backups that a separate implementation wrote by following `docs/backup-format.md`: one plain, and one
+/// Two backups that a separate implementation wrote by following `docs/reference/formats.md`: one plain, and one
 /// encrypted with a key of all zeros. Never change them. Every later version must still restore them.
 const GOLDEN: &str = include_str!("golden.txt");
 
@@ -33,7 +33,7 @@ fn every_truncation_bit_flip_and_renaming_is_corruption() {
     for keys in [None, Some(new_keys())] {
         let object = frame::seal("c/a", b"some content", keys.as_ref(), 1).unwrap();
         let is_corrupt =
-            |name, bytes: &[u8]| matches!(frame::open(name, bytes, keys.as_ref()), Err(Error::Corrupt { .. }));
+            |name, bytes: &[u8]| matches!(frame::open(name, bytes, keys.as_ref()), Err(frame::Error::Corrupt { .. }));
         assert_eq!(frame::open("c/a", &object, keys.as_ref()).unwrap(), "some content");
         assert!(is_corrupt("c/b", &object) && is_corrupt("d/a", &object));
         assert!(is_corrupt("c/a", &[&object[..], &[0]].concat()));
@@ -71,10 +71,10 @@ fn decompression_is_bounded_and_newer_formats_are_named() {
     let object = frame::seal("c/a", &vec![0; 1 << 20], None, 0).unwrap();
     for claimed in [10, (1 << 20) + 1, u32::MAX] {
         let forged = forge(&object, "c/a", |bytes| bytes[30..34].copy_from_slice(&claimed.to_le_bytes()));
-        assert!(matches!(frame::open("c/a", &forged, None), Err(Error::Corrupt { .. })), "{claimed}");
+        assert!(matches!(frame::open("c/a", &forged, None), Err(frame::Error::Corrupt { .. })), "{claimed}");
     }
     let newer = forge(&object, "c/a", |bytes| bytes[4] = 2);
-    assert!(matches!(frame::open("c/a", &newer, None), Err(Error::Unsupported { .. })));
+    assert!(matches!(frame::open("c/a", &newer, None), Err(frame::Error::Unsupported { .. })));
 }
 
 #[test]
@@ -86,10 +86,10 @@ fn key_errors_name_the_key_and_rotation_keeps_old_objects_readable() {
     assert!(frame::open("c/a", &object, Some(&both)).is_ok());
     for keys in [None, Some(&new)] {
         let error = frame::open("c/a", &object, keys).unwrap_err();
-        assert!(matches!(&error, Error::Key(text) if text.contains(&old.id().to_string())), "{error}");
+        assert!(matches!(&error, frame::Error::Key(text) if text.contains(&old.id().to_string())), "{error}");
     }
     let plain = frame::seal("c/a", b"content", None, 1).unwrap();
-    assert!(matches!(frame::open("c/a", &plain, Some(&both)), Err(Error::Key(_))));
+    assert!(matches!(frame::open("c/a", &plain, Some(&both)), Err(frame::Error::Key(_))));
 }
 
 #[test]

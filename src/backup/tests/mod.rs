@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use bristlecone_machine::time::timestamp;
+use bristlecone_objects::{Keys, frame};
+use bristlecone_objects::{ModelBlobs, Stores};
 use bristlecone_proto::backup::{Base, GroupBase, LogSegment, Point};
 use bristlecone_proto::raft::{self, Cursor, Extent, GroupState, LogId};
 use bristlecone_raft::{Replay, extent_keys};
@@ -24,7 +26,6 @@ use bytes::{BufMut, Bytes};
 use prost::Message;
 
 use super::*;
-use crate::blob::{ModelBlobs, Stores};
 
 const SECOND: UnixNanos = 1_000_000_000;
 const HOUR: UnixNanos = 3_600 * SECOND;

@@ -1,7 +1,8 @@
 //! Finding points by time and id.
 
+use bristlecone_objects::Operation;
+
 use super::*;
-use crate::blob::Operation;
 
 #[tokio::test]
 async fn points_are_found_across_hours_and_days_without_reading_any() {

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use bristlecone_objects::{Fault, Operation};
+
 use super::*;
-use crate::blob::{Fault, Operation};
 
 async fn prune(source: &Source, keep_hours: u64, dry_run: bool) -> Result<Pruned, Error> {
     let options = PruneOptions {

@@ -6,12 +6,12 @@ use anyhow::{Context, bail};
 use serde_json::json;
 
 use super::source::Source;
-use crate::cli::Outcome;
-use crate::cli::cluster::Output;
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// Name or id of the namespace.

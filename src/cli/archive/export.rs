@@ -8,17 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use bristlecone_archive as archive;
+use bristlecone_archive::{Archive, Run, Search};
+use bristlecone_base::{proto_json, stdio};
 use bristlecone_proto::temporal::api::history::v1::History;
+use bristlecone_query::Filter;
 use futures::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
 use super::source::{Namespace, Source};
-use crate::archive::{self, Archive, Run, Search};
-use crate::cli::Outcome;
-use crate::cli::output::print_line;
-use crate::query::Filter;
-use crate::{proto_json, stdio};
+use crate::Outcome;
+use crate::output::print_line;
 
 /// Each export holds one history in memory.
 const CONCURRENT_EXPORTS: usize = 8;
@@ -30,7 +31,7 @@ const RUNS_MAX: usize = 1_000_000;
 const NAME_CHARS_MAX: usize = 100;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// The namespace's name or id.

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
+use bristlecone_objects::BlobUri;
 use bristlecone_proto::admin::{NamespaceArchive, RelocateArchiveRequest};
 use serde_json::json;
 
-use crate::blob::BlobUri;
-use crate::cli::Outcome;
-use crate::cli::cluster::client::{Target, rpc_error};
-use crate::cli::cluster::{Output, table};
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::cluster::client::{Target, rpc_error};
+use crate::cluster::{Output, table};
+use crate::output::print_line;
 
 /// Every member tests the new URI of each namespace.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// The current URI. Paths below it are relocated too. It need not be reachable.
     #[arg(long, value_name = "URI")]
     from: String,

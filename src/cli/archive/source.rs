@@ -3,12 +3,11 @@
 use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
+use bristlecone_archive::Archive;
+use bristlecone_objects::{BlobUri, Keys, Store};
 use bristlecone_storage::runtime::Tasks;
 
-use crate::archive::Archive;
-use crate::backup::Keys;
-use crate::blob::{BlobUri, Store};
-use crate::cli::backup::Retry;
+use crate::backup::Retry;
 
 /// The location of an archive.
 #[derive(Debug, clap::Args)]

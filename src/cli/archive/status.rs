@@ -6,13 +6,13 @@ use bristlecone_proto::admin::{ArchiveStatusRequest, ArchiveStatusResponse, Name
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState;
 use serde_json::{Value, json};
 
-use crate::cli::Outcome;
-use crate::cli::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::cli::cluster::{Output, table};
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::cluster::{Output, table};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Show only this namespace [default: all namespaces that have an archival URI].
     #[arg(long, short, value_name = "NAME")]
     namespace: Option<String>,

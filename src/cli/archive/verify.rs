@@ -1,15 +1,15 @@
 //! `bristlecone archive verify`: reads every object of an archive, and reports those that are corrupt or missing.
 
+use bristlecone_archive::{Archive, Error, Verified};
 use futures::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::json;
 
 use super::source::Source;
-use crate::archive::{Archive, Error, Verified};
-use crate::cli::Outcome;
-use crate::cli::cluster::{Output, table};
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::cluster::{Output, table};
+use crate::output::print_line;
 
 const LIST_OBJECTS: usize = 1_000;
 const CONCURRENT_OBJECTS: usize = 16;
@@ -17,7 +17,7 @@ const CONCURRENT_OBJECTS: usize = 16;
 const PROBLEMS_SHOWN_MAX: usize = 1_000;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// Verify only the namespace with this name or id [default: all namespaces].

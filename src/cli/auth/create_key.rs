@@ -1,18 +1,18 @@
 //! `bristlecone auth key create`: generates an API key, and registers its digest with the cluster.
 
 use anyhow::Context;
+use bristlecone_api::auth::api_key;
+use bristlecone_base::stdio;
 use bristlecone_machine::time::{Units, duration, parse_duration};
 use bristlecone_proto::admin::CreateApiKeyRequest;
 
 use super::keys::{time, to_json};
-use crate::auth::api_key;
-use crate::cli::cluster::Output;
-use crate::cli::cluster::client::{Target, call_with_retries};
-use crate::cli::output::print_line;
-use crate::stdio;
+use crate::cluster::Output;
+use crate::cluster::client::{Target, call_with_retries};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// A name for the key, which appears in `auth key list` and in the audit log. It need not be unique.
     name: String,
     /// The key's role: read, write or admin; or tasks, for a worker; or metrics, for scraping metrics.

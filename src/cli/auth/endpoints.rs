@@ -3,13 +3,13 @@
 use bristlecone_proto::admin::{ListEndpointCallersRequest, SetEndpointCallersRequest};
 use serde_json::{Value, json};
 
-use crate::cli::cluster::client::{Target, call_with_retries};
-use crate::cli::cluster::{Output, table};
-use crate::cli::output::print_line;
+use crate::cluster::client::{Target, call_with_retries};
+use crate::cluster::{Output, table};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("callers").required(true))]
-pub(in crate::cli) struct AllowArgs {
+pub(crate) struct AllowArgs {
     /// The name of the endpoint.
     endpoint: String,
     /// A namespace that may call the endpoint. May be repeated. This replaces the earlier list.
@@ -26,7 +26,7 @@ pub(in crate::cli) struct AllowArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ListArgs {
+pub(crate) struct ListArgs {
     #[command(flatten)]
     target: Target,
 }

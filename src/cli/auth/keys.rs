@@ -1,24 +1,24 @@
 //! `bristlecone auth key list` and `revoke`, and what the key commands share.
 
 use anyhow::{Context, ensure};
+use bristlecone_api::auth::api_key;
+use bristlecone_base::tls::format_time;
 use bristlecone_proto::admin::{ApiKeyInfo, ListApiKeysRequest, RevokeApiKeyRequest};
 use prost_types::Timestamp;
 use serde_json::{Value, json};
 
-use crate::auth::api_key;
-use crate::cli::cluster::client::{Target, call_with_retries};
-use crate::cli::cluster::{Output, table};
-use crate::cli::output::print_line;
-use crate::tls::format_time;
+use crate::cluster::client::{Target, call_with_retries};
+use crate::cluster::{Output, table};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ListArgs {
+pub(crate) struct ListArgs {
     #[command(flatten)]
     target: Target,
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct RevokeArgs {
+pub(crate) struct RevokeArgs {
     /// The key's id, as shown by `auth key list`, or the whole key.
     key: String,
     #[command(flatten)]

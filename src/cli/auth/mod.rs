@@ -1,4 +1,4 @@
-//! `bristlecone auth`: manages API keys, the token key and the callers of Nexus endpoints, and shows what credentials map to.
+//! `bristlecone auth`: manages API keys, the token key and the callers of Nexus endpoints.
 
 mod create_key;
 mod endpoints;

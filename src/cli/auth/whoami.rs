@@ -3,12 +3,12 @@
 use bristlecone_proto::admin::{WhoAmIRequest, WhoAmIResponse};
 use serde_json::json;
 
-use crate::cli::cluster::Output;
-use crate::cli::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::cli::output::print_line;
+use crate::cluster::Output;
+use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
 }

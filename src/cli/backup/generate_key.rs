@@ -6,13 +6,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use anyhow::Context;
+use bristlecone_objects::Keys;
 
-use crate::backup::Keys;
-use crate::cli::Outcome;
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// The file to create. An existing file is never overwritten.
     file: PathBuf,
 }

@@ -1,17 +1,17 @@
 //! `bristlecone backup list`: shows the backups in an object store, and the times that can be restored.
 
+use bristlecone_backup::{BaseSummary, Error, PointRef, Summary, TimeRange, format_time};
 use bristlecone_proto::backup::ClusterDescription;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::source::{Source, describe_origin, description, point_or_newest};
-use crate::backup::{BaseSummary, Error, PointRef, Summary, TimeRange, format_time};
-use crate::cli::Outcome;
-use crate::cli::cluster::{Output, table};
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::cluster::{Output, table};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// Also list each restore point of continuous backup.

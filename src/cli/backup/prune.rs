@@ -3,23 +3,22 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_backup::{Error, PruneOptions, Pruned, ReadLimits, format_time};
 use bristlecone_storage::runtime::{Clock, SystemClock};
 use indicatif::HumanBytes;
 use serde_json::json;
 
 use super::source::{Source, byte_progress};
-use crate::backup::{Error, PruneOptions, Pruned, ReadLimits, format_time};
-use crate::cli::Outcome;
-use crate::cli::cluster::Output;
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// Keep this period restorable, such as 7d or 36h.
-    #[arg(long, value_name = "DURATION", value_parser = parse_keep)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse)]
     keep: Duration,
     /// Show what would be deleted, without deleting it.
     #[arg(long)]
@@ -47,11 +46,6 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         Output::Table => print_text(&pruned, args.dry_run),
     }
     Ok(if pruned.log_kept_because.is_some() { Outcome::Unhealthy } else { Outcome::Done })
-}
-
-fn parse_keep(text: &str) -> Result<Duration, &'static str> {
-    let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
-    nanos.map(Duration::from_nanos).ok_or("expected a duration such as 7d or 36h")
 }
 
 fn print_json(pruned: &Pruned, dry_run: bool) {

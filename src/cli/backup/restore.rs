@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone_proto::Feature;
+use bristlecone_backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
+use bristlecone_base::stdio;
+use bristlecone_node::restore::{self, Occupant, Options, Share, Summary, Target, describe_data};
 use bristlecone_storage::runtime::{Tasks, UnixNanos};
 use bristlecone_storage::state::{RocksOptions, RocksStore, StateStore};
 use bristlecone_storage::vfs::{RealVfs, Vfs};
@@ -13,12 +15,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
 use super::source::{Source, byte_progress, describe_origin, point_or_newest};
-use crate::backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
-use crate::cli::Outcome;
-use crate::cli::cluster::Output;
-use crate::cli::output::print_line;
-use crate::node::restore::{self, Occupant, Options, Share, Summary, Target, describe_data};
-use crate::stdio;
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::output::print_line;
 
 /// Continuous backup leaves at most this much time between points.
 const POINT_INTERVAL: Duration = Duration::from_secs(10);
@@ -37,7 +36,7 @@ Examples:
   bristlecone backup restore --from s3://bucket/backups --data-dir n2 --to 2026-03-14T09:26:00Z --member 2/5";
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// The empty directory to restore into.
@@ -229,15 +228,11 @@ fn warnings(plan: &RestorePlan, summary: Summary, uncovered: Option<Duration>) -
             summary.api_keys
         ));
     }
-    let level = Feature::Restore.level();
-    if plan.point.feature_level < level {
-        warnings.push(format!("the feature level rises to {level}, which a restored cluster needs"));
-    }
     warnings
 }
 
 /// Opens a store for loading a backup.
-pub(in crate::cli) fn open_store(dir: &Path) -> anyhow::Result<Arc<dyn StateStore>> {
+pub(crate) fn open_store(dir: &Path) -> anyhow::Result<Arc<dyn StateStore>> {
     let store = RocksStore::open(dir, RocksOptions { memtable_bytes: MEMTABLE_BYTES, ..RocksOptions::small() });
     Ok(Arc::new(store.with_context(|| format!("cannot open {}", dir.display()))?))
 }

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use bristlecone_objects::BlobUri;
 use bristlecone_proto::admin::RunBackupRequest;
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::status::{self, PointView, StatusView};
-use crate::blob::BlobUri;
-use crate::cli::Outcome;
-use crate::cli::cluster::Output;
-use crate::cli::cluster::client::{Target, rpc_error, with_deadline};
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::cluster::client::{Target, rpc_error, with_deadline};
+use crate::output::print_line;
 
 /// Timeout for a request that checks the destination from every member.
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(300);
 const CONTINUES: &str = "the cluster keeps trying, and `bristlecone backup status` shows how far it is";
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Where to store the backup: s3://, gs://, az://, or file:// on storage that all nodes share [default: the
     /// cluster's current destination].
     #[arg(long, value_name = "URI")]
@@ -62,7 +62,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 /// Writes the notes from the check of a destination to standard error.
 pub(super) fn print_notes(notes: &[String]) {
     for note in notes {
-        crate::stdio::report(format_args!("warning: {note}"));
+        bristlecone_base::stdio::report(format_args!("warning: {note}"));
     }
 }
 

@@ -1,37 +1,36 @@
 //! `bristlecone backup schedule`: shows, replaces or removes the cluster's backup schedule.
 
-use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_objects::BlobUri;
 use bristlecone_proto::admin::{BackupStatusResponse, ScheduleBackupRequest};
 use serde_json::json;
 
 use super::run::{CHECK_TIMEOUT, print_notes};
 use super::status::{self, StatusView};
-use crate::blob::BlobUri;
-use crate::cli::Outcome;
-use crate::cli::cluster::Output;
-use crate::cli::cluster::client::{Target, rpc_error, with_deadline};
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::cluster::client::{Target, rpc_error, with_deadline};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Where to store backups: s3://, gs://, az://, or file:// on storage that all nodes share [default: the cluster's
     /// current destination].
     #[arg(long, value_name = "URI")]
     to: Option<BlobUri>,
     /// The interval between backups, such as 6h [default: 24h].
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     every: Option<u64>,
     /// Also store a restore point every few seconds.
     #[arg(long)]
     continuous: bool,
     /// Keep this period restorable, such as 7d, and delete older backups [default: keep all].
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     keep: Option<u64>,
     /// Store all rows again once the last full backup is this old [default: 7d, or --keep if that is shorter].
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     full_every: Option<u64>,
     /// The interval at which the cluster reads its backups back [default: 24h].
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     verify_every: Option<u64>,
     /// Accept a schedule that ends continuous backup, or that deletes most restore points.
     #[arg(long)]
@@ -68,11 +67,4 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         Output::Table => print_line(status.settings.describe()),
     }
     Ok(Outcome::Done)
-}
-
-fn parse_seconds(text: &str) -> Result<u64, &'static str> {
-    const SECOND: u64 = 1_000_000_000;
-    let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
-    let whole = nanos.filter(|nanos| *nanos > 0 && nanos.is_multiple_of(SECOND));
-    whole.map(|nanos| nanos / SECOND).ok_or("expected a positive number of whole seconds, such as 90s, 6h or 7d")
 }

@@ -5,22 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
-use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_backup::{Error, PointRef, PointSelector, Progress, Repository, format_time};
+use bristlecone_base::stdio;
+use bristlecone_node::SystemEntropy;
+use bristlecone_objects as objects;
+use bristlecone_objects::{BlobUri, Keys, OutageRetry, Store, Stores};
 use bristlecone_proto::backup::ClusterDescription;
 use bristlecone_storage::runtime::{Clock, SystemClock, Tasks};
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::backup::{Error, Keys, PointRef, PointSelector, Progress, Repository, format_time};
-use crate::blob::{self, BlobUri, OutageRetry, Store, Stores};
-use crate::node::SystemEntropy;
-use crate::stdio;
-
 /// Where the backups are, and how to decrypt them.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Source {
+pub(crate) struct Source {
     /// Where the backups are: s3://, gs://, az:// or file://, as given to `backup run --to`.
     #[arg(long, value_name = "URI")]
-    pub(in crate::cli) from: BlobUri,
+    pub(crate) from: BlobUri,
     /// The id of the cluster that was backed up. Needed only if the URI has backups of several clusters.
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
@@ -33,15 +32,15 @@ pub(in crate::cli) struct Source {
 
 /// How long to wait for an object store.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Retry {
+pub(crate) struct Retry {
     /// While the object store is unavailable, retry each request for this long.
-    #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = parse_retry_time)]
+    #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = crate::duration::parse)]
     retry_for: Duration,
 }
 
 impl Retry {
     /// Opens a store whose requests wait for the end of an outage, and say so on standard error.
-    pub(in crate::cli) fn open(&self, uri: &BlobUri) -> Result<Store, blob::Error> {
+    pub(crate) fn open(&self, uri: &BlobUri) -> Result<Store, objects::Error> {
         let retry = OutageRetry::new(self.retry_for, |error, left| {
             stdio::report(format_args!("the object store is unavailable; retrying for {} s: {error}", left.as_secs()));
         });
@@ -51,7 +50,7 @@ impl Retry {
 
 impl Source {
     /// Opens the backups of the one cluster that the flags select.
-    pub(in crate::cli) async fn open(&self) -> anyhow::Result<Repository> {
+    pub(crate) async fn open(&self) -> anyhow::Result<Repository> {
         match self.open_all().await?.as_slice() {
             [only] => Ok(only.clone()),
             [] => bail!("there are no backups in {}; pass the URI that was given to `backup run --to`", self.from),
@@ -63,7 +62,7 @@ impl Source {
     }
 
     /// Opens the backups of the cluster that `--cluster` names, or of all clusters.
-    pub(in crate::cli) async fn open_all(&self) -> anyhow::Result<Vec<Repository>> {
+    pub(crate) async fn open_all(&self) -> anyhow::Result<Vec<Repository>> {
         let keys = self.key_file.as_deref().map(Keys::load).transpose()?;
         let root = self.retry.open(&self.from)?;
         let open = |id: &String| Repository::new(&root, id, keys.clone(), Tasks::threaded(), Arc::new(SystemEntropy));
@@ -81,7 +80,7 @@ impl Source {
 }
 
 /// Creates a bar that counts bytes, and the callback that advances it. It is drawn only on a terminal.
-pub(in crate::cli) fn byte_progress(total: Option<u64>) -> anyhow::Result<(ProgressBar, Progress)> {
+pub(crate) fn byte_progress(total: Option<u64>) -> anyhow::Result<(ProgressBar, Progress)> {
     let (bar, template) = match total {
         Some(total) => (ProgressBar::new(total), "{bar:40} {bytes}/{total_bytes}, {bytes_per_sec}, {eta} left {msg}"),
         None => (ProgressBar::no_length(), "{spinner} {bytes} {msg}"),
@@ -109,7 +108,7 @@ pub(super) fn describe_origin(cluster: Option<&ClusterDescription>) -> String {
 }
 
 /// Finds the point with this id, or else the newest.
-pub(in crate::cli) async fn point_or_newest(repository: &Repository, id: Option<&str>) -> Result<PointRef, Error> {
+pub(crate) async fn point_or_newest(repository: &Repository, id: Option<&str>) -> Result<PointRef, Error> {
     match id {
         Some(id) => repository.find_point(&PointSelector::Id(id.into())).await,
         None => repository.newest_point(SystemClock.wall()).await,
@@ -135,9 +134,4 @@ async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> 
         None => format!("\n  {id}  no restore point"),
     });
     Ok(lines.collect())
-}
-
-fn parse_retry_time(text: &str) -> Result<Duration, &'static str> {
-    let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
-    nanos.map(Duration::from_nanos).ok_or("expected a duration, such as 0s or 30m")
 }

@@ -1,5 +1,8 @@
 //! `bristlecone backup status`: shows the backup settings, the restorable times, and any problems.
 
+use bristlecone_backup::agent::restorable;
+use bristlecone_backup::format_time;
+use bristlecone_engine::metadata::backup::{full_interval, verify_interval};
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::{BackupStatusRequest, BackupStatusResponse};
 use bristlecone_proto::backup::{BaseProgress, GroupProgress, PointSummary};
@@ -8,13 +11,10 @@ use prost_types::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::backup::format_time;
-use crate::cli::Outcome;
-use crate::cli::cluster::Output;
-use crate::cli::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::cli::output::print_line;
-use crate::metadata::backup::{full_interval, verify_interval};
-use crate::routing::restorable;
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::output::print_line;
 
 const SECOND: i64 = 1_000_000_000;
 

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use bristlecone_backup::{Error, PointRef, Verified};
 use indicatif::{HumanBytes, HumanCount};
 use serde_json::json;
 
 use super::source::{Source, byte_progress, point_or_newest};
-use crate::backup::{Error, PointRef, Verified};
-use crate::cli::Outcome;
-use crate::cli::cluster::Output;
-use crate::cli::output::print_line;
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// Verify this restore point [default: the newest].

@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use bristlecone_base::tls::reload::Files;
+use bristlecone_base::tls::{self, CertificateInfo, format_time, unix_now};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType,
@@ -16,8 +18,6 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use super::write::NewFile;
-use crate::tls::reload::Files;
-use crate::tls::{self, CertificateInfo, format_time, unix_now};
 
 const CA_DAYS: u16 = 3_650;
 /// Certificates are backdated, so that they are already valid on a machine whose clock is behind.

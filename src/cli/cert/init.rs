@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bristlecone_base::tls::{CertificateInfo, format_time};
 
 use super::authority::Authority;
 use super::write::{NewFile, write_all};
 use super::{CLIENT_CA, CLIENTS, DAYS_DEFAULT, SERVER_CA};
-use crate::cli::Outcome;
-use crate::cli::output::print_line;
-use crate::tls::{CertificateInfo, format_time};
+use crate::Outcome;
+use crate::output::print_line;
 
 const AUTH_CONFIG: &str = r#"# Authentication settings, for `bristlecone start --auth-config`.
 # The file is reloaded when it changes. A permission is "NAMESPACE:ROLE", where the role is read, write or admin.
@@ -23,7 +23,7 @@ permissions = ["temporal-system:admin"]
 "#;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Directory to create the files in.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,

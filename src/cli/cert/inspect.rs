@@ -2,18 +2,18 @@
 
 use std::path::{Path, PathBuf};
 
+use bristlecone_base::tls::reload::Files;
+use bristlecone_base::tls::{CertificateInfo, format_time, unix_now};
 use serde_json::{Value, json};
 
-use crate::cli::Outcome;
-use crate::cli::cluster::Output;
-use crate::cli::output::print_line;
-use crate::tls::reload::Files;
-use crate::tls::{CertificateInfo, format_time, unix_now};
+use crate::Outcome;
+use crate::cluster::Output;
+use crate::output::print_line;
 
 const VALID: &str = "valid";
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// PEM files with certificates.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,

@@ -3,20 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use bristlecone_base::tls::reload::Files;
+use bristlecone_base::tls::{CertificateInfo, format_time};
 
 use super::authority::{Authority, Issued};
 use super::write::write_all;
 use super::{CLIENT_CA, CLIENTS, DAYS_DEFAULT, SERVER_CA};
-use crate::cli::Outcome;
-use crate::cli::output::print_line;
-use crate::tls::reload::Files;
-use crate::tls::{CertificateInfo, format_time};
+use crate::Outcome;
+use crate::output::print_line;
 
 /// The limit on a common name in RFC 5280.
 const NAME_BYTES_MAX: usize = 64;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ServerArgs {
+pub(crate) struct ServerArgs {
     /// Names and IP addresses that clients connect to [default: those of the certificate that is renewed].
     #[arg(long, value_delimiter = ',', value_name = "HOST,...")]
     host: Vec<String>,
@@ -28,7 +28,7 @@ pub(in crate::cli) struct ServerArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct ClientArgs {
+pub(crate) struct ClientArgs {
     /// The certificate's common name, which auth.toml maps to permissions.
     #[arg(value_parser = client_name)]
     name: String,

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bristlecone_base::tls::format_time;
+use bristlecone_engine::metadata::peer_credentials::common_stage;
 use bristlecone_proto::admin::describe_ca_response::Member;
 use bristlecone_proto::admin::{DescribeCaRequest, DescribeCaResponse, RotateCaRequest};
 use bristlecone_proto::record::CaRotation;
@@ -15,14 +17,12 @@ use super::super::Outcome;
 use super::client::{Admin, REQUEST_TIMEOUT, Target, rpc_error};
 use super::view::list;
 use super::{Output, table};
-use crate::cli::output::print_line;
-use crate::metadata::peer_credentials::common_stage;
-use crate::tls::format_time;
+use crate::output::print_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum Command {
+pub(crate) enum Command {
     /// Show each member's CAs and certificate, and the progress of a rotation.
     Status(Target),
     /// Replace the built-in CA without downtime, and revoke all join tokens.
@@ -33,7 +33,7 @@ pub(in crate::cli) enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct RotateArgs {
+pub(crate) struct RotateArgs {
     /// Keep the join tokens valid. Do not use this after a compromise: a removed node could join again with them.
     #[arg(long)]
     keep_tokens: bool,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_proto::admin::{CheckReplicasRequest, CheckReplicasResponse};
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -12,14 +13,13 @@ use super::super::Outcome;
 use super::client::{self, REQUEST_TIMEOUT, Target, is_unavailable, rpc_error, with_deadline};
 use super::view::{list, size};
 use super::{Output, table};
-use crate::cli::output::print_line;
-use crate::metadata::{META_GROUP, group_name};
+use crate::output::print_line;
 
 /// Timeout for one request, which compares rows for about a second.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Check only this Raft group [default: all groups].
     #[arg(long, value_name = "ID")]
     group: Option<u64>,

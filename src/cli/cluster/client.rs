@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
+use bristlecone_base::tls::client::ApiChannel;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
 use bristlecone_proto::google::rpc;
@@ -13,12 +14,11 @@ use tonic::{Code, Response, Status};
 
 use super::super::Outcome;
 use super::Output;
-use crate::cli::connection::{Connection, ConnectionFlags};
-use crate::cli::output::print_line;
-use crate::tls::client::ApiChannel;
+use crate::connection::{Connection, ConnectionFlags};
+use crate::output::print_line;
 
 /// Timeout for quick requests. Commands that can take long set their own.
-pub(in crate::cli) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of attempts of a call. Together they outlast an election.
 const ATTEMPTS: u32 = 4;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -26,11 +26,11 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 /// A connected client of the admin service.
-pub(in crate::cli) type Admin = AdminServiceClient<ApiChannel>;
+pub(crate) type Admin = AdminServiceClient<ApiChannel>;
 
 /// Connection and output flags shared by the operator commands.
 #[derive(Debug, Clone, clap::Args)]
-pub(in crate::cli) struct Target {
+pub(crate) struct Target {
     /// API address of a node. If several are given, the first reachable one is used [default: 127.0.0.1:7233].
     #[arg(long, env = "TEMPORAL_ADDRESS", value_delimiter = ',', value_name = "HOST:PORT,...")]
     address: Vec<String>,
@@ -38,7 +38,7 @@ pub(in crate::cli) struct Target {
     connection: ConnectionFlags,
     /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
-    pub(in crate::cli) output: Output,
+    pub(crate) output: Output,
 }
 
 impl Target {
@@ -46,7 +46,7 @@ impl Target {
     ///
     /// # Errors
     /// The connection settings are invalid.
-    pub(in crate::cli) fn profile_namespace(&self) -> anyhow::Result<Option<String>> {
+    pub(crate) fn profile_namespace(&self) -> anyhow::Result<Option<String>> {
         Ok(self.resolve()?.namespace)
     }
 
@@ -54,7 +54,7 @@ impl Target {
     ///
     /// # Errors
     /// The connection settings are invalid.
-    pub(in crate::cli) fn resolve(&self) -> anyhow::Result<Connection> {
+    pub(crate) fn resolve(&self) -> anyhow::Result<Connection> {
         self.connection.resolve(&self.address)
     }
 
@@ -62,7 +62,7 @@ impl Target {
     ///
     /// # Errors
     /// The connection settings are invalid, or no node is reachable. The message gives the reason for each address.
-    pub(in crate::cli) async fn connect(&self, timeout: Duration) -> anyhow::Result<Admin> {
+    pub(crate) async fn connect(&self, timeout: Duration) -> anyhow::Result<Admin> {
         let connection = self.resolve()?;
         let mut failures = Vec::new();
         for address in &connection.addresses {
@@ -77,14 +77,14 @@ impl Target {
 }
 
 /// Returns a request that tells the node how long it may wait before it responds with its progress.
-pub(in crate::cli) fn with_deadline<T>(message: T, timeout: Duration) -> tonic::Request<T> {
+pub(crate) fn with_deadline<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(timeout);
     request
 }
 
 /// Makes an idempotent call, and repeats it if the cluster is briefly unavailable or the outcome is unknown.
-pub(in crate::cli) async fn call_with_retries<T>(
+pub(crate) async fn call_with_retries<T>(
     target: &Target,
     call: impl AsyncFn(&mut Admin) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
@@ -92,7 +92,7 @@ pub(in crate::cli) async fn call_with_retries<T>(
 }
 
 /// Like [`call_with_retries`], on an open connection.
-pub(in crate::cli) async fn retry<T>(
+pub(crate) async fn retry<T>(
     admin: &mut Admin,
     call: impl AsyncFn(&mut Admin) -> Result<Response<T>, Status>,
 ) -> Result<T, Status> {
@@ -118,7 +118,10 @@ pub(super) async fn wait_with_retries<T>(
         match call(deadline - Instant::now()).await {
             // The next attempt needs some time too.
             Err(status) if is_unavailable(&status) && Instant::now() + 2 * RETRY_PAUSE < deadline => {
-                crate::stdio::report(format_args!("{}; will retry", status.message().trim_end_matches("; retry")));
+                bristlecone_base::stdio::report(format_args!(
+                    "{}; will retry",
+                    status.message().trim_end_matches("; retry")
+                ));
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
             outcome => return outcome.map(Response::into_inner).map_err(rpc_error),
@@ -157,7 +160,7 @@ pub(super) fn find(status: &ClusterStatusResponse, node: &str) -> anyhow::Result
 }
 
 /// Converts a gRPC status into an error message for the operator.
-pub(in crate::cli) fn rpc_error(status: Status) -> anyhow::Error {
+pub(crate) fn rpc_error(status: Status) -> anyhow::Error {
     let message = status.message();
     match status.code() {
         Code::Unimplemented => anyhow!("the server at this address is not a Bristlecone node ({message})"),
@@ -200,8 +203,9 @@ pub(super) fn print_change(output: Output, node_id: u64, done: &str, left: u32, 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bristlecone_proto::record::{Member, member::State};
+
+    use super::*;
 
     #[test]
     fn finds_members_by_id_or_name() {

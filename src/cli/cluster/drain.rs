@@ -8,7 +8,7 @@ use super::super::Outcome;
 use super::client::{REQUEST_TIMEOUT, Target, find, print_change, rpc_error, status, wait_with_retries, with_deadline};
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Node id or name.
     node: String,
     /// How long to wait for leadership to move.
@@ -19,7 +19,7 @@ pub(in crate::cli) struct Args {
 }
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct UndrainArgs {
+pub(crate) struct UndrainArgs {
     /// Node id or name.
     node: String,
     #[command(flatten)]

@@ -1,16 +1,16 @@
 //! `bristlecone cluster health`: derives a list of problems from the cluster status.
 
+use bristlecone_control::cluster_status::{ClusterView, Criteria};
 use bristlecone_proto::admin::problem::Severity;
 use serde_json::json;
 
 use super::super::Outcome;
 use super::Output;
 use super::client::{self, REQUEST_TIMEOUT, Target};
-use crate::cli::output::print_line;
-use crate::overview::{ClusterView, Criteria};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]

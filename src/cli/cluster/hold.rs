@@ -6,10 +6,10 @@ use serde_json::json;
 use super::super::Outcome;
 use super::Output;
 use super::client::{Target, call_with_retries};
-use crate::cli::output::print_line;
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Also reject operators' changes and the results of activities, so that the next backup has everything that the
     /// cluster will ever acknowledge. Use this to move a cluster.
     #[arg(long)]

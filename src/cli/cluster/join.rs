@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use bristlecone_base::stdio;
 use bristlecone_proto::admin::JoinNodeRequest;
 use serde_json::json;
 use tokio::time::Instant;
@@ -10,15 +11,14 @@ use tokio::time::Instant;
 use super::super::Outcome;
 use super::Output;
 use super::client::{self, REQUEST_TIMEOUT, Target, rpc_error};
-use crate::cli::output::print_line;
-use crate::stdio;
+use crate::output::print_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the command says what the node is waiting for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Internal address of any member of the cluster.
     #[arg(value_name = "SEED")]
     seed: String,

@@ -9,7 +9,7 @@ use super::super::Outcome;
 use super::client::{Target, find, print_change, status, wait_with_retries, with_deadline};
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Node id or name.
     node: String,
     /// How long to wait for the replicas to move. They keep moving after a timeout; run the command again to wait.

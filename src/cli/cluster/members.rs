@@ -1,16 +1,16 @@
 //! `bristlecone cluster members`: lists current and removed members.
 
+use bristlecone_control::cluster_status::ClusterView;
 use serde_json::json;
 
 use super::super::Outcome;
 use super::client::{self, REQUEST_TIMEOUT, Target};
 use super::view::list;
 use super::{Output, table};
-use crate::cli::output::print_line;
-use crate::overview::ClusterView;
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
 }

@@ -74,7 +74,7 @@ pub(super) enum Command {
     /// Stop running workflows until `cluster resume`, to contain a mistake or to move the cluster.
     ///
     /// No task is dispatched and no timer fires, and applications' writes get UNAVAILABLE. Reads and backups continue.
-    /// See docs/disaster-recovery.md.
+    /// See docs/operate/disaster-recovery.md.
     Hold(hold::Args),
     /// Let a cluster that was held, or restored from a backup, run workflows.
     ///
@@ -84,7 +84,7 @@ pub(super) enum Command {
     /// Rebuild a cluster that has lost its quorum for good, from the disks that survive. Needs no running cluster.
     ///
     /// Reads the data directories of stopped nodes without changing them, and reports what may be lost. With --confirm,
-    /// it writes a backup, from which `backup restore` makes a new cluster. See docs/disaster-recovery.md.
+    /// it writes a backup, from which `backup restore` makes a new cluster. See docs/operate/disaster-recovery.md.
     #[command(after_help = help::CLUSTER_RECOVER)]
     Recover(recover::Args),
     /// Show or finalize a rolling upgrade.

@@ -1,15 +1,15 @@
 //! `bristlecone cluster quarantined`: lists quarantined workflows, schedules and standalone activities.
 
+use bristlecone_control::cluster_status::{ClusterView, shard_status};
 use serde_json::json;
 
 use super::super::Outcome;
 use super::client::{self, REQUEST_TIMEOUT, Target};
 use super::{Output, table};
-use crate::cli::output::print_line;
-use crate::overview::{ClusterView, shard_status};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
 }

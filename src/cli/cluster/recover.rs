@@ -8,6 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_backup::{GroupPlan, PointRef, Repository};
+use bristlecone_node::SystemEntropy;
+use bristlecone_node::recovery::{Backup, Disk, Recovery, common_cluster};
+use bristlecone_objects::{BlobUri, Keys};
 use bristlecone_storage::runtime::{Clock, SystemClock, Tasks};
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -15,16 +19,12 @@ use tokio::runtime::Handle;
 
 use self::backup::Download;
 use super::Output;
-use crate::backup::{GroupPlan, Keys, PointRef, Repository};
-use crate::blob::BlobUri;
-use crate::cli::Outcome;
-use crate::cli::backup::{Retry, byte_progress};
-use crate::cli::output::print_line;
-use crate::node::SystemEntropy;
-use crate::recovery::{Backup, Disk, Recovery, common_cluster};
+use crate::Outcome;
+use crate::backup::{Retry, byte_progress};
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// The data directory of a stopped node. Repeat the flag for every disk that has survived.
     #[arg(long, value_name = "DIR", required = true)]
     data_dir: Vec<PathBuf>,

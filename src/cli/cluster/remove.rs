@@ -11,7 +11,7 @@ use super::client::{REQUEST_TIMEOUT, Target, find, print_change, rpc_error, stat
 const FORCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Node id or name.
     node: String,
     /// Remove the node even if it is running, was seen in the last 5 minutes, or leaves fewer running nodes than the

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_base::stdio;
+use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::ResumeClusterRequest;
 use bristlecone_proto::record::Restore;
@@ -13,9 +15,7 @@ use tokio::time::timeout;
 use super::super::Outcome;
 use super::Output;
 use super::client::{self, Admin, Target, rpc_error, with_deadline};
-use crate::cli::output::print_line;
-use crate::metadata::hold::HoldKind;
-use crate::stdio;
+use crate::output::print_line;
 
 /// Includes the time for which the server watches the source's backups.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,7 +23,7 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Resume although another cluster may run the same workflows.
     #[arg(long)]
     force: bool,

@@ -2,20 +2,19 @@
 
 use std::time::Duration;
 
-use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_control::cluster_status::{ClusterView, Criteria};
 
 use super::super::Outcome;
 use super::client::{self, REQUEST_TIMEOUT, Target};
 use super::view::render;
 use super::{Output, health, watch};
-use crate::cli::output::{print_line, print_text};
-use crate::overview::{ClusterView, Criteria};
+use crate::output::{print_line, print_text};
 
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
@@ -43,8 +42,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 
 /// A number without a unit is in seconds, as for `watch -n`.
 fn parse_interval(text: &str) -> Result<Duration, &'static str> {
-    let nanos = parse_duration(text, Units::Go).or_else(|| parse_duration(&format!("{text}s"), Units::Go));
-    let interval = nanos.and_then(|nanos| u64::try_from(nanos).ok()).map(Duration::from_nanos);
+    let interval = crate::duration::parse(text).or_else(|_| crate::duration::parse(&format!("{text}s"))).ok();
     let interval = interval.filter(|interval| (INTERVAL_MIN..=INTERVAL_MAX).contains(interval));
     interval.ok_or("expected a duration from 100ms to 1h, such as 5s")
 }

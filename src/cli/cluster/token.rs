@@ -1,8 +1,9 @@
 //! `bristlecone cluster token`: generates, creates, lists and revokes join tokens.
 
-use anyhow::{Context, ensure};
-use bristlecone_machine::time::{Units, parse_duration};
+use anyhow::ensure;
+use bristlecone_base::tls::format_time;
 use bristlecone_proto::admin::{CreateJoinTokenRequest, JoinTokenInfo, ListJoinTokensRequest, RevokeJoinTokenRequest};
+use bristlecone_transport::tls::token;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
@@ -10,12 +11,10 @@ use super::super::Outcome;
 use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
 use super::view::list;
 use super::{Output, table};
-use crate::cli::output::print_line;
-use crate::tls::format_time;
-use crate::transport::tls::token;
+use crate::output::print_line;
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum Command {
+pub(crate) enum Command {
     /// Print a random initial token, without contacting a cluster.
     ///
     /// Nodes that are started with it accept it until it is revoked.
@@ -23,7 +22,7 @@ pub(in crate::cli) enum Command {
     /// Create a token that a running cluster accepts until it expires.
     Create {
         /// How long the token is valid, such as 30m or 24h.
-        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = ttl_seconds)]
+        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = crate::duration::seconds)]
         ttl: u64,
         #[command(flatten)]
         target: Target,
@@ -99,9 +98,4 @@ async fn revoke(id: String, target: &Target) -> anyhow::Result<()> {
 
 fn expiry(info: &JoinTokenInfo) -> Option<String> {
     (info.expires != 0).then(|| format_time(info.expires))
-}
-
-fn ttl_seconds(text: &str) -> anyhow::Result<u64> {
-    let nanos = parse_duration(text, Units::GoAndDays).filter(|nanos| *nanos > 0);
-    nanos.and_then(|nanos| u64::try_from(nanos / 1_000_000_000).ok()).context("not a duration such as 30m or 24h")
 }

@@ -6,10 +6,10 @@ use serde_json::json;
 use super::super::Outcome;
 use super::Output;
 use super::client::{REQUEST_TIMEOUT, Target, find, rpc_error, status};
-use crate::cli::output::print_line;
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Raft group id, as shown by `cluster status`.
     #[arg(long, value_name = "GROUP")]
     group: u64,

@@ -6,10 +6,10 @@ use serde_json::json;
 use super::super::Outcome;
 use super::Output;
 use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::cli::output::print_line;
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Original name of the namespace, or the name that it was given when it was deleted.
     namespace: String,
     #[command(flatten)]

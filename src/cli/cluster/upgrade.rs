@@ -11,10 +11,10 @@ use tonic::{Code, Status};
 use super::super::{Outcome, help};
 use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
 use super::{Output, table};
-use crate::cli::output::print_line;
+use crate::output::print_line;
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum Command {
+pub(crate) enum Command {
     /// Show the cluster's feature level, the levels that each member supports, and what prevents finalizing.
     #[command(after_help = help::CLUSTER_UPGRADE_STATUS)]
     Status(Target),

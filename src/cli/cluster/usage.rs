@@ -7,10 +7,10 @@ use super::super::Outcome;
 use super::client::{Target, call_with_retries};
 use super::view::size;
 use super::{Output, table};
-use crate::cli::output::print_line;
+use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Show only this namespace. Showing all needs a role in the cluster.
     #[arg(long, short)]
     namespace: Option<String>,

@@ -2,10 +2,10 @@
 
 use std::fmt::Display;
 
+use bristlecone_control::cluster_status::ClusterView;
 use comfy_table::Table;
 
 use super::{health, table};
-use crate::overview::ClusterView;
 
 /// Returns the text of `cluster status`: the tables, the verdict and the notes.
 pub(super) fn render(view: &ClusterView) -> String {
@@ -91,7 +91,7 @@ pub(super) fn list<T: Display>(items: &[T]) -> String {
     }
 }
 
-pub(in crate::cli) fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut rest = bytes;
     for unit in UNITS {
@@ -103,7 +103,7 @@ pub(in crate::cli) fn size(bytes: u64) -> String {
     format!("{bytes}B")
 }
 
-pub(in crate::cli) fn period(seconds: i64) -> String {
+pub(crate) fn period(seconds: i64) -> String {
     match seconds {
         ..120 => format!("{seconds}s"),
         120..7_200 => format!("{}m", seconds / 60),
@@ -114,8 +114,9 @@ pub(in crate::cli) fn period(seconds: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_control::cluster_status::example::three_nodes;
+
     use super::*;
-    use crate::overview::tests::three_nodes;
 
     #[test]
     fn renders_a_healthy_cluster() {

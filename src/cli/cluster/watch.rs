@@ -8,6 +8,8 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use bristlecone_base::tls::{format_time, unix_now};
+use bristlecone_control::cluster_status::{ClusterView, Criteria};
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, Percentiles, StatisticsPoint};
 use bristlecone_proto::record::member::State;
@@ -23,10 +25,8 @@ use super::super::Outcome;
 use super::Output;
 use super::client::{Admin, Target, rpc_error};
 use super::view::render;
-use crate::cli::connection::Connection;
-use crate::cli::output::{print_line, print_text};
-use crate::overview::{ClusterView, Criteria};
-use crate::tls::{format_time, unix_now};
+use crate::connection::Connection;
+use crate::output::{print_line, print_text};
 
 /// A node that takes longer counts as failed. A working node responds within two seconds, even if its peers hang.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -225,8 +225,9 @@ fn activity_text(point: &StatisticsPoint, members: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_control::cluster_status::example::three_nodes;
+
     use super::*;
-    use crate::overview::tests::three_nodes;
 
     #[test]
     fn shows_only_a_recent_point_and_says_if_nodes_are_missing_from_it() {

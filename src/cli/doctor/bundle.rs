@@ -11,6 +11,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use bristlecone_base::proto_json;
+use bristlecone_base::tls::{format_time, unix_now};
+use bristlecone_control::cluster_status::Criteria;
+use bristlecone_control::doctor::OMITTED;
 use bristlecone_proto::admin::{ClusterStatusResponse, CollectDetailsRequest};
 use bristlecone_proto::diagnostics::{Details, Measurements};
 use flate2::Compression;
@@ -23,11 +27,7 @@ use super::cluster_checks;
 use super::evidence::Evidence;
 use super::report::{Check, Report};
 use super::scrub::scrubbed;
-use crate::cli::cluster::client::{self, Admin};
-use crate::diagnostics::OMITTED;
-use crate::overview::Criteria;
-use crate::proto_json;
-use crate::tls::{format_time, unix_now};
+use crate::cluster::client::{self, Admin};
 
 /// The limit on the size of the files, before compression.
 pub(super) const BUNDLE_BYTES_MAX: usize = 64 << 20;
@@ -75,7 +75,7 @@ impl Bundle {
             archive: tar::Builder::new(GzEncoder::new(file, Compression::default())),
             manifest: Manifest {
                 created: format_time(unix_now()),
-                cli_version: crate::node::VERSION,
+                cli_version: bristlecone_node::VERSION,
                 ..Manifest::default()
             },
             bytes: 0,

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bristlecone_control::cluster_status::{ClusterView, Criteria};
+use bristlecone_node::VERSION;
 use bristlecone_proto::admin::problem::Severity;
 use bristlecone_proto::admin::{DiagnoseResponse, Problem};
 use bristlecone_proto::diagnostics::{Measurements, Setting};
@@ -11,8 +13,6 @@ use bristlecone_proto::{FEATURE_LEVEL_MAX, FeatureLevels};
 use super::evidence::Evidence;
 use super::report::{Check, Status};
 use super::{network_checks, node_checks};
-use crate::node::VERSION;
-use crate::overview::{ClusterView, Criteria};
 
 /// The most differing settings that are listed.
 const DIFFERENCES_MAX: usize = 20;
@@ -80,7 +80,7 @@ fn versions(evidence: &Evidence) -> Check {
         _ => describe_groups(&groups, |version| version),
     };
     Check::new("versions", format!("{nodes}; this CLI: {VERSION}"), "all equal")
-        .warn_if(groups.len() > 1, "Finish the rolling upgrade, or roll it back; see docs/upgrades.md.")
+        .warn_if(groups.len() > 1, "Finish the rolling upgrade, or roll it back; see docs/operate/upgrades.md.")
         .warn_if(!groups.contains_key(VERSION), "Use the CLI of the cluster's version. This one may miss problems.")
 }
 

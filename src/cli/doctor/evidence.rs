@@ -6,7 +6,7 @@ use bristlecone_proto::record::member::State;
 use tonic::{Code, Status};
 
 use super::report::{self, Check};
-use crate::cli::cluster::client::{self, Admin, REQUEST_TIMEOUT, Target};
+use crate::cluster::client::{self, Admin, REQUEST_TIMEOUT, Target};
 
 const OFFLINE_ADVICE: &str = "If the node does not start, run `bristlecone doctor --data-dir DIR` on its machine.";
 

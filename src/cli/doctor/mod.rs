@@ -18,6 +18,8 @@ mod tests;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use bristlecone_control::cluster_status::{ClusterView, Criteria};
+
 use self::bundle::Bundle;
 use self::evidence::Evidence;
 use self::report::{Check, Report};
@@ -25,7 +27,6 @@ use super::cluster::Output;
 use super::cluster::client::Target;
 use super::output::print_line;
 use super::{Outcome, serve};
-use crate::overview::{ClusterView, Criteria};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {

@@ -1,11 +1,11 @@
 //! The checks that compare a node with its peers: its clock and its connections.
 
+use bristlecone_base::node_health::clocks::CLOCK_SKEW_NANOS_MAX;
 use bristlecone_proto::admin::DiagnoseResponse;
 use bristlecone_proto::diagnostics::{Measurements, Peer};
 
 use super::evidence::Evidence;
 use super::report::{Check, milliseconds};
-use crate::health::clocks::CLOCK_SKEW_NANOS_MAX;
 
 /// A synchronized clock is off by a few milliseconds at most.
 const OFFSET_WARNING_US: u64 = 100_000;

@@ -1,14 +1,14 @@
 //! The checks of one node or machine: its disk, limits, certificates and protections.
 
+use bristlecone_base::listen::{OPEN_FILES_ADVISED, OPEN_FILES_MIN};
+use bristlecone_base::node_health::free_min;
+use bristlecone_base::tls::{CertificateInfo, format_time};
 use bristlecone_proto::diagnostics::certificate::Purpose;
 use bristlecone_proto::diagnostics::{Certificate, Disk, Measurements, Memory, OpenFiles, Protection, SyncProbe};
 use bristlecone_storage::vfs::Space;
 
 use super::report::{Check, Status, milliseconds};
-use crate::cli::cluster::view::{period, size};
-use crate::health::free_min;
-use crate::listen::{OPEN_FILES_ADVISED, OPEN_FILES_MIN};
-use crate::tls::{CertificateInfo, format_time};
+use crate::cluster::view::{period, size};
 
 /// An SSD syncs within a few milliseconds, also over a cloud's network. A spinning disk needs about 10 ms.
 const SYNC_WARNING_US: u64 = 20_000;
@@ -110,7 +110,7 @@ pub(super) fn memory(Memory { limit, cgroup_limit, physical, resident }: Memory,
     let is_enforced = cgroup_limit.is_some() && !is_development;
     Check::new("memory", measured, format!("use within the limit, limit within the {owner}'s"))
         .warn_if(limit > available, REMEDY)
-        .warn_if(resident > limit, "Raise --memory-limit, or reduce the load; see docs/memory.md.")
+        .warn_if(resident > limit, "Raise --memory-limit, or reduce the load; see docs/reference/memory.md.")
         .fail_if(is_enforced && (limit > available || resident > share(available, EXHAUSTED_PERCENT)), REMEDY)
 }
 
@@ -167,8 +167,10 @@ pub(super) fn protection(turned_on: Protection, is_development: bool) -> Check {
         (false, false) if is_development => return Check::skipped("security", "a development server on loopback"),
         (false, false) => format!("{}; loopback only", missing.join(", ")),
     };
-    Check::new("security", measured, "TLS, authorization and node TLS")
-        .warn_if(!missing.is_empty(), "`bristlecone cert init` creates the files for all three; see docs/tls.md.")
+    Check::new("security", measured, "TLS, authorization and node TLS").warn_if(
+        !missing.is_empty(),
+        "`bristlecone cert init` creates the files for all three; see docs/operate/tls.md.",
+    )
 }
 
 fn share(total: u64, percent: u64) -> u64 {

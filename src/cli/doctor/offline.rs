@@ -6,12 +6,17 @@
 use std::ffi::OsString;
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow};
+use bristlecone_base::config::Severity;
+use bristlecone_base::platform;
+use bristlecone_base::tls::reload::Files;
+use bristlecone_control::doctor::{self, Inspector, Profile};
+use bristlecone_node::server::settings::Settings;
+use bristlecone_node::{DataDir, NodeConfig, PeerTlsOptions};
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::diagnostics::certificate::Purpose;
 use bristlecone_proto::diagnostics::{Certificate, Measurements, Memory, OpenFiles};
@@ -21,12 +26,7 @@ use rustix::fs::{Access, access};
 
 use super::node_checks;
 use super::report::{Check, Status};
-use crate::cli::{config, environment};
-use crate::config::Severity;
-use crate::diagnostics::{self, Inspector, Profile};
-use crate::node::{DataDir, NodeConfig, PeerTlsOptions};
-use crate::server::settings::Settings;
-use crate::tls::reload::Files;
+use crate::{config, environment};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -41,7 +41,7 @@ pub(super) struct Examined {
 #[derive(Debug, clap::Parser)]
 struct StartFlags {
     #[command(flatten)]
-    start: crate::cli::start::Args,
+    start: crate::start::Args,
 }
 
 /// Checks whether a node with the data directory `dir` and the other `flags` could run well here.
@@ -53,7 +53,7 @@ pub(super) async fn examine(dir: &Path, flags: &[OsString]) -> anyhow::Result<Ex
     let (StartFlags { start }, _) = environment::parse(&argv).map_err(|(error, _)| anyhow!("{error}"))?;
     let node = start.settings().and_then(Settings::into_config).ok();
     let supported = node.as_ref().map_or(FeatureLevels::SUPPORTED, NodeConfig::feature_levels);
-    let holder = lock_holder(dir);
+    let holder = platform::lock_holder(&dir.join("LOCK"));
     let mut checks = configuration(config::problems(start));
     checks.push(data_directory(dir, supported, holder));
     checks.push(node.as_ref().map_or_else(|| needs_configuration("ports"), |node| ports(node, holder.is_some())));
@@ -104,8 +104,8 @@ fn data_directory(dir: &Path, supported: FeatureLevels, holder: Option<u32>) -> 
         Ok(Some(identity)) => format!("node {} at feature level {}", identity.node_id, identity.feature_level),
         Ok(None) => "no node yet".to_string(),
         Err(error) => {
-            let remedy =
-                "Check that this is the right directory, and that its volume is mounted; see docs/durability.md.";
+            let remedy = "Check that this is the right directory, and that its volume is mounted; see \
+                          docs/reference/durability.md.";
             return check("a node would refuse it".to_string()).raise(Status::Failed, remedy).with_error(error);
         }
     };
@@ -123,20 +123,6 @@ fn require_writable(dir: &Path) -> anyhow::Result<()> {
         access(path, Access::WRITE_OK).map_err(io::Error::from).with_context(|| path.display().to_string())?;
     }
     Ok(())
-}
-
-/// Returns the process that has locked the directory, if Linux lists it. Trying the lock could fail a starting node.
-fn lock_holder(dir: &Path) -> Option<u32> {
-    let lock = std::fs::metadata(dir.join("LOCK")).ok()?;
-    let device = lock.dev() as rustix::fs::Dev;
-    let file = format!("{:02x}:{:02x}:{}", rustix::fs::major(device), rustix::fs::minor(device), lock.ino());
-    // A line is like "1: FLOCK ADVISORY WRITE 1234 08:01:5678 0 EOF".
-    std::fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
-        match line.split_whitespace().collect::<Vec<_>>().as_slice() {
-            [_, "FLOCK", _, _, pid, locked, ..] if *locked == file => pid.parse().ok(),
-            _ => None,
-        }
-    })
 }
 
 fn ports(node: &NodeConfig, is_running: bool) -> Check {
@@ -173,7 +159,7 @@ fn certificates(node: &NodeConfig) -> Vec<Certificate> {
     let read = |(purpose, path): (Purpose, Option<&PathBuf>)| {
         let path = path?;
         let described = Files::read([path]).ok()?.pem(path).describe().ok()?;
-        Some(diagnostics::certificates(purpose, &described))
+        Some(doctor::certificates(purpose, &described))
     };
     files.into_iter().filter_map(read).flatten().collect()
 }

@@ -7,7 +7,7 @@ use std::fmt::{self, Display, Formatter};
 
 use serde::Serialize;
 
-use crate::cli::cluster::table;
+use crate::cluster::table;
 
 /// The table cuts a longer measurement. The list of findings below it has the whole text.
 const CELL_CHARS_MAX: usize = 64;

@@ -4,11 +4,10 @@
 //! Numbers, flags, enums and times stay. Bytes are always removed. Text stays only in the fields of an allow-list, so a
 //! field that is added to a message later is left out until it is listed here.
 
+use bristlecone_base::proto_json;
+use bristlecone_control::doctor::OMITTED;
 use prost::Name;
 use prost_reflect::{DynamicMessage, MapKey, Value};
-
-use crate::diagnostics::OMITTED;
-use crate::proto_json;
 
 /// The fields whose text is a name or an address that the operator chose, or that the server composes of those.
 const SHOWN: &[&str] = &[
@@ -67,8 +66,9 @@ fn scrub_value(value: &mut Value) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use prost_reflect::Kind;
+
+    use super::*;
 
     #[test]
     fn every_allowed_field_is_text() {

@@ -5,6 +5,10 @@ use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use bristlecone_control::cluster_status::Criteria;
+use bristlecone_control::doctor::OMITTED;
+use bristlecone_control::doctor::settings::{local, shared, shared_in_part};
+use bristlecone_node::VERSION;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::admin::{ClusterStatusResponse, ConnectionFailure, DiagnoseResponse, Problem};
 use bristlecone_proto::diagnostics::certificate::Purpose;
@@ -20,10 +24,6 @@ use super::evidence::Evidence;
 use super::report::Status::{Failed, Ok as Fine, Skipped, Warning};
 use super::report::{Check, Report, Status};
 use super::{cluster_checks, network_checks, node_checks};
-use crate::diagnostics::OMITTED;
-use crate::diagnostics::settings::{local, shared, shared_in_part};
-use crate::node::VERSION;
-use crate::overview::Criteria;
 
 const MIB: u64 = 1 << 20;
 const DAY: i64 = 86_400;

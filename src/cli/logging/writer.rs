@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use std::io;
 use std::time::{Duration, Instant};
 
+use bristlecone_api::auth::AUDIT_TARGET;
+use bristlecone_base::stdio::{self, Urgency};
 use parking_lot::Mutex;
 use tracing::callsite::Identifier;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
 use super::LogFormat;
-use crate::auth::AUDIT_TARGET;
-use crate::stdio::{self, Urgency};
 
 /// Longer lines are truncated. The limit leaves enough space for a backtrace.
 const LINE_BYTES_MAX: usize = 64 << 10;
@@ -44,7 +44,7 @@ impl Lines {
 
     fn admit(&self, statement: &Metadata<'_>) -> bool {
         // Debug and configuration lines are triggered only by the operator, who needs all of them.
-        if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone::config") {
+        if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone_base::config") {
             return true;
         }
         // The audit log has its own limits.

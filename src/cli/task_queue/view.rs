@@ -1,18 +1,19 @@
 //! Prints concurrency limits and their use, as text or as JSON.
 
+use bristlecone_base::tls::format_time;
 use bristlecone_proto::admin::LimitedQueue;
-use bristlecone_proto::node::{KeyStatus, LimitHold, LimitStatus};
+use bristlecone_proto::node::{KeyStatus, LimitStatus, Throttle};
 use bristlecone_proto::record::ConcurrencyLimit;
 use serde_json::{Value, json};
 
-use crate::cli::Outcome;
-use crate::cli::cluster::{Output, table};
-use crate::cli::output::print_line;
-use crate::tls::format_time;
+use crate::Outcome;
+use crate::cluster::{Output, table};
+use crate::output::print_line;
 
 /// Returns `Unhealthy` unless the counts of all queues are known.
 pub(super) fn outcome(queues: &[LimitedQueue]) -> Outcome {
-    let is_counted = |status: &LimitStatus| status.hold() != LimitHold::Counting && status.uncounted_shards.is_empty();
+    let is_counted =
+        |status: &LimitStatus| status.throttle() != Throttle::Counting && status.uncounted_shards.is_empty();
     if queues.iter().all(|queue| queue.status.as_ref().is_some_and(is_counted)) {
         Outcome::Done
     } else {
@@ -52,7 +53,7 @@ pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
     fields.push(("Broker", format!("node {}", status.broker)));
     print_fields(fields);
     if !status.keys.is_empty() {
-        let mut rows = table(&["KEY", "LIMIT", "RUNNING", "WAITING (AT LEAST)", "HELD BY"]);
+        let mut rows = table(&["KEY", "LIMIT", "RUNNING", "WAITING (AT LEAST)", "THROTTLED BY"]);
         rows.add_rows(status.keys.iter().map(|key| {
             let (running, waiting) = (key.running.to_string(), key.waiting.to_string());
             [
@@ -60,7 +61,7 @@ pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
                 max_text(key.max),
                 running,
                 waiting,
-                hold_name(key.hold()).unwrap_or("-").into(),
+                throttle_name(key.throttle()).unwrap_or("-").into(),
             ]
         }));
         print_line(format_args!("\n{rows}"));
@@ -110,10 +111,10 @@ fn print_fields(fields: Vec<(&str, String)>) {
 
 fn state_text(status: Option<&LimitStatus>) -> String {
     let Some(status) = status else { return "unknown: the queue's broker did not respond".to_owned() };
-    let state = match status.hold() {
-        LimitHold::Counting => "stopped until running attempts are counted",
-        LimitHold::Queue => "at its limit",
-        LimitHold::None | LimitHold::Key => "has free places",
+    let state = match status.throttle() {
+        Throttle::Counting => "stopped until running attempts are counted",
+        Throttle::Queue => "at its limit",
+        Throttle::None | Throttle::Key => "has free permits",
     };
     let shards: Vec<String> = status.uncounted_shards.iter().map(u64::to_string).collect();
     if shards.is_empty() { state.to_owned() } else { format!("{state}; waiting for shard {}", shards.join(", ")) }
@@ -126,7 +127,7 @@ fn queue_json(queue: &LimitedQueue) -> Value {
             "max": key.max,
             "running": key.running,
             "waiting_at_least": key.waiting,
-            "held_by": hold_name(key.hold()),
+            "throttled_by": throttle_name(key.throttle()),
         })
     };
     let status = queue.status.as_ref().map(|status| {
@@ -134,7 +135,7 @@ fn queue_json(queue: &LimitedQueue) -> Value {
             "broker": status.broker,
             "running": status.running,
             "waiting": status.waiting,
-            "held_by": hold_name(status.hold()),
+            "throttled_by": throttle_name(status.throttle()),
             "uncounted_shards": status.uncounted_shards,
             "keys_at_limit": status.keys_at_limit,
             "keys": status.keys.iter().map(key).collect::<Value>(),
@@ -154,12 +155,12 @@ fn limit_json(limit: &ConcurrencyLimit) -> Value {
     })
 }
 
-fn hold_name(hold: LimitHold) -> Option<&'static str> {
-    match hold {
-        LimitHold::None => None,
-        LimitHold::Queue => Some("queue-limit"),
-        LimitHold::Key => Some("key-limit"),
-        LimitHold::Counting => Some("counting"),
+fn throttle_name(throttle: Throttle) -> Option<&'static str> {
+    match throttle {
+        Throttle::None => None,
+        Throttle::Queue => Some("queue-limit"),
+        Throttle::Key => Some("key-limit"),
+        Throttle::Counting => Some("counting"),
     }
 }
 

@@ -83,7 +83,7 @@ fn next_attempt(
     activity.attempt = activity.attempt.saturating_add(1);
     activity.stamp = activity.stamp.wrapping_add(1);
     activity.started_time = None;
-    activity.place = None;
+    activity.permit = None;
     activity.request_id.clear();
     activity.last_worker_identity = core::mem::take(&mut activity.identity);
     activity.last_attempt_complete_time = Some(timestamp(now));

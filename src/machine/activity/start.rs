@@ -42,8 +42,7 @@ pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Ste
     let run = draft.run(run_id);
     let queue = run.activities.get(&id).map_or("", |activity| &activity.task_queue);
     let may_start = !run.is_changing_version() && routing::may_start_activity(&draft, run, queue, &poll.worker_version);
-    // A row from feature level 0 may lack its key version, which any write adds.
-    if !may_start && run.key_version() == routing::key_version(run, draft.ctx()) {
+    if !may_start {
         return draft.reject(routing::misrouted());
     }
     // This persists a soft start, which may begin a version transition.
@@ -51,15 +50,13 @@ pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Ste
     if rules::pause_if_matched(&mut draft, run_id, id) {
         return draft.finish(reply::rejected(stale()));
     }
-    if may_start {
-        routing::follow_activity(&mut draft, run_id, &poll.worker_version);
-    }
-    if !may_start || draft.run(run_id).is_changing_version() {
+    routing::follow_activity(&mut draft, run_id, &poll.worker_version);
+    if draft.run(run_id).is_changing_version() {
         return draft.finish(reply::rejected(routing::misrouted()));
     }
     mark_started(&mut draft, run_id, id, poll);
     if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&id) {
-        activity.place = input.place.clone().map(Into::into);
+        activity.permit = input.permit.clone().map(Into::into);
     }
     match started(&draft, run_id, id, None) {
         Some(response) => draft.finish(reply::of(ReplyKind::ActivityStarted(response.into()))),
@@ -150,7 +147,7 @@ pub(crate) fn undo_activity_start(mut draft: Draft<'_>, input: &UndoActivityStar
     draft.begin_transition(run_id);
     if let Some(activity) = draft.run_mut(run_id).activities.get_mut(&id) {
         activity.started_time = None;
-        activity.place = None;
+        activity.permit = None;
         activity.request_id.clear();
         activity.identity.clear();
         activity.offered = !activity.paused;

@@ -5,9 +5,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Callback, Link, callback};
 use bristlecone_proto::temporal::api::enums::v1::CallbackState;
-use bristlecone_proto::{Feature, record};
 use prost::Message;
 use prost_types::Timestamp;
 
@@ -139,11 +139,6 @@ fn check_list(callbacks: &[Callback], subject: Subject, ctx: &StepContext<'_>) -
     let limits = ctx.limits;
     if subject == Subject::Activity && !limits.callbacks.on_activities {
         return Err(reply::invalid_argument("completion callbacks are not enabled for this namespace"));
-    }
-    // Feature level 0 stores the callbacks of a workflow, and they are delivered if it closes after the upgrade.
-    if subject != Subject::Workflow && !ctx.has_feature(Feature::Callbacks) {
-        let level = Feature::Callbacks.level();
-        return Err(reply::failed_precondition(format!("these completion callbacks need feature level {level}")));
     }
     let (limit, owner) = match subject {
         Subject::Workflow => (limits.callbacks_max, "a workflow"),

@@ -4,6 +4,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::record::{self, CallbackResult};
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{
     EventReference, Reference, RequestIdReference,
@@ -15,7 +16,6 @@ use bristlecone_proto::temporal::api::failure::v1::{CanceledFailureInfo, Failure
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 use bristlecone_proto::temporal::api::update::v1::{Outcome, outcome};
-use bristlecone_proto::{EntityKind, Feature};
 use prost::Message;
 
 use super::{all, destination, finish, of_close, registered};
@@ -48,11 +48,6 @@ pub fn delivered_result(run: &Run, history: &[HistoryEvent], callback: &record::
 pub(crate) fn trigger(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run(run_id);
     if run.callbacks.is_empty() && of_close(run).next().is_none() {
-        return;
-    }
-    if !draft.ctx().has_feature(Feature::Callbacks) {
-        // A reset can rebuild rows from update requests that an earlier version stored without reading them.
-        draft.run_mut(run_id).callbacks = Default::default();
         return;
     }
     if !draft.was_running(run_id) {

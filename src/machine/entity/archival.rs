@@ -5,7 +5,7 @@
 //! [`crate::Row::ArchiveDue`] row until the archiver reports it with [`Archived`], or until it is deleted.
 //!
 //! An archive can lose what it once had. So a run becomes due again when its retention ends, and it is the archiver's
-//! report that purges it. Below [`Feature::ArchiveRepair`], this happens only to a run that was never archived, and the
+//! report that purges it. Below [`Feature::Rearchival`], this happens only to a run that was never archived, and the
 //! next sweep purges it.
 //!
 //! As in Temporal, standalone activities are not archived. Schedules have no history to archive.
@@ -49,14 +49,13 @@ pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {
 /// Returns whether the namespace archives a part of this closed run that is not in the archive yet.
 pub(crate) fn needs_archival(draft: &Draft<'_>, run_id: &str) -> bool {
     draft.id().kind() == EntityKind::Workflow
-        && draft.ctx().has_feature(Feature::Archival)
         && draft.ctx().namespace.archives.missing_from(&draft.run(run_id).head).any()
 }
 
 /// Returns whether the archiver must look for an expired run in the archive before the run is purged.
 pub(crate) fn checks_before_purge(draft: &Draft<'_>) -> bool {
     draft.id().kind() == EntityKind::Workflow
-        && draft.ctx().has_feature(Feature::ArchiveRepair)
+        && draft.ctx().has_feature(Feature::Rearchival)
         && draft.ctx().namespace.archives.any()
 }
 

@@ -580,12 +580,11 @@ impl<'a> Draft<'a> {
         for run_id in touched {
             self.end_updates(&run_id);
             crate::callback::trigger(self, &run_id);
-            let ctx = self.ctx;
             let (run, writing) = self.run_and_history(&run_id);
             writing.deferred.finish(run);
             fold::activity::update_pause_info_if_changed(run);
             pages::drop_stale(run);
-            routing::store_key_version(run, ctx);
+            routing::store_key_version(run);
         }
         self.record_search_types();
         self.update_state_sizes();

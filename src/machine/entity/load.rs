@@ -10,16 +10,15 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use bristlecone_proto::entity::input::Kind;
-use bristlecone_proto::entity::{ActivityRef, EntityId, Input};
+use bristlecone_proto::entity::{EntityId, Input};
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::entity::row::Row;
 use crate::entity::rows::Rows;
 use crate::entity::{Due, DueKind, Entity, Run, Schedule};
+use crate::input::target_run;
 use crate::schedule::Spec;
 use crate::time::nanos;
 use crate::workflow::fold;
@@ -34,109 +33,14 @@ pub fn runs_needed(input: &Input, record: Option<&record::Entity>) -> Vec<String
     if is_open {
         needed.extend(current.map(String::from));
     }
-    let target_run = match input.kind.as_ref().map(target_run) {
-        None | Some(TargetRun::Nothing) => None,
-        Some(TargetRun::Run("")) => current,
-        Some(TargetRun::Run(run_id)) => Some(run_id),
-    };
+    let target_run =
+        input.kind.as_ref().and_then(target_run).and_then(|id| if id.is_empty() { current } else { Some(id) });
     if let Some(run_id) = target_run
         && !needed.iter().any(|known| known == run_id)
     {
         needed.push(run_id.into());
     }
     needed
-}
-
-/// The run that an input targets.
-enum TargetRun<'a> {
-    /// No specific run.
-    Nothing,
-    /// The run with this id. An empty id means the current run, whether open or closed.
-    Run(&'a str),
-}
-
-fn target_run(kind: &Kind) -> TargetRun<'_> {
-    match kind {
-        Kind::Start(_) | Kind::SignalWithStart(_) | Kind::StartChild(_) => TargetRun::Nothing,
-        Kind::CreateSchedule(_)
-        | Kind::DescribeSchedule(_)
-        | Kind::UpdateSchedule(_)
-        | Kind::PatchSchedule(_)
-        | Kind::ScheduleMatchingTimes(_)
-        | Kind::DeleteSchedule(_)
-        | Kind::ScheduledStart(_)
-        | Kind::ScheduledClosed(_) => TargetRun::Nothing,
-        Kind::ScheduledWatch(_) => TargetRun::Run(""),
-        Kind::DropReceipt(_) | Kind::Wake(_) | Kind::Release(_) | Kind::Quarantine(_) | Kind::Fence(_) => {
-            TargetRun::Nothing
-        }
-        Kind::Signal(r) => of_execution(r.workflow_execution.as_ref()),
-        Kind::RequestCancel(r) => of_run_chain(r.workflow_execution.as_ref(), &r.first_execution_run_id),
-        Kind::Terminate(r) => of_run_chain(r.workflow_execution.as_ref(), &r.first_execution_run_id),
-        Kind::Delete(r) => of_execution(r.workflow_execution.as_ref()),
-        Kind::Describe(r) => of_execution(r.execution.as_ref()),
-        Kind::ResetSticky(r) => of_execution(r.execution.as_ref()),
-        Kind::PauseActivity(r) => of_execution(r.execution.as_ref()),
-        Kind::UnpauseActivity(r) => of_execution(r.execution.as_ref()),
-        Kind::ResetActivity(r) => of_execution(r.execution.as_ref()),
-        Kind::UpdateActivityOptions(r) => of_execution(r.execution.as_ref()),
-        Kind::HistoryHead(r) => of_execution(r.execution.as_ref()),
-        Kind::Query(r) => of_execution(r.execution.as_ref()),
-        Kind::ReadFastForward(r) => of_execution(r.workflow_execution.as_ref()),
-        Kind::Update(r) => of_execution(r.workflow_execution.as_ref()),
-        Kind::PollUpdate(r) => of_execution(r.update_ref.as_ref().and_then(|r| r.workflow_execution.as_ref())),
-        Kind::UpdateWithStart(_) => TargetRun::Run(""),
-        Kind::Reset(r) => of_execution(r.request.as_ref().and_then(|r| r.workflow_execution.as_ref())),
-        Kind::CompleteWorkflowTask(r) => TargetRun::Run(r.token.as_ref().map_or("", |token| &token.run_id)),
-        Kind::FailWorkflowTask(r) => TargetRun::Run(r.token.as_ref().map_or("", |token| &token.run_id)),
-        Kind::CompleteActivity(r) => of_activity(r.activity.as_ref()),
-        Kind::FailActivity(r) => of_activity(r.activity.as_ref()),
-        Kind::CancelActivity(r) => of_activity(r.activity.as_ref()),
-        Kind::HeartbeatActivity(r) => of_activity(r.activity.as_ref()),
-        Kind::StartWorkflowTask(r) => TargetRun::Run(&r.run_id),
-        Kind::StartActivity(r) => TargetRun::Run(&r.run_id),
-        Kind::UndoWorkflowTaskStart(r) => TargetRun::Run(&r.run_id),
-        Kind::UndoActivityStart(r) => TargetRun::Run(&r.run_id),
-        Kind::StickyUnavailable(r) => TargetRun::Run(&r.run_id),
-        Kind::StartStandalone(_) => TargetRun::Nothing,
-        Kind::DescribeStandalone(r) => TargetRun::Run(&r.run_id),
-        Kind::CancelStandalone(r) => TargetRun::Run(&r.run_id),
-        Kind::TerminateStandalone(r) => TargetRun::Run(&r.run_id),
-        Kind::DeleteStandalone(r) => TargetRun::Run(&r.run_id),
-        // Only an open run has calls and accepts completions.
-        Kind::StartNexus(_) | Kind::NexusCallResult(_) | Kind::CompleteNexusOperation(_) => TargetRun::Nothing,
-        Kind::DescribeNexus(r) => TargetRun::Run(&r.run_id),
-        Kind::CancelNexus(r) => TargetRun::Run(&r.run_id),
-        Kind::TerminateNexus(r) => TargetRun::Run(&r.run_id),
-        Kind::DeleteNexus(r) => TargetRun::Run(&r.run_id),
-        Kind::ParentRecorded(r) => TargetRun::Run(&r.run_id),
-        Kind::ChildClosed(r) => TargetRun::Run(&r.parent_run_id),
-        Kind::ParentClosed(_) => TargetRun::Run(""),
-        Kind::AwaitChild(r) => TargetRun::Run(&r.run_id),
-        Kind::SignalExternal(r) => TargetRun::Run(&r.run_id),
-        Kind::CancelExternal(r) => TargetRun::Run(&r.run_id),
-        Kind::OutboxReply(r) => TargetRun::Run(&r.run_id),
-        Kind::PersistTaskStart(r) => TargetRun::Run(&r.run_id),
-        Kind::Archived(r) => TargetRun::Run(&r.run_id),
-        Kind::CallbackAttempted(r) => TargetRun::Run(&r.run_id),
-        Kind::PurgeRun(r) => TargetRun::Run(&r.run_id),
-        Kind::PurgeEntity(_) => TargetRun::Run(""),
-        Kind::PauseWorkflow(r) => TargetRun::Run(&r.run_id),
-        Kind::UnpauseWorkflow(r) => TargetRun::Run(&r.run_id),
-        Kind::UpdateWorkflowOptions(r) => of_execution(r.workflow_execution.as_ref()),
-    }
-}
-
-fn of_execution(execution: Option<&WorkflowExecution>) -> TargetRun<'_> {
-    TargetRun::Run(execution.map_or("", |execution| &execution.run_id))
-}
-
-fn of_run_chain<'a>(execution: Option<&'a WorkflowExecution>, first_run_id: &str) -> TargetRun<'a> {
-    if first_run_id.is_empty() { of_execution(execution) } else { TargetRun::Run("") }
-}
-
-fn of_activity(activity: Option<&ActivityRef>) -> TargetRun<'_> {
-    TargetRun::Run(activity.map_or("", |activity| &activity.run_id))
 }
 
 /// Rebuilds an entity from its rows, which may be added in any order.
@@ -249,7 +153,7 @@ impl Loader {
             | Row::CallbackResult { .. }
             | Row::Call { .. }
             | Row::Task { .. }
-            | Row::Place { .. }
+            | Row::Permit { .. }
             | Row::Deadline { .. }
             | Row::Visibility { .. }
             | Row::ArchiveDue { .. }

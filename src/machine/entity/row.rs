@@ -1,7 +1,7 @@
 //! The row changes that a step produces and the shard writes.
 //!
 //! Rows share their contents with the entity, so producing them copies no payloads. This module defines which rows
-//! exist. The shard defines their keys and encodings (`src/shard/rows.rs`).
+//! exist. The shard defines their keys and encodings (`src/engine/shard/rows.rs`).
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -173,13 +173,13 @@ pub enum Row {
         task: Option<record::Task>,
     },
     /// A running attempt that counts towards a concurrency limit.
-    Place {
+    Permit {
         /// The run that owns the activity.
         run_id: String,
         /// The event that scheduled the activity.
         scheduled_event_id: i64,
         /// The new value.
-        place: Option<record::Place>,
+        permit: Option<record::Permit>,
     },
     /// The entity's wake-up time.
     Deadline {

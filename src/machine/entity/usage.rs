@@ -1,7 +1,7 @@
 //! Derives the changes of the counters from which a namespace's quotas are enforced.
 //!
 //! # Contract
-//! Each run and schedule records in its head what it has added to the counters, and its deletion subtracts exactly that.
+//! Each run and schedule records in its head what it has added to the counters, and its deletion subtracts that.
 //! One that was written before the counters existed has added nothing, and is counted from its next change on.
 
 use core::ops::{Add, AddAssign, Sub};
@@ -87,7 +87,7 @@ pub(crate) fn schedule_bytes(schedule: &Schedule) -> i64 {
     rounded((schedule.definition.encoded_len() + schedule.head.encoded_len() + schedule.result.encoded_len()) as u64)
 }
 
-/// Returns the bytes to count for an entity's due callbacks, which outlive their runs, after a step that stores `results`.
+/// Returns the bytes to count for an entity's due callbacks, which outlive their runs, after storing `results`.
 ///
 /// The size of a stored result is unknown, so the count only grows, up to the most that the callbacks could hold.
 pub(crate) fn callback_bytes(entity: &Entity, results: &[Row]) -> i64 {

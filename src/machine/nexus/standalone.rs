@@ -14,7 +14,6 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec;
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::{EntityId, Rejection, Reply, reply::Kind};
 use bristlecone_proto::record::{self, NexusOperation};
 use bristlecone_proto::temporal::api::common::v1::{OnConflictOptions, Payload, Payloads, WorkflowType};
@@ -192,10 +191,6 @@ fn validate_request(
     request: &mut Request,
 ) -> Result<NexusOperationScheduledEventAttributes, Rejection> {
     let ctx = draft.ctx();
-    if !ctx.has_feature(Feature::Nexus) {
-        let level = Feature::Nexus.level();
-        return Err(reply::failed_precondition(format!("Nexus operations require feature level {level}")));
-    }
     let nexus = &ctx.limits.nexus;
     check_names(request, ctx.limits)?;
     let timeouts = Timeouts::checked([

@@ -447,7 +447,7 @@ mod tests {
         );
     }
 
-    /// Temporal 1.31 matches only the second occurrence in these zones; docs/compatibility.md lists the difference.
+    /// Temporal 1.31 matches only the second occurrence in these zones; see docs/reference/compatibility.md.
     #[test]
     fn a_repeated_time_also_matches_twice_east_of_greenwich() {
         for (spec, after, expected) in [

@@ -158,7 +158,7 @@ impl Fixture {
         self.send(Kind::CompleteWorkflowTask(complete))
     }
 
-    /// Prints the CPU time of the slowest step, which `docs/limits.md` quotes.
+    /// Prints the CPU time of the slowest step, which `docs/reference/limits.md` summarizes.
     fn report(&mut self, what: &str) {
         println!("{what}: {} ms of CPU in the slowest step", std::mem::take(&mut self.slowest).as_millis());
     }

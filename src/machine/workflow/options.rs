@@ -8,7 +8,6 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::{Rejection, reply::Kind as ReplyKind};
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
@@ -25,7 +24,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionOptionsRequest, UpdateWorkflowExecutionOptionsResponse,
 };
 
-use crate::context::StepContext;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::time::timestamp;
@@ -71,7 +69,7 @@ fn validate_request(draft: &Draft<'_>, request: &UpdateWorkflowExecutionOptionsR
     }
     validate::priority(options.priority.as_ref()).map_err(reply::invalid_argument)?;
     let (ctx, mut config) = (draft.ctx(), options.time_skipping_config.clone());
-    time_skipping::check_config(config.as_mut(), ctx.limits, ctx.feature_level)?;
+    time_skipping::check_config(config.as_mut(), ctx.limits)?;
     draft.find_running(request.workflow_execution.as_ref())
 }
 
@@ -87,11 +85,7 @@ pub(crate) fn apply(
     validate::versioning_override(requested.versioning_override.as_ref(), draft.ctx().limits)
         .map_err(reply::invalid_argument)?;
     validate::priority(requested.priority.as_ref()).map_err(reply::invalid_argument)?;
-    time_skipping::check_config(
-        requested.time_skipping_config.as_mut(),
-        draft.ctx().limits,
-        draft.ctx().feature_level,
-    )?;
+    time_skipping::check_config(requested.time_skipping_config.as_mut(), draft.ctx().limits)?;
     let workflow_id = draft.id().encoded_id.clone();
     let run = draft.run(run_id);
     default_pinned_version(run, &workflow_id, &mut requested)?;
@@ -225,8 +219,8 @@ pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> Workf
 /// `INVALID_ARGUMENT` if it is malformed, and `FAILED_PRECONDITION` if its version has never polled the queue.
 pub(crate) fn check_override(draft: &Draft<'_>, requested: &VersioningOverride, queue: &str) -> Result<(), Rejection> {
     let ctx = draft.ctx();
-    check_override_fields(requested, ctx).map_err(reply::invalid_argument)?;
-    let version = of_override(requested).filter(|_| routing::is_enabled(ctx));
+    check_override_fields(requested).map_err(reply::invalid_argument)?;
+    let version = of_override(requested);
     let namespace_id = &draft.id().namespace_id;
     let missing = version.filter(|it| !ctx.namespaces.version_has_queue(namespace_id, it, TaskKind::Workflow, queue));
     let Some(version) = missing.as_ref().map(version_string) else { return Ok(()) };
@@ -240,14 +234,7 @@ pub(crate) fn is_version_not_in_queue(rejection: &Rejection) -> bool {
 }
 
 /// Checks that an override is complete and consistent.
-pub(crate) fn check_override_fields(requested: &VersioningOverride, ctx: &StepContext<'_>) -> Result<(), String> {
-    if matches!(requested.r#override, Some(Override::OneTime(_))) && !routing::is_enabled(ctx) {
-        return Err(format!("a one-time override requires feature level {}", Feature::WorkerDeployments.level()));
-    }
-    check_consistency(requested)
-}
-
-fn check_consistency(requested: &VersioningOverride) -> Result<(), String> {
+pub(crate) fn check_override_fields(requested: &VersioningOverride) -> Result<(), String> {
     match &requested.r#override {
         Some(Override::OneTime(once)) if once.target_deployment_version.is_none() => {
             return Err("must provide target deployment version if override is one-time.".into());
@@ -420,12 +407,12 @@ mod tests {
         let by_deployment = VersioningOverride { behavior, deployment, ..Default::default() };
         let by_text = VersioningOverride { behavior, pinned_version: "d.1".into(), ..Default::default() };
         for old in [by_deployment, by_text] {
-            assert_eq!(check_consistency(&old), Ok(()));
+            assert_eq!(check_override_fields(&old), Ok(()));
             assert_eq!(in_new_fields(&old).r#override, pinned("d", "1"));
         }
         let upgrade = VersioningOverride { behavior: VersioningBehavior::AutoUpgrade.into(), ..Default::default() };
         assert_eq!(in_new_fields(&upgrade).r#override, Some(Override::AutoUpgrade(true)));
         let nothing = VersioningOverride::default();
-        assert_eq!(check_consistency(&nothing), Err("override behavior is required".into()));
+        assert_eq!(check_override_fields(&nothing), Err("override behavior is required".into()));
     }
 }

@@ -87,6 +87,6 @@ fn direct(draft: &Draft<'_>, run: &Run) -> DirectQuery {
         previous_started_event_id: run.head.previous_started_event_id,
         next_event_id: run.head.next_event_id,
         priority: run.head.priority.clone(),
-        key_version: routing::key_version(run, draft.ctx()),
+        key_version: routing::key_version(run),
     }
 }

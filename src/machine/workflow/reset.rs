@@ -23,6 +23,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, Reset, RunHistory, reply::Kind};
+use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, RetryState, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::failure::v1::{Failure, ResetWorkflowFailureInfo};
@@ -34,7 +35,6 @@ use bristlecone_proto::temporal::api::workflow::v1::post_reset_operation::{Updat
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
-use bristlecone_proto::{Feature, record};
 use prost::Message;
 
 use crate::budget::{EVENT_WORK, RESET_OPERATIONS_MAX};
@@ -291,10 +291,6 @@ fn create(
 ) -> Result<(), Rejection> {
     let mut run = rebuild::rebuild(new_run_id, &before, &[], draft.ctx().limits)
         .ok_or_else(|| reply::plain(reply::code::INTERNAL, "the history has no first event"))?;
-    // Earlier versions stored time skipping settings in the first event, and ignored them.
-    if !draft.ctx().has_feature(Feature::TimeSkipping) {
-        run.head.time_skipping = None;
-    }
     // Time that was skipped after the reset point is undone.
     draft.set_time_offset(run.time_offset());
     let now = draft.now();

@@ -8,8 +8,6 @@
 //! activities is about to. It ends when a workflow task completes on that version. In between, the run always has a
 //! workflow task unless it is paused, and none of its activities starts. A soft start carries its transition, which
 //! takes effect when the start is persisted. Starting an activity persists it first.
-//!
-//! At feature level 0 nothing is routed: any worker may start any task.
 
 pub(crate) mod inherit;
 
@@ -17,7 +15,6 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::{Rejection, RoutedStart};
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::RunRouting;
@@ -26,7 +23,7 @@ use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewVersioningBehavio
 use bristlecone_proto::temporal::api::history::v1::DeclinedTargetVersionUpgrade;
 use bristlecone_proto::temporal::api::workflow::v1::DeploymentVersionTransition;
 
-use crate::context::{Limits, StepContext};
+use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::reply;
@@ -34,11 +31,6 @@ use crate::time::{nanos, timestamp};
 use crate::versioning::{MISROUTED, RAMPING_KEY, Route, Target, parse, version_or_empty, version_string};
 use crate::workflow::options;
 use crate::workflow::workflow_task::leave_sticky_queue;
-
-/// Returns whether tasks are routed by version at the step's feature level.
-pub(crate) fn is_enabled(ctx: &StepContext<'_>) -> bool {
-    ctx.has_feature(Feature::WorkerDeployments)
-}
 
 /// Returns the rejection for a claim by a version that may not start the task now.
 pub(crate) fn misrouted() -> Rejection {
@@ -55,8 +47,8 @@ pub(crate) fn effective(run: &Run) -> (VersioningBehavior, Option<WorkerDeployme
 }
 
 /// Returns the key version that the run's tasks should have.
-pub(crate) fn key_version(run: &Run, ctx: &StepContext<'_>) -> String {
-    let Some(versioning) = run.head.versioning.as_ref().filter(|_| is_enabled(ctx)) else { return String::new() };
+pub(crate) fn key_version(run: &Run) -> String {
+    let Some(versioning) = run.head.versioning.as_ref() else { return String::new() };
     let asks_for_ramp = run.head.previous_started_event_id == 0
         && versioning.continue_as_new_initial_versioning_behavior()
             == ContinueAsNewVersioningBehavior::UseRampingVersion;
@@ -68,8 +60,8 @@ pub(crate) fn key_version(run: &Run, ctx: &StepContext<'_>) -> String {
 }
 
 /// Stores the key version that follows from the state of a run that the step has changed.
-pub(crate) fn store_key_version(run: &mut Run, ctx: &StepContext<'_>) {
-    let wanted = key_version(run, ctx);
+pub(crate) fn store_key_version(run: &mut Run) {
+    let wanted = key_version(run);
     if run.key_version() != wanted {
         update(run, |routing| routing.key_version = wanted);
     }
@@ -77,10 +69,7 @@ pub(crate) fn store_key_version(run: &mut Run, ctx: &StepContext<'_>) {
 
 /// Returns whether a worker of `worker_version` may start the run's workflow task.
 pub(crate) fn may_start_workflow_task(draft: &Draft<'_>, run: &Run, worker_version: &str) -> bool {
-    if !is_enabled(draft.ctx()) {
-        return true;
-    }
-    let target = target(draft, TaskKind::Workflow, normal_queue(run), &key_version(run, draft.ctx()));
+    let target = target(draft, TaskKind::Workflow, normal_queue(run), &key_version(run));
     confirm_move(draft, run, &target);
     target.version == worker_version
 }
@@ -94,38 +83,35 @@ pub(crate) fn is_unrouted(draft: &Draft<'_>, queue: &str) -> bool {
 
 /// Returns whether a worker of `worker_version` may start an activity on `queue`.
 pub(crate) fn may_start_activity(draft: &Draft<'_>, run: &Run, queue: &str, worker_version: &str) -> bool {
-    !is_enabled(draft.ctx())
-        || target(draft, TaskKind::Activity, queue, &key_version(run, draft.ctx())).version == worker_version
+    target(draft, TaskKind::Activity, queue, &key_version(run)).version == worker_version
 }
 
 /// Returns whether the worker that has just completed a workflow task has the run's version, and so may keep the run
 /// on its sticky queue.
-pub(crate) fn stays_with(draft: &Draft<'_>, run: &Run, worker_version: &str) -> bool {
-    !is_enabled(draft.ctx()) || (!run.is_changing_version() && own_version(run) == worker_version)
+pub(crate) fn stays_with(run: &Run, worker_version: &str) -> bool {
+    !run.is_changing_version() && own_version(run) == worker_version
 }
 
 /// Returns whether the worker that scheduled an activity may run it eagerly. It may also if the activity's queue has no
 /// current version, because an eager activity does not need the queue to have been polled.
 pub(crate) fn may_start_eagerly(draft: &Draft<'_>, run: &Run, queue: &str, worker_version: &str) -> bool {
     let may_start = |version: &str| may_start_activity(draft, run, queue, version);
-    stays_with(draft, run, worker_version) && (may_start(worker_version) || may_start(""))
+    stays_with(run, worker_version) && (may_start(worker_version) || may_start(""))
 }
 
 /// Returns whether the run's workflow tasks now go to another version than that of its sticky worker.
 pub(crate) fn is_sticky_outdated(draft: &Draft<'_>, run: &Run) -> bool {
     run.head.sticky.is_some()
-        && is_enabled(draft.ctx())
-        && target(draft, TaskKind::Workflow, normal_queue(run), &key_version(run, draft.ctx())).version
-            != own_version(run)
+        && target(draft, TaskKind::Workflow, normal_queue(run), &key_version(run)).version != own_version(run)
 }
 
 /// Returns the versions at the start of a workflow task, or `None` if none is involved.
 pub(crate) fn routed_start(draft: &Draft<'_>, run: &Run, worker_version: &str) -> Option<Box<RoutedStart>> {
     let is_unversioned = worker_version.is_empty() && run.head.versioning.is_none() && run.head.routing.is_none();
-    if is_unversioned || !is_enabled(draft.ctx()) {
+    if is_unversioned {
         return None;
     }
-    let key = if key_version(run, draft.ctx()) == RAMPING_KEY { RAMPING_KEY } else { "" };
+    let key = if key_version(run) == RAMPING_KEY { RAMPING_KEY } else { "" };
     let Target { version: target_version, revision } = target(draft, TaskKind::Workflow, normal_queue(run), key);
     Some(Box::new(RoutedStart { worker_version: worker_version.into(), target_version, revision }))
 }
@@ -167,11 +153,7 @@ pub(crate) fn apply_start(run: &mut Run, start: &RoutedStart, limits: &Limits) {
 pub(crate) fn follow_activity(draft: &mut Draft<'_>, run_id: &str, worker_version: &str) {
     let run = draft.run(run_id);
     let has_workflow_tasks = run.head.standalone.is_none() && !run.is_paused();
-    if !has_workflow_tasks
-        || !is_enabled(draft.ctx())
-        || own_version(run) == worker_version
-        || effective(run).0 == VersioningBehavior::Pinned
-    {
+    if !has_workflow_tasks || own_version(run) == worker_version || effective(run).0 == VersioningBehavior::Pinned {
         return;
     }
     let target = target(draft, TaskKind::Workflow, normal_queue(run), "");
@@ -187,9 +169,6 @@ pub(crate) fn follow_activity(draft: &mut Draft<'_>, run_id: &str, worker_versio
 /// Records the version that has completed a workflow task, after its event was folded. If the completion ended a
 /// transition, `held_for` is how long the task took, in nanoseconds.
 pub(crate) fn note_completion(draft: &mut Draft<'_>, run_id: &str, worker_version: &str, held_for: Option<i64>) {
-    if !is_enabled(draft.ctx()) {
-        return;
-    }
     let now = draft.now();
     let run = draft.run_mut(run_id);
     let is_recorded = run.head.versioning.as_ref().is_some_and(|versioning| versioning.deployment_version.is_some());

@@ -79,9 +79,7 @@ fn with_supported_policy(request: StartWorkflowExecutionRequest) -> Result<Start
 fn started_by(draft: &Draft<'_>, signal: &Signal<'_>, fingerprint: u64) -> Option<String> {
     let record = draft.record()?;
     let info = record.request_ids.get(signal.request_id)?;
-    // Earlier versions stored the hash of the signal alone.
-    let is_retry = info.signal_hash == fingerprint || info.signal_hash == hash(signal);
-    is_retry.then(|| record.current_run_id.clone())
+    (info.signal_hash == fingerprint).then(|| record.current_run_id.clone())
 }
 
 /// Returns a hash that distinguishes a retry from a new request with the same request id. Never 0.

@@ -109,9 +109,6 @@ fn create(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, terminat
 
 /// Returns whether the version of the worker that asks to run the first workflow task eagerly may run it.
 fn is_for_eager_worker(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> bool {
-    if !routing::is_enabled(draft.ctx()) {
-        return true;
-    }
     let versioning_override = request.versioning_override.clone();
     let (_, pinned) =
         options::effective(Some(&WorkflowExecutionVersioningInfo { versioning_override, ..Default::default() }));

@@ -88,7 +88,7 @@ pub(crate) fn start_again(
         priority: started.priority.clone(),
         ..inherited(draft, run, &new_run_id)
     };
-    inherit::apply(if is_retry { inherit::for_retry(draft, run) } else { inherit::for_cron(run) }, &mut attributes);
+    inherit::apply(if is_retry { inherit::for_retry(run) } else { inherit::for_cron(run) }, &mut attributes);
     create(draft, closed_run_id, new_run_id, attributes);
 }
 

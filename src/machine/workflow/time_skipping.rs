@@ -12,9 +12,6 @@
 //! | child | inherited | inherited, unless `disable_propagation` | none |
 //! | reset | as at the reset point | as at the reset point, then later changes | likewise |
 
-use alloc::format;
-
-use bristlecone_proto::Feature;
 use bristlecone_proto::entity::{FastForwardState, Rejection, reply::Kind};
 use bristlecone_proto::record::{self, TimeSkipping};
 use bristlecone_proto::temporal::api::common::v1::{
@@ -43,13 +40,9 @@ pub(crate) type Inherited = (Option<TimeSkippingConfig>, Option<TimeSkippingStat
 ///
 /// # Errors
 /// Fails as [`check_enabled`] does, and with `INVALID_ARGUMENT` if the fast-forward is invalid.
-pub fn check_config(
-    config: Option<&mut TimeSkippingConfig>,
-    limits: &Limits,
-    feature_level: u32,
-) -> Result<(), Rejection> {
+pub fn check_config(config: Option<&mut TimeSkippingConfig>, limits: &Limits) -> Result<(), Rejection> {
     let Some(config) = config else { return Ok(()) };
-    check_enabled(limits, feature_level)?;
+    check_enabled(limits)?;
     if config.max_session_skip_count <= 0 {
         config.max_session_skip_count = i32::try_from(limits.time_skips_default.max(1)).unwrap_or(i32::MAX);
     }
@@ -68,17 +61,11 @@ pub fn check_config(
 /// Checks that a namespace with these limits may use time skipping.
 ///
 /// # Errors
-/// `UNIMPLEMENTED` if the namespace has not enabled it, and `FAILED_PRECONDITION` if the feature level is too low.
-pub fn check_enabled(limits: &Limits, feature_level: u32) -> Result<(), Rejection> {
+/// `UNIMPLEMENTED` if the namespace has not enabled it.
+pub fn check_enabled(limits: &Limits) -> Result<(), Rejection> {
     if !limits.time_skipping_enabled {
         let message = "The Time-Skipping feature is not enabled for namespace.";
         return Err(reply::plain(reply::code::UNIMPLEMENTED, message));
-    }
-    let level = Feature::TimeSkipping.level();
-    if feature_level < level {
-        return Err(reply::failed_precondition(format!(
-            "time skipping needs feature level {level}; upgrade all nodes, then run: bristlecone cluster upgrade finalize"
-        )));
     }
     Ok(())
 }

@@ -15,15 +15,15 @@ use bristlecone_storage::runtime::Tasks;
 use tokio::sync::Mutex;
 
 use super::survey::{is_same_machine, keys, name_of};
-use crate::node::bootstrap::Newcomer;
-use crate::node::config::{FIRST_MEMBERS_MAX, Role};
-use crate::node::identity::DataDir;
-use crate::node::restore::first_start;
-use crate::node::second_cluster::Callers;
+use crate::bootstrap::Newcomer;
+use crate::config::{FIRST_MEMBERS_MAX, Role};
+use crate::identity::DataDir;
+use crate::restore::first_start;
+use crate::second_cluster::Callers;
 
 /// A node that is looking for a cluster.
 #[derive(Debug)]
-pub(in crate::node) struct Applicant {
+pub(crate) struct Applicant {
     /// This node.
     pub candidate: Candidate,
     /// The cluster that this node would create; `None` if it only joins.

@@ -4,9 +4,9 @@ use std::fmt;
 
 use bristlecone_proto::node::{BootstrapSettings, Unjoined};
 use bristlecone_proto::record::Candidate;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 
-use crate::node::restore::describe_data;
+use crate::restore::describe_data;
 
 /// The outcome of a join request that did not admit this node.
 #[derive(Debug)]
@@ -91,7 +91,7 @@ impl Survey {
                 }
             }
         }
-        let is_excused = |entry: &Entry| planted::has(Bug::SilenceMeansEmpty) && entry.is_silent();
+        let is_excused = |entry: &Entry| planted!(SilenceMeansEmpty) && entry.is_silent();
         if self.entries().any(|entry| entry.unjoined().is_none() && !is_excused(entry)) {
             return Err("no seed has admitted it, and not all have confirmed that they are in no cluster".to_string());
         }

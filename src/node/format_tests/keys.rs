@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::shard::rows;
 use bristlecone_machine::time::{RealTime, timestamp};
 use bristlecone_machine::{Entity, Input, Limits, Namespace, Row, Step, StepContext, step, waiting_tasks};
 use bristlecone_proto::entity::{EntityId, input};
@@ -13,13 +15,11 @@ use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::StartWorkflowExecutionRequest;
 use bristlecone_proto::{EntityKind, record};
+use bristlecone_query::NAMESPACE_DIVISION;
 use bristlecone_storage::state::keys::slot_of;
 use bristlecone_storage::state::{BatchBuilder, Op};
 
 use super::Items;
-use crate::metadata::MetaView;
-use crate::query::NAMESPACE_DIVISION;
-use crate::shard::rows;
 
 const NAMESPACE_ID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 const RUN_ID: &str = "ffeeddcc-bbaa-9988-7766-554433221100";
@@ -58,7 +58,7 @@ fn keys_of(id: &EntityId, rows: &[Row]) -> Vec<Vec<u8>> {
     keys
 }
 
-/// Starts a workflow at feature level 0.
+/// Starts a workflow at the lowest feature level.
 fn start(id: &EntityId) -> Step {
     let request = StartWorkflowExecutionRequest {
         namespace: id.namespace.clone(),
@@ -77,7 +77,7 @@ fn start(id: &EntityId) -> Step {
         namespaces: &MetaView::default(),
         caller_timeout_ms: 0,
         schedule_starts_max: 0,
-        feature_level: 0,
+        feature_level: bristlecone_proto::FEATURE_LEVEL_MIN,
         request_id_version: 0,
     };
     step(&Entity::new(id.clone()), &Input { kind: Some(input::Kind::Start(request.into())), origin: None }, &ctx)

@@ -7,8 +7,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::MethodRouter;
-
-use crate::auth::{Guard, Method, Origin, Refusal, Requirement};
+use bristlecone_api::auth::{Guard, Method, Origin, Refusal, Requirement};
 
 const SCRAPE: Method =
     Method { service: "bristlecone.http", name: "GetMetrics", requirement: Requirement::ClusterRead };

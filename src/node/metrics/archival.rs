@@ -1,8 +1,8 @@
 //! The gauges of the archival backlog in the shards that this node leads.
 
-use crate::metadata::MetaView;
-use crate::shard::Shards;
-use crate::telemetry::SampledGauges;
+use bristlecone_base::prometheus::SampledGauges;
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::shard::Shards;
 
 /// Adds the backlog of every namespace that archives to the current round, and keeps its counters.
 pub(super) fn sample(gauges: &mut SampledGauges, shards: &Shards, view: &MetaView) {

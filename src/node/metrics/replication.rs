@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use bristlecone_engine::metadata::MetaView;
 use bristlecone_proto::node::StatusReply;
 use bristlecone_proto::raft::GroupStatus;
 use metrics::{counter, gauge};
 
-use crate::metadata::MetaView;
-use crate::node::reconciler::{ReconcilerContext, alive};
+use crate::reconciler::{ReconcilerContext, alive};
 
 /// Remembers the previous sample, to count changes of the membership.
 #[derive(Debug, Default)]

@@ -1,21 +1,21 @@
 //! Samples the metrics of the process, the log and the state store.
 
+use bristlecone_base::platform;
 use bristlecone_storage::log::Log;
 use bristlecone_storage::state::StateStore;
 use metrics::{counter, gauge};
 
-use crate::node::{COMMIT, VERSION};
-use crate::process;
+use crate::{COMMIT, VERSION};
 
 /// Publishes the version and the standard metrics of a process. Reads `/proc`, so it may block.
 pub(super) fn publish_process() {
     gauge!("bristlecone_build_info", "commit" => COMMIT, "version" => VERSION).set(1);
-    let Some(usage) = process::usage() else { return };
+    let Some(usage) = platform::usage() else { return };
     gauge!("process_cpu_seconds_total").set(usage.cpu);
-    gauge!("process_resident_memory_bytes").set(process::resident_bytes() as f64);
+    gauge!("process_resident_memory_bytes").set(platform::resident_bytes() as f64);
     gauge!("process_virtual_memory_bytes").set(usage.virtual_bytes as f64);
     gauge!("process_threads").set(usage.threads as f64);
-    if let Some(started) = process::start_time() {
+    if let Some(started) = platform::start_time() {
         gauge!("process_start_time_seconds").set(started);
     }
 }

@@ -8,6 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use bristlecone_api::auth::RemoteAddress;
+use bristlecone_base::listen::{FileBudget, Pool, Slot, State};
+use bristlecone_base::prometheus::Recorder;
+use bristlecone_base::tls::{self, Accepted, Listener, Port, ServerTls};
 use bristlecone_storage::runtime::Tasks;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -15,11 +19,6 @@ use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 use tower::ServiceExt;
-
-use crate::auth::RemoteAddress;
-use crate::listen::{FileBudget, Pool, Slot, State};
-use crate::telemetry::Recorder;
-use crate::tls::{self, Accepted, Listener, Port, ServerTls};
 
 /// Timeout for receiving the request line and headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,7 +94,7 @@ impl Renderer {
         // The closure owns the lock because it keeps running if the scraper disconnects.
         let render = move || {
             let started = Instant::now();
-            crate::stdio::publish_metrics();
+            bristlecone_base::stdio::publish_metrics();
             super::resources::publish_process();
             let text = recorder.render();
             *next_render = Instant::now() + (started.elapsed() * PAUSE_FACTOR).min(Duration::from_secs(1));

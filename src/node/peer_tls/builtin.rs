@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use bristlecone_engine::metadata::MetaView;
 use bristlecone_proto::record::{Authority, JoinToken, Keyring};
+use bristlecone_transport::tls::authority::{self, RENEWAL_SECONDS};
+use bristlecone_transport::tls::{Credentials, Trust, token};
 use rustls::sign::CertifiedKey;
 
 use super::rotation::id_of;
-use crate::metadata::MetaView;
-use crate::transport::tls::authority::{self, RENEWAL_SECONDS};
-use crate::transport::tls::{Credentials, Trust, token};
 
 /// The certificate that a node has issued to itself. It is kept only in memory, so a node that was down for any length
 /// of time starts with a valid one.

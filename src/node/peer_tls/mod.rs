@@ -29,17 +29,18 @@ use parking_lot::Mutex;
 
 pub use options::{PeerCertificates, PeerTlsOptions};
 
+use bristlecone_base::tls::CertificateInfo;
+use bristlecone_engine::metadata::{Meta, MetaView};
+use bristlecone_transport::tls::{Credentials, PeerTls, authority, named_node, token};
+use bristlecone_transport::{Handler, Peers};
+use builtin::Issued;
+use options::Source;
+
 use super::bootstrap::Startup;
 use super::config::NodeConfig;
 use super::env::Env;
 use super::founding::FIRST_NODE_ID;
 use super::identity::DataDir;
-use crate::metadata::{Meta, MetaView};
-use crate::tls::CertificateInfo;
-use crate::transport::tls::{Credentials, PeerTls, authority, named_node, token};
-use crate::transport::{Handler, Peers};
-use builtin::Issued;
-use options::Source;
 
 /// The hooks of node TLS into a node's startup, in the order of their use. Without TLS, they do nothing.
 #[derive(Debug)]
@@ -251,7 +252,7 @@ fn starting_keyring(dir: &DataDir, stored: Option<Keyring>, source: &Source) -> 
         ensure!(
             identity.is_some() && !keyring.is_external,
             "this directory was used with node TLS, and does not fall back to plaintext; pass {}, or see \"Turning it \
-             off\" in docs/node-tls.md before deleting {path}",
+             off\" in docs/operate/node-tls.md before deleting {path}",
             if keyring.is_external { "--peer-cert, --peer-key and --peer-ca" } else { "--join-token or --peer-cert" }
         );
     }

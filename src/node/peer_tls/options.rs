@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow};
+use bristlecone_base::tls::reload::{Files, Reloadable};
+use bristlecone_base::tls::{Purpose, pem, unix_now};
 use bristlecone_proto::record::{JoinToken, Keyring};
 use bristlecone_storage::runtime::Tasks;
-
-use crate::tls::reload::{Files, Reloadable};
-use crate::tls::{Purpose, pem, unix_now};
-use crate::transport::tls::{Credentials, Trust, token};
+use bristlecone_transport::tls::{Credentials, Trust, token};
 
 /// How nodes authenticate each other. All nodes of a cluster must use the built-in CA, or all external certificates.
 #[derive(Clone, PartialEq, Eq)]

@@ -15,13 +15,12 @@
 //! A removed node still has the old CA's key, and can make a certificate for any node id. It does not have the members'
 //! own keys. So it is locked out once all members are pinned, and only then is the new CA created.
 
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::peer_credentials::{active_rotation, common_stage, holders};
 use bristlecone_proto::node::RotationReport;
 use bristlecone_proto::record::ca_rotation::Stage;
 use bristlecone_proto::record::{Authority, Keyring};
-
-use crate::metadata::MetaView;
-use crate::metadata::peer_credentials::{active_rotation, common_stage, holders};
-use crate::transport::tls::{authority, token};
+use bristlecone_transport::tls::{authority, token};
 
 /// A member's next step.
 #[derive(Debug, Clone, PartialEq)]

@@ -12,21 +12,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
+use bristlecone_engine::metadata::{Meta, MetaView};
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{FetchAuthority, Notice, Request, Response, request, response};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Authority, Keyring};
+use bristlecone_transport::tls::authority;
+use bristlecone_transport::{Handler, Lane, PeerIdentity};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, select_ok};
 
 use super::Shared;
 use super::rotation::id_of;
-use crate::metadata::{Meta, MetaView};
-use crate::node::founding::FIRST_NODE_ID;
-use crate::transport::tls::authority;
-use crate::transport::{Handler, Lane, PeerIdentity};
+use crate::founding::FIRST_NODE_ID;
 
 /// Timeout of a request for a CA. It covers a TLS handshake and the callee's read barrier.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);

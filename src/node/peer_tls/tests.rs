@@ -3,22 +3,22 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::decide::{bootstrap_rows, decide};
+use bristlecone_engine::metadata::peer_credentials::active_rotation;
 use bristlecone_machine::reply::code;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::peer_credentials_change::Kind;
 use bristlecone_proto::node::{AllocateNode, PeerCredentialsChange, RotationReport, SetMemberState, meta_call};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Authority, Cluster, JoinToken, Keyring, Member};
+use bristlecone_transport::tls::{Credentials, authority, token};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::builtin::{self, Issued};
 use super::rotation::{Step, id_of, next_step};
 use super::sharing::must_create;
-use crate::metadata::MetaView;
-use crate::metadata::decide::{bootstrap_rows, decide};
-use crate::metadata::peer_credentials::active_rotation;
-use crate::transport::tls::{Credentials, authority, token};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -180,7 +180,7 @@ fn a_token_is_valid_until_it_expires_or_is_revoked() {
 }
 
 #[test]
-fn tokens_are_limited_and_need_the_feature_level() {
+fn tokens_are_limited() {
     let mut world = World::new(1, 1);
     for _ in 1..token::TOKENS_MAX {
         world.create_token(SECOND).expect("below the limit");
@@ -188,11 +188,6 @@ fn tokens_are_limited_and_need_the_feature_level() {
     assert_eq!(world.create_token(SECOND).err(), Some(code::RESOURCE_EXHAUSTED));
     world.now = SECOND;
     world.create_token(2 * SECOND).expect("expired tokens do not count");
-
-    let mut old = World::new(1, 0);
-    assert_eq!(old.create_token(SECOND).err(), Some(code::FAILED_PRECONDITION));
-    assert_eq!(old.change(Kind::StartRotation(false)), Err(code::FAILED_PRECONDITION));
-    assert_eq!(old.check_join(&old.initial_token), Ok(()));
 }
 
 #[test]

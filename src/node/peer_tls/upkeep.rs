@@ -6,16 +6,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use bristlecone_base::tls::format_time;
+use bristlecone_engine::metadata::{Meta, MetaView};
 use bristlecone_proto::node::{PeerCredentialsChange, meta_call, peer_credentials_change};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Authority, Keyring};
+use bristlecone_transport::tls::{authority, token};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::rotation::{self, Step};
 use super::{Shared, sharing};
-use crate::metadata::{Meta, MetaView};
-use crate::tls::format_time;
-use crate::transport::tls::{authority, token};
 
 /// Interval between checks for a certificate that is due for renewal, and for reloaded files.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);

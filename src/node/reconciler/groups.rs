@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
+use bristlecone_engine::metadata::{META_GROUP, placement};
+use bristlecone_engine::shard::freshness::is_behind_fence;
 use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
@@ -21,8 +23,6 @@ use super::membership::{LAG_MAX, Situation, Step, ready_replicas};
 use super::{
     Ineligible, PASS_INTERVAL, Pace, REPORT_TIMEOUT, ReconcilerContext, accepts_leadership, alive, ineligibility,
 };
-use crate::metadata::{META_GROUP, placement};
-use crate::shard::freshness::is_behind_fence;
 
 /// A leader keeps a group for at least this long, unless it is ineligible. A node that was down may become a group's
 /// leader before it receives the metadata that makes it the preferred leader. Without this minimum, it would transfer

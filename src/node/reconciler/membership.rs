@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use bristlecone_proto::raft::GroupStatus;
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
 
 /// How many entries a replica may lag and still become a voter or the leader.
 pub(super) const LAG_MAX: u64 = 100;
@@ -70,7 +70,7 @@ impl Situation {
     /// Returns the voter that should lead instead, if it should take over now.
     pub fn next_leader(&self) -> Option<u64> {
         let (me, voters) = (self.status.leader, self.voters());
-        if planted::has(Bug::OutgoingLeadersAlternate) && (self.is_leaving || !self.planned_voters.contains(&me)) {
+        if planted!(OutgoingLeadersAlternate) && (self.is_leaving || !self.planned_voters.contains(&me)) {
             return self.best_leader(voters.intersection(&self.ready).filter(|node| **node != me));
         }
         let willing = voters.intersection(&self.willing);
@@ -118,7 +118,7 @@ impl Situation {
 pub(super) fn ready_replicas(status: &GroupStatus, responds: impl Fn(u64) -> bool) -> Nodes {
     // An empty replica never counts as caught up, however short the log is.
     let caught_up = status.matched.iter().filter(|(_, index)| **index > 0 && **index + LAG_MAX >= status.last_index);
-    let is_sound = |node: &u64| !status.quarantined.contains(node) && !status.snapshots.contains_key(node);
+    let is_sound = |node: &u64| !status.suspended.contains(node) && !status.snapshots.contains_key(node);
     caught_up.map(|(node, _)| *node).filter(|node| is_sound(node) && responds(*node)).chain([status.leader]).collect()
 }
 
@@ -211,8 +211,8 @@ mod tests {
     }
 
     #[test]
-    fn empty_lagging_quarantined_and_silent_replicas_are_not_ready() {
-        let mut status = GroupStatus { leader: 1, last_index: 9, quarantined: vec![4], ..Default::default() };
+    fn empty_lagging_suspended_and_silent_replicas_are_not_ready() {
+        let mut status = GroupStatus { leader: 1, last_index: 9, suspended: vec![4], ..Default::default() };
         status.matched = [(2, 9), (3, 0), (4, 9), (5, 9), (6, 9)].into();
         status.snapshots.insert(6, Default::default());
         assert_eq!(ready_replicas(&status, |node| node != 5), [1, 2].into());

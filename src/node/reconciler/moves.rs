@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_engine::metadata::placement::{self, Observed, ObservedShard};
+use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_proto::node::{MoveStatus, meta_call};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::{Move, Shard};
@@ -15,8 +17,6 @@ use futures::StreamExt;
 use tokio::time::Instant;
 
 use super::{Pace, ReconcilerContext, Reports, STEP_TIMEOUT, alive};
-use crate::metadata::placement::{self, Observed, ObservedShard};
-use crate::metadata::{META_GROUP, MetaView};
 
 /// How long placement expects a silent member to return.
 const RETURN_GRACE: Duration = Duration::from_secs(30);
@@ -86,7 +86,7 @@ impl Planner {
                 leader: led.leader,
                 voters: led.voters.iter().copied().collect(),
                 holders: reports.replicas(shard.group_id).map(|(node, _)| node).collect(),
-                quarantined: led.quarantined.iter().copied().collect(),
+                suspended: led.suspended.iter().copied().collect(),
                 is_stuck,
             };
             self.observed.shards.insert(shard.group_id, actual);
@@ -202,7 +202,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_latest_leader_outside_a_joint_membership_reports_the_voters() {
         let shard = Shard { group_id: 2, replicas: vec![1], ..Shard::default() };
-        let rows = crate::metadata::decide::bootstrap_rows(&Default::default(), &Default::default(), &[shard]);
+        let rows =
+            bristlecone_engine::metadata::decide::bootstrap_rows(&Default::default(), &Default::default(), &[shard]);
         let view = MetaView::default().after(1, &rows.finish().unwrap()).unwrap();
         let leader = |replicas: &[(u64, u64, usize)]| {
             let replies = (1..).zip(replicas).map(|(node, &(leader, term, configs))| {

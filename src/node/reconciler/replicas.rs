@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_engine::metadata::placement::is_assigned;
 use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::Shard;
 use tokio::time::Instant;
 
 use super::{Pace, ReconcilerContext, Reports};
-use crate::metadata::META_GROUP;
-use crate::metadata::placement::is_assigned;
 
 /// How long a replica must be unassigned before it is deleted. Meanwhile it redirects callers with older metadata.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);

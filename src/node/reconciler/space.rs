@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_base::config::QuotaSettings;
+use bristlecone_base::node_health::{Room, free_min};
+use bristlecone_engine::metadata::{MetaView, SYSTEM_NAMESPACE, placement};
 use bristlecone_proto::Feature;
 use bristlecone_proto::node::{Notice, notice};
 use bristlecone_proto::record::Shard;
@@ -11,9 +14,6 @@ use bristlecone_storage::vfs::Space;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ReconcilerContext, broadcast_clock};
-use crate::config::QuotaSettings;
-use crate::health::{Room, free_min};
-use crate::metadata::{MetaView, SYSTEM_NAMESPACE, placement};
 
 /// The longest and shortest intervals between reports of changes.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -31,7 +31,7 @@ const BYTES_PER_SECOND: f64 = (16 << 20) as f64;
 const DISPUTE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the checks, which run until the node stops.
-pub(in crate::node) fn spawn_checks(ctx: &Arc<ReconcilerContext>, env: &Env) {
+pub(crate) fn spawn_checks(ctx: &Arc<ReconcilerContext>, env: &Env) {
     env.tasks.spawn_service("scrubber", scrub(Arc::clone(ctx)));
     env.tasks.spawn_service("replica comparison", compare_periodically(Arc::clone(ctx), Arc::clone(&env.clock)));
     env.tasks.spawn_service("repair monitor", monitor(Arc::clone(ctx), env.clone()));

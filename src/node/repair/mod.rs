@@ -14,8 +14,7 @@
 //! | `repair` says moving | the replacement's files, in either directory | the remaining files are moved |
 //! | `repair` says none | the new store | a normal start, which replays the log from the new rows |
 //!
-//! Only a checksum failure, lost rows or a divergence start a repair. An I/O error or a full disk never does, and
-//! neither does anything at feature level 0.
+//! Only a checksum failure, lost rows or a divergence start a repair. An I/O error or a full disk never does.
 
 mod checks;
 mod rebuild;
@@ -26,7 +25,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use bristlecone_proto::Feature;
 use bristlecone_proto::record::repair::Phase;
 use bristlecone_proto::record::{Divergence, Repair};
 use bristlecone_raft::Group;
@@ -38,11 +36,12 @@ pub(super) use rebuild::Repairer;
 pub(super) use store_files::RocksFiles;
 pub use store_files::StoreFiles;
 
+use bristlecone_base::node_health::Health;
+use bristlecone_engine::metadata::group_name;
+
 use super::identity::{DataDir, REPLACE_ADVICE};
 use super::reconciler::ReconcilerContext;
 use super::{Ending, Env, Node, NodeConfig};
-use crate::health::Health;
-use crate::metadata::group_name;
 
 /// For how long a repair counts as recent.
 const RECENT_NANOS: u64 = 24 * 60 * 60 * 1_000_000_000;
@@ -55,7 +54,7 @@ const FORK_GRACE: Duration = Duration::from_secs(3);
 const REASON_CHARS_MAX: usize = 1_000;
 /// The remedy for damage to rows that no other node has. Replacing the node would discard them.
 const ONLY_COPY_ADVICE: &str = "keep this directory, which has the only copy. Restore a backup, or save what is \
-                                readable with `bristlecone cluster recover` (see docs/disaster-recovery.md)";
+                                readable with `bristlecone cluster recover` (see docs/operate/disaster-recovery.md)";
 
 /// The error with which a start ends when a repair needs another one. Release the node's resources, and start it again.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -165,10 +164,10 @@ fn damage(env: &Env, health: &Health) -> Option<String> {
     diverged.or_else(|| env.state.corruption().map(ToString::to_string))
 }
 
-/// Durably records that the store must not be served. Returns `false` if the directory cannot be repaired: it belongs
-/// to no member yet, or a binary that would ignore the record may still use it.
+/// Durably records that the store must not be served. Returns `false` if the directory cannot be repaired,
+/// because it belongs to no member yet.
 fn begin(dir: &DataDir, reason: &str, diverged: Vec<Divergence>) -> anyhow::Result<bool> {
-    if dir.identity()?.is_none_or(|identity| identity.feature_level < Feature::SelfRepair.level()) {
+    if dir.identity()?.is_none() {
         return Ok(false);
     }
     tracing::error!(reason, "the state store is damaged and will be repaired");

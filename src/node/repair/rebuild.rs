@@ -12,12 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use bristlecone_base::node_health::{Clocks, clocks};
+use bristlecone_control::peer_service::PeerHandler;
+use bristlecone_engine::metadata::{MetaView, group_name};
 use bristlecone_proto::node::{Notice, StopPhase, notice};
 use bristlecone_proto::record::Repair;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::repair::Phase;
 use bristlecone_raft::{Env as RaftEnv, Error as RaftError, Rebuild};
-use bristlecone_storage::planted::{self, Bug};
+use bristlecone_storage::planted;
+use bristlecone_transport::Peers;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -25,10 +29,6 @@ use super::super::identity::REPLACE_ADVICE;
 use super::super::ports::Ports;
 use super::super::{Env, NodeConfig};
 use super::{ONLY_COPY_ADVICE, Repairable, Restart, publish_history, recent_repairs};
-use crate::health::{Clocks, clocks};
-use crate::metadata::{MetaView, group_name};
-use crate::routing::PeerHandler;
-use crate::transport::Peers;
 
 /// A node that has been repaired this often recently has a lasting fault, and stops instead.
 const RECENT_REPAIRS_MAX: usize = 3;
@@ -38,7 +38,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The parts of a starting node that a repair uses. Its identity is established, and its log is open.
 #[derive(Debug)]
-pub(in crate::node) struct Repairer<'a> {
+pub(crate) struct Repairer<'a> {
     pub config: &'a NodeConfig,
     /// Its store is the empty replacement.
     pub env: &'a Env,
@@ -143,7 +143,7 @@ impl Repairer<'_> {
         };
         let mut missing = Vec::new();
         for group in rebuild.groups() {
-            if !self.diverged_nodes(group).is_empty() && !planted::has(Bug::RepairKeepsDivergedRows) {
+            if !self.diverged_nodes(group).is_empty() && !planted!(RepairKeepsDivergedRows) {
                 missing.push(group);
                 continue;
             }

@@ -10,10 +10,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bristlecone_base::node_health::free_min;
 use bristlecone_storage::state::{self, RocksOptions, RocksStore, StateStore, is_store_file};
 use bristlecone_storage::vfs::{RealVfs, Vfs};
-
-use crate::health::free_min;
 
 /// The file without which RocksDB does not open a directory.
 const CURRENT: &str = "CURRENT";
@@ -66,7 +65,7 @@ pub trait StoreFiles: Debug + Send + Sync + 'static {
 
 /// A RocksDB store on the operating system's file system.
 #[derive(Debug)]
-pub(in crate::node) struct RocksFiles {
+pub(crate) struct RocksFiles {
     pub dir: PathBuf,
     pub options: RocksOptions,
 }

@@ -13,6 +13,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
+use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::node::BootstrapSettings;
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Candidate, Cluster, Founding, Member, Restore, RestoredData, Shard};
@@ -21,10 +22,9 @@ use bristlecone_storage::state::{BatchBuilder, KeyRange, StateStore};
 use prost::Message;
 
 use super::{describe_data, id_of, slots_of};
-use crate::metadata::META_GROUP;
-use crate::node::config::NodeConfig;
-use crate::node::env::Env;
-use crate::node::founding::{self, FIRST_NODE_ID};
+use crate::config::NodeConfig;
+use crate::env::Env;
+use crate::founding::{self, FIRST_NODE_ID};
 
 /// Returns the description of the restored rows in a directory that has no identity, if there are any. Deletes the Raft
 /// groups that an interrupted first start created.
@@ -125,7 +125,7 @@ pub fn check_join(joining: Option<&Restore>, cluster: &Cluster) -> Result<(), St
     ))
 }
 
-/// Checks the cluster that has admitted this node. A member of an older version admits a node without checking.
+/// Checks the cluster that has admitted this node.
 ///
 /// # Errors
 /// The node would misuse its rows, or lacks those that it needs as a first member.

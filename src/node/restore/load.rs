@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use bristlecone_backup::{GroupPlan, GroupReader, Progress, Repository, Rows};
 use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{GroupState, LogId};
 use bristlecone_raft::extent_keys;
@@ -19,7 +20,6 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::first_start;
-use crate::backup::{GroupPlan, GroupReader, Progress, Repository, Rows};
 
 /// Sorted rows are collected up to this size, and then become one file of the store.
 const LOAD_BYTES: usize = 24 << 20;

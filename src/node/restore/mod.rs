@@ -24,7 +24,6 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use bristlecone_machine::time::timestamp;
-use bristlecone_proto::Feature;
 use bristlecone_proto::raft::{Cursor, Extent};
 use bristlecone_proto::record::{Restore, RestoredData, restored_data};
 use bristlecone_storage::runtime::Tasks;
@@ -35,9 +34,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 pub use self::load::Loader;
 pub use self::rewrite::Summary;
+use bristlecone_backup::{GroupPlan, Progress, Repository, RestorePlan};
+use bristlecone_engine::metadata::META_GROUP;
+
 use super::identity::DataDir;
-use crate::backup::{GroupPlan, Progress, Repository, RestorePlan};
-use crate::metadata::META_GROUP;
 
 /// The number of groups that are restored at a time.
 const CONCURRENT_GROUPS: usize = 2;
@@ -229,7 +229,7 @@ fn describe(plan: &RestorePlan, options: Options) -> RestoredData {
     let mut groups: Vec<restored_data::Group> = plan.groups.iter().map(group).collect();
     groups.sort_by_key(id_of);
     let levels = groups.iter().filter_map(|group| group.cursor).map(|cursor| cursor.feature_level);
-    let feature_level = levels.fold(plan.point.feature_level.max(Feature::Restore.level()), u32::max);
+    let feature_level = levels.fold(plan.point.feature_level, u32::max);
     let restore = Restore {
         source_cluster_id: plan.point.cluster_id.clone(),
         point_id: plan.name.id.clone(),

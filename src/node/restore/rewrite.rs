@@ -3,6 +3,7 @@
 use std::ops::{ControlFlow, Range};
 
 use anyhow::{Context, bail, ensure};
+use bristlecone_engine::metadata::MetaView;
 use bristlecone_proto::record::{ApiKey, Cluster, Head, Namespace, Restore, RestoredData, Task};
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, TaskQueueKind};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
@@ -10,8 +11,6 @@ use bristlecone_storage::state::keys::{self, Key, META_SLOT, RunRow, Slot};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, StateStore};
 use bytes::Bytes;
 use prost::Message;
-
-use crate::metadata::MetaView;
 
 /// The most earlier restores that a cluster remembers.
 const EARLIER_RESTORES_MAX: usize = 64;

@@ -1,7 +1,7 @@
 //! Calls, notices and Raft messages between two healthy nodes.
 
 use super::*;
-use crate::transport::frame::{Kind, PAYLOAD_BYTES_MAX};
+use crate::frame::{Kind, PAYLOAD_BYTES_MAX};
 
 over_both!(call_gets_a_response, |net: Net| async move {
     let (one, two) = pair(&net).await;

@@ -9,7 +9,7 @@ use bristlecone_storage::vfs::ModelVfs;
 use tokio::time::sleep;
 
 use super::*;
-use crate::transport::history::OWN_RUNS_MAX;
+use crate::history::OWN_RUNS_MAX;
 
 /// Long enough for a tick to be counted, reported and stored.
 const TICKS: Duration = Duration::from_millis(3_500);

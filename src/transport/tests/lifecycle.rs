@@ -233,7 +233,7 @@ impl Network for RefusingNetwork {
 async fn calls_fail_fast_during_backoff() {
     let network = Arc::new(RefusingNetwork::default());
     let policy =
-        Arc::new(TestPolicy { identity: identity(1), removed: Mutex::default(), cluster_level: Mutex::default() });
+        Arc::new(TestPolicy { identity: identity(1), removed: Mutex::default(), cluster_level: Mutex::new(1) });
     let peers = Peers::new(Arc::clone(&network) as Arc<dyn Network>, policy, Tasks::single_threaded());
     peers.set_address(2, "unreachable:1").expect("few nodes");
     let start = Instant::now();

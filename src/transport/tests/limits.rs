@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::*;
-use crate::transport::outbox::{COALESCE_AFTER_FRAMES, COALESCE_WINDOW};
+use crate::send_queue::{COALESCE_AFTER_FRAMES, COALESCE_WINDOW};
 
 /// Starts two nodes and cuts the path from 1 to 2, so that dials hang.
 async fn cut_off(model: &Model) -> (Node, Node) {

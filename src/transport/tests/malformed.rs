@@ -7,7 +7,7 @@ use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::transport::frame::{self, Decoder, Frame, Kind};
+use crate::frame::{self, Decoder, Frame, Kind};
 
 /// A raw connection that can send arbitrary bytes.
 struct RawClient {
@@ -60,6 +60,7 @@ fn hello(lane: Lane, protocol: u32) -> BytesMut {
         node_id: 9,
         incarnation: 1,
         lane: lane.number(),
+        feature_level_max: bristlecone_proto::FEATURE_LEVEL_MAX,
         ..Hello::default()
     };
     frame_of(Kind::Hello, 0, &hello.encode_to_vec())

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{
-    EntityCall, LeaderHint, NodeStatus, Notice, Request, Response, StatusReply, StatusRequest, notice, request,
+    EntityCall, NodeStatus, Notice, PollCancel, Request, Response, StatusReply, StatusRequest, notice, request,
     response,
 };
 use bristlecone_storage::runtime::Tasks;
@@ -119,7 +119,7 @@ impl Node {
 
     async fn start_as(net: &Net, host: &str, identity: Identity, address: Option<&str>) -> Self {
         let tasks = Tasks::single_threaded();
-        let policy = Arc::new(TestPolicy { identity, removed: Mutex::default(), cluster_level: Mutex::default() });
+        let policy = Arc::new(TestPolicy { identity, removed: Mutex::default(), cluster_level: Mutex::new(1) });
         let peers = Peers::new(net.host(host), Arc::clone(&policy) as Arc<dyn Policy>, tasks.clone());
         let listener = net.listen(host, address).await;
         let address = listener.local_address();
@@ -166,8 +166,7 @@ pub(super) fn echoed(response: Response) -> (String, usize) {
 }
 
 pub(super) fn hint(number: u64) -> Notice {
-    let hint = LeaderHint { group_id: number, ..LeaderHint::default() };
-    Notice { kind: Some(notice::Kind::LeaderHint(hint)) }
+    Notice { kind: Some(notice::Kind::PollCancel(PollCancel { queue: None, poll_ids: vec![number] })) }
 }
 
 /// Echoes each message. A text that starts with "hold" waits for `release`, "panic" panics, and "fail" fails.
@@ -253,8 +252,8 @@ impl Handler for TestHandler {
     }
 
     fn notice(&self, _: &PeerIdentity, notice: Notice) {
-        let Some(notice::Kind::LeaderHint(hint)) = notice.kind else { panic!("not a hint: {notice:?}") };
-        self.notices.send_modify(|notices| notices.push(hint.group_id));
+        let Some(notice::Kind::PollCancel(cancel)) = notice.kind else { panic!("not a numbered notice: {notice:?}") };
+        self.notices.send_modify(|notices| notices.extend(cancel.poll_ids));
     }
 
     fn raft(&self, _: &PeerIdentity, _: Lane, message: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {

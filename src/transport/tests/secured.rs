@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use bristlecone_base::tls::unix_now;
 use bristlecone_proto::record::{Authority, JoinToken};
 use bristlecone_storage::runtime::SystemClock;
 
 use super::*;
-use crate::tls::unix_now;
-use crate::transport::outbox::{Item, Payload};
-use crate::transport::stream::{ConnectionError, split_stream};
-use crate::transport::tls::{self, Credentials, PeerTls, TlsError, Trust, authority, token};
+use crate::send_queue::{Item, Payload};
+use crate::stream::{ConnectionError, split_stream};
+use crate::tls::{self, Credentials, PeerTls, TlsError, Trust, authority, token};
 
 type Secured = Result<Box<dyn ByteStream>, TlsError>;
 

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use bristlecone_base::tls::provider;
 use bristlecone_proto::record::Authority;
 use bytes::Bytes;
 use rcgen::{
@@ -19,7 +20,6 @@ use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
 
 use super::short_id;
-use crate::tls::provider;
 
 /// Age in seconds at which a node replaces its certificate.
 pub const RENEWAL_SECONDS: i64 = 3_600;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_base::tls::{CertificateInfo, provider};
 use bristlecone_proto::node::PeerTlsStatus;
 use bristlecone_proto::record::JoinToken;
 use bytes::Bytes;
@@ -19,7 +20,6 @@ use sha2::{Digest, Sha256};
 use super::authority::{self, CLUSTER_URI, NODE_URI};
 use super::failure::Failure;
 use super::{Side, token};
-use crate::tls::{CertificateInfo, provider};
 
 /// A node's certificate, and whom it accepts.
 #[derive(Debug, Clone)]

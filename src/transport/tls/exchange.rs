@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use bristlecone_base::tls::CertificateInfo;
 use rustls::ConnectionCommon;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -21,8 +22,7 @@ use super::failure::{Failure, Rejection};
 use super::proof::{Basis, Evidence, Proof};
 use super::token::{self, Digest32, TOKENS_MAX};
 use super::{PeerTls, Secured, Side, TlsError, session};
-use crate::tls::CertificateInfo;
-use crate::transport::network::ByteStream;
+use crate::network::ByteStream;
 
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-bristlecone-join";
 

@@ -6,7 +6,7 @@ use rustls::CertificateError;
 
 /// Why a node does not accept its peer. The numbers are sent in verdicts, and must never be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::transport) enum Failure {
+pub(crate) enum Failure {
     Plaintext = 1,
     Protocol = 2,
     RateLimit = 3,
@@ -22,7 +22,7 @@ pub(in crate::transport) enum Failure {
 
 /// A failure, and which node found it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::transport) struct Rejection {
+pub(crate) struct Rejection {
     pub(super) failure: Failure,
     /// The peer rejected this node.
     pub(super) is_remote: bool,

@@ -36,11 +36,12 @@ pub use credentials::{Credentials, Trust, named_node};
 pub use proof::PeerCredential;
 pub(super) use proof::{LINGER, Proof, WITHDRAWN};
 
+use bristlecone_base::rate_limit::RateLimiter;
+use bristlecone_base::tls::rustls_error;
+use failure::{Failure, Rejection};
+
 use super::link::Context;
 use super::network::ByteStream;
-use crate::rate_limit::RateLimiter;
-use crate::tls::rustls_error;
-use failure::{Failure, Rejection};
 
 /// The first bytes that a dialler with TLS sends.
 pub(super) const HANDSHAKE_RECORD: [u8; 2] = [22, 3];

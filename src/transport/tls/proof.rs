@@ -10,14 +10,14 @@ use rustls::pki_types::CertificateDer;
 use super::authority::cluster_digest;
 use super::credentials::{Names, key_digest};
 use super::{Credentials, PeerTls, Side, count_failure};
-use crate::transport::stream::ConnectionError;
+use crate::stream::ConnectionError;
 
 /// Why a connection ends after a change of this node's credentials.
-pub(in crate::transport) const WITHDRAWN: ConnectionError =
+pub(crate) const WITHDRAWN: ConnectionError =
     ConnectionError::Superseded("the peer's CA, key or join token is no longer accepted");
 /// How long such a connection may take to deliver the notices that are already on their way. A CA rotation ends healthy
 /// connections, and a lost task delivery would stall its activity until it times out.
-pub(in crate::transport) const LINGER: Duration = Duration::from_millis(500);
+pub(crate) const LINGER: Duration = Duration::from_millis(500);
 
 /// A peer's proof of identity. It holds no secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct PeerCredential {
 
 /// The evidence on which a peer was accepted.
 #[derive(Debug)]
-pub(in crate::transport) enum Proof {
+pub(crate) enum Proof {
     /// This node does not use TLS.
     Plaintext,
     Tls(Box<Evidence>),
@@ -38,7 +38,7 @@ pub(in crate::transport) enum Proof {
 
 /// The credentials that the peer presented in a TLS handshake.
 #[derive(Debug)]
-pub(in crate::transport) struct Evidence {
+pub(crate) struct Evidence {
     pub(super) tls: Arc<PeerTls>,
     /// The peer's side of the connection.
     pub(super) side: Side,
@@ -57,12 +57,12 @@ pub(super) enum Basis {
 
 impl Proof {
     /// Returns whether the peer proved only a join token, so that its claim to be a member cannot be believed.
-    pub(in crate::transport) fn is_token(&self) -> bool {
+    pub(crate) fn is_token(&self) -> bool {
         matches!(self.basis(), Some(Basis::Token(_)))
     }
 
     /// Checks that the Hello of the peer, which is the connection's `side`, claims only what its certificate says.
-    pub(in crate::transport) fn check(&self, hello: &Hello, side: Side) -> Result<(), String> {
+    pub(crate) fn check(&self, hello: &Hello, side: Side) -> Result<(), String> {
         let Some(Basis::Certificate(Names { node_id: Some(node_id), cluster_digest: cluster })) = self.basis() else {
             return Ok(());
         };
@@ -84,7 +84,7 @@ impl Proof {
         Err(problem)
     }
 
-    pub(in crate::transport) fn credential(&self) -> Arc<PeerCredential> {
+    pub(crate) fn credential(&self) -> Arc<PeerCredential> {
         let Self::Tls(evidence) = self else { return Arc::default() };
         let token_id = match &evidence.basis {
             Basis::Certificate(_) => String::new(),
@@ -94,7 +94,7 @@ impl Proof {
     }
 
     /// Waits until this node's credentials no longer accept the peer, and returns [`WITHDRAWN`].
-    pub(in crate::transport) async fn withdrawn(&self) -> ConnectionError {
+    pub(crate) async fn withdrawn(&self) -> ConnectionError {
         let Self::Tls(evidence) = self else { return std::future::pending().await };
         // Cannot fail: the sender lives in `evidence`.
         drop(evidence.tls.credentials.subscribe().wait_for(|credentials| !evidence.satisfies(credentials)).await);

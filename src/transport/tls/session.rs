@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
+use bristlecone_base::tls::{provider, rustls_error};
 use bristlecone_proto::node::Refusal;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -21,10 +22,9 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 use super::authority::ANONYMOUS_NAME;
 use super::failure::{Failure, Rejection};
 use super::{Credentials, PeerTls, TlsError};
-use crate::tls::{provider, rustls_error};
-use crate::transport::network::ByteStream;
-use crate::transport::stream::split_stream;
-use crate::transport::{frame, handshake};
+use crate::network::ByteStream;
+use crate::stream::split_stream;
+use crate::{frame, handshake};
 
 /// rustls reads 4 KiB at a time. This buffer saves most of those system calls.
 const READ_BUFFER_BYTES: usize = 32 << 10;

@@ -24,7 +24,7 @@ use super::replay::Replay;
 use super::scan::Scan;
 use super::sector::{self, SECTOR, Sector};
 use super::state::State;
-use crate::planted::{self, Bug};
+use crate::planted;
 
 /// Bytes per read call when checking a spare file.
 const SPARE_CHUNK: usize = 1 << 20;
@@ -67,7 +67,7 @@ pub(super) fn recover(
 ) -> Result<Recovered, LogError> {
     let (mut claims, mut spares) = classify_files(found)?;
     let (last, torn) = last_segment(&mut claims)?;
-    if !planted::has(Bug::LostTailAccepted) {
+    if !planted!(LostTailAccepted) {
         if let Some(mark) = mark {
             check_mark(mark, last.as_ref(), &claims, files)?;
         }

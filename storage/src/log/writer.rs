@@ -21,7 +21,7 @@ use super::gc;
 use super::mark::Position;
 use super::shared::Shared;
 use super::state::Phase;
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::runtime::Tasks;
 
 pub(super) struct Writer {
@@ -120,9 +120,9 @@ impl Writer {
 
     fn sync(&self, batch: &Batch) -> Result<(), LogError> {
         let synced = match &self.current {
-            Some(_) if planted::has(Bug::AckBeforeSync) => Ok(()),
+            Some(_) if planted!(AckBeforeSync) => Ok(()),
             Some((_, file)) if !batch.is_empty() => match file.file.sync_data() {
-                Err(_) if planted::has(Bug::SyncErrorIgnored) => Ok(()),
+                Err(_) if planted!(SyncErrorIgnored) => Ok(()),
                 synced => synced.map_err(|error| io_failure("sync", &file.path, &error)),
             },
             _ => Ok(()),

@@ -20,7 +20,7 @@ mod tests;
 
 use super::batch::{self, Batch, Op};
 use super::keys::SLOTS;
-use crate::planted::{self, Bug};
+use crate::planted;
 
 pub(super) use overlay::{Overlay, SharedBuffer};
 
@@ -108,7 +108,7 @@ impl<'a> Change<&'a [u8]> {
         match op {
             Op::Put { value, .. } => (self.put, self.added) = (Some(value), None),
             Op::Add { amount, .. } => self.added = Some(self.added.unwrap_or(0).wrapping_add(amount)),
-            Op::Delete { .. } if planted::has(Bug::BufferedDeleteCanceled) && self.put.is_some() => self.put = None,
+            Op::Delete { .. } if planted!(BufferedDeleteCanceled) && self.put.is_some() => self.put = None,
             Op::Delete { .. } => (self.removal, self.put, self.added) = (Some(Removal::Plain), None, None),
             Op::SingleDelete { .. } => {
                 self.added = None;

@@ -58,8 +58,6 @@ tagged! {
             namespace: Id<'a>, kind: u8, queue: Text<'a>, version: Text<'a>,
             priority: u8, scheduled: i64, run: Id<'a>, event: i64,
         },
-        /// A counter of the tasks in a backlog.
-        0x21 => TaskCount { namespace: Id<'a>, kind: u8, queue: Text<'a>, version: Text<'a> },
         /// An entity's next wake-up time, in Unix nanoseconds. The value is empty.
         0x22 => Deadline { due: i64, namespace: Id<'a>, workflow: Text<'a> },
         /// An undelivered message to another entity (`entity.Send`).
@@ -74,8 +72,8 @@ tagged! {
         },
         /// The outcome that due completion callbacks deliver (`CallbackResult`).
         0x27 => CallbackResult { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, number: i64 },
-        /// A running activity attempt that counts towards a concurrency limit (`Place`), by scheduled event id.
-        0x28 => Place { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, event: i64 },
+        /// A running activity attempt that counts towards a concurrency limit (`Permit`), by scheduled event id.
+        0x28 => Permit { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, event: i64 },
         /// A run's visibility record (`Visibility`).
         0x30 => Visibility { namespace: Id<'a>, run: Id<'a> },
         /// A visibility index entry. Sorted by attribute and value, then open runs before closed ones, newest first.
@@ -88,8 +86,6 @@ tagged! {
         0x32 => RunCount { namespace: Id<'a>, division: Option<Text<'a>>, status: u8, workflow_type: Text<'a> },
         /// A counter of what a namespace uses in this slot.
         0x33 => Usage { namespace: Id<'a>, row: UsageRow },
-        /// Marks a namespace as closed to a shard. Stored in the shard's first slot.
-        0x40 => Fence { namespace: Id<'a> },
         /// The broker that enforces a task queue's concurrency limit (`LimitOwner`). Stored in the shard's first slot.
         0x42 => LimitOwner { namespace: Id<'a>, queue: Text<'a> },
 

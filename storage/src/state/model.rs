@@ -25,7 +25,7 @@ use super::snapshot::{self, Sink, corrupt_file};
 use super::store::{
     Cursor, Direction, Limit, Probe, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
 };
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::vfs::{Open, Vfs};
 
 /// Size limits of a [`ModelStore`].
@@ -203,7 +203,7 @@ impl Tables {
                     let puts = rows.remove(key).map_or(0, |row| row.puts);
                     // A planted bug may cause this misuse. RocksDB would not stop the node here, so skip the check and
                     // let the simulation's invariants detect the bug.
-                    if (puts != 1 || self.deleted.contains(key)) && !planted::any() {
+                    if (puts != 1 || self.deleted.contains(key)) && planted::current().is_none() {
                         let text = format!("single delete of {key:02x?} after {puts} puts or a plain delete");
                         return Err(Error::Invalid(text));
                     }
@@ -310,7 +310,7 @@ impl StateStore for ModelStore {
         let mut batches = Vec::with_capacity(files.len() + 1);
         for file in files {
             let rows = load(&*self.files, file)?;
-            batches.push(if planted::has(Bug::IngestOverOld) { puts_only(&rows)? } else { rows });
+            batches.push(if planted!(IngestOverOld) { puts_only(&rows)? } else { rows });
         }
         batches.push(extra.clone());
         let mut state = self.state.write();

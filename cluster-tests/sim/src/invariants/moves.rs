@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::metadata::{META_GROUP, meta_voter_count};
-use bristlecone::node::Internals;
+use bristlecone_engine::metadata::{META_GROUP, meta_voter_count};
+use bristlecone_node::Internals;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use tokio::time::{Instant, sleep};

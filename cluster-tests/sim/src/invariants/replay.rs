@@ -3,9 +3,8 @@
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
-use crate::ledger;
-use crate::script;
 use crate::world::World;
+use crate::{ledger, script};
 
 /// Replays each completed task, and checks that its commands and its started event are unchanged.
 pub fn check(world: &World, workflow_id: &str, run_id: &str, events: &[HistoryEvent]) {

@@ -1,4 +1,4 @@
-//! B-15: no node finally denies an acknowledged API key, and a revoked key never comes back.
+//! No node finally denies an acknowledged API key, and a revoked key never comes back.
 //!
 //! The simulated nodes run without authorization, so each check asks a claim mapper that is attached to the node.
 
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use bristlecone::auth::{AuthError, AuthOptions, BuiltinClaimMapper, ClaimMapper, Credentials, api_key};
-use bristlecone::metadata::META_GROUP;
+use bristlecone_api::auth::{AuthError, AuthOptions, BuiltinClaimMapper, ClaimMapper, Credentials, api_key};
+use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{CreateApiKeyRequest, RevokeApiKeyRequest};
 use tokio::time::{Instant, sleep};

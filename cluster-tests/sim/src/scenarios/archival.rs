@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone::archive::Archive;
-use bristlecone::blob::{Fault, Operation, Stores};
+use bristlecone_archive::Archive;
+use bristlecone_objects::{Fault, Operation, Stores};
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState;
 use bristlecone_proto::temporal::api::namespace::v1::NamespaceConfig;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::metadata::{register, set_retention};
 use super::{TestCluster, internals, until};
-use crate::invariants::b16_archival::{self, ClosedRun};
+use crate::invariants::archival::{self, ClosedRun};
 use crate::node::SimNode;
 use crate::rng::Rng;
 use crate::run::is_formed;
@@ -31,7 +31,8 @@ const SWEEP: Duration = Duration::from_secs(65);
 /// Runs that are closed in each phase.
 const RUNS: usize = 4;
 
-/// Checks B-16 through three kinds of outage and a failover, and that all runs are archived and purged in the end.
+/// Checks the `archival` invariant through three kinds of outage and a failover, and that all runs are archived and
+/// purged in the end.
 pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     let (world, (_, [leader, _, node])) = (&cluster.world, cluster.roles().await?);
     let tenant = register(cluster, &node).await?;
@@ -48,7 +49,7 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     }
     set_retention(&node, 1_000).await?;
     sleep(SWEEP).await;
-    b16_archival::check(world, URI, &tenant.id, &runs).await?;
+    archival::check(world, URI, &tenant.id, &runs).await?;
 
     // The leader fails between its uploads. Its records land after those of its successor.
     fail_puts(cluster, ".records", Fault::LandLate(2 * SWEEP));
@@ -57,26 +58,27 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     sleep(Duration::from_secs(5)).await;
     world.start(&leader);
     until("the restarted node", async || is_formed(world)).await?;
-    b16_archival::check(world, URI, &tenant.id, &runs).await?;
+    archival::check(world, URI, &tenant.id, &runs).await?;
 
     let mut rng = Rng::of(world.options.seed, "archive");
     let faults = [Fault::Fail, Fault::Deny, Fault::Hang, Fault::LandLate(Duration::from_secs(20))];
     world.blobs.set_faults(move |_| if rng.per_mille(400) { rng.pick(&faults).copied() } else { None });
     sleep(SWEEP).await;
-    b16_archival::check(world, URI, &tenant.id, &runs).await?;
+    archival::check(world, URI, &tenant.id, &runs).await?;
 
     world.blobs.set_fault(None);
     for _ in 0..4 {
-        if b16_archival::check(world, URI, &tenant.id, &runs).await? == 0 {
-            ensure!(!has_due_rows(&node)?, "violated: B-16: due rows are left");
+        if archival::check(world, URI, &tenant.id, &runs).await? == 0 {
+            ensure!(!has_due_rows(&node)?, "violated: archival: due rows are left");
             return Ok(());
         }
         sleep(SWEEP).await;
     }
-    anyhow::bail!("violated: B-16: runs are not archived and purged although the store works")
+    anyhow::bail!("violated: archival: runs are not archived and purged although the store works")
 }
 
-/// Checks B-16 for runs whose objects are lost or truncated between their archival and the end of their retention.
+/// Checks the `archival` invariant for runs whose objects are lost or truncated between their archival and the end of
+/// their retention.
 pub(super) async fn lost_objects(cluster: &TestCluster) -> anyhow::Result<()> {
     let (world, (_, [node, ..])) = (&cluster.world, cluster.roles().await?);
     let tenant = register(cluster, &node).await?;
@@ -106,7 +108,7 @@ pub(super) async fn lost_objects(cluster: &TestCluster) -> anyhow::Result<()> {
             store.delete(&object.key).await?;
         }
     }
-    ensure!(b16_archival::check(world, URI, &tenant.id, &runs).await? == 0, "the runs were not purged");
+    ensure!(archival::check(world, URI, &tenant.id, &runs).await? == 0, "the runs were not purged");
     Ok(())
 }
 
@@ -122,7 +124,7 @@ pub(super) async fn extended_retention(cluster: &TestCluster) -> anyhow::Result<
     world.network.cut_both(&leader.host, &meta_leader.host);
     set_retention(&meta_leader, 3_600_000).await?;
     sleep(Duration::from_secs(20)).await;
-    let stored = b16_archival::check(world, URI, &tenant.id, &runs).await?;
+    let stored = archival::check(world, URI, &tenant.id, &runs).await?;
     ensure!(stored == 1, "violated: a run was purged within its retention");
     Ok(())
 }

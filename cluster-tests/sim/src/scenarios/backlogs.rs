@@ -1,4 +1,4 @@
-//! B-32: work that a leader finds page by page is neither skipped nor reordered.
+//! Work that a leader finds page by page is neither skipped nor reordered.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -59,7 +59,7 @@ pub(super) async fn long_queue(cluster: &TestCluster) -> anyhow::Result<()> {
         }
         completed.len() == ACTIVITIES
     });
-    drained.await.context("violated: B-32")
+    drained.await.context("violated: backlogs")
 }
 
 /// Checks that a message that is sent right after a change of leader stays behind an older one, which the new leader
@@ -100,7 +100,7 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     send_to_leader(cluster, shard, entity("receiver"), input::Kind::Release(Default::default())).await?;
     until("both signals", async || received(&api, &tenant).await.is_ok_and(|names| names.len() >= 2)).await?;
     let names = received(&api, &tenant).await?;
-    ensure!(names == ["first", "second"], "violated: B-32: the signals arrived as {names:?}");
+    ensure!(names == ["first", "second"], "violated: backlogs: the signals arrived as {names:?}");
     Ok(())
 }
 
@@ -123,7 +123,7 @@ pub(super) async fn shared_slot(cluster: &TestCluster) -> anyhow::Result<()> {
     for run in runs {
         let described = api.describe_workflow_execution(run.clone()).await;
         let is_purged = described.is_err_and(|status| status.code() == Code::NotFound);
-        ensure!(is_purged, "violated: B-32: the run of namespace {} was not purged", run.namespace);
+        ensure!(is_purged, "violated: backlogs: the run of namespace {} was not purged", run.namespace);
     }
     Ok(())
 }

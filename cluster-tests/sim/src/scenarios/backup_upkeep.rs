@@ -1,11 +1,11 @@
-//! B-17: scenarios in which a cluster has to keep a usable backup in a store or a network that works against it.
+//! Scenarios in which a cluster has to keep a usable backup in a store or a network that works against it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::backup::{PointSelector, Repository};
-use bristlecone::blob::{Fault, ModelBlobs, Operation};
+use bristlecone_backup::{PointSelector, Repository};
+use bristlecone_objects::{Fault, ModelBlobs, Operation};
 use bristlecone_proto::admin::{BackupStatusRequest, BackupStatusResponse, RunBackupRequest, ScheduleBackupRequest};
 use tokio::time::sleep;
 
@@ -13,7 +13,7 @@ use super::restore::first_point;
 use super::{TestCluster, until};
 use crate::backups::{self, no_progress};
 use crate::bank::Bank;
-use crate::invariants::b17_restore::check_any_restorable;
+use crate::invariants::restore::check_any_restorable;
 use crate::nemesis::admin;
 
 const TASK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -122,7 +122,7 @@ fn restrict(blobs: &ModelBlobs, fault: Fault) {
 async fn check_newest(repository: &Repository) -> anyhow::Result<()> {
     let newest = [repository.find_point(&PointSelector::Latest).await?];
     let verified = repository.verify(&newest, no_progress(), no_progress()).await?;
-    ensure!(verified.restorable.len() == 1, "violated: B-17: a finished backup cannot be restored: {verified:?}");
+    ensure!(verified.restorable.len() == 1, "violated: restore: a finished backup cannot be restored: {verified:?}");
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Scenario: the node that runs a batch job is killed.
 
 use anyhow::{Context, ensure};
-use bristlecone::jobs::batch::TASK_QUEUE;
+use bristlecone_api::frontend::batch::job::TASK_QUEUE;
 use bristlecone_proto::node::{QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationReset;
 use bristlecone_proto::temporal::api::enums::v1::{BatchOperationState, ResetType};

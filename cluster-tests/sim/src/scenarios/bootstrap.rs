@@ -1,4 +1,4 @@
-//! Scenario: machines with the same command line bootstrap a cluster under random faults (invariant B-14).
+//! Scenario: machines with the same command line bootstrap a cluster under random faults.
 //!
 //! # Contract
 //! One run is many short trials, each with a seed of its own. Bootstrapping takes only milliseconds once all machines
@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bristlecone::node::Role;
+use bristlecone_node::Role;
 use bristlecone_storage::vfs::Vfs;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep};
 
 use super::WAIT_TIMEOUT;
 use crate::clock::SimClock;
-use crate::invariants::b14_bootstrap::{Writes, unformed};
+use crate::invariants::bootstrap::{Writes, unformed};
 use crate::node::{DATA, NodeEvent, SimNode, host};
 use crate::options::Options;
 use crate::rng::Rng;
@@ -217,7 +217,7 @@ impl Trial {
             if let NodeEvent::Ended(number, why) = event
                 && !why.contains("the power is off")
             {
-                bail!("B-14: machine {number} exited: {why}");
+                bail!("bootstrap: machine {number} exited: {why}");
             }
         }
         for node in self.nodes.iter().filter(|node| !node.has_power()) {
@@ -237,7 +237,7 @@ impl Trial {
         while let Some(problem) = self.problem().await {
             self.supervise()?;
             if Instant::now() >= end {
-                bail!("B-14: the cluster has not formed after healing: {problem}");
+                bail!("bootstrap: the cluster has not formed after healing: {problem}");
             }
             sleep(Duration::from_millis(200)).await;
         }

@@ -18,7 +18,7 @@ use super::restore::first_point;
 use super::{TestCluster, until};
 use crate::backups;
 use crate::internet::Fate;
-use crate::invariants::b23_callbacks;
+use crate::invariants::callbacks;
 use crate::node::SimNode;
 use crate::rng::Rng;
 use crate::run::is_formed;
@@ -27,7 +27,8 @@ use crate::tenants::{Tenant, execution};
 /// The message that the callbacks of a terminated workflow receive.
 const TERMINATED: &str = "operation terminated";
 
-/// Checks B-23 with a receiver that loses, delays and rejects requests, while a leader loses its power.
+/// Checks the `callbacks` invariant with a receiver that loses, delays and rejects requests, while a leader loses its
+/// power.
 pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     let (world, (_, [leader, _, node])) = (&cluster.world, cluster.roles().await?);
     let tenant = register(cluster, &node).await?;
@@ -53,10 +54,10 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     sleep(Duration::from_secs(10)).await;
 
     world.internet.serve("flaky.test", || Fate::Accepted);
-    b23_callbacks::wait_until_finished(&node, 20).await?;
+    callbacks::wait_until_finished(&node, 20).await?;
     for id in &ids {
         for (url, info) in urls("flaky.test", id, 3).iter().zip(describe(cluster, &node, &tenant, id).await?) {
-            b23_callbacks::check(world, url, Some(info.state()), TERMINATED)?;
+            callbacks::check(world, url, Some(info.state()), TERMINATED)?;
             let message = info.last_attempt_failure.as_ref().map_or("", |failure| &failure.message);
             ensure!(info.state() != CallbackState::Failed || message.contains("BAD_REQUEST"), "violated: {info:?}");
         }
@@ -89,7 +90,7 @@ pub(super) async fn beside_dead_destination(cluster: &TestCluster) -> anyhow::Re
     for (url, info) in urls("dead.test", "a", 32).iter().zip(described) {
         let is_blocked =
             info.state() == CallbackState::Blocked && info.blocked_reason == "The circuit breaker is open.";
-        ensure!(is_blocked, "violated: B-23: {url} is {:?}", info.state());
+        ensure!(is_blocked, "violated: callbacks: {url} is {:?}", info.state());
     }
     set_retention(&node, 1_000).await?;
     let before = world.internet.requests("dead.test");
@@ -98,9 +99,9 @@ pub(super) async fn beside_dead_destination(cluster: &TestCluster) -> anyhow::Re
     ensure!(trials <= 15, "violated: {trials} requests passed an open circuit breaker");
 
     world.internet.serve("dead.test", || Fate::Accepted);
-    b23_callbacks::wait_until_finished(&node, 150).await?;
+    callbacks::wait_until_finished(&node, 150).await?;
     let mut all = ids.iter().flat_map(|id| urls("dead.test", id, 32));
-    all.try_for_each(|url| b23_callbacks::check(world, &url, None, TERMINATED))
+    all.try_for_each(|url| callbacks::check(world, &url, None, TERMINATED))
 }
 
 /// Checks that a restored cluster keeps a due callback, and delivers it only once it is resumed.
@@ -117,8 +118,8 @@ pub(super) async fn after_restore(cluster: &TestCluster) -> anyhow::Result<()> {
     sleep(Duration::from_secs(10)).await;
     ensure!(world.internet.requests("later.test") == before, "violated: a held cluster made a call");
     backups::resume(world).await?;
-    b23_callbacks::wait_until_finished(&*cluster.other(&[])?, 10).await?;
-    b23_callbacks::check(world, "http://later.test/w/0", None, TERMINATED)
+    callbacks::wait_until_finished(&*cluster.other(&[])?, 10).await?;
+    callbacks::check(world, "http://later.test/w/0", None, TERMINATED)
 }
 
 fn urls(host: &str, workflow_id: &str, count: usize) -> Vec<String> {
@@ -154,6 +155,6 @@ async fn describe(
 ) -> anyhow::Result<Vec<CallbackInfo>> {
     let request = DescribeWorkflowExecutionRequest { namespace: tenant.name.clone(), execution: execution(id, "") };
     let callbacks = cluster.api(node).describe_workflow_execution(request).await?.into_inner().callbacks;
-    ensure!(!callbacks.is_empty(), "violated: B-23: workflow {id} has lost its callbacks");
+    ensure!(!callbacks.is_empty(), "violated: callbacks: workflow {id} has lost its callbacks");
     Ok(callbacks)
 }

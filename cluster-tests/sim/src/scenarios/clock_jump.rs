@@ -29,6 +29,6 @@ pub(super) async fn fires_no_timeout(cluster: &TestCluster) -> anyhow::Result<()
     sleep(Duration::from_secs(30)).await;
 
     let timed_out = has_event(cluster, &other, &tenant, "waiting", EventType::WorkflowExecutionTimedOut).await?;
-    ensure!(!timed_out, "violated: B-6: a workflow timed out early");
+    ensure!(!timed_out, "violated: timers: a workflow timed out early");
     Ok(())
 }

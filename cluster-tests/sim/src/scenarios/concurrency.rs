@@ -1,10 +1,10 @@
-//! B-25 in a script: a concurrency limit holds while brokers and shard leaders change, and while the limit changes.
+//! A concurrency limit holds while brokers and shard leaders change, and while the limit changes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::matching::LimitedQueue;
+use bristlecone_engine::matching::LimitedQueue;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::SetConcurrencyLimitRequest;
 use bristlecone_proto::entity::{EntityId, Input, Quarantine, input};
@@ -19,7 +19,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::{TestCluster, internals, leads, until};
-use crate::invariants::b25_concurrency::{self as b25, admin, status};
+use crate::invariants::concurrency as invariant;
+use crate::invariants::concurrency::{admin, status};
 use crate::node::SimNode;
 use crate::script;
 use crate::tenants::timed;
@@ -38,7 +39,7 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
     let (world, held) = (&cluster.world, Held::default());
     let any = cluster.other(&[])?;
     set(cluster, &any, MAX).await?;
-    let watch = tokio::spawn(b25::watch(Arc::clone(world), MAX));
+    let watch = tokio::spawn(invariant::watch(Arc::clone(world), MAX));
     let first = broker(cluster, &any).await?;
     let survivor = cluster.other(&[&first])?;
     for node in world.nodes().iter().filter(|node| node.number != first.number) {
@@ -53,7 +54,7 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
     let began = Instant::now();
     complete_all(cluster, &survivor, &held).await;
     until("the next attempts", async || held.lock().len() >= MAX as usize).await?;
-    ensure!(began.elapsed() < Duration::from_secs(1), "violated: free places were unused for {:?}", began.elapsed());
+    ensure!(began.elapsed() < Duration::from_secs(1), "violated: free permits were unused for {:?}", began.elapsed());
 
     // The node that returns is the broker again. The one that cannot reach it then considers itself the broker too.
     let second = broker(cluster, &survivor).await?;
@@ -74,8 +75,8 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
         let is_second_a_broker = Some(internals(&second)?.queues.broker_of(&queue)) == second.id();
         ensure!(is_second_a_broker == is_cut, "there should be two brokers exactly during the partition");
     }
-    // An attempt whose delivery was lost holds its place until it times out.
-    until("all places", async || held.lock().len() >= MAX as usize).await?;
+    // An attempt whose delivery was lost holds its permit until it times out.
+    until("all permits", async || held.lock().len() >= MAX as usize).await?;
     watch.abort();
 
     changes_apply(cluster, &third, &held).await?;
@@ -84,7 +85,7 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
     set(cluster, &third, 0).await?;
     complete_all(cluster, &third, &held).await;
     expect(&held, 0, "a limit of 0").await?;
-    b25::finish(world).await;
+    invariant::finish(world).await;
     until("the tasks that the limit held back", async || held.lock().len() > 10).await?;
     until("the deletion of the owner rows", async || !has_owner_rows(&third)).await?;
     ensure!(!world.ledger.has_failed(), "violated: {:?}", world.ledger.violations());
@@ -134,12 +135,15 @@ fn has_owner_rows(node: &SimNode) -> bool {
 async fn expect(held: &Held, count: u32, after: &str) -> anyhow::Result<()> {
     sleep(QUIET_TIME).await;
     let running = held.lock().len();
-    ensure!(running == count as usize, "violated: B-25: {running} attempts instead of {count} run after {after}");
+    ensure!(
+        running == count as usize,
+        "violated: concurrency: {running} attempts instead of {count} run after {after}"
+    );
     Ok(())
 }
 
 async fn set(cluster: &TestCluster, node: &Arc<SimNode>, max: u32) -> anyhow::Result<()> {
-    let request = SetConcurrencyLimitRequest { queue_max: Some(max), ..b25::request() };
+    let request = SetConcurrencyLimitRequest { queue_max: Some(max), ..invariant::request() };
     Ok(admin(&cluster.world, node).set_concurrency_limit(request).await.map(drop)?)
 }
 

@@ -1,10 +1,10 @@
-//! B-20: what a deployment reports about its routing and its drainage is true.
+//! What a deployment reports about its routing and its drainage is true.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::metadata::META_GROUP;
+use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentInfo, WorkerDeploymentOptions};
 use bristlecone_proto::temporal::api::enums::v1::{
     RoutingConfigUpdateState, VersioningBehavior, WorkerDeploymentVersionStatus as Status, WorkerVersioningMode,
@@ -38,7 +38,7 @@ pub(super) async fn stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
         let (used, latest) = (used.map(|it| it.revision_number), described.routing_config.map(|it| it.revision_number));
         ensure!(
             !is_propagated || used == latest,
-            "violated: B-20: {latest:?} is propagated, but a shard uses {used:?}"
+            "violated: deployments: {latest:?} is propagated, but a shard uses {used:?}"
         );
         anyhow::Ok(is_propagated)
     };
@@ -95,7 +95,7 @@ pub(super) async fn late_pin(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.transfer(META_GROUP, &next_leader).await?;
     sleep(Duration::from_secs(8)).await;
     let seen = status().await?;
-    ensure!(seen == Status::Draining, "violated: B-20: a version with an open pinned workflow is {seen:?}");
+    ensure!(seen == Status::Draining, "violated: deployments: a version with an open pinned workflow is {seen:?}");
 
     let terminate = TerminateWorkflowExecutionRequest {
         namespace: tenant.name.clone(),

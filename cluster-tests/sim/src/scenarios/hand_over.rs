@@ -1,4 +1,5 @@
-//! Scenarios in which leaders, epochs and connections change while workers run workflow tasks. They check B-27.
+//! Scenarios in which leaders, epochs and connections change while workers run workflow tasks. They check the
+//! `workflow-tasks` invariant.
 
 use std::time::Duration;
 
@@ -8,21 +9,21 @@ use tokio::time::sleep;
 
 use super::metadata::register;
 use super::{TestCluster, internals, until};
-use crate::invariants::{b12_shutdown, b27_workflow_tasks};
+use crate::invariants::{shutdown, workflow_tasks};
 use crate::nemesis::admin;
 use crate::run::is_formed;
 
 const ROUNDS: usize = 4;
 const PAUSE: Duration = Duration::from_millis(1_500);
 
-/// Checks B-27 on a cluster with two shards during `disturb`.
+/// Checks the `workflow-tasks` invariant on a cluster with two shards during `disturb`.
 pub(super) async fn check(
     seed: u64,
     disturb: impl AsyncFnOnce(&TestCluster) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let cluster = TestCluster::new(seed, 2).await?;
     let tenant = register(&cluster, &cluster.other(&[])?).await?;
-    b27_workflow_tasks::check_during(&cluster.world, &tenant, disturb(&cluster)).await
+    workflow_tasks::check_during(&cluster.world, &tenant, disturb(&cluster)).await
 }
 
 /// Transfers the leadership of each shard.
@@ -59,7 +60,7 @@ pub(super) async fn connection_resets(cluster: &TestCluster) -> anyhow::Result<(
 pub(super) async fn restarts(cluster: &TestCluster) -> anyhow::Result<()> {
     let (world, nodes) = (&cluster.world, cluster.world.nodes());
     for stopped in nodes.chunks(1).chain([nodes.as_slice()]) {
-        ensure!(b12_shutdown::stop(world, stopped, true).await, "a node did not stop");
+        ensure!(shutdown::stop(world, stopped, true).await, "a node did not stop");
         for node in stopped {
             world.crash(node, false);
             world.start(node);

@@ -1,4 +1,4 @@
-//! B-34: scenarios in which an operator holds a running cluster.
+//! Scenarios in which an operator holds a running cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::restore::first_point;
 use super::{TestCluster, internals, until};
 use crate::backups;
 use crate::bank::{Bank, Transfer};
-use crate::invariants::b17_restore::check_transfers;
+use crate::invariants::restore::check_transfers;
 use crate::nemesis::admin;
 use crate::node::SimNode;
 use crate::rng::Rng;
@@ -72,11 +72,11 @@ pub(super) async fn move_under_load(cluster: &TestCluster) -> anyhow::Result<()>
     backups::restore_cluster(world, &repository, &point).await?;
     backups::resume(world).await?;
     let _workers = bank.spawn_workers();
-    let books = bank.close().await.context("violated: B-34")?;
+    let books = bank.close().await.context("violated: holds")?;
     let moved: Vec<String> = books.values().flat_map(|books| &books.requested).map(Transfer::to_string).collect();
     let lost = bank.writes().into_iter().find(|it| it.acknowledged.is_some() && !moved.contains(&it.message));
-    ensure!(lost.is_none() && !moved.is_empty(), "violated: B-34: the move lost {lost:?}");
-    check_transfers(&books).context("violated: B-34")
+    ensure!(lost.is_none() && !moved.is_empty(), "violated: holds: the move lost {lost:?}");
+    check_transfers(&books).context("violated: holds")
 }
 
 /// Returns whether the hold was acknowledged.
@@ -86,6 +86,6 @@ async fn hold(cluster: &TestCluster, node: &Arc<SimNode>, read_only: bool) -> bo
 
 async fn check_rejects(cluster: &TestCluster, bank: &Bank, node: &Arc<SimNode>) -> anyhow::Result<()> {
     let sent = bank.signal_through(cluster.api(node), "journal", "note").await;
-    ensure!(sent.is_err(), "violated: B-34: a signal was acknowledged after the hold");
+    ensure!(sent.is_err(), "violated: holds: a signal was acknowledged after the hold");
     Ok(())
 }

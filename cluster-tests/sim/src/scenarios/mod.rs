@@ -13,6 +13,7 @@ mod bootstrap;
 mod callbacks;
 mod clock_jump;
 mod concurrency;
+mod deferred_follower;
 mod deployments;
 mod hand_over;
 mod hold;
@@ -27,7 +28,6 @@ mod repair;
 mod restore;
 mod slow_commit;
 mod snapshots;
-mod standby;
 mod time_skipping;
 mod upgrade;
 mod versions;
@@ -36,8 +36,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use bristlecone::metadata::META_GROUP;
-use bristlecone::node::Internals;
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_node::Internals;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest,
@@ -60,14 +60,14 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
     ("restart-with-one-way-link", Some(Bug::ReadyWhileUnreachable)),
-    ("follower-on-standby", Some(Bug::StandbyCounted)),
-    ("follower-on-standby", Some(Bug::StandbyProlonged)),
-    ("follower-on-standby", Some(Bug::LastCommitUnannounced)),
+    ("deferred-follower", Some(Bug::DeferredFollowerCounted)),
+    ("deferred-follower", Some(Bug::DeferralProlonged)),
+    ("deferred-follower", Some(Bug::LastCommitUnannounced)),
     ("tasks-during-slow-commit", Some(Bug::SoftStartUnapplied)),
     ("tasks-during-slow-commit", Some(Bug::SoftStartWithoutLease)),
     ("result-during-slow-commit", Some(Bug::ResultBeforeCommit)),
     ("clock-jump", Some(Bug::WallClock)),
-    ("limit-across-failovers", Some(Bug::PlacesForgotten)),
+    ("limit-across-failovers", Some(Bug::PermitsForgotten)),
     ("limit-across-failovers", Some(Bug::SilentShardUncounted)),
     ("time-skipping", Some(Bug::SkipMovesShardTime)),
     ("stale-receiver", Some(Bug::StaleShardFinal)),
@@ -99,7 +99,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("upgrade-under-faults", Some(Bug::LevelUsedEarly)),
     ("upgrade-with-absent-member", Some(Bug::AbsentMemberTrusted)),
     ("restore-under-faults", Some(Bug::EntryReplayedTwice)),
-    ("point-across-slow-link", Some(Bug::PointWithoutHold)),
+    ("point-across-slow-link", Some(Bug::PointWithoutGates)),
     ("point-while-log-fails", Some(Bug::PointBeforeLog)),
     ("prune-in-corrupting-store", Some(Bug::PrunedWithoutReadBack)),
     ("backup-in-restricted-store", None),
@@ -149,7 +149,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "restart-with-one-way-link" => {
                 one_way_link::preferred_leader_restarts(&TestCluster::new(seed, 1).await?).await
             }
-            "follower-on-standby" => standby::follower_on_standby(&TestCluster::new(seed, 1).await?).await,
+            "deferred-follower" => deferred_follower::deferred_follower(&TestCluster::new(seed, 1).await?).await,
             "tasks-during-slow-commit" => {
                 slow_commit::delivers_only_settled_tasks(&TestCluster::with_full_caches(seed, 1).await?).await
             }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::metadata::META_GROUP;
-use bristlecone::overview::{ClusterView, REMOVABLE_AFTER};
+use bristlecone_control::cluster_status::{ClusterView, REMOVABLE_AFTER};
+use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::{ClusterStatusRequest, RemoveNodeRequest};
 use tokio::time::{Instant, sleep};
 

@@ -1,4 +1,4 @@
-//! Scenarios in which Nexus calls and completions are lost, repeated, late or rejected (B-22).
+//! Scenarios in which Nexus calls and completions are lost, repeated, late or rejected.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use tonic::Code;
 use super::concurrency::send_to_leader;
 use super::metadata::register;
 use super::{TestCluster, complete_task, until};
-use crate::invariants::b22_nexus::open_operations;
+use crate::invariants::nexus::open_operations;
 use crate::node::SimNode;
 use crate::tenants::{Tenant, execution, timed};
 use crate::wire::{Service, Wire};
@@ -74,7 +74,7 @@ pub(super) async fn one_outcome(cluster: &TestCluster) -> anyhow::Result<()> {
         // Leave time for late calls and completions to add events.
         sleep(Duration::from_secs(12)).await;
         let open = still_open(&api, &tenant).await?;
-        ensure!(open.is_empty(), "violated: B-22: these operations never closed: {open:?}");
+        ensure!(open.is_empty(), "violated: nexus: these operations never closed: {open:?}");
         anyhow::Ok(())
     };
     let mut handler = Handler { api: api.clone(), tenant: &tenant, seen: BTreeSet::new() };
@@ -103,7 +103,7 @@ pub(super) async fn completion_outlasts_quarantine(cluster: &TestCluster) -> any
     ensure!(open_in_caller(&api, &tenant).await.ok().is_none_or(|open| !open.is_empty()), "there was no quarantine");
     send_to_leader(cluster, shard, caller, input::Kind::Release(Default::default())).await?;
     let is_done = async || open_in_caller(&api, &tenant).await.is_ok_and(|open| open.is_empty());
-    until("the operation to close", is_done).await.context("violated: B-22")
+    until("the operation to close", is_done).await.context("violated: nexus")
 }
 
 /// Answers the next start request asynchronously. The workflow `workflow_id`, if there is one, gets the callback.

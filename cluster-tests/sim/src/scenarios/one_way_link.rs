@@ -1,4 +1,4 @@
-//! B-41: a node that one peer cannot reach stays unready, and does not make that peer unready.
+//! A node that one peer cannot reach stays unready, and does not make that peer unready.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ pub(super) async fn preferred_leader_restarts(cluster: &TestCluster) -> anyhow::
     for _ in 0..80 {
         sleep(Duration::from_millis(250)).await;
         let is_ready = |node| internals(node).is_ok_and(|node| node.health.is_ready());
-        ensure!(!is_ready(&preferred), "violated: B-41: a node is ready although a peer cannot reach it");
-        ensure!(is_ready(&third), "violated: B-41: the restart of another node has made a node unready");
+        ensure!(!is_ready(&preferred), "violated: readiness: a node is ready although a peer cannot reach it");
+        ensure!(is_ready(&third), "violated: readiness: the restart of another node has made a node unready");
     }
     world.network.heal_both(&third.host, &preferred.host);
     cluster.recovered().await

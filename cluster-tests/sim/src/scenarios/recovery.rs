@@ -1,4 +1,4 @@
-//! B-18: after a recovery from one surviving disk, everything that the disk had is present, and every workflow gets
+//! After a recovery from one surviving disk, everything that the disk had is present, and every workflow gets
 //! what it waits for or is listed.
 //!
 //! The survivor is cut off from one of the other two nodes. It therefore misses the last writes of the metadata and of
@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::metadata::META_GROUP;
-use bristlecone::recovery::{Disk, Problem, Recovery, Report};
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_node::recovery::{Disk, Problem, Recovery, Report};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{Command, RequestCancelExternalWorkflowExecutionCommandAttributes};
@@ -36,7 +36,7 @@ use tokio::time::sleep;
 use super::metadata::register;
 use super::{TestCluster, internals, leads, nexus, until};
 use crate::clients::NAMESPACE;
-use crate::invariants::b3_rows;
+use crate::invariants::rows;
 use crate::node::{DATA, SimNode};
 use crate::tenants::{Tenant, execution, timed};
 use crate::wire::Service;
@@ -113,10 +113,14 @@ pub(super) async fn from_one_disk(cluster: &TestCluster) -> anyhow::Result<()> {
     cast.check_report(&report)?;
     cast.check_workflows().await?;
     let name = format!("recovered-{}", late.id);
-    ensure!(report.repairs.namespaces == [name.clone()], "violated: B-18: the namespaces are {:?}", report.repairs);
+    ensure!(
+        report.corrections.namespaces == [name.clone()],
+        "violated: recovery: the namespaces are {:?}",
+        report.corrections
+    );
     let late = Cast { tenant: Tenant { name, ..late }, ids: [("late", late_id)].into(), ..cast };
     late.expect("late", EventType::WorkflowExecutionStarted, 1).await?;
-    b3_rows::check(world);
+    rows::check(world);
     let violations = [world.ledger.violations(), crate::panics()].concat();
     ensure!(violations.is_empty(), "violated: {violations:?}");
     Ok(())
@@ -130,7 +134,7 @@ async fn recover(cluster: &TestCluster, survivor: &SimNode) -> anyhow::Result<Re
         Recovery::plan(vec![Disk::open(&vfs, Path::new(DATA), |_| Ok(store))?], None, survivor.clock.wall())?;
     let repository = backups::repository(&cluster.world, &recovery.report().cluster_id)?;
     let point = recovery.write(&repository, &Tasks::single_threaded(), &backups::no_progress()).await?;
-    ensure!(survivor.disk.last_change() == before, "violated: B-18: the surviving disk was changed");
+    ensure!(survivor.disk.last_change() == before, "violated: recovery: the surviving disk was changed");
     backups::restore_cluster(&cluster.world, &repository, &point).await?;
     backups::resume(&cluster.world).await?;
     Ok(recovery.report().clone())
@@ -198,7 +202,7 @@ impl Cast {
     }
 
     fn check_report(&self, report: &Report) -> anyhow::Result<()> {
-        let listed = report.repairs.workflows.iter().map(|found| (found.problem, found.workflow_id.as_str()));
+        let listed = report.corrections.workflows.iter().map(|found| (found.problem, found.workflow_id.as_str()));
         let expected = [
             (Problem::ChildLost, "abandoner"),
             (Problem::ChildLost, "continuer"),
@@ -213,7 +217,7 @@ impl Cast {
             (Problem::CancellationResent, "receiver"),
         ];
         let is_expected = listed.eq(expected.map(|(problem, role)| (problem, self.ids[role].as_str())));
-        ensure!(is_expected && !report.is_complete(), "violated: B-18: the report is {report:#?}");
+        ensure!(is_expected && !report.is_complete(), "violated: recovery: the report is {report:#?}");
         Ok(())
     }
 
@@ -240,7 +244,7 @@ impl Cast {
                 .and_then(|response| response.into_inner().info)
                 .is_some_and(|info| info.running_workflows.is_empty())
         };
-        until("the schedule to see that its workflow has closed", is_idle).await.context("violated: B-18")
+        until("the schedule to see that its workflow has closed", is_idle).await.context("violated: recovery")
     }
 
     async fn start(&self, role: &str) -> anyhow::Result<()> {
@@ -302,7 +306,7 @@ impl Cast {
             let events = response.ok().and_then(|response| response.into_inner().history).unwrap_or_default().events;
             events.iter().filter(|event| event.event_type() == event_type).count() == count
         };
-        until(&format!("{count} {event_type:?} in {role}"), has_events).await.context("violated: B-18")
+        until(&format!("{count} {event_type:?} in {role}"), has_events).await.context("violated: recovery")
     }
 }
 

@@ -1,4 +1,4 @@
-//! Scenarios in which nodes repair their state stores (B-19).
+//! Scenarios in which nodes repair their state stores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::metadata::{exists, register};
 use super::{TestCluster, internals, until};
-use crate::invariants::b19_repair;
+use crate::invariants::repair;
 use crate::nemesis::admin;
 use crate::node::{NodeEvent, SimNode};
 use crate::options::Options;
@@ -41,7 +41,7 @@ pub(super) async fn from_stale_replica(cluster: &TestCluster, has_power_cuts: bo
         cluster.transfer(shard, to).await?;
     }
     cluster.api(&leader).start_workflow_execution(tenant.start("last")).await?;
-    let vote = b19_repair::vote(&victim, shard)?;
+    let vote = repair::vote(&victim, shard)?;
     world.crash(&leader, false);
     world.crash(&victim, false);
     ensure!(victim.store().flip_bit(&row, 0), "the row is empty");
@@ -50,9 +50,9 @@ pub(super) async fn from_stale_replica(cluster: &TestCluster, has_power_cuts: bo
     until("the corruption to be found", async || victim.wants_restart()).await?;
     world.start(&stale);
     repair(cluster, &victim, has_power_cuts).await?;
-    b19_repair::check_vote(&victim, shard, vote)?;
+    repair::check_vote(&victim, shard, vote)?;
     until("a new leader", async || exists(cluster, &stale, "last").await.is_ok()).await?;
-    ensure!(exists(cluster, &stale, "last").await?, "violated: B-19: an acknowledged start is lost");
+    ensure!(exists(cluster, &stale, "last").await?, "violated: repair: an acknowledged start is lost");
     world.start(&leader);
     check_rows(cluster).await
 }
@@ -65,7 +65,7 @@ pub(super) async fn diverged_leader(cluster: &mut TestCluster) -> anyhow::Result
     for round in 0..4 {
         alter(&victim, &row, b"altered")?;
         let report = check(cluster, &other, shard).await?;
-        ensure!(report.diverged == Vec::from_iter(victim.id()), "violated: B-19: the check found {report:?}");
+        ensure!(report.diverged == Vec::from_iter(victim.id()), "violated: repair: the check found {report:?}");
         until("the node to end", async || victim.wants_restart()).await?;
         if round < 3 {
             repair(cluster, &victim, round == 0).await?;
@@ -79,7 +79,7 @@ pub(super) async fn diverged_leader(cluster: &mut TestCluster) -> anyhow::Result
         cluster.world.start(&victim);
         let event = cluster.node_events.recv().await;
         let has_given_up = matches!(&event, Some(NodeEvent::Ended(_, why)) if why.contains("was repaired 3 times"));
-        ensure!(has_given_up, "violated: B-19: the fourth repair in a day led to {event:?}");
+        ensure!(has_given_up, "violated: repair: the fourth repair in a day led to {event:?}");
     }
     Ok(())
 }
@@ -111,9 +111,9 @@ pub(super) async fn two_nodes(cluster: &TestCluster) -> anyhow::Result<()> {
     let report = check(cluster, &absent, shard).await?;
     sleep(Duration::from_secs(2)).await;
     let is_only_reported = report.is_disputed && world.nodes().iter().all(|node| !node.wants_restart());
-    ensure!(is_only_reported, "violated: B-19: without a majority, the check found {report:?}");
+    ensure!(is_only_reported, "violated: repair: without a majority, the check found {report:?}");
     let health = internals(&absent)?.health;
-    ensure!(health.repair.status().disputed_groups == [shard], "violated: B-19: the dispute is not reported");
+    ensure!(health.repair.status().disputed_groups == [shard], "violated: repair: the dispute is not reported");
     alter(&first, &row, &original)?;
     alter(&second, &row, &original)?;
     until("the end of the dispute", async || health.repair.disputes().is_empty()).await
@@ -143,14 +143,14 @@ async fn repair(cluster: &TestCluster, node: &Arc<SimNode>, has_power_cuts: bool
         }
         cluster.world.start(node);
         let ended = until("the repair", async || is_repaired() || node.wants_restart() || !node.has_power()).await;
-        ended.context("violated: B-19")?;
+        ended.context("violated: repair")?;
         if is_repaired() && node.has_power() {
             node.disk.cut_power_after(u64::MAX / 2);
             return Ok(());
         }
         changes = if node.wants_restart() { 0 } else { changes + 1 };
     }
-    anyhow::bail!("violated: B-19: the repair does not end")
+    anyhow::bail!("violated: repair: the repair does not end")
 }
 
 async fn check(cluster: &TestCluster, node: &Arc<SimNode>, group_id: u64) -> anyhow::Result<CheckReplicasResponse> {
@@ -162,7 +162,7 @@ async fn check_rows(cluster: &TestCluster) -> anyhow::Result<()> {
     until("all replicas to catch up", async || is_formed(&cluster.world)).await?;
     // The followers apply the last entry shortly after they have stored it.
     sleep(Duration::from_secs(1)).await;
-    b19_repair::check_rows(&cluster.world)
+    repair::check_rows(&cluster.world)
 }
 
 /// Returns the key of a batch of history events in the shard. Nothing changes such a row.

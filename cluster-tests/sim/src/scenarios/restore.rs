@@ -1,12 +1,12 @@
-//! B-17: scenarios in which a cluster takes restore points, and is then destroyed and restored.
+//! Scenarios in which a cluster takes restore points, and is then destroyed and restored.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::backup::{PointRef, PointSelector, Repository};
-use bristlecone::blob::{Fault as StoreFault, Operation};
-use bristlecone::metadata::META_GROUP;
+use bristlecone_backup::{PointRef, PointSelector, Repository};
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_objects::{Fault as StoreFault, Operation};
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest;
 use tokio::time::{Instant, sleep};
 
@@ -14,7 +14,7 @@ use super::redelivery::id_led_by;
 use super::{TestCluster, WAIT_TIMEOUT, complete_task, deployments, internals, poll, until};
 use crate::bank::Bank;
 use crate::clients::NAMESPACE;
-use crate::invariants::b17_restore::{check_books, check_points};
+use crate::invariants::restore::{check_books, check_points};
 use crate::options::{Fault, Options};
 use crate::rng::Rng;
 use crate::run::is_formed;
@@ -63,9 +63,9 @@ pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
     backups::restore_cluster(&world, &repository, point).await?;
     backups::resume(&world).await?;
     let accepted = bank.replay_completions().await;
-    ensure!(accepted == 0, "violated: B-17: {accepted} workflow tasks of the lost cluster were accepted");
+    ensure!(accepted == 0, "violated: restore: {accepted} workflow tasks of the lost cluster were accepted");
     let _workers = bank.spawn_workers();
-    check_books(&bank.close().await.context("violated: B-17")?, point, &bank.writes())?;
+    check_books(&bank.close().await.context("violated: restore")?, point, &bank.writes())?;
     let violations = [world.ledger.violations(), crate::panics()].concat();
     ensure!(violations.is_empty(), "violated: {violations:?}");
     Ok(())
@@ -132,9 +132,9 @@ pub(super) async fn token_from_lost_timeline(cluster: &TestCluster) -> anyhow::R
     let commands = vec![script::complete("lost")];
     let request = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
     let completed = bank.retry(request, |mut api, call| async move { api.respond_workflow_task_completed(call).await });
-    ensure!(completed.await.is_err(), "violated: B-17: a workflow task of the lost cluster was accepted");
+    ensure!(completed.await.is_err(), "violated: restore: a workflow task of the lost cluster was accepted");
     let restored = deployments::describe(cluster, &cluster.other(&[])?, NAMESPACE).await?;
-    ensure!(restored == deployment, "violated: B-17: a deployment was restored as {restored:?}");
+    ensure!(restored == deployment, "violated: restore: a deployment was restored as {restored:?}");
     complete_task(&cluster.api(&cluster.other(&[])?), NAMESPACE, vec![script::complete("restored")]).await
 }
 

@@ -1,4 +1,4 @@
-//! B-26: while a batch is in flight, a leader with a lease delivers the workflow tasks that do not depend on it, and
+//! While a batch is in flight, a leader with a lease delivers the workflow tasks that do not depend on it, and
 //! nothing else.
 //!
 //! Every disk takes [`SYNC`] to sync that batch, so a response that arrives sooner cannot have waited for the batch.
@@ -79,10 +79,10 @@ pub(super) async fn delivers_only_settled_tasks(cluster: &TestCluster) -> anyhow
         task("updated", 2 * DELIVERY),
         task("late", AFTER_LEASE),
     );
-    ensure!(signaled? >= SYNC, "violated: B-26: a worker saw a signal that was not committed");
-    ensure!(queried? >= SYNC, "violated: B-26: a query reached a worker without a barrier");
-    ensure!(updated? >= SYNC, "violated: B-26: an update reached a worker without a barrier");
-    ensure!(late? >= SYNC, "violated: B-26: a leader without a lease delivered a task at once");
+    ensure!(signaled? >= SYNC, "violated: soft-starts: a worker saw a signal that was not committed");
+    ensure!(queried? >= SYNC, "violated: soft-starts: a query reached a worker without a barrier");
+    ensure!(updated? >= SYNC, "violated: soft-starts: an update reached a worker without a barrier");
+    ensure!(late? >= SYNC, "violated: soft-starts: a leader without a lease delivered a task at once");
     ensure!(quiet? < SYNC, "a task waited for a batch that does not change its workflow");
     Ok(())
 }
@@ -111,7 +111,7 @@ pub(super) async fn withholds_result(cluster: &TestCluster) -> anyhow::Result<()
         });
     let event = result?.into_inner().history.unwrap_or_default().events.pop().context("the long poll got no event")?;
     ensure!(event.event_type() == EventType::WorkflowExecutionTerminated, "unexpected close event {event:?}");
-    ensure!(took >= SYNC, "violated: B-26: a client saw a result that was not committed");
+    ensure!(took >= SYNC, "violated: soft-starts: a client saw a result that was not committed");
     Ok(())
 }
 

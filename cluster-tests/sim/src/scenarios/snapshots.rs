@@ -1,4 +1,4 @@
-//! B-33: a snapshot is the rows at one log index, however long its transfer takes. The transfer resumes after a
+//! A snapshot is the rows at one log index, however long its transfer takes. The transfer resumes after a
 //! partition, and its sender stores one file at a time.
 
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::metadata::register;
 use super::{TestCluster, internals, until};
-use crate::invariants::b2_replicas;
+use crate::invariants::replicas;
 use crate::node::{DATA, SimNode};
 use crate::options::Options;
 use crate::tenants::Tenant;
@@ -57,11 +57,11 @@ pub(super) async fn across_partition(seed: u64) -> anyhow::Result<()> {
         sender_files = staged(&leader, "cut", shard).iter().map(|(_, files)| files).sum::<usize>().max(sender_files);
         replica.applied() == group.applied()
     };
-    until("the replica to catch up", has_caught_up).await.context("violated: B-33")?;
-    ensure!(transfers.len() == 1, "violated: B-33: the transfer started over: {transfers:?}");
-    ensure!(sender_files == 1, "violated: B-33: the sender stored {sender_files} files at once");
-    b2_replicas::rows(world);
-    ensure!(!world.ledger.has_failed(), "violated: B-33: after the snapshot, {:?}", world.ledger.violations());
+    until("the replica to catch up", has_caught_up).await.context("violated: snapshots")?;
+    ensure!(transfers.len() == 1, "violated: snapshots: the transfer started over: {transfers:?}");
+    ensure!(sender_files == 1, "violated: snapshots: the sender stored {sender_files} files at once");
+    replicas::rows(world);
+    ensure!(!world.ledger.has_failed(), "violated: snapshots: after the snapshot, {:?}", world.ledger.violations());
     Ok(())
 }
 

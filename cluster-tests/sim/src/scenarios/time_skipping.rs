@@ -1,4 +1,4 @@
-//! B-24: no timer is early in its run's virtual time, and a skip affects no unrelated run.
+//! No timer is early in its run's virtual time, and a skip affects no unrelated run.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ pub(super) async fn beside_a_bystander(cluster: &TestCluster) -> anyhow::Result<
         let id = task.workflow_execution.context("the task has no execution")?.workflow_id;
         let events = task.history.unwrap_or_default().events;
         let skipped = check_history(&id, &events, node.clock.wall())?;
-        ensure!(id == SKIPPER.0 || skipped == 0, "violated: B-24: {id} has skipped time");
+        ensure!(id == SKIPPER.0 || skipped == 0, "violated: time-skipping: {id} has skipped time");
         let commands = script::decide(&id, &events);
         open -= commands.iter().filter(|it| it.command_type() == CommandType::CompleteWorkflowExecution).count();
         let completion =
@@ -62,7 +62,10 @@ fn check_history(id: &str, events: &[HistoryEvent], now: i64) -> anyhow::Result<
         if let Some(Attributes::WorkflowExecutionStartedEventAttributes(a)) = &event.attributes {
             skipped = length(a.time_skipping_state_propagation.and_then(|state| state.initial_skipped_duration));
         }
-        ensure!(at - skipped <= now + CLOCK_SKEW_MAX, "violated: B-24: event {event_id} of {id} is in the future");
+        ensure!(
+            at - skipped <= now + CLOCK_SKEW_MAX,
+            "violated: time-skipping: event {event_id} of {id} is in the future"
+        );
         match &event.attributes {
             Some(Attributes::WorkflowExecutionTimeSkippingTransitionedEventAttributes(a)) => {
                 skipped += nanos(a.target_time) - at;
@@ -72,7 +75,7 @@ fn check_history(id: &str, events: &[HistoryEvent], now: i64) -> anyhow::Result<
             }
             Some(Attributes::TimerFiredEventAttributes(a)) => {
                 let is_due = due.get(&a.started_event_id).is_some_and(|due| *due <= at);
-                ensure!(is_due, "violated: B-24: timer {} of {id} fired early", a.timer_id);
+                ensure!(is_due, "violated: time-skipping: timer {} of {id} fired early", a.timer_id);
             }
             _ => {}
         }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone::metadata::META_GROUP;
+use bristlecone_engine::metadata::META_GROUP;
 
 use super::{TestCluster, internals, until};
 use crate::options::Options;
@@ -41,7 +41,7 @@ pub(super) async fn absent_member(cluster: &TestCluster) -> anyhow::Result<()> {
         let outcome = finalize(world, &asked).await;
         let is_refused =
             outcome.as_ref().is_err_and(|status| [&name, reason].iter().all(|part| status.message().contains(part)));
-        ensure!(is_refused, "violated: B-13: {name} is rolled back, but finalizing returned {outcome:?}");
+        ensure!(is_refused, "violated: feature-levels: {name} is rolled back, but finalizing returned {outcome:?}");
         Ok(())
     };
 
@@ -50,7 +50,7 @@ pub(super) async fn absent_member(cluster: &TestCluster) -> anyhow::Result<()> {
     expect_refusal("does not respond").await?;
     world.start(&absent);
     until("the rolled back node", async || is_formed(world)).await?;
-    expect_refusal("supports only feature level 0").await?;
+    expect_refusal("supports only feature level 1").await?;
 
     install(world, &absent, NEW).await;
     until("the end of the upgrade", async || finalize(world, &asked).await.is_ok_and(|level| level == NEW)).await

@@ -1,4 +1,4 @@
-//! Scenario: a rollout and a rollback, while the queue's broker and a shard's leader crash (B-21).
+//! Scenario: a rollout and a rollback, while the queue's broker and a shard's leader crash.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ pub(super) async fn rollout(cluster: &TestCluster) -> anyhow::Result<()> {
             work(&api, "1", &all).await?;
         }
         let before = std::mem::replace(&mut revision, revision_of(&api, "upgrading-0").await?);
-        ensure!(revision > before, "violated: B-21: the revision went from {before} to {revision}");
+        ensure!(revision > before, "violated: versioning: the revision went from {before} to {revision}");
     }
     Ok(())
 }
@@ -83,10 +83,10 @@ async fn work(api: &Service, build_id: &str, expected: &BTreeSet<String>) -> any
             if left.is_empty() {
                 return Ok(());
             }
-            ensure!(Instant::now() < end, "violated: B-21: version {build_id} never got the tasks of {left:?}");
+            ensure!(Instant::now() < end, "violated: versioning: version {build_id} never got the tasks of {left:?}");
             continue;
         };
-        ensure!(left.remove(&workflow_id), "violated: B-21: version {build_id} got a task of {workflow_id}");
+        ensure!(left.remove(&workflow_id), "violated: versioning: version {build_id} got a task of {workflow_id}");
         let is_pinned = workflow_id.starts_with("pinned");
         let behavior = if is_pinned { VersioningBehavior::Pinned } else { VersioningBehavior::AutoUpgrade };
         let complete = RespondWorkflowTaskCompletedRequest {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone::metadata::rules;
-use bristlecone::query::{Filter, Standalone};
+use bristlecone_engine::metadata::rules;
 use bristlecone_machine::activity::rules::Condition;
 use bristlecone_proto::record::{self, Visibility};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::rules::v1::workflow_rule_spec::{ActivityStartingTrigger, Trigger};
 use bristlecone_proto::temporal::api::rules::v1::{WorkflowRule, WorkflowRuleSpec};
+use bristlecone_query::{Filter, Standalone};
 use prost_types::Timestamp;
 
 use crate::target::{Target, Verdict};

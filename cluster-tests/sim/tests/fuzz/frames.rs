@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone::transport::frame::{self, Decoder, Frame, Kind};
 use bristlecone_proto::entity::{EntityId, Input, Reply, input, reply};
 use bristlecone_proto::node::{
     EntityCall, Hello, Notice, Offer, OfferedTask, QueueKey, Request, Response, notice, request, response,
@@ -15,6 +14,7 @@ use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskFailedRequest, StartWorkflowExecutionRequest,
 };
+use bristlecone_transport::frame::{self, Decoder, Frame, Kind};
 use bytes::BufMut;
 use prost::Message;
 

@@ -40,7 +40,6 @@ fn corpus() -> Vec<(Slot, Key<'static>)> {
             run: run(),
             event: 7,
         },
-        Key::TaskCount { namespace: namespace(), kind: 2, queue: queue(), version: "v".into() },
         Key::Deadline { due: i64::MAX, namespace: namespace(), workflow: "w".into() },
         Key::Outbox { namespace: namespace(), workflow: "w".into(), sequence: 1 },
         Key::Visibility { namespace: namespace(), run: run() },
@@ -49,7 +48,6 @@ fn corpus() -> Vec<(Slot, Key<'static>)> {
         index(Attribute::WorkflowType, IndexValue::Keyword { value: "Order".into() }),
         Key::RunCount { namespace: namespace(), division: Some("d".into()), status: 1, workflow_type: "t".into() },
         Key::Usage { namespace: namespace(), row: UsageRow::StoredBytes },
-        Key::Fence { namespace: namespace() },
     ];
     let mut all: Vec<_> = of_workflows.into_iter().map(|key| (3, key)).collect();
     all.extend([

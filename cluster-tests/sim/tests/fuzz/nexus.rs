@@ -1,9 +1,9 @@
 //! Fuzzes the Nexus protocol's decoders. An input is a first line, header lines, an empty line and a body.
 
-use bristlecone::nexus::{
+use bristlecone_base::token::Tokens;
+use bristlecone_engine::nexus::{
     CallError, Completion, CompletionToken, Reply, client, failure, link, payload, server, token,
 };
-use bristlecone::token::Tokens;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
@@ -80,7 +80,8 @@ fn decode(input: &[u8], tokens: &Tokens) -> Option<&'static str> {
         payload::from_content(&head.headers, body).ok()?;
         return server::request(&head, head.uri.path().strip_prefix('/')?).ok().map(|_| "request");
     }
-    let is_sealed = token::open(tokens, &bristlecone::nexus::header::text(&headers, "temporal-callback-token")).is_ok();
+    let is_sealed =
+        token::open(tokens, &bristlecone_engine::nexus::header::text(&headers, "temporal-callback-token")).is_ok();
     Completion::from_request(&headers, body).ok().map(|_| if is_sealed { "completion" } else { "forged completion" })
 }
 

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use bristlecone::loader;
-use bristlecone::shard::rows::write;
+use bristlecone_engine::loader;
+use bristlecone_engine::shard::rows::write;
 use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::{Row, deadline};
 use bristlecone_proto::entity::{EntityId, Send};
@@ -60,7 +60,7 @@ fn stored() -> Vec<Row> {
         Row::History { run_id: run_id.clone(), first_event_id: 1, events: vec![started] },
         Row::Head {
             run_id: run_id.clone(),
-            head: Some(record::Head { next_event_id: 9, ..Default::default() }.into()),
+            head: Some(record::Head { namespace_id: id().namespace_id, next_event_id: 9, ..Default::default() }.into()),
         },
         Row::Fields { run_id: run_id.clone(), fields: Some(record::Fields::default().into()) },
         Row::Activity { run_id: run_id.clone(), scheduled_event_id: 5, activity: Some(activity.into()) },

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 
-use bristlecone::token::{ActivityChangeToken, BadToken, ListPageToken, NamePageToken, Token, Tokens};
+use bristlecone_base::token::{ActivityChangeToken, BadToken, ListPageToken, NamePageToken, Token, Tokens};
 use bristlecone_proto::entity::{ActivityTaskToken, HistoryPageToken, QueryTaskToken, WorkflowTaskToken};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 

@@ -10,7 +10,7 @@ use bristlecone_proto::temporal::api::enums::v1::ArchivalState::{self, Disabled,
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, RegisterNamespaceRequest};
 
 use super::{DAY, Directory, call, wait_for_warning, wait_temporal_done, wait_temporal_error, wait_temporal_success};
-use crate::{assert_error, wait_cli_success};
+use crate::assert_error;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
@@ -27,20 +27,14 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     // The node starts although its default URI is unusable, because a file is in the way.
     std::fs::write(&root.path, "").expect("write a file");
     archival::configure(&mut cluster, &default);
-    let flags = ["--archival-allow", &node_dir, "--archival-default", "history", "--feature-level-max", "0"];
+    let flags = ["--archival-allow", &node_dir, "--archival-default", "history"];
     cluster.node(1).flags.extend(flags.map(String::from));
     cluster.start_all();
     cluster.wait_healthy().await;
     wait_for_warning(&cluster, "cannot use its --archival-uri").await;
     let (api, address) = (Api::new(&cluster.addresses()), cluster.address(1));
     let update = |arguments: &str| format!("operator namespace update -n default {arguments}");
-    wait_temporal_error(&address, &update("--history-archival-state enabled"), "archival needs feature level 1").await;
     wait_temporal_success(&address, &update("--history-archival-state disabled")).await;
-
-    cluster.node(1).stop().await;
-    cluster.node(1).flags.retain(|flag| !["--feature-level-max", "0"].contains(&flag.as_str()));
-    cluster.start_all();
-    wait_cli_success(&cluster, 1, &["upgrade", "finalize"]).await;
     wait_temporal_error(&address, &update("--history-archival-state enabled"), "cannot use the archival URI").await;
     std::fs::remove_file(&root.path).expect("remove the file");
     let in_other_archive = format!("{default}/{}", api.namespace_id().await.expect("the namespace"));

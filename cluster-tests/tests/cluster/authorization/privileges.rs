@@ -175,7 +175,7 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
     let respond = message!(RespondNexusTaskCompletedRequest { task_token: task.task_token, response: response });
     root.send(&respond).await.expect("accepted");
 
-    // Whoever can read the handler's history can copy its callback.
+    // Any reader of the handler's history can copy its callback.
     let copied = callback::Nexus { url: request.callback, header: request.callback_header };
     let callback = message!(Callback { variant: Variant::Nexus(copied) });
     for namespace in ["other", BANK] {

@@ -14,10 +14,11 @@ use bristlecone_proto::admin::BackupStatusRequest;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use prost_types::Timestamp;
 
-use super::{Operator, scratch, section};
+use super::{Operator, Step, scratch, section};
 use crate::{assert_success, status_with_leaders};
 
 const GENERATE_KEY: &str = "bristlecone backup generate-key $BRISTLECONE_BACKUP_KEY_FILE";
+const SCHEDULE: &str = "bristlecone backup schedule --to $BACKUPS --continuous --keep 7d";
 const ACCOUNTS_PER_SHARD: usize = 2;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,8 +41,7 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     let worker = Program::python("bank", &cluster.address(1), &[]);
     let mut bank = start_bank(&cluster, &api).await;
     bank.ask("open").await;
-    let [_, schedule] = section("Resume");
-    operator.repeat(&schedule).await;
+    operator.repeat(&Step { script: SCHEDULE.into(), ..Step::default() }).await;
 
     // The point must come from the log, not from the first base alone.
     point_after(&cluster, now()).await;

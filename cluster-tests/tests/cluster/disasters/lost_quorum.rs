@@ -1,4 +1,4 @@
-//! A cluster at feature level 0, without backups, loses one disk and later two.
+//! A cluster without backups loses one disk and later two.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +22,6 @@ const RECOVER: &str = "bristlecone cluster recover";
 #[tokio::test(flavor = "multi_thread")]
 async fn one_surviving_disk_becomes_a_new_cluster() {
     let mut cluster = Cluster::unstarted("lost-quorum", 3);
-    cluster.node(1).flags = vec!["--feature-level-max".into(), "0".into()];
     cluster.start_all();
     cluster.wait_healthy().await;
     let (mut operator, api) = (Operator::new(&mut cluster), Api::new(&[cluster.address(1)]));

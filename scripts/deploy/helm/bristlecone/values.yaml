@@ -1,7 +1,16 @@
-# Default values. docs/kubernetes.md has the procedures. Unknown keys are errors.
+# Default values. docs/operate/kubernetes.md has the procedures. Unknown keys are errors, and so are values that would have no
+# effect. As a dependency, the chart accepts `enabled` for a `condition`.
+
+# Defaults that a parent chart shares with its dependencies.
+global: {}
+#  imageRegistry: registry.example.com
+#  imagePullSecrets: [pull-secret]
+#  storageClass: ssd  # Or defaultStorageClass.
 
 image:
-  # Where you pushed the image (docs/packaging.md).
+  # Replaces the registry in `repository`, or is put in front of it. Defaults to global.imageRegistry.
+  registry: ""
+  # Where you pushed the image (docs/start/install.md).
   repository: bristlecone
   # Defaults to the chart's appVersion.
   tag: ""
@@ -10,8 +19,22 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Name of the StatefulSet and prefix of all other names. Defaults to RELEASE-bristlecone. It cannot be changed later.
+# None of these three can be changed later. The first replaces `bristlecone` in names and labels.
+nameOverride: ""
+# Name of the StatefulSet and prefix of all other names. Defaults to RELEASE-bristlecone.
 fullnameOverride: ""
+# The Kubernetes namespace. Defaults to the release's.
+namespaceOverride: ""
+# For every object and pod, but not for volume claims.
+commonLabels: {}
+commonAnnotations: {}
+
+# Temporal namespaces. Each pod creates what is missing when it starts, so a change restarts the pods. Nothing is
+# deleted, and the type of a search attribute never changes. `default` exists in every new cluster.
+namespaces: []
+#  - name: orders
+#    retention: 7d  # Replaces the current one. Without it, a new namespace gets 1d.
+#    searchAttributes: {CustomerId: Keyword}  # Or Text, Int, Double, Bool, Datetime, KeywordList.
 
 # Number of nodes. Run `bristlecone cluster leave` for a node BEFORE you lower this. 0 stops the cluster.
 replicas: 3
@@ -28,7 +51,7 @@ bootstrap:
 # How long a pod with an empty volume waits before it replaces the member that had its name, or `never`.
 replaceAfter: 30s
 
-# Turns off TLS, node TLS and authorization. Whoever reaches a port can read all data and stop the cluster.
+# Turns off TLS, node TLS and authorization. Anyone who reaches a port can read all data and stop the cluster.
 insecure: false
 
 # TLS on the API, HTTP, console and metrics ports. By default, Helm generates a CA and a certificate.
@@ -40,8 +63,12 @@ tls:
     enabled: false
     # Such as {name: internal-ca, kind: ClusterIssuer}.
     issuerRef: {}
-  # More names for a generated or issued certificate, such as that of a load balancer.
+    # Such as 2160h. By default, cert-manager's.
+    duration: ""
+    renewBefore: ""
+  # More names and addresses for a generated or issued certificate, such as those of a load balancer.
   extraDnsNames: []
+  extraIpAddresses: []
   # How the CLI in the pods, the Web UI and Prometheus verify an existing or issued certificate: the key of its Secret
   # that holds the CA ("" for a public CA), and a name in the certificate (by default NAME.NAMESPACE.svc).
   caKey: ca.crt
@@ -61,11 +88,11 @@ nodeTls:
 auth:
   # A Secret whose `key` has admin keys of at least 32 characters, one per line. By default, Helm generates one.
   existingAdminKeySecret: ""
-  # The [[jwt]], [[certificate]], [api-keys] and [console] tables of docs/authentication.md. Changes need no restart.
+  # The [[jwt]], [[certificate]], [api-keys] and [console] tables of docs/operate/authentication.md. Changes need no restart.
   jwt: []
   # - issuer: https://login.example.com/realms/main
   #   audience: bristlecone
-  #   console:  # Single sign-on (docs/console-security.md).
+  #   console:  # Single sign-on (docs/operate/console-access.md).
   #     client-id: bristlecone-console
   #     client-secret-file: /etc/bristlecone/console/client-secret
   #     redirect-uri: https://bristlecone.example.com/console/sso/callback
@@ -77,13 +104,13 @@ auth:
   console: {}
   #  session-lifetime: 12h
 
-# Temporal's dynamic configuration (docs/dynamic-config.md). Changes need no restart.
+# Temporal's dynamic configuration (docs/operate/settings.md). Changes need no restart.
 dynamicConfig: {}
 #  limit.blobSize.error:
 #    - value: 1048576
 
-# How the pods reach the object stores of archives and backups (docs/object-storage.md). For a cloud identity, see
-# serviceAccountAnnotations instead. Pods read variables only when they start.
+# How the pods reach the object stores of archives and backups (docs/operate/object-storage.md). For a cloud identity, see
+# serviceAccount instead. Pods read variables only when they start.
 objectStorage:
   # Variables that are not secret, such as {AWS_REGION: eu-west-1}.
   env: {}
@@ -94,7 +121,7 @@ objectStorage:
   # For file:// URIs: a ReadWriteMany claim, which every pod mounts at /mnt/bristlecone.
   existingClaim: ""
 
-# docs/archival.md. Each namespace turns archival on for itself.
+# docs/operate/archival.md. Each namespace turns archival on for itself.
 archival:
   # A Secret whose `key` is a file from `bristlecone backup generate-key`. It encrypts archives.
   existingKeySecret: ""
@@ -105,7 +132,7 @@ archival:
   # What new namespaces archive by default: history, visibility, or both.
   default: []
 
-# docs/backup.md. If `uri` is set, a job applies this schedule after each install, upgrade and rollback. Removing `uri`
+# docs/operate/backup.md. If `uri` is set, a job applies this schedule after each install, upgrade and rollback. Removing `uri`
 # leaves the schedule in place: run `bristlecone backup schedule --off`.
 backup:
   # Such as s3://bucket/backups.
@@ -145,8 +172,13 @@ log:
 # Kubernetes does not allow changing these for an existing StatefulSet. See "Enlarge the volumes".
 persistence:
   size: 20Gi
-  # Defaults to the cluster's default class. Every write waits for fsync, so choose SSDs.
+  # Defaults to the cluster's default class. Every write waits for fsync, so choose SSDs. "-" means no class.
   storageClass: ""
+  accessModes: [ReadWriteOnce]
+  labels: {}
+  annotations: {}
+# `whenDeleted: Delete` makes an uninstall delete all data. Scaling always keeps the volumes.
+persistentVolumeClaimRetentionPolicy: {}
 
 # A node plans its memory from the limit. There is no CPU limit, because throttling makes nodes lose elections.
 resources:
@@ -162,6 +194,15 @@ shutdownDelaySeconds: 5
 terminationGracePeriodSeconds: 40
 # How long a replaced pod must stay ready before the next one is stopped.
 minReadySeconds: 10
+# Or OnDelete. `rollingUpdate.partition` updates only the pods from that number up.
+updateStrategy:
+  type: RollingUpdate
+revisionHistoryLimit: 10
+statefulSetAnnotations: {}
+
+startupProbe: {periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 300}
+livenessProbe: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+readinessProbe: {periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 2}
 
 # Jobs that run before an upgrade changes anything, and stop it if they fail. A rollback runs neither.
 upgradeChecks:
@@ -170,11 +211,55 @@ upgradeChecks:
   # `bristlecone config validate`, with the new image, flags and files.
   config: true
 
-# The Service for clients and workers. It has the API port, 7233, and the HTTP port, 7243.
+# The pods of those checks and of the backup schedule. A service mesh's sidecar must end with the job, or be turned off.
+jobs:
+  podLabels: {}
+  podAnnotations: {}
+  # The checks have the server's memory limit instead.
+  resources:
+    requests:
+      cpu: 10m
+      memory: 64Mi
+    limits:
+      memory: 256Mi
+
+# The Service for clients and workers, with the gRPC API and the HTTP API.
 service:
   type: ClusterIP
+  port: 7233
+  httpPort: 7243
+  # With 0, Kubernetes chooses.
+  nodePort: 0
+  httpNodePort: 0
+  labels: {}
   annotations: {}
+  clusterIP: ""
+  externalTrafficPolicy: ""
+  trafficDistribution: ""
+  loadBalancerClass: ""
+  loadBalancerIP: ""
   loadBalancerSourceRanges: []
+  # These two apply to all Services.
+  ipFamilyPolicy: ""
+  ipFamilies: []
+
+# Publishes the web console. Unless `insecure` is set, tell the controller in `annotations` that the backend has HTTPS.
+ingress:
+  enabled: false
+  className: ""
+  annotations: {}
+  hosts: []
+  # - host: bristlecone.example.com
+  #   paths: [{path: /, pathType: Prefix}]  # By default, console.publicPath.
+  tls: []
+  # - {secretName: console-tls, hosts: [bristlecone.example.com]}
+# Publishes the gRPC API likewise. The controller must allow a call to wait for more than a minute.
+apiIngress:
+  enabled: false
+  className: ""
+  annotations: {}
+  hosts: []
+  tls: []
 
 # The web console, on port 8233 of every pod and of the Service NAME-console. It has the API's TLS and authorization.
 console:
@@ -193,6 +278,10 @@ ipv6: false
 # Lets a drain evict one pod at a time.
 podDisruptionBudget:
   enabled: true
+  # 0 or 1, also in a large cluster: any two pods may hold two of a shard's three replicas.
+  maxUnavailable: 1
+  # AlwaysAllow lets a drain evict pods that are not ready, which without a quorum is all of them.
+  unhealthyPodEvictionPolicy: ""
 
 # Each of required, preferred or none.
 spread:
@@ -219,13 +308,16 @@ metrics:
     # A Secret whose `key` is an API key with read access to the cluster. Required unless the port is insecure.
     apiKeySecret: ""
     interval: 30s
+    scrapeTimeout: ""
+    relabelings: []
+    metricRelabelings: []
     labels: {}
   # The alerts in alerts.yaml. Needs the ServiceMonitor.
   prometheusRule:
     enabled: false
     # Names of alerts to leave out.
     disabled: []
-    # The address of your copy of docs/runbook.md, for the links in the alerts.
+    # The address of your copy of docs/operate/runbook.md, for the links in the alerts.
     runbookUrl: ""
     labels: {}
   # The Grafana dashboard, as a ConfigMap. Enable it in one release only: it can show all clusters.
@@ -236,7 +328,7 @@ metrics:
       grafana_dashboard: "1"
     annotations: {}
 
-# docs/tracing.md. The standard OTEL_* variables, such as OTEL_SERVICE_NAME, can be set in extraEnv.
+# docs/operate/tracing.md. The standard OTEL_* variables, such as OTEL_SERVICE_NAME, can be set in extraEnv.
 tracing:
   # The OpenTelemetry collector, such as http://otel-collector.monitoring:4317. Without it, tracing is off.
   endpoint: ""
@@ -258,6 +350,7 @@ tracing:
 ui:
   enabled: false
   image:
+    registry: ""
     repository: temporalio/ui
     tag: 2.54.1
     digest: ""
@@ -277,6 +370,18 @@ ui:
       memory: 128Mi
     limits:
       memory: 256Mi
+  # Like `ingress`, with a backend that has plain HTTP.
+  ingress:
+    enabled: false
+    className: ""
+    annotations: {}
+    hosts: []
+    tls: []
+  podLabels: {}
+  podAnnotations: {}
+  nodeSelector: {}
+  affinity: {}
+  tolerations: []
   extraEnv: []
 
 # Both meet the `restricted` Pod Security Standard. On OpenShift, set the three ids to null.
@@ -294,19 +399,38 @@ securityContext:
   capabilities:
     drop: [ALL]
 
-# The rest applies to the server's pods only.
-serviceAccountName: ""
-# Instead of naming one, create a service account with these annotations, such as eks.amazonaws.com/role-arn. It is
-# named like the StatefulSet.
-serviceAccountAnnotations: {}
+# For all pods.
 priorityClassName: ""
+schedulerName: ""
+runtimeClassName: ""
+dnsPolicy: ""
+dnsConfig: {}
+hostAliases: []
+
+# For the server's pods. The jobs share the first two and affinity.nodeAffinity.
+nodeSelector: {}
+tolerations: []
+# podAntiAffinity replaces spread.hosts.
+affinity: {}
+# In addition to spread.zones. The labelSelector defaults to the server's pods.
+topologySpreadConstraints: []
+serviceAccount:
+  create: false
+  # Defaults to the StatefulSet's name with `create`, and otherwise to the namespace's default account.
+  name: ""
+  # Such as eks.amazonaws.com/role-arn.
+  annotations: {}
 podLabels: {}
 podAnnotations: {}
-nodeSelector: {}
-nodeAffinity: {}
-tolerations: []
+lifecycle: {}
 # More flags for `bristlecone start`.
 extraArgs: []
 extraEnv: []
+extraEnvFrom: []
 extraVolumes: []
 extraVolumeMounts: []
+extraInitContainers: []
+extraContainers: []
+
+# More manifests, as objects or strings. They are rendered as templates.
+extraObjects: []

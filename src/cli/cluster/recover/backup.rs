@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use bristlecone_backup::{GroupPlan, Repository, RestorePlan};
+use bristlecone_node::SystemEntropy;
+use bristlecone_node::restore::Loader;
 use bristlecone_storage::runtime::{Entropy, Tasks};
 use bristlecone_storage::state::StateStore;
 
-use crate::backup::{GroupPlan, Repository, RestorePlan};
-use crate::cli::backup::{open_store, point_or_newest};
-use crate::node::SystemEntropy;
-use crate::node::restore::Loader;
+use crate::backup::{open_store, point_or_newest};
 
 const OTHER_POINT: &str = "`bristlecone backup verify --all` finds the newest intact point; pass that as --point";
 
@@ -55,13 +55,13 @@ impl Download {
 impl Drop for TemporaryDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            crate::stdio::report(format_args!("warning: cannot delete {}: {error}", self.0.display()));
+            bristlecone_base::stdio::report(format_args!("warning: cannot delete {}: {error}", self.0.display()));
         }
     }
 }
 
 fn with_remedy(error: anyhow::Error) -> anyhow::Error {
-    match error.downcast_ref::<crate::backup::Error>() {
+    match error.downcast_ref::<bristlecone_backup::Error>() {
         Some(fault) if fault.is_fault_in_backup() => anyhow::anyhow!("{fault}. {OTHER_POINT}"),
         Some(_) | None => error,
     }

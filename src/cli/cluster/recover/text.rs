@@ -2,13 +2,13 @@
 
 use std::fmt::Display;
 
+use bristlecone_backup::{PointRef, format_time};
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_node::recovery::{Corrections, Finding, GroupReport, Problem, Report};
 use bristlecone_storage::state::keys::Slot;
 
 use super::Args;
-use crate::backup::{PointRef, format_time};
-use crate::cli::cluster::table;
-use crate::metadata::META_GROUP;
-use crate::recovery::{Finding, GroupReport, Problem, Repairs, Report};
+use crate::cluster::table;
 
 /// The most workflows that the table shows.
 const FINDINGS_SHOWN: usize = 20;
@@ -27,7 +27,7 @@ pub(super) fn report(report: &Report) -> String {
         let slots = ranges(&group.lost_slots);
         format!("No disk has slots {slots} of shard {}. All workflows in them are lost.", group.group_id)
     }));
-    parts.extend(repairs(&report.repairs));
+    parts.extend(corrections(&report.corrections));
     parts.join("\n\n")
 }
 
@@ -109,21 +109,21 @@ fn ranges(slots: &[Slot]) -> String {
     runs.collect::<Vec<_>>().join(", ")
 }
 
-fn repairs(repairs: &Repairs) -> Vec<String> {
+fn corrections(corrections: &Corrections) -> Vec<String> {
     let describe = |name| format!("The metadata lacks a namespace that has workflows. It comes back as {name}.");
-    let mut parts: Vec<String> = repairs.namespaces.iter().map(describe).collect();
-    if repairs.workflows.is_empty() {
+    let mut parts: Vec<String> = corrections.namespaces.iter().map(describe).collect();
+    if corrections.workflows.is_empty() {
         parts.push("No mismatch between workflows was found.".to_string());
         return parts;
     }
     let mut rows = table(&["NAMESPACE", "WORKFLOW", "MISMATCH"]);
-    for finding in repairs.workflows.iter().take(FINDINGS_SHOWN) {
+    for finding in corrections.workflows.iter().take(FINDINGS_SHOWN) {
         let cells = [&finding.namespace, &finding.workflow_id, &mismatch(finding)];
         // Ids come from clients, and must not control the terminal.
         rows.add_row(cells.map(|cell| cell.escape_debug().to_string()));
     }
     parts.push(format!("Workflows that do not match each other:\n{}", rows.trim_fmt()));
-    let more = repairs.workflows.len().saturating_sub(FINDINGS_SHOWN) as u64 + repairs.omitted;
+    let more = corrections.workflows.len().saturating_sub(FINDINGS_SHOWN) as u64 + corrections.omitted;
     parts.extend((more > 0).then(|| format!("There are {more} more; use --output json to list them.")));
     parts
 }
@@ -147,7 +147,7 @@ fn mismatch(finding: &Finding) -> String {
 fn advice(args: &Args, report: &Report) -> Vec<String> {
     if report.has_quorum() {
         let advice = "Recommended: do not recover. These nodes are a majority of every group, so start them as they \
-                      are, and replace the others (docs/disaster-recovery.md).";
+                      are, and replace the others (docs/operate/disaster-recovery.md).";
         return vec![advice.to_string()];
     }
     if report.is_complete() {

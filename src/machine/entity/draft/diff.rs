@@ -13,7 +13,7 @@ use bristlecone_proto::{Feature, record};
 use super::{Draft, PendingHistory};
 use crate::entity::row::Row;
 use crate::entity::{Due, DueKind, Run, Schedule};
-use crate::entity::{archival, calls, deadline, places, tasks, usage, visibility};
+use crate::entity::{archival, calls, deadline, permits, tasks, usage, visibility};
 use crate::time::nanos;
 use crate::{Usage, activity, nexus, schedule};
 
@@ -193,7 +193,7 @@ impl Draft<'_> {
             rows.push(Row::Callback { run_id: run_id(), number: *number, callback });
         }
         self.task_rows(before, run, rows);
-        places::change(before, run, rows);
+        permits::change(before, run, rows);
         self.visibility_row(before, run, rows);
         archive_due_rows(&run.id, before.map_or(0, |run| run.head.archive_due), run.head.archive_due, rows);
     }
@@ -242,7 +242,7 @@ impl Draft<'_> {
             for (_, operation) in run.nexus_operations.iter() {
                 calls::change(nexus::pending_call(run, operation), None, rows);
             }
-            places::free_all(run, rows);
+            permits::free_all(run, rows);
             archive_due_rows(&run_id, run.head.archive_due, 0, rows);
             rows.push(Row::Visibility {
                 run_id: run_id.clone(),

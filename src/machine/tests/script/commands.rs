@@ -295,8 +295,8 @@ impl Commands {
         let poll = Some(self.poll(line));
         let (key, task) = self.offered(line, TaskKind::Activity);
         input::Kind::StartActivity(StartActivity {
-            place: (key.queue == "limited")
-                .then(|| record::Place { task_queue: key.queue.clone(), fairness_key: task.fairness_key.clone() }),
+            permit: (key.queue == "limited")
+                .then(|| record::Permit { task_queue: key.queue.clone(), fairness_key: task.fairness_key.clone() }),
             run_id: key.run_id,
             scheduled_event_id: key.scheduled_event_id,
             attempt: task.attempt,

@@ -273,10 +273,10 @@ fn row_lines(row: &Row) -> Vec<String> {
             };
             vec![format!("visibility {} → {}", status(before), status(now))]
         }
-        Row::Place { scheduled_event_id, place: Some(place), .. } => {
-            vec![format!("+place {scheduled_event_id} {} {:?}", place.task_queue, place.fairness_key)]
+        Row::Permit { scheduled_event_id, permit: Some(permit), .. } => {
+            vec![format!("+permit {scheduled_event_id} {} {:?}", permit.task_queue, permit.fairness_key)]
         }
-        Row::Place { scheduled_event_id, place: None, .. } => vec![format!("-place {scheduled_event_id}")],
+        Row::Permit { scheduled_event_id, permit: None, .. } => vec![format!("-permit {scheduled_event_id}")],
         Row::ArchiveDue { run_id, is_due, .. } => vec![format!("{}archive {run_id}", if *is_due { '+' } else { '-' })],
         Row::Usage(_) | Row::DropUsage => Vec::new(),
         Row::DropRunCounts => vec!["-counts".to_string()],

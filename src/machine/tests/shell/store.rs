@@ -40,7 +40,7 @@ enum Key {
 pub struct Store {
     rows: BTreeMap<(String, Key), Row>,
     pub tasks: BTreeMap<TaskKey, record::Task>,
-    places: BTreeSet<(String, i64)>,
+    permits: BTreeSet<(String, i64)>,
     pub deadlines: BTreeSet<i64>,
     pub calls: BTreeSet<CallKey>,
     pub visibility: BTreeMap<String, record::Visibility>,
@@ -60,10 +60,10 @@ impl Store {
                 self.tasks.insert(key.clone(), task.clone());
             }
             Row::Task { key, task: None } => assert!(self.tasks.remove(key).is_some(), "no such task: {key:?}"),
-            Row::Place { run_id, scheduled_event_id, place } => {
+            Row::Permit { run_id, scheduled_event_id, permit } => {
                 let key = (run_id.clone(), *scheduled_event_id);
-                let changed = if place.is_some() { self.places.insert(key) } else { self.places.remove(&key) };
-                assert!(changed, "a place was taken or freed twice: {row:?}");
+                let changed = if permit.is_some() { self.permits.insert(key) } else { self.permits.remove(&key) };
+                assert!(changed, "a permit was taken or freed twice: {row:?}");
             }
             Row::Deadline { due, armed: true } => assert!(self.deadlines.insert(*due), "armed twice: {due}"),
             Row::Deadline { due, armed: false } => assert!(self.deadlines.remove(due), "not armed: {due}"),
@@ -78,7 +78,7 @@ impl Store {
             }
             Row::ArchiveDue { .. } | Row::Usage(_) | Row::DropUsage | Row::DropRunCounts => {}
             Row::PurgeRun { run_id } => {
-                assert!(self.places.iter().all(|(run, _)| run != run_id), "a purged run holds a place");
+                assert!(self.permits.iter().all(|(run, _)| run != run_id), "a purged run holds a permit");
                 self.rows.retain(|(run, _), _| run != run_id);
             }
             row => {
@@ -151,9 +151,9 @@ impl Store {
             let activities: BTreeSet<i64> =
                 run.activities.iter().filter(|(_, it)| is_offered(it)).map(|(id, _)| *id).collect();
             assert_eq!(offered(TaskKind::Activity).collect::<BTreeSet<_>>(), activities);
-            let holds = |it: &record::Activity| run.is_running() && it.started_time.is_some() && it.place.is_some();
+            let holds = |it: &record::Activity| run.is_running() && it.started_time.is_some() && it.permit.is_some();
             let holders = run.activities.iter().filter(|(_, it)| holds(it)).map(|(id, _)| id);
-            assert!(self.places.iter().filter(|(id, _)| *id == run.id).map(|(_, id)| id).eq(holders), "wrong places");
+            assert!(self.permits.iter().filter(|(id, _)| *id == run.id).map(|(_, id)| id).eq(holders), "wrong permits");
         }
     }
 }
@@ -200,7 +200,7 @@ fn locate(row: &Row) -> (String, Key, bool) {
             (String::new(), Key::CallbackResult(run_id.clone(), *number), result.is_some())
         }
         Row::Task { .. }
-        | Row::Place { .. }
+        | Row::Permit { .. }
         | Row::Call { .. }
         | Row::Deadline { .. }
         | Row::Visibility { .. }

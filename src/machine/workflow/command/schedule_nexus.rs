@@ -3,7 +3,6 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::Feature;
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleNexusOperationCommandAttributes as Requested};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::NexusOperationScheduledEventAttributes;
@@ -25,10 +24,6 @@ pub(crate) fn apply(
     command: &Command,
     requested: &Requested,
 ) -> Result<(), CommandFailure> {
-    if !draft.ctx().has_feature(Feature::Nexus) {
-        let message = format!("Nexus operations require feature level {}", Feature::Nexus.level());
-        return Err(CommandFailure::new(Cause::FeatureDisabled, message));
-    }
     let limits = draft.ctx().limits;
     let endpoint_id = endpoint_id(draft, requested)?;
     check_names(requested, &limits.nexus)?;

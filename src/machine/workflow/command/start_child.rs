@@ -156,7 +156,7 @@ fn check(
     })?;
     validate::versioning_override(command.versioning_override.as_ref(), step_ctx.limits).map_err(bad)?;
     if let Some(requested) = &command.versioning_override {
-        options::check_override_fields(requested, step_ctx).map_err(bad)?;
+        options::check_override_fields(requested).map_err(bad)?;
     }
     validate::priority(command.priority.as_ref()).map_err(|error| bad(error.into()))?;
 

@@ -9,8 +9,7 @@
 //! | cron | yes | no | no |
 //!
 //! Nothing is inherited across namespaces, on a task queue that is not part of the version, or by a child that has an
-//! override of its own. The rules are those of Temporal 1.31. At feature level 0, only successors inherit, and only a
-//! pinned override.
+//! override of its own. The rules are those of Temporal 1.31.
 
 use alloc::boxed::Box;
 
@@ -25,7 +24,7 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::VersioningOverride;
 use bristlecone_proto::temporal::api::workflow::v1::versioning_override::Override;
 
-use super::{effective, is_enabled};
+use super::effective;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::workflow::options;
@@ -36,8 +35,7 @@ pub(crate) fn for_child(
     run: &Run,
     child: &StartChildWorkflowExecutionInitiatedEventAttributes,
 ) -> Option<Box<InheritedVersioning>> {
-    let may_inherit =
-        is_enabled(draft.ctx()) && child.versioning_override.is_none() && child.namespace_id == draft.id().namespace_id;
+    let may_inherit = child.versioning_override.is_none() && child.namespace_id == draft.id().namespace_id;
     if !may_inherit || !is_in_version(draft, run, child.task_queue.as_ref()) {
         return None;
     }
@@ -55,9 +53,6 @@ pub(crate) fn for_continue_as_new(
     queue: Option<&TaskQueue>,
     initial: Initial,
 ) -> InheritedVersioning {
-    if !is_enabled(draft.ctx()) {
-        return for_cron(run);
-    }
     // A run that was told about a new target and continues as new has either upgraded or declined to.
     let routing = run.head.routing.as_deref();
     let declined_upgrade =
@@ -69,10 +64,7 @@ pub(crate) fn for_continue_as_new(
 }
 
 /// Returns what the retry of a run inherits.
-pub(crate) fn for_retry(draft: &Draft<'_>, run: &Run) -> InheritedVersioning {
-    if !is_enabled(draft.ctx()) {
-        return for_cron(run);
-    }
+pub(crate) fn for_retry(run: &Run) -> InheritedVersioning {
     let mut inherited = of_behavior(run, Initial::Unspecified);
     inherited.pinned_version.take_if(|_| run.started.inherited_pinned_version.is_none());
     if let (Some(info), Some(versioning)) = (&mut inherited.auto_upgrade, &run.head.versioning) {

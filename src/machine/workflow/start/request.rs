@@ -32,7 +32,7 @@ pub(crate) fn checked(
     check_timeouts(&mut request, limits)?;
     check_policies(&request)?;
     check_attached(&mut request, draft)?;
-    time_skipping::check_config(request.time_skipping_config.as_mut(), limits, draft.ctx().feature_level)?;
+    time_skipping::check_config(request.time_skipping_config.as_mut(), limits)?;
     if !validate::payloads_fit(request.input.as_ref(), limits) {
         return Err(reply::invalid_argument(validate::BLOB_TOO_LARGE));
     }

@@ -379,7 +379,7 @@ fn worker_version(request: &Request) -> String {
 /// Routes later workflow tasks to the worker's sticky queue, or to the normal queue if it has none or the run has
 /// moved to another version. Writes nothing if the routing is unchanged.
 fn set_sticky(draft: &mut Draft<'_>, run_id: &str, request: &Request) {
-    let stays = routing::stays_with(draft, draft.run(run_id), &worker_version(request));
+    let stays = routing::stays_with(draft.run(run_id), &worker_version(request));
     let attributes = request.sticky_attributes.as_ref().filter(|_| stays);
     let queue = attributes.and_then(|a| a.worker_task_queue.as_ref()).filter(|queue| !queue.name.is_empty());
     let sticky = queue.map(|queue| record::Sticky {
@@ -451,7 +451,7 @@ pub(crate) fn started_by_completion(run: &Run) -> bool {
 fn returns_next_task(draft: &Draft<'_>, run_id: &str, request: &Request) -> bool {
     let (run, version) = (draft.run(run_id), worker_version(request));
     request.return_new_workflow_task
-        && routing::stays_with(draft, run, &version)
+        && routing::stays_with(run, &version)
         && (request.force_create_new_workflow_task
             || routing::may_start_workflow_task(draft, run, &version)
             || routing::is_unrouted(draft, normal_queue(run)))

@@ -98,15 +98,10 @@ fn claimed_task<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&
 
 /// Rejects a claim by the wrong version, and moves the task if it waits where the right version cannot get it.
 fn reject_misrouted(mut draft: Draft<'_>, run_id: &str, task: &record::WorkflowTask) -> Step {
-    let run = draft.run(run_id);
-    if super::response::is_sticky(task) {
-        undo::move_to_normal_queue(&mut draft, run_id);
-    } else if run.key_version() == routing::key_version(run, draft.ctx()) {
+    if !super::response::is_sticky(task) {
         return draft.reject(routing::misrouted());
-    } else {
-        // The row is from feature level 0. Any write gives it its key version.
-        draft.begin_transition(run_id);
     }
+    undo::move_to_normal_queue(&mut draft, run_id);
     draft.finish(reply::rejected(routing::misrouted()))
 }
 

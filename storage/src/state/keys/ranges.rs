@@ -95,7 +95,7 @@ pub fn outbox_of(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange 
 }
 
 /// Returns the range of a slot's running attempts that count towards concurrency limits.
-pub fn places(slot: Slot) -> KeyRange {
+pub fn permits(slot: Slot) -> KeyRange {
     table(slot, 0x28)
 }
 

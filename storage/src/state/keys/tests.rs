@@ -101,14 +101,12 @@ fn task_key() -> KeyStrategy {
 }
 
 fn key() -> impl Strategy<Value = Key<'static>> {
-    let queues = (id(), 0u8..3, text(), text());
     let counts = (id(), prop::option::of(text()), 0u8..3, text());
     prop_oneof![
         (id(), text(), entity_row()).prop_map(|(namespace, workflow, row)| Key::Entity { namespace, workflow, row }),
         (id(), run_row()).prop_map(|(run, row)| Key::Run { run, row }),
         (id(), number()).prop_map(|(run, first_event)| Key::History { run, first_event }),
         task_key(),
-        queues.prop_map(|(namespace, kind, queue, version)| Key::TaskCount { namespace, kind, queue, version }),
         (number(), id(), text()).prop_map(|(due, namespace, workflow)| Key::Deadline { due, namespace, workflow }),
         (id(), text()).prop_map(|(namespace, workflow)| Key::Quarantine { namespace, workflow }),
         (id(), number(), id(), text()).prop_map(|(namespace, due, run, workflow)| Key::ArchiveDue {
@@ -136,8 +134,7 @@ fn key() -> impl Strategy<Value = Key<'static>> {
             workflow_type
         }),
         id().prop_map(|namespace| Key::Usage { namespace, row: UsageRow::OpenRuns }),
-        id().prop_map(|namespace| Key::Fence { namespace }),
-        (id(), text(), id(), number()).prop_map(|(namespace, workflow, run, event)| Key::Place {
+        (id(), text(), id(), number()).prop_map(|(namespace, workflow, run, event)| Key::Permit {
             namespace,
             workflow,
             run,
@@ -172,9 +169,9 @@ fn slot() -> impl Strategy<Value = Slot> {
     prop_oneof![0u16..3, Just(255), Just(256), Just(SLOTS - 1), Just(META_SLOT), Just(GROUP_SLOT), Just(NODE_SLOT)]
 }
 
-const TABLES: [u8; 36] = [
-    0x01, 0x10, 0x11, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x30, 0x31, 0x32, 0x33, 0x40, 0x42, 0x60,
-    0x61, 0x62, 0x63, 0x64, 0x65, 0x66, 0x67, 0x68, 0x69, 0x6A, 0x6B, 0x6C, 0x6D, 0x6E, 0x6F, 0x70, 0x78,
+const TABLES: [u8; 34] = [
+    0x01, 0x10, 0x11, 0x20, 0x22, 0x23, 0x24, 0x25, 0x26, 0x27, 0x28, 0x30, 0x31, 0x32, 0x33, 0x42, 0x60, 0x61, 0x62,
+    0x63, 0x64, 0x65, 0x66, 0x67, 0x68, 0x69, 0x6A, 0x6B, 0x6C, 0x6D, 0x6E, 0x6F, 0x70, 0x78,
 ];
 
 proptest! {
@@ -226,8 +223,8 @@ proptest! {
         let (all, others) = (outbox_of(3, &a.0.to_string(), &a.1), entity_rows(3, &b.0.to_string(), &b.1));
         prop_assert_eq!(owner(&sent), Some(&all.start[..]));
         prop_assert_eq!(owner(&others.start), Some(&others.start[..]), "an owner prefix is its own owner");
-        let fence = Key::Fence { namespace: a.0.clone() }.encode(3);
-        prop_assert_eq!(owner(&fence), None);
+        let namespace = Key::Namespace { namespace: a.0.clone() }.encode(3);
+        prop_assert_eq!(owner(&namespace), None);
         let record = Key::Visibility { namespace: a.0, run: b.0 }.encode(3);
         prop_assert_eq!(owner(&record), Some(&record[..]));
     }

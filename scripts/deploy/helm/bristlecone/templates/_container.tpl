@@ -5,7 +5,7 @@ maps the names of volumes to those of Secrets.
 {{- define "bristlecone.nodeContainer" -}}
 {{- $secrets := last . -}}
 {{- with first . -}}
-image: {{ include "bristlecone.image" (list .Values.image .Chart.AppVersion) | quote }}
+image: {{ include "bristlecone.image" (list . .Values.image .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 env:
   - name: POD_NAME
@@ -35,10 +35,12 @@ env:
   {{- with .Values.extraEnv }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
+{{- $sources := .Values.extraEnvFrom | default list }}
 {{- with .Values.objectStorage.existingEnvSecret }}
-envFrom:
-  - secretRef:
-      name: {{ quote . }}
+{{- $sources = prepend $sources (dict "secretRef" (dict "name" .)) }}
+{{- end }}
+{{- with $sources }}
+envFrom: {{- toYaml . | nindent 2 }}
 {{- end }}
 # `kubectl describe pod` then shows why a node refused to start.
 terminationMessagePolicy: FallbackToLogsOnError

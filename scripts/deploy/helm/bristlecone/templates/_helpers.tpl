@@ -3,7 +3,8 @@ The StatefulSet's name, and the prefix of all others. It must be a DNS label tha
 cannot create the pods if it exceeds 52 characters. A name that has to be adapted gets a hash, to keep it unique.
 */}}
 {{- define "bristlecone.fullname" -}}
-{{- $name := ternary .Release.Name (printf "%s-bristlecone" .Release.Name) (contains "bristlecone" .Release.Name) -}}
+{{- $chart := include "bristlecone.name" . -}}
+{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name $chart) (contains $chart .Release.Name) -}}
 {{- if .Values.fullnameOverride -}}
 {{- .Values.fullnameOverride -}}
 {{- else if regexMatch "^[a-z][-a-z0-9]{0,51}$" $name -}}
@@ -14,44 +15,138 @@ cannot create the pods if it exceeds 52 characters. A name that has to be adapte
 {{- end -}}
 {{- end -}}
 
+{{/* The chart's name is its alias in a parent chart, which keeps two copies in one release apart. */}}
+{{- define "bristlecone.name" -}}
+{{ .Values.nameOverride | default .Chart.Name | lower | replace "_" "-" }}
+{{- end -}}
+
+{{- define "bristlecone.namespace" -}}
+{{ .Values.namespaceOverride | default .Release.Namespace }}
+{{- end -}}
+
 {{/* Labels for selectors and other immutable fields, so without versions. Takes (list ROOT COMPONENT). */}}
 {{- define "bristlecone.selectorLabels" -}}
-app.kubernetes.io/name: bristlecone
+app.kubernetes.io/name: {{ include "bristlecone.name" (first .) | quote }}
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end -}}
 
-{{/* An object's name, namespace and labels. Takes (list ROOT COMPONENT NAME_SUFFIX). */}}
+{{/*
+An object's name, namespace, labels and annotations. Takes (list ROOT COMPONENT NAME_SUFFIX [EXTRA]), where EXTRA may
+have `labels` and `annotations`.
+*/}}
 {{- define "bristlecone.metadata" -}}
 {{- $root := first . -}}
-name: {{ include "bristlecone.fullname" $root }}{{ last . }}
-namespace: {{ $root.Release.Namespace | quote }}
-labels:
-  {{- include "bristlecone.selectorLabels" (initial .) | nindent 2 }}
-  app.kubernetes.io/version: {{ $root.Chart.AppVersion | replace "+" "_" | quote }}
-  app.kubernetes.io/managed-by: {{ $root.Release.Service }}
-  helm.sh/chart: {{ printf "%s-%s" $root.Chart.Name $root.Chart.Version | replace "+" "_" }}
+{{- $extra := ternary (last .) dict (eq (len .) 4) -}}
+{{- $labels := include "bristlecone.selectorLabels" (slice . 0 2) | fromYaml -}}
+{{- $_ := set $labels "app.kubernetes.io/version" ($root.Chart.AppVersion | replace "+" "_") -}}
+{{- $_ = set $labels "app.kubernetes.io/managed-by" $root.Release.Service -}}
+{{- $_ = set $labels "helm.sh/chart" (printf "bristlecone-%s" $root.Chart.Version | replace "+" "_") -}}
+name: {{ include "bristlecone.fullname" $root }}{{ index . 2 }}
+namespace: {{ include "bristlecone.namespace" $root | quote }}
+{{ include "bristlecone.labelsAndAnnotations" (list $root $labels $extra.labels $extra.annotations) }}
 {{- end -}}
 
-{{/* An image reference. Takes (list IMAGE_VALUES DEFAULT_TAG). */}}
+{{/* A pod's labels and annotations. Takes (list ROOT COMPONENT VALUES), where VALUES has podLabels and podAnnotations. */}}
+{{- define "bristlecone.podMetadata" -}}
+{{- $labels := include "bristlecone.selectorLabels" (initial .) | fromYaml -}}
+{{ include "bristlecone.labelsAndAnnotations" (list (first .) $labels (last .).podLabels (last .).podAnnotations) }}
+{{- end -}}
+
+{{/* Adds the common ones. Takes (list ROOT OWN_LABELS LABELS ANNOTATIONS). */}}
+{{- define "bristlecone.labelsAndAnnotations" -}}
+{{- $values := (first .).Values -}}
+{{- $own := index . 1 -}}
+{{- $given := merge dict (index . 2 | default dict) ($values.commonLabels | default dict) -}}
+{{- range $key, $_ := $own -}}
+{{- if hasKey $given $key }}{{ fail (printf "the chart sets the label %s itself. Remove it" $key) }}{{ end -}}
+{{- end -}}
+labels: {{- merge $own $given | toYaml | nindent 2 }}
+{{- with merge dict (last . | default dict) ($values.commonAnnotations | default dict) }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* The fields of MAP that have one of the KEYS and are not empty, each on a new line. Takes (list MAP KEYS...). */}}
+{{- define "bristlecone.fields" -}}
+{{- range $key := rest . }}
+{{- with get (first $ | default dict) $key }}
+{{ toYaml (dict $key .) }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* The fields that all pods have. */}}
+{{- define "bristlecone.podSpec" -}}
+automountServiceAccountToken: false
+# Service links would set variables such as BRISTLECONE_PORT and TEMPORAL_UI_PORT.
+enableServiceLinks: false
+securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- $secrets := list }}
+{{- range concat (.Values.imagePullSecrets | default list) ((.Values.global).imagePullSecrets | default list) }}
+{{- $secrets = append $secrets (kindIs "string" . | ternary (dict "name" .) .) }}
+{{- end }}
+{{- with uniq $secrets }}
+imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- include "bristlecone.fields" (list .Values "priorityClassName" "schedulerName" "runtimeClassName" "dnsPolicy" "dnsConfig" "hostAliases") }}
+{{- end -}}
+
+{{/* A hook's Job, up to its containers. Takes (list ROOT COMPONENT NAME_SUFFIX ANNOTATIONS). */}}
+{{- define "bristlecone.hookJob" -}}
+{{- $root := first . -}}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- /* A job that failed stays, for its log. */}}
+  {{- $annotations := merge (dict "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded") (last .) }}
+  {{- include "bristlecone.metadata" (append (initial .) (dict "annotations" $annotations)) | nindent 2 }}
+spec:
+  backoffLimit: 0
+  template:
+    metadata: {{- include "bristlecone.podMetadata" (list $root (index . 1) $root.Values.jobs) | nindent 6 }}
+    spec:
+      restartPolicy: Never
+      {{- include "bristlecone.podSpec" $root | nindent 6 }}
+      {{- include "bristlecone.fields" (list $root.Values "nodeSelector" "tolerations") | indent 6 }}
+      {{- with ($root.Values.affinity).nodeAffinity }}
+      affinity:
+        nodeAffinity: {{- toYaml . | nindent 10 }}
+      {{- end }}
+{{- end -}}
+
+{{/* The service account of the server's pods. Empty for the namespace's default one. */}}
+{{- define "bristlecone.serviceAccount" -}}
+{{- $account := .Values.serviceAccount -}}
+{{ $account.name | default (ternary (include "bristlecone.fullname" .) "" $account.create) }}
+{{- end -}}
+
+{{/* An image reference. Takes (list ROOT IMAGE_VALUES DEFAULT_TAG). */}}
 {{- define "bristlecone.image" -}}
-{{- $image := first . -}}
-{{ $image.repository }}:{{ $image.tag | default (last .) }}{{ with $image.digest }}@{{ . }}{{ end }}
+{{- $image := index . 1 -}}
+{{- $repository := $image.repository -}}
+{{- with $image.registry | default ((first .).Values.global).imageRegistry -}}
+{{- /* By Docker's rule, the first part of a name is a registry if it has a dot or a port, or is localhost. */ -}}
+{{- $repository = printf "%s/%s" (trimSuffix "/" .) (regexReplaceAll "^([^/]*[.:][^/]*|localhost)/" $repository "") -}}
+{{- end -}}
+{{- /* Helm reads a tag of digits as a number, and would print a long one with an exponent. */ -}}
+{{- $tag := kindIs "string" $image.tag | ternary $image.tag (int64 $image.tag | toString) -}}
+{{ $repository }}:{{ $tag | default (last .) }}{{ with $image.digest }}@{{ . }}{{ end }}
 {{- end -}}
 
 {{/* The `job` label of the release's metrics. The alerts and the dashboard tell clusters apart by it. */}}
 {{- define "bristlecone.job" -}}
-{{ .Release.Namespace }}/{{ include "bristlecone.fullname" . }}
+{{ include "bristlecone.namespace" . }}/{{ include "bristlecone.fullname" . }}
 {{- end -}}
 
 {{/* The client Service's DNS name. */}}
 {{- define "bristlecone.host" -}}
-{{ include "bristlecone.fullname" . }}.{{ .Release.Namespace }}.svc
+{{ include "bristlecone.fullname" . }}.{{ include "bristlecone.namespace" . }}.svc
 {{- end -}}
 
 {{/* The domain under which each pod has its name. */}}
 {{- define "bristlecone.podDomain" -}}
-{{ include "bristlecone.fullname" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{ include "bristlecone.fullname" . }}-headless.{{ include "bristlecone.namespace" . }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
 {{/* The internal addresses of the first pods. They do not depend on `replicas`, so scaling restarts no pod. */}}
@@ -65,10 +160,15 @@ labels:
 {{- define "bristlecone.dnsNames" -}}
 {{- $name := include "bristlecone.fullname" . -}}
 {{- $host := include "bristlecone.host" . -}}
-{{- $service := list $name (printf "%s.%s" $name .Release.Namespace) $host (printf "%s.%s" $host .Values.clusterDomain) -}}
+{{- $service := list $name (printf "%s.%s" $name (include "bristlecone.namespace" .)) $host (printf "%s.%s" $host .Values.clusterDomain) -}}
 {{- $pods := include "bristlecone.podDomain" . -}}
-{{- $console := printf "%s-console.%s.svc" $name .Release.Namespace -}}
+{{- $console := printf "%s-console.%s.svc" $name (include "bristlecone.namespace" .) -}}
 {{- concat $service (list $pods (printf "*.%s" $pods) $console (printf "%s.%s" $console .Values.clusterDomain)) .Values.tls.extraDnsNames | uniq | join "," -}}
+{{- end -}}
+
+{{/* The address at which jobs and the Web UI call the cluster. */}}
+{{- define "bristlecone.address" -}}
+{{ include "bristlecone.host" . }}:{{ .Values.service.port }}
 {{- end -}}
 
 {{- define "bristlecone.serverName" -}}

@@ -2,32 +2,10 @@
 {{- if and $backup.uri .Values.replicas }}
 {{- $secure := not .Values.insecure }}
 {{- /* The schedule is stored in the cluster, so a command sets it. Setting the same one again changes nothing. */}}
-apiVersion: batch/v1
-kind: Job
-metadata:
-  {{- include "bristlecone.metadata" (list . "backup-schedule" "-backup") | nindent 2 }}
-  annotations:
-    helm.sh/hook: post-install,post-upgrade,post-rollback
-    # A job that failed stays, for its log.
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-spec:
-  backoffLimit: 0
-  template:
-    metadata:
-      labels: {{- include "bristlecone.selectorLabels" (list . "backup-schedule") | nindent 8 }}
-    spec:
-      restartPolicy: Never
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" }}
-      {{- with get $.Values $key }}
-      {{- toYaml (dict $key .) | nindent 6 }}
-      {{- end }}
-      {{- end }}
+{{ include "bristlecone.hookJob" (list . "backup-schedule" "-backup" (dict "helm.sh/hook" "post-install,post-upgrade,post-rollback")) }}
       containers:
         - name: schedule
-          image: {{ include "bristlecone.image" (list .Values.image .Chart.AppVersion) | quote }}
+          image: {{ include "bristlecone.image" (list . .Values.image .Chart.AppVersion) | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command:
             - /bin/sh
@@ -38,7 +16,7 @@ spec:
           args:
             - backup
             - schedule
-            - --address={{ include "bristlecone.host" . }}:7233
+            - --address={{ include "bristlecone.address" . }}
             - {{ printf "--to=%s" $backup.uri | quote }}
             - --every={{ $backup.every }}
             {{- if $backup.continuous }}
@@ -57,9 +35,7 @@ spec:
             - --force
             {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError
-          resources:
-            requests: {cpu: 10m, memory: 64Mi}
-            limits: {memory: 256Mi}
+          resources: {{- toYaml .Values.jobs.resources | nindent 12 }}
           securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
           {{- if $secure }}
           env: {{- include "bristlecone.cliEnv" . | nindent 12 }}

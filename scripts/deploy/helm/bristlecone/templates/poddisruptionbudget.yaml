@@ -4,8 +4,8 @@ kind: PodDisruptionBudget
 metadata:
   {{- include "bristlecone.metadata" (list . "server" "") | nindent 2 }}
 spec:
-  # Also in a large cluster: any two pods may hold two of a shard's three replicas.
-  maxUnavailable: 1
+  maxUnavailable: {{ .Values.podDisruptionBudget.maxUnavailable }}
+  {{- include "bristlecone.fields" (list .Values.podDisruptionBudget "unhealthyPodEvictionPolicy") | indent 2 }}
   selector:
     matchLabels: {{- include "bristlecone.selectorLabels" (list . "server") | nindent 6 }}
 {{- end }}

@@ -7,9 +7,9 @@
 {{- range $rule := $group.rules }}
 {{- $names = append $names $rule.alert }}
 {{- /* An AlertmanagerConfig matches only the alerts that have the label of its own Kubernetes namespace. */}}
-{{- $_ := set $rule.labels "namespace" $.Release.Namespace }}
+{{- $_ := set $rule.labels "namespace" (include "bristlecone.namespace" $) }}
 {{- with $options.runbookUrl }}
-{{- $_ := set $rule.annotations "runbook_url" (replace "docs/runbook.md" . $rule.annotations.runbook_url) }}
+{{- $_ := set $rule.annotations "runbook_url" (replace "docs/operate/runbook.md" . $rule.annotations.runbook_url) }}
 {{- end }}
 {{- if not (has $rule.alert $options.disabled) }}
 {{- $rules = append $rules $rule }}
@@ -23,8 +23,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  {{- $metadata := include "bristlecone.metadata" (list . "server" "") | fromYaml }}
-  {{- merge $metadata (dict "labels" $options.labels) | toYaml | nindent 2 }}
+  {{- include "bristlecone.metadata" (list . "server" "" $options) | nindent 2 }}
 spec:
   groups:
     - name: {{ $group.name }}

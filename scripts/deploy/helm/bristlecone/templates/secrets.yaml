@@ -9,14 +9,9 @@ Argo CD renders without `lookup`, and would replace the Secrets at every sync, s
 apiVersion: v1
 kind: Secret
 metadata:
-  {{- include "bristlecone.metadata" (list .root "server" .suffix) | nindent 2 }}
-  annotations:
-    helm.sh/hook: pre-install,pre-upgrade
-    helm.sh/hook-delete-policy: before-hook-creation
-    argocd.argoproj.io/hook: Skip
-    {{- with .dnsNames }}
-    bristlecone/dns-names: {{ quote . }}
-    {{- end }}
+  {{- $annotations := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation" "argocd.argoproj.io/hook" "Skip" }}
+  {{- with .names }}{{ $_ := set $annotations "bristlecone/dns-names" . }}{{ end }}
+  {{- include "bristlecone.metadata" (list .root "server" .suffix (dict "annotations" $annotations)) | nindent 2 }}
 type: {{ .type | default "Opaque" }}
 data:
   {{- range $key, $value := .data }}
@@ -26,7 +21,7 @@ data:
 
 {{- if not .Values.insecure }}
 {{- $name := include "bristlecone.fullname" . }}
-{{- $namespace := .Release.Namespace }}
+{{- $namespace := include "bristlecone.namespace" . }}
 
 {{- if not (or .Values.auth.existingAdminKeySecret (lookup "v1" "Secret" $namespace (printf "%s-admin-key" $name))) }}
 {{ include "bristlecone.generatedSecret" (dict "root" . "suffix" "-admin-key" "data" (dict "key" (randAlphaNum 48))) }}
@@ -50,14 +45,16 @@ data:
 {{- end }}
 
 {{- $dnsNames := include "bristlecone.dnsNames" . }}
+{{- $addresses := .Values.tls.extraIpAddresses | default list }}
+{{- $names := prepend $addresses $dnsNames | join "," }}
 {{- $stored := lookup "v1" "Secret" $namespace (printf "%s-tls" $name) }}
-{{- $sameNames := eq (dig "metadata" "annotations" "bristlecone/dns-names" "" $stored) $dnsNames }}
+{{- $sameNames := eq (dig "metadata" "annotations" "bristlecone/dns-names" "" $stored) $names }}
 {{- $sameCA := eq (dig "data" "ca.crt" "" $stored) (b64enc $ca.Cert) }}
 {{- if not (and $sameNames $sameCA) }}
 {{- /* localhost is for `kubectl port-forward`. */}}
-{{- $cert := genSignedCert "bristlecone" (list "127.0.0.1" "::1") (append (splitList "," $dnsNames) "localhost") 3650 $ca }}
+{{- $cert := genSignedCert "bristlecone" (concat (list "127.0.0.1" "::1") $addresses) (append (splitList "," $dnsNames) "localhost") 3650 $ca }}
 {{- $data := dict "tls.crt" $cert.Cert "tls.key" $cert.Key "ca.crt" $ca.Cert }}
-{{ include "bristlecone.generatedSecret" (dict "root" . "suffix" "-tls" "type" "kubernetes.io/tls" "data" $data "dnsNames" $dnsNames) }}
+{{ include "bristlecone.generatedSecret" (dict "root" . "suffix" "-tls" "type" "kubernetes.io/tls" "data" $data "names" $names) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,8 +1,8 @@
-{{- with .Values.serviceAccountAnnotations }}
+{{- if .Values.serviceAccount.create }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  {{- include "bristlecone.metadata" (list $ "server" "") | nindent 2 }}
-  annotations: {{- toYaml . | nindent 4 }}
+  {{- $metadata := include "bristlecone.metadata" (list . "server" "" .Values.serviceAccount) | fromYaml }}
+  {{- set $metadata "name" (include "bristlecone.serviceAccount" .) | toYaml | nindent 2 }}
 automountServiceAccountToken: false
 {{- end }}

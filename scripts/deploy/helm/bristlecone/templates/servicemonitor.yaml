@@ -3,8 +3,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  {{- $metadata := include "bristlecone.metadata" (list . "server" "") | fromYaml }}
-  {{- merge $metadata (dict "labels" $monitor.labels) | toYaml | nindent 2 }}
+  {{- include "bristlecone.metadata" (list . "server" "" $monitor) | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- include "bristlecone.selectorLabels" (list . "server") | nindent 6 }}
@@ -12,12 +11,16 @@ spec:
     # Only the headless Service has this port, so pods that are not ready are scraped too.
     - port: metrics
       interval: {{ $monitor.interval }}
+      {{- include "bristlecone.fields" (list $monitor "scrapeTimeout" "metricRelabelings") | indent 6 }}
       # Otherwise the Kubernetes namespace would take the label `namespace` from the Temporal namespace.
       honorLabels: true
       relabelings:
         - action: replace
           targetLabel: job
           replacement: {{ include "bristlecone.job" . | quote }}
+        {{- with $monitor.relabelings }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       {{- if include "bristlecone.metricsSecure" . }}
       scheme: https
       authorization:

@@ -1,25 +1,28 @@
+{{- $service := .Values.service -}}
+{{- $families := include "bristlecone.fields" (list $service "ipFamilyPolicy" "ipFamilies") | indent 2 -}}
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "bristlecone.metadata" (list . "server" "") | nindent 2 }}
-  {{- with .Values.service.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "bristlecone.metadata" (list . "server" "" $service) | nindent 2 }}
 spec:
-  type: {{ .Values.service.type }}
-  {{- with .Values.service.loadBalancerSourceRanges }}
-  loadBalancerSourceRanges: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "bristlecone.fields" (list $service "type" "clusterIP" "externalTrafficPolicy" "trafficDistribution" "loadBalancerClass" "loadBalancerIP" "loadBalancerSourceRanges") | indent 2 }}
+  {{- $families }}
   selector: {{- include "bristlecone.selectorLabels" (list . "server") | nindent 4 }}
   ports:
     - name: api
-      port: 7233
+      port: {{ $service.port }}
       targetPort: api
       appProtocol: {{ ternary "kubernetes.io/h2c" "tls" .Values.insecure }}
+      {{- with $service.nodePort }}
+      nodePort: {{ . }}
+      {{- end }}
     - name: http
-      port: 7243
+      port: {{ $service.httpPort }}
       targetPort: http
       appProtocol: {{ ternary "http" "tls" .Values.insecure }}
+      {{- with $service.httpNodePort }}
+      nodePort: {{ . }}
+      {{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -27,6 +30,7 @@ metadata:
   {{- include "bristlecone.metadata" (list . "server" "-headless") | nindent 2 }}
 spec:
   clusterIP: None
+  {{- $families }}
   # No node is ready before it has found a quorum through these names.
   publishNotReadyAddresses: true
   selector: {{- include "bristlecone.selectorLabels" (list . "server") | nindent 4 }}
@@ -45,6 +49,7 @@ kind: Service
 metadata:
   {{- include "bristlecone.metadata" (list . "server" "-console") | nindent 2 }}
 spec:
+  {{- $families }}
   # Without a quorum no pod is ready, and that is when the console is needed most.
   publishNotReadyAddresses: true
   selector: {{- include "bristlecone.selectorLabels" (list . "server") | nindent 4 }}

@@ -15,42 +15,29 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  {{- include "bristlecone.metadata" (list . "server" "") | nindent 2 }}
+  {{- include "bristlecone.metadata" (list . "server" "" (dict "annotations" .Values.statefulSetAnnotations)) | nindent 2 }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-headless
   # No pod is ready without a quorum, so they must start together. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
   minReadySeconds: {{ .Values.minReadySeconds }}
-  updateStrategy:
-    type: RollingUpdate
+  revisionHistoryLimit: {{ .Values.revisionHistoryLimit }}
+  {{- include "bristlecone.fields" (list .Values "updateStrategy" "persistentVolumeClaimRetentionPolicy") | indent 2 }}
   selector:
     matchLabels: {{- $selector | nindent 6 }}
   template:
-    metadata:
-      labels: {{- merge (fromYaml $selector) .Values.podLabels | toYaml | nindent 8 }}
-      {{- with .Values.podAnnotations }}
-      annotations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+    metadata: {{- include "bristlecone.podMetadata" (list . "server" .Values) | nindent 6 }}
     spec:
-      automountServiceAccountToken: false
-      # Service links would set variables such as BRISTLECONE_PORT.
-      enableServiceLinks: false
+      {{- include "bristlecone.podSpec" . | nindent 6 }}
+      {{- include "bristlecone.fields" (list .Values "nodeSelector" "tolerations") | indent 6 }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- range $key := list "imagePullSecrets" "serviceAccountName" "priorityClassName" "nodeSelector" "tolerations" }}
-      {{- with get $.Values $key }}
-      {{- toYaml (dict $key .) | nindent 6 }}
+      {{- with include "bristlecone.serviceAccount" . }}
+      serviceAccountName: {{ quote . }}
       {{- end }}
-      {{- end }}
-      {{- if .Values.serviceAccountAnnotations }}
-      serviceAccountName: {{ $name }}
-      {{- end }}
-      {{- if or .Values.nodeAffinity (ne .Values.spread.hosts "none") }}
+      {{- if or .Values.affinity (ne .Values.spread.hosts "none") }}
       affinity:
-        {{- with .Values.nodeAffinity }}
-        nodeAffinity: {{- toYaml . | nindent 10 }}
-        {{- end }}
+        {{- include "bristlecone.fields" (list .Values.affinity "nodeAffinity" "podAffinity" "podAntiAffinity") | indent 8 }}
         {{- $sameHost := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (fromYaml $selector)) }}
         {{- if eq .Values.spread.hosts "required" }}
         podAntiAffinity:
@@ -62,16 +49,27 @@ spec:
               podAffinityTerm: {{- toYaml $sameHost | nindent 16 }}
         {{- end }}
       {{- end }}
-      {{- if ne .Values.spread.zones "none" }}
+      {{- if or .Values.topologySpreadConstraints (ne .Values.spread.zones "none") }}
       topologySpreadConstraints:
+      {{- end }}
+        {{- range .Values.topologySpreadConstraints }}
+        {{- /* Without a selector, a constraint would match no pod. */}}
+        {{- list (merge dict . (ternary dict (dict "labelSelector" (dict "matchLabels" (fromYaml $selector))) (hasKey . "labelSelector"))) | toYaml | nindent 8 }}
+        {{- end }}
+      {{- if ne .Values.spread.zones "none" }}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
           labelSelector:
             matchLabels: {{- $selector | nindent 14 }}
       {{- end }}
-      {{- if .Values.restore.from }}
+      {{- if or .Values.extraInitContainers .Values.restore.from }}
       initContainers:
+      {{- end }}
+        {{- with .Values.extraInitContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- if .Values.restore.from }}
         - name: restore
           command:
             - /bin/sh
@@ -121,6 +119,13 @@ spec:
             - --shards={{ .Values.bootstrap.shards }}
             - --replication-factor={{ .Values.bootstrap.replicationFactor }}
             - --replace-after={{ .Values.replaceAfter }}
+            {{- range .Values.namespaces }}
+            {{- $parts := compact (list .name .retention) }}
+            {{- range $attribute, $type := .searchAttributes }}
+            {{- $parts = append $parts (printf "%s=%s" $attribute $type) }}
+            {{- end }}
+            - {{ printf "--namespaces=%s" (join ":" $parts) | quote }}
+            {{- end }}
             - --memory-limit=$(MEMORY_LIMIT_BYTES)
             - --shutdown-delay={{ .Values.shutdownDelaySeconds }}s
             - --dynamic-config=/etc/bristlecone/config/dynamic.yaml
@@ -186,22 +191,16 @@ spec:
             - {name: console, containerPort: 8233}
             {{- end }}
           # Only readiness depends on other nodes. Restarting a node that waits for a quorum would not help it.
-          startupProbe:
-            httpGet: {path: /healthz, port: metrics, scheme: {{ $scheme }}}
-            periodSeconds: 1
-            timeoutSeconds: 5
-            failureThreshold: 300
-          livenessProbe:
-            httpGet: {path: /healthz, port: metrics, scheme: {{ $scheme }}}
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics, scheme: {{ $scheme }}}
-            periodSeconds: 2
-            timeoutSeconds: 5
-            failureThreshold: 2
+          {{- range $probe, $path := dict "startupProbe" "/healthz" "livenessProbe" "/healthz" "readinessProbe" "/readyz" }}
+          {{ $probe }}:
+            httpGet: {path: {{ $path }}, port: metrics, scheme: {{ $scheme }}}
+            {{- get $.Values $probe | toYaml | nindent 12 }}
+          {{- end }}
+          {{- include "bristlecone.fields" (list .Values "lifecycle") | indent 10 }}
           {{- include "bristlecone.nodeContainer" (list . $secrets) | nindent 10 }}
+        {{- with .Values.extraContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       volumes:
         - name: config
           configMap:
@@ -225,10 +224,12 @@ spec:
       kind: PersistentVolumeClaim
       metadata:
         name: data
+        {{- /* Not the common labels and annotations: this template can never change. */}}
+        {{- include "bristlecone.fields" (list .Values.persistence "labels" "annotations") | indent 8 }}
       spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ quote . }}
+        accessModes: {{ toJson .Values.persistence.accessModes }}
+        {{- with coalesce .Values.persistence.storageClass (.Values.global).storageClass (.Values.global).defaultStorageClass }}
+        storageClassName: {{ eq . "-" | ternary "" . | quote }}
         {{- end }}
         resources:
           requests:

@@ -11,22 +11,16 @@ spec:
   selector:
     matchLabels: {{- $selector | nindent 6 }}
   template:
-    metadata:
-      labels: {{- $selector | nindent 8 }}
+    metadata: {{- include "bristlecone.podMetadata" (list . "ui" $ui) | nindent 6 }}
     spec:
-      automountServiceAccountToken: false
-      # A Service named temporal-ui would set TEMPORAL_UI_PORT.
-      enableServiceLinks: false
-      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "bristlecone.podSpec" . | nindent 6 }}
+      {{- include "bristlecone.fields" (list $ui "nodeSelector" "tolerations" "affinity") | indent 6 }}
       containers:
         - name: ui
-          image: {{ include "bristlecone.image" (list $ui.image "latest") | quote }}
+          image: {{ include "bristlecone.image" (list . $ui.image "latest") | quote }}
           imagePullPolicy: {{ $ui.image.pullPolicy }}
           env:
-            - {name: TEMPORAL_ADDRESS, value: "{{ include "bristlecone.host" . }}:7233"}
+            - {name: TEMPORAL_ADDRESS, value: {{ include "bristlecone.address" . | quote }}}
             - {name: TEMPORAL_DISABLE_NEWS_FETCH, value: "true"}
             {{- if not .Values.insecure }}
             - {name: TEMPORAL_TLS_SERVER_NAME, value: {{ include "bristlecone.serverName" . | quote }}}
@@ -74,6 +68,7 @@ kind: Service
 metadata:
   {{- include "bristlecone.metadata" (list . "ui" "-ui") | nindent 2 }}
 spec:
+  {{- include "bristlecone.fields" (list .Values.service "ipFamilyPolicy" "ipFamilies") | indent 2 }}
   selector: {{- $selector | nindent 4 }}
   ports:
     - {name: http, port: 8080, targetPort: http}

@@ -3,57 +3,25 @@ Two jobs that stop an upgrade before it changes a pod or its configuration. Argo
 would also run them before the first install.
 */ -}}
 
-{{- /* Takes (list ROOT NAME_SUFFIX WEIGHT). The generated Secrets have weight 0. */ -}}
-{{- define "bristlecone.checkMetadata" -}}
-{{ include "bristlecone.metadata" (list (first .) "upgrade-check" (index . 1)) }}
-annotations:
-  helm.sh/hook: pre-upgrade
-  helm.sh/hook-weight: {{ last . | quote }}
-  # A job that failed stays, for its log.
-  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-  argocd.argoproj.io/hook: Skip
-{{- end -}}
-
-{{- /* A job up to the fields of its pod that differ. Takes the same list. */ -}}
-{{- define "bristlecone.checkJob" -}}
-{{- $root := first . -}}
-apiVersion: batch/v1
-kind: Job
-metadata:
-  {{- include "bristlecone.checkMetadata" . | nindent 2 }}
-spec:
-  backoffLimit: 0
-  template:
-    metadata:
-      labels: {{- include "bristlecone.selectorLabels" (list $root "upgrade-check") | nindent 8 }}
-    spec:
-      restartPolicy: Never
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext: {{- toYaml $root.Values.podSecurityContext | nindent 8 }}
-      {{- range $key := list "imagePullSecrets" "serviceAccountName" "nodeSelector" "tolerations" }}
-      {{- with get $root.Values $key }}
-      {{- toYaml (dict $key .) | nindent 6 }}
-      {{- end }}
-      {{- end }}
-      {{- $name := include "bristlecone.fullname" $root }}
-      {{- if and $root.Values.serviceAccountAnnotations (lookup "v1" "ServiceAccount" $root.Release.Namespace $name) }}
-      serviceAccountName: {{ $name }}
-      {{- end }}
-{{- end -}}
-
 {{- if and .Release.IsUpgrade .Values.replicas }}
 {{- $name := include "bristlecone.fullname" . }}
-{{- $namespace := .Release.Namespace }}
+{{- $namespace := include "bristlecone.namespace" . }}
+{{- $hook := dict "helm.sh/hook" "pre-upgrade" "argocd.argoproj.io/hook" "Skip" }}
 {{- $pod := (include (print .Template.BasePath "/statefulset.yaml") . | fromYaml).spec.template.spec }}
 {{- $node := first $pod.containers }}
 {{- $common := pick $node "image" "imagePullPolicy" "securityContext" "terminationMessagePolicy" }}
-{{- /* The limit is the node's, because its flags are derived from it. */}}
-{{- $_ := set $common "resources" (dict "requests" (dict "cpu" "10m" "memory" "64Mi") "limits" (pick $node.resources.limits "memory")) }}
+{{- /* The memory limit is the node's, because its flags are derived from it. */}}
+{{- $_ := set $common "resources" (merge (dict "limits" (pick $node.resources.limits "memory")) .Values.jobs.resources) }}
+{{- /* An account that this upgrade creates does not exist yet. */}}
+{{- $account := dict }}
+{{- if or (not .Values.serviceAccount.create) (lookup "v1" "ServiceAccount" $namespace $pod.serviceAccountName) }}
+{{- $account = $pod }}
+{{- end }}
 
 {{- $live := lookup "apps/v1" "StatefulSet" $namespace $name }}
 {{- if and .Values.upgradeChecks.health (dig "spec" "replicas" 0 $live) }}
-{{- /* This uses the credentials of the running pods, which the upgrade may replace. */}}
+{{- /* This uses the credentials of the running pods and the port of their Service, which the upgrade may replace. */}}
+{{- $port := (dig "spec" "ports" (list .Values.service) (lookup "v1" "Service" $namespace $name) | first).port }}
 {{- $running := $live.spec.template.spec }}
 {{- $env := list }}
 {{- range (first $running.containers).env }}
@@ -70,7 +38,9 @@ spec:
 {{- end }}
 {{- if $hasCredentials }}
 ---
-{{ include "bristlecone.checkJob" (list . "-health" -1) }}
+{{- /* The generated Secrets have weight 0. */}}
+{{ include "bristlecone.hookJob" (list . "upgrade-check" "-health" (merge (dict "helm.sh/hook-weight" "-1") $hook)) }}
+      {{- include "bristlecone.fields" (list $account "serviceAccountName") | indent 6 }}
       containers:
         - name: health
           {{- toYaml $common | nindent 10 }}
@@ -84,7 +54,7 @@ spec:
               echo "If this upgrade is meant to repair the cluster, repeat it with --set upgradeChecks.health=false"
               exit 1
             - sh
-          args: [cluster, health, --allow-too-few-nodes, "--address={{ include "bristlecone.host" . }}:7233"]
+          args: [cluster, health, --allow-too-few-nodes, "--address={{ include "bristlecone.host" . }}:{{ $port }}"]
           env: {{- toYaml $env | nindent 12 }}
           volumeMounts:
             {{- range $volumes }}
@@ -101,10 +71,12 @@ spec:
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- include "bristlecone.checkMetadata" (list . "-validate" 0) | nindent 2 }}
+  {{- $annotations := merge (dict "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded") $hook }}
+  {{- include "bristlecone.metadata" (list . "upgrade-check" "-validate" (dict "annotations" $annotations)) | nindent 2 }}
 data: {{- (include (print .Template.BasePath "/configmap.yaml") . | fromYaml).data | toYaml | nindent 2 }}
 ---
-{{ include "bristlecone.checkJob" (list . "-validate" 1) }}
+{{ include "bristlecone.hookJob" (list . "upgrade-check" "-validate" (merge (dict "helm.sh/hook-weight" "1") $hook)) }}
+      {{- include "bristlecone.fields" (list $account "serviceAccountName") | indent 6 }}
       containers:
         - name: validate
           {{- merge (pick $node "env" "envFrom" "volumeMounts") $common | toYaml | nindent 10 }}

@@ -14,47 +14,91 @@
 {{- fail (printf "terminationGracePeriodSeconds must be at least %d, or a stopping node may be killed" $graceMin) -}}
 {{- end -}}
 
-{{- if .Values.insecure -}}
-{{- $ignored := dict
-  "tls.existingSecret" $tls.existingSecret
-  "tls.certManager.enabled" $tls.certManager.enabled
-  "tls.extraDnsNames" $tls.extraDnsNames
-  "tls.serverName" $tls.serverName
-  "tls.clientCASecret" $tls.clientCASecret
-  "nodeTls.existingTokenSecret" .Values.nodeTls.existingTokenSecret
-  "nodeTls.existingCertificateSecret" .Values.nodeTls.existingCertificateSecret
-  "auth.existingAdminKeySecret" .Values.auth.existingAdminKeySecret
-  "auth.apiKeys" .Values.auth.apiKeys
-  "auth.console" .Values.auth.console
-  "auth.jwt" .Values.auth.jwt
-  "auth.certificate" .Values.auth.certificate -}}
-{{- range $key, $value := $ignored -}}
-{{- if $value -}}
-{{- fail (printf "insecure=true turns off TLS and authorization, so %s would have no effect. Remove one of them" $key) -}}
+{{- /*
+Values that apply only under a condition must otherwise keep their defaults, so that none is silently ignored. Each rule
+is (list CONDITION_HOLDS CONDITION PATHS...). The path of a map stands for all its keys but `enabled`.
+*/ -}}
+{{- $values := .Values -}}
+{{- $serviceType := $values.service.type -}}
+{{- $rules := list
+  (list (not $values.insecure) "insecure=false" "tls" "nodeTls" "auth" "metrics.insecure")
+  (list (not $tls.existingSecret) "a certificate other than tls.existingSecret" "tls.certManager.enabled" "tls.extraDnsNames" "tls.extraIpAddresses")
+  (list (or $tls.existingSecret $tls.certManager.enabled) "tls.existingSecret or tls.certManager.enabled" "tls.caKey")
+  (list $tls.certManager.enabled "tls.certManager.enabled" "tls.certManager")
+  (list (ne $serviceType "ClusterIP") "service.type=NodePort or LoadBalancer" "service.nodePort" "service.httpNodePort" "service.externalTrafficPolicy")
+  (list (eq $serviceType "LoadBalancer") "service.type=LoadBalancer" "service.loadBalancerClass" "service.loadBalancerIP" "service.loadBalancerSourceRanges")
+  (list $values.console.enabled "console.enabled" "console" "auth.console" "networkPolicy.consoleFrom" "ingress.enabled")
+  (list $values.ui.enabled "ui.enabled" "ui" "networkPolicy.uiFrom")
+  (list $values.ui.oidc.providerUrl "ui.oidc.providerUrl" "ui.oidc.scopes")
+  (list $values.ingress.enabled "ingress.enabled" "ingress")
+  (list $values.apiIngress.enabled "apiIngress.enabled" "apiIngress")
+  (list $values.ui.ingress.enabled "ui.ingress.enabled" "ui.ingress")
+  (list $values.networkPolicy.enabled "networkPolicy.enabled" "networkPolicy")
+  (list $values.podDisruptionBudget.enabled "podDisruptionBudget.enabled" "podDisruptionBudget")
+  (list $values.serviceAccount.create "serviceAccount.create" "serviceAccount.annotations")
+  (list $values.metrics.serviceMonitor.enabled "metrics.serviceMonitor.enabled" "metrics.serviceMonitor" "metrics.prometheusRule.enabled")
+  (list $values.metrics.prometheusRule.enabled "metrics.prometheusRule.enabled" "metrics.prometheusRule")
+  (list $values.metrics.dashboard.enabled "metrics.dashboard.enabled" "metrics.dashboard")
+  (list $values.tracing.endpoint "tracing.endpoint" "tracing")
+  (list $values.archival.uri "archival.uri" "archival.default")
+  (list $values.backup.uri "backup.uri" "backup.every" "backup.continuous" "backup.keep" "backup.fullEvery" "backup.verifyEvery" "backup.force")
+  (list $values.restore.from "restore.from" "restore")
+  (list (eq $values.spread.hosts "none") "spread.hosts=none" "affinity.podAntiAffinity") -}}
+{{- /* Templates cannot read values.yaml, so this is a link to it. */ -}}
+{{- $defaults := .Files.Get "defaults.yaml" | fromYaml -}}
+{{- range $rule := $rules -}}
+{{- range $path := ternary (slice $rule 2) list (not (first $rule)) -}}
+{{- $given := $values -}}
+{{- $default := $defaults -}}
+{{- range splitList "." $path -}}
+{{- $given = get ($given | default dict) . -}}
+{{- $default = get $default . -}}
+{{- end -}}
+{{- $changed := ternary (list $path) list (and (or $given $default) (ne (toJson $given) (toJson $default)) | empty | not) -}}
+{{- if and (kindIs "map" $given) (kindIs "map" $default) -}}
+{{- $changed = list -}}
+{{- range $key, $value := omit $given "enabled" -}}
+{{- if ne (toJson $value) (get $default $key | toJson) }}{{ $changed = append $changed (printf "%s.%s" $path $key) }}{{ end -}}
+{{- end -}}
+{{- end -}}
+{{- with $changed -}}
+{{- fail (printf "%s would have no effect. Such values need %s" (join " and " .) (index $rule 1)) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
 
-{{- if and $tls.existingSecret (or $tls.certManager.enabled $tls.extraDnsNames) -}}
-{{- fail "tls.existingSecret supplies the certificate. Remove tls.certManager and tls.extraDnsNames" -}}
+{{- if eq (toString $values.enabled) "false" -}}
+{{- fail "`enabled` works only as the `condition` of a dependency in a parent chart" -}}
 {{- end -}}
-{{- if ne $tls.certManager.enabled (not (empty $tls.certManager.issuerRef.name)) -}}
-{{- fail "set both tls.certManager.enabled and tls.certManager.issuerRef.name, or neither" -}}
+{{- /* In a subchart, other keys are meant for other charts. Rancher adds `cattle` to every release. */ -}}
+{{- with omit ($values.global | default dict) "imageRegistry" "imagePullSecrets" "storageClass" "defaultStorageClass" "cattle" -}}
+{{- if $.Chart.IsRoot }}{{ fail (printf "global.%s is not a value of this chart" (keys . | first)) }}{{ end -}}
 {{- end -}}
-{{- if and (not $tls.existingSecret) (not $tls.certManager.enabled) (ne $tls.caKey "ca.crt") -}}
-{{- fail "tls.caKey applies only with tls.existingSecret or tls.certManager. Remove it" -}}
+
+{{- $names := list -}}
+{{- range $values.namespaces -}}
+{{- if has .name $names }}{{ fail (printf "namespaces: %s is listed twice" .name) }}{{ end -}}
+{{- $names = append $names .name -}}
+{{- end -}}
+{{- range $tls.extraDnsNames -}}
+{{- if regexMatch "^[0-9.]+$" . }}{{ fail (printf "%s is an IP address. Move it to tls.extraIpAddresses" .) }}{{ end -}}
+{{- end -}}
+{{- if and $values.networkPolicy.enabled $values.insecure -}}
+{{- range $from, $isOpen := dict "consoleFrom" $values.ingress.enabled "apiFrom" $values.apiIngress.enabled "uiFrom" (and $values.ui.ingress.enabled (not $values.ui.oidc.providerUrl)) -}}
+{{- if and $isOpen (not (get $values.networkPolicy $from)) -}}
+{{- fail (printf "with insecure=true, the network policy would block the ingress controller. Name it in networkPolicy.%s" $from) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{- if and $tls.certManager.enabled (not $tls.certManager.issuerRef.name) -}}
+{{- fail "tls.certManager.enabled needs tls.certManager.issuerRef.name" -}}
 {{- end -}}
 {{- if and .Values.nodeTls.existingTokenSecret .Values.nodeTls.existingCertificateSecret -}}
 {{- fail "nodes with their own certificate need no token. Remove nodeTls.existingTokenSecret or nodeTls.existingCertificateSecret" -}}
 {{- end -}}
 {{- if and .Values.auth.certificate (not $tls.clientCASecret) -}}
 {{- fail "auth.certificate needs tls.clientCASecret, the CA that verifies client certificates" -}}
-{{- end -}}
-
-{{- with .Values.console -}}
-{{- if and (not .enabled) (or .publicPath .codecEndpoint .existingFilesSecret $.Values.networkPolicy.consoleFrom) -}}
-{{- fail "the values in `console`, and networkPolicy.consoleFrom, need console.enabled" -}}
-{{- end -}}
 {{- end -}}
 
 {{- with .Values.metrics.serviceMonitor -}}
@@ -66,22 +110,12 @@
 {{- end -}}
 {{- end -}}
 
-{{- if and .Values.metrics.prometheusRule.enabled (not .Values.metrics.serviceMonitor.enabled) -}}
-{{- fail "the alerts select the series that the ServiceMonitor scrapes. Set metrics.serviceMonitor.enabled=true" -}}
-{{- end -}}
-
 {{- with .Values.tracing -}}
-{{- if and (not .endpoint) (or .existingHeadersSecret (ne .protocol "grpc") (ne (float64 .sampleRatio) 1.0) (ne (int .spansPerSecond) 2000)) -}}
-{{- fail "the values in `tracing` need tracing.endpoint" -}}
-{{- end -}}
 {{- if and (or .existingCASecret .existingCertificateSecret) (not (hasPrefix "https://" .endpoint)) -}}
 {{- fail "the certificates in `tracing` need a tracing.endpoint with https://" -}}
 {{- end -}}
 {{- end -}}
 
-{{- if and .Values.serviceAccountName .Values.serviceAccountAnnotations -}}
-{{- fail "serviceAccountAnnotations creates a service account. Remove serviceAccountName, or annotate that account yourself" -}}
-{{- end -}}
 {{- /* On a pod's own volume, each node would have a part of the objects, and lose them together with its data. */ -}}
 {{- $mounts := ternary (list "/mnt/bristlecone") list (ne .Values.objectStorage.existingClaim "") -}}
 {{- range .Values.extraVolumeMounts -}}
@@ -96,18 +130,7 @@
 {{- fail (printf "%s is not on a volume that all pods share. Set objectStorage.existingClaim, and use a URI below file:///mnt/bristlecone" $uri) -}}
 {{- end -}}
 {{- end -}}
-{{- if and .Values.archival.default (not .Values.archival.uri) -}}
-{{- fail "archival.default needs archival.uri" -}}
-{{- end -}}
-{{- with .Values.backup -}}
-{{- if and (not .uri) (or .continuous .keep .fullEvery .verifyEvery (ne .every "24h")) -}}
-{{- fail "backup.every, continuous, keep, fullEvery and verifyEvery need backup.uri" -}}
-{{- end -}}
-{{- end -}}
 {{- with .Values.restore -}}
-{{- if and (not .from) (or .point .time .cluster .clone) -}}
-{{- fail "the values in `restore` need restore.from" -}}
-{{- end -}}
 {{- if and .from (eq (empty .point) (empty .time)) -}}
 {{- fail "all pods must restore the same point. Set either restore.point or restore.time" -}}
 {{- end -}}
@@ -128,19 +151,25 @@
 {{- end -}}
 
 {{- /* Changes that an existing cluster would ignore, or would not survive. Argo CD cannot check these. */ -}}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "bristlecone.fullname" .) -}}
+{{- with lookup "apps/v1" "StatefulSet" (include "bristlecone.namespace" .) (include "bristlecone.fullname" .) -}}
 {{- $args := (first .spec.template.spec.containers).args -}}
 {{- range $key, $flag := dict "shards" "--shards" "replicationFactor" "--replication-factor" -}}
 {{- if not (has (printf "%s=%d" $flag (int (get $.Values.bootstrap $key))) $args) -}}
 {{- fail (printf "bootstrap.%s was fixed when the cluster was created. Restore its value" $key) -}}
 {{- end -}}
 {{- end -}}
-{{- if and $.Values.restore.from (not .spec.template.spec.initContainers) -}}
-{{- fail "a backup is restored into a new release, and never over an existing one. Remove `restore`, and see docs/kubernetes.md" -}}
+{{- $excludesHosts := dig "affinity" "podAntiAffinity" "requiredDuringSchedulingIgnoredDuringExecution" list .spec.template.spec -}}
+{{- if and $excludesHosts .spec.replicas (gt $replicas (int .spec.replicas)) (ne $.Values.spread.hosts "required") (not ($.Values.affinity).podAntiAffinity) -}}
+{{- fail "the running pods would keep new ones off their hosts, and the update would wait for those. Change spread.hosts in one upgrade, and raise replicas in the next" -}}
+{{- end -}}
+{{- $restores := false -}}
+{{- range .spec.template.spec.initContainers }}{{ $restores = or $restores (eq .name "restore") }}{{ end -}}
+{{- if and $.Values.restore.from (not $restores) -}}
+{{- fail "a backup is restored into a new release, and never over an existing one. Remove `restore`, and see docs/operate/kubernetes.md" -}}
 {{- end -}}
 {{- $hadCertificate := contains "--peer-cert=" (join " " $args) -}}
 {{- $hasCertificate := not (empty $.Values.nodeTls.existingCertificateSecret) -}}
 {{- if and .spec.replicas (or (ne (has "--insecure" $args) $.Values.insecure) (ne $hadCertificate $hasCertificate)) -}}
-{{- fail "nodes with different kinds of node TLS cannot talk to each other, so `insecure` and nodeTls.existingCertificateSecret cannot change in a rolling update. Set replicas=0 first, and see docs/node-tls.md" -}}
+{{- fail "nodes with different kinds of node TLS cannot talk to each other, so `insecure` and nodeTls.existingCertificateSecret cannot change in a rolling update. Set replicas=0 first, and see docs/operate/node-tls.md" -}}
 {{- end -}}
 {{- end -}}

@@ -4,7 +4,7 @@
 //!   `unversioned` stands for unversioned workers.
 //! - `not-polled shop:1 queue=other`: removes a queue from a version.
 //! - `versions`: prints the versioning state of the current run.
-//! - `feature-level 0`: sets the feature level.
+//! - `feature-level 1`: sets the feature level.
 //! - `version=shop:1` gives the worker's version in `take`, `take-activity`, `complete` and an eager `start`. With
 //!   `complete`, add the behavior: `pinned` or `auto-upgrade`.
 //! - `pin=shop.1`, `once=shop:1` or `auto-upgrade` gives an override in `start`, `options` and `child`.

@@ -1,4 +1,0 @@
-// The smoke test's activity.
-export async function greet(name: string): Promise<string> {
-  return `Hello, ${name}!`;
-}

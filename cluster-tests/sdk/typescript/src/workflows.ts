@@ -1,9 +1,0 @@
-// The smoke test's workflow.
-import { proxyActivities } from '@temporalio/workflow';
-import type * as activities from './activities';
-
-const { greet } = proxyActivities<typeof activities>({ startToCloseTimeout: '1 minute' });
-
-export async function greeting(name: string): Promise<string> {
-  return await greet(name);
-}

@@ -1,0 +1,248 @@
+//! Appends audit records to a file on a thread of its own. Records that arrive together share a sync.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use anyhow::Context;
+use bristlecone_base::platform;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+use super::{Dropped, Lane, Record};
+
+/// Bytes of each lane's records that may wait for the disk.
+const QUEUE_BYTES_MAX: usize = 1 << 20;
+/// Denials are not added to a file of this size, so that they cannot fill a disk on which the log is never rotated.
+pub(super) const DENIALS_FILE_BYTES_MAX: u64 = 256 << 20;
+/// Disk space that is allocated beyond the end of the file, for when the disk is full. The last quarter takes only the
+/// outcomes of running calls, and the calls of the cluster's admin.
+const RESERVE_BYTES: u64 = 4 << 20;
+/// The most commands between two syncs.
+const BATCH_COMMANDS_MAX: usize = 1_024;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The queue in front of the file. The thread ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct AuditFile {
+    commands: mpsc::Sender<Command>,
+    /// Free bytes in the queue, by lane.
+    space: [Arc<Semaphore>; 4],
+    dropped: Arc<Dropped>,
+}
+
+enum Command {
+    Append(Line),
+    /// Appends the first record of a call, and reports when it is synced.
+    Begin {
+        line: Line,
+        may_use_reserve: bool,
+        synced: Synced,
+    },
+    Reopen,
+    /// Drops the sender once all earlier commands are done.
+    Flush(oneshot::Sender<()>),
+}
+
+struct Line {
+    lane: Lane,
+    json: Vec<u8>,
+    dropped_before: u64,
+    /// `None` for an outcome. The number of running calls bounds those.
+    _space: Option<OwnedSemaphorePermit>,
+}
+
+type Synced = oneshot::Sender<Result<(), String>>;
+
+struct Writer {
+    path: PathBuf,
+    file: File,
+    dropped: Arc<Dropped>,
+    is_failing: bool,
+}
+
+impl AuditFile {
+    pub fn open(path: &Path, dropped: Arc<Dropped>) -> anyhow::Result<Self> {
+        let file = open(path).with_context(|| cannot_open(path))?;
+        let writer = Writer { path: path.to_owned(), file, dropped: Arc::clone(&dropped), is_failing: false };
+        let (commands, received) = mpsc::channel();
+        let thread = std::thread::Builder::new().name("audit".to_owned());
+        thread.spawn(move || writer.run(received)).context("cannot start the audit log's thread")?;
+        Ok(Self { commands, space: std::array::from_fn(|_| Arc::new(Semaphore::new(QUEUE_BYTES_MAX))), dropped })
+    }
+
+    /// Checks the permissions that opening needs, without creating the file.
+    pub fn check(path: &Path) -> anyhow::Result<()> {
+        anyhow::ensure!(!path.is_dir(), "the audit log {} is a directory; name a file", path.display());
+        let allowed = match access(path, Access::WRITE_OK) {
+            Err(Errno::NOENT) => access(directory_of(path), Access::WRITE_OK),
+            other => other,
+        };
+        allowed.map_err(io::Error::from).with_context(|| cannot_open(path))
+    }
+
+    pub fn append(&self, lane: Lane, record: &Record<'_>) {
+        let line = Line::new(lane, record);
+        if lane == Lane::Calls {
+            return self.send(Command::Append(line));
+        }
+        match self.space(lane).and_then(|space| space.try_acquire_many_owned(line.bytes()).ok()) {
+            Some(space) => self.send(Command::Append(Line { _space: Some(space), ..line })),
+            None => self.dropped.count(lane, "queue_full", line.dropped_before),
+        }
+    }
+
+    /// Appends the first record of a call, and waits until it is on disk.
+    pub async fn append_synced(&self, record: &Record<'_>, may_use_reserve: bool) -> Result<(), String> {
+        let (mut line, (synced, outcome)) = (Line::new(Lane::Calls, record), oneshot::channel());
+        if let Some(space) = self.space(Lane::Calls) {
+            line._space = space.acquire_many_owned(line.bytes()).await.ok();
+        }
+        self.send(Command::Begin { line, may_use_reserve, synced });
+        outcome.await.unwrap_or_else(|_| Err("its thread has ended".to_owned()))
+    }
+
+    pub fn reopen(&self) {
+        self.send(Command::Reopen);
+    }
+
+    pub async fn flush(&self) {
+        let (done, flushed) = oneshot::channel();
+        self.send(Command::Flush(done));
+        drop(tokio::time::timeout(FLUSH_TIMEOUT, flushed).await);
+    }
+
+    fn space(&self, lane: Lane) -> Option<Arc<Semaphore>> {
+        self.space.get(lane as usize).cloned()
+    }
+
+    fn send(&self, command: Command) {
+        // The thread runs as long as the sender exists.
+        drop(self.commands.send(command));
+    }
+}
+
+impl Line {
+    fn new(lane: Lane, record: &Record<'_>) -> Self {
+        let mut json = serde_json::to_vec(record).expect("a record has only strings and numbers");
+        json.push(b'\n');
+        Self { lane, json, dropped_before: record.dropped_before, _space: None }
+    }
+
+    fn bytes(&self) -> u32 {
+        u32::try_from(self.json.len()).unwrap_or(u32::MAX)
+    }
+}
+
+impl Writer {
+    fn run(mut self, commands: mpsc::Receiver<Command>) {
+        while let Ok(first) = commands.recv() {
+            let mut unsynced = Vec::new();
+            for command in std::iter::once(first).chain(commands.try_iter().take(BATCH_COMMANDS_MAX)) {
+                match command {
+                    Command::Append(line) => self.append(&line),
+                    Command::Begin { line, may_use_reserve, synced } => match self.write(&line, may_use_reserve) {
+                        Ok(()) => unsynced.push(synced),
+                        Err(error) => {
+                            self.dropped.0.fetch_add(line.dropped_before, Ordering::Relaxed);
+                            drop(synced.send(Err(error.to_string())));
+                        }
+                    },
+                    Command::Reopen => {
+                        self.sync(&mut unsynced);
+                        self.reopen();
+                    }
+                    Command::Flush(done) => drop(done),
+                }
+            }
+            self.sync(&mut unsynced);
+        }
+    }
+
+    fn append(&mut self, line: &Line) {
+        if line.lane.is_denial() && self.file.metadata().is_ok_and(|file| file.len() >= DENIALS_FILE_BYTES_MAX) {
+            self.dropped.count(line.lane, "file_full", line.dropped_before);
+        } else if self.write(line, line.lane == Lane::Calls).is_err() {
+            self.dropped.count(line.lane, "write_failed", line.dropped_before);
+        }
+    }
+
+    fn write(&mut self, line: &Line, may_use_reserve: bool) -> io::Result<()> {
+        if self.file.metadata().is_ok_and(|file| file.is_file() && file.nlink() == 0) {
+            self.switch_file()?;
+        }
+        // The size is read each time, because a log rotator may truncate the file.
+        let size = self.file.metadata()?.len();
+        let reserve = |bytes| platform::reserve(&self.file, size, bytes);
+        let written = match reserve(RESERVE_BYTES).or_else(|_| reserve(RESERVE_BYTES / 4)) {
+            Err(full @ (Errno::NOSPC | Errno::DQUOT)) if !may_use_reserve => Err(full.into()),
+            // Pipes, devices and some file systems cannot reserve space.
+            Ok(()) | Err(_) => self.file.write_all(&line.json).inspect_err(|_| {
+                // Remove a partial line, which would corrupt the next one. This fails harmlessly on a pipe or a device.
+                drop(self.file.set_len(size));
+            }),
+        };
+        if let (Err(error), false) = (&written, std::mem::replace(&mut self.is_failing, written.is_err())) {
+            tracing::error!(path = %self.path.display(), %error, "cannot write the audit log; audited calls fail");
+        }
+        written
+    }
+
+    fn sync(&self, waiting: &mut Vec<Synced>) {
+        if waiting.is_empty() {
+            return;
+        }
+        let outcome = match self.file.sync_data() {
+            // This is a pipe or a device.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            outcome => outcome.map_err(|error| error.to_string()),
+        };
+        waiting.drain(..).for_each(|synced| drop(synced.send(outcome.clone())));
+    }
+
+    fn reopen(&mut self) {
+        let (outcome, path) = (self.switch_file(), self.path.display());
+        match outcome {
+            Ok(()) => tracing::info!(%path, "reopened the audit log"),
+            Err(error) => tracing::error!(%path, %error, "cannot reopen the audit log; still writing to the old file"),
+        }
+    }
+
+    /// Continues in the file that now has the path, and moves the reserved space there.
+    fn switch_file(&mut self) -> io::Result<()> {
+        let new = open(&self.path)?;
+        let old = std::mem::replace(&mut self.file, new);
+        // Pipes and devices support none of this.
+        drop(old.sync_data().and_then(|()| old.set_len(old.metadata()?.len())));
+        _ = platform::reserve(&self.file, self.file.metadata()?.len(), RESERVE_BYTES);
+        Ok(())
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
+    // A crash may have left a partial line, which would corrupt the next one.
+    let mut last = [b'\n'];
+    if let Some(offset) = file.metadata()?.len().checked_sub(1)
+        && File::open(path).and_then(|file| file.read_exact_at(&mut last, offset)).is_ok()
+        && last != [b'\n']
+    {
+        file.write_all(b"\n")?;
+    }
+    // A new file must survive a crash too. Its directory need not be readable.
+    drop(File::open(directory_of(path)).and_then(|dir| dir.sync_all()));
+    Ok(file)
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn cannot_open(path: &Path) -> String {
+    format!("cannot open the audit log {}; its directory must exist and be writable", path.display())
+}

@@ -1,0 +1,52 @@
+//! The interface that turns credentials into claims.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use bristlecone_base::tls::ClientCertificate;
+use futures::future::BoxFuture;
+
+use super::Claims;
+
+/// The credentials of a call. This type does not implement `Debug`, so that it cannot be logged by accident.
+#[derive(Clone, Copy, Default)]
+pub struct Credentials<'a> {
+    /// The `authorization` header, such as `Bearer <token>`. `Some("")` if it is present but not valid text.
+    pub authorization: Option<&'a str>,
+    /// The `authorization-extras` header. Only custom claim mappers use it.
+    pub extras: Option<&'a str>,
+    /// The verified client certificate of the connection.
+    pub certificate: Option<&'a ClientCertificate>,
+    /// Whether a node without a quorum may accept an API key that its own copy of the metadata lists as active. Set
+    /// only for the console's sign-in and cluster status, and for a long poll that is merely told to poll again.
+    pub allows_stale_key: bool,
+}
+
+/// Why credentials were not accepted. The messages are sent to the caller and logged, so they never contain secrets.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AuthError {
+    /// The credentials are invalid. The call fails with `PERMISSION_DENIED`.
+    #[error("{0}")]
+    Invalid(String),
+    /// The credentials cannot be checked now. The call fails with `UNAVAILABLE`, which clients retry.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// Authenticates callers.
+pub trait ClaimMapper: Debug + Send + Sync + 'static {
+    /// Returns the caller's claims, or `None` if it presented no credentials. Called for every call, before the request
+    /// is read, so it should cache any expensive work.
+    fn claims<'a>(&'a self, credentials: Credentials<'a>) -> BoxFuture<'a, Result<Option<Arc<Claims>>, AuthError>>;
+}
+
+/// Extends a claim mapper instead of replacing it. The mapper is lent for each call, because the built-in one belongs
+/// to a running node and must not outlive it.
+pub trait ClaimMapperWrapper: Debug + Send + Sync + 'static {
+    /// Like [`ClaimMapper::claims`]. It may handle the credentials itself, or call `inner` and change the result.
+    fn claims<'a>(
+        &'a self,
+        credentials: Credentials<'a>,
+        inner: &'a dyn ClaimMapper,
+    ) -> BoxFuture<'a, Result<Option<Arc<Claims>>, AuthError>>;
+}

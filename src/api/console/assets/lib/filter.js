@@ -1,0 +1,91 @@
+// Combines and completes queries in the filter language (docs/use/search.md). Only the server decides what is valid.
+
+import { serverNow } from './api.js';
+import { quote } from './format.js';
+
+// Comments, quoted text (possibly unterminated), words, operators, and any other character.
+const TOKEN = new RegExp([
+  /(?<comment>(?:--|\/\/|#).*|\/\*[^]*?\*\/)/, /"(?:[^"\\]|\\[^])*"?/, /'(?:[^'\\]|\\[^])*'?/, /`[^`]*`?/,
+  /[\p{L}\p{N}_.]+/, /[<>!=]+/, /\S/,
+].map((part) => part.source).join('|'), 'gu');
+const BEFORE_ATTRIBUTE = ['', 'AND', 'OR', 'NOT', '(', 'BY'];
+const ORDERED = ['=', '!=', '>', '>=', '<', '<=', 'BETWEEN', 'IN'];
+const OPERATORS = new Map([
+  ['Keyword', ['=', '!=', 'STARTS_WITH', 'IN']], ['Keyword list', ['=', '!=', 'IN']], ['Text', ['=', '!=']],
+  ['Bool', ['=', '!=']],
+]);
+
+/** The values of `ExecutionStatus`. */
+export const STATUSES = [
+  'Running', 'Completed', 'Failed', 'TimedOut', 'Terminated', 'Canceled', 'ContinuedAsNew', 'Paused',
+];
+
+/** Splits a query into its `condition` and its `order` clause, without comments. Either may be empty. */
+export function splitQuery(query) {
+  const plain = query.replace(TOKEN, (token, comment) => (comment || token === ';' ? ' ' : token));
+  const order = tokenize(plain).find(({ text }) => text.toUpperCase() === 'ORDER')?.start ?? plain.length;
+  return { condition: plain.slice(0, order).trim(), order: plain.slice(order).trim() };
+}
+
+/** Returns `query`, restricted to the records that also match `extra`. */
+export function narrow(query, extra) {
+  const { condition, order } = splitQuery(query);
+  return [condition && `(${condition}) AND`, extra, order].filter(Boolean).join(' ');
+}
+
+/**
+ * Returns what could be typed at the end of `text`. Each option's `label` replaces the text from `start` on.
+ * @param {Map<string, string>} attributes the type of each search attribute, such as `Keyword`
+ * @returns {{label: string, detail?: string, start: number}[]}
+ */
+export function completions(text, attributes) {
+  const tokens = tokenize(text);
+  const last = tokens.at(-1);
+  const isPartial = last && last.start + last.text.length === text.length && !/^[(),]$/.test(last.text);
+  const { text: typed, start } = isPartial ? tokens.pop() : { text: '', start: text.length };
+  const bare = (word) => word.replace(/^["'`]/, '').toLowerCase();
+  const rank = ({ label }) => bare(label).indexOf(bare(typed));
+  return candidates(tokens.map((token) => token.text), attributes)
+    .filter((option) => rank(option) >= 0 && option.label !== typed)
+    .sort((a, b) => Math.sign(rank(a)) - Math.sign(rank(b)))
+    .map((option) => ({ ...option, start }));
+}
+
+/** Returns the time `hours` ago as a literal. */
+export function hoursAgo(hours) {
+  return quote(new Date(serverNow() - hours * 3_600_000).toISOString().replace(/\.\d+/, ''));
+}
+
+function tokenize(text) {
+  return [...text.matchAll(TOKEN)].filter(({ groups }) => !groups.comment)
+    .map((found) => ({ text: found[0], start: found.index }));
+}
+
+function candidates(words, attributes) {
+  const typeOf = (word) => attributes.get(word?.replaceAll('`', ''));
+  const labels = (list) => list.map((label) => ({ label }));
+  const previous = words.at(-1) ?? '';
+  const subject = words.findLastIndex(typeOf);
+  // The words of the comparison that is being typed, after its attribute.
+  const rest = words.slice(subject + 1).map((word) => word.toUpperCase());
+  const isInList = rest.includes('IN') && !rest.includes(')') && ['(', ','].includes(previous);
+  const isUpperBound = rest.at(-3) === 'BETWEEN' && rest.at(-1) === 'AND';
+  if (isInList || isUpperBound || /^([<>!=]+|BETWEEN|STARTS_WITH)$/i.test(previous)) {
+    return values(words[subject]?.replaceAll('`', ''), typeOf(words[subject]));
+  }
+  if (BEFORE_ATTRIBUTE.includes(previous.toUpperCase()) || previous === ',') {
+    const written = (name) => (/^[a-z_]\w*$/i.test(name) ? name : `\`${name}\``);
+    return [...attributes].map(([name, detail]) => ({ label: written(name), detail }));
+  }
+  if (words.some((word) => word.toUpperCase() === 'ORDER')) return labels(typeOf(previous) ? ['DESC', 'ASC'] : []);
+  if (typeOf(previous)) return labels([...(OPERATORS.get(typeOf(previous)) ?? ORDERED), 'IS NULL', 'IS NOT NULL']);
+  return labels(rest.at(-1) === 'IN' ? ['('] : ['AND', 'OR', 'ORDER BY']);
+}
+
+function values(name, type) {
+  if (name === 'ExecutionStatus') return STATUSES.map((status) => ({ label: quote(status) }));
+  if (type === 'Bool') return [{ label: 'true' }, { label: 'false' }];
+  if (type !== 'Datetime') return [];
+  return [[1, 'an hour ago'], [24, 'a day ago'], [168, 'a week ago']]
+    .map(([hours, detail]) => ({ label: hoursAgo(hours), detail }));
+}

@@ -1,0 +1,113 @@
+// The map of Raft groups and nodes: a table with a row per group, or a compact grid for hundreds of shards.
+
+import { h } from '../../lib/dom.js';
+import { formatCount, plural } from '../../lib/format.js';
+import { badge, card, table, tabs } from '../../lib/ui.js';
+
+// Each role has its own symbol, so that the grid does not depend on colour.
+const ROLES = new Map([
+  ['leader', { name: 'Leader', symbol: 'L', tone: 'success' }],
+  ['follower', { name: 'Follower', symbol: '·', tone: 'neutral' }],
+  ['learner', { name: 'Learner', symbol: '+', tone: 'info' }],
+  ['behind', { name: 'Far behind', symbol: '!', tone: 'warning' }],
+  ['suspended', { name: 'Suspended', symbol: 'S', tone: 'danger' }],
+  ['down', { name: 'Down', symbol: '×', tone: 'danger' }],
+]);
+const LAYOUTS = [{ id: 'table', label: 'Table' }, { id: 'grid', label: 'Grid' }];
+const TABLE_GROUPS_MAX = 17;
+const GRID_COLUMNS = 32;
+
+/**
+ * Returns the card with the map.
+ * @param {Cluster} cluster
+ * @param {string|null} chosen the layout that the user chose. Otherwise it depends on the number of groups
+ * @param {(layout: string) => void} onselect
+ */
+export function shards(cluster, chosen, onselect) {
+  const fitting = cluster.groups.length > TABLE_GROUPS_MAX ? 'grid' : 'table';
+  const current = LAYOUTS.some(({ id }) => id === chosen) ? chosen : fitting;
+  // A removed node can remain a voter for a while.
+  const replicas = cluster.groups.flatMap((group) => group.replicas ?? []);
+  const nodeIds = [...new Set([...cluster.nodes, ...replicas].map(({ nodeId }) => nodeId))];
+  const subtitle = `${plural(cluster.groups.length - 1, 'shard')} and the metadata group`;
+  const actions = tabs({ label: 'Layout', current, items: LAYOUTS, onselect });
+  return card({ title: 'Shards', subtitle, actions, flush: true },
+    current === 'grid' ? grid(cluster.groups, nodeIds) : groupTable(cluster.groups, nodeIds));
+}
+
+function groupTable(groups, nodeIds) {
+  const slots = (group) => (group.isMeta ? null : `${group.firstSlot ?? 0}–${group.endSlot - 1}`);
+  const columns = [
+    { title: 'Group', cell: (group) => [groupName(group), ' ', groupState(group)], class: 'nowrap' },
+    { title: 'Slots', cell: slots, class: 'nowrap' },
+    { title: 'Term', cell: (group) => group.term, class: 'numeric' },
+    ...nodeIds.map((id) => ({ title: `Node ${id}`, cell: (group) => tableCell(group, id), class: 'nowrap' })),
+  ];
+  return h('div', { class: 'cluster-groups', key: 'table' },
+    table({ label: 'Replicas', columns, rows: groups, key: (group) => group.groupId }));
+}
+
+function tableCell(group, nodeId) {
+  const replica = replicaOn(group, nodeId);
+  if (!replica) return null;
+  const { name, tone } = role(replica.role);
+  const lag = lagText(replica);
+  return [badge(name, tone), ' ', replica.isFarBehind ? badge(lag, 'warning') : h('span', { class: 'hint' }, lag)];
+}
+
+function grid(groups, nodeIds) {
+  const bands = [];
+  // The first band also has the metadata group, so that the shards fill whole bands.
+  for (let first = 1; first < groups.length; first += GRID_COLUMNS) {
+    bands.push(band([first === 1 ? groups[0] : null, ...groups.slice(first, first + GRID_COLUMNS)], nodeIds));
+  }
+  const legend = [...ROLES.values()].map((kind) => h('li', null, mark(kind, { 'aria-hidden': true }), kind.name));
+  return h('div', { class: 'cluster-grid', key: 'grid' }, h('ul', { class: 'cluster-legend' }, legend), bands);
+}
+
+function band(groups, nodeIds) {
+  // Pad a short band, so that its columns line up with those of the others.
+  const columns = Array.from({ length: GRID_COLUMNS + 1 }, (_, index) => groups[index]);
+  const heading = (group) => h('th', { scope: 'col', class: !group.leader && 'leaderless', title: groupName(group) },
+    group.isMeta ? 'M' : group.groupId);
+  const row = (id) => h('tr', { key: id }, h('th', { scope: 'row' }, `Node ${id}`),
+    columns.map((group) => h('td', null, group && gridCell(group, id))));
+  return h('table', { 'aria-label': `Replicas of shards ${groups[1].groupId} to ${groups.at(-1).groupId}` },
+    h('thead', null, h('tr', null, h('td'), columns.map((group) => (group ? heading(group) : h('td'))))),
+    h('tbody', null, nodeIds.map(row)));
+}
+
+function gridCell(group, nodeId) {
+  const replica = replicaOn(group, nodeId);
+  if (!replica) return null;
+  const text = [role(replica.role).name, lagText(replica)].filter(Boolean).join(', ');
+  const title = `${groupName(group)} on node ${nodeId}: ${text}`;
+  return mark(role(replica.isFarBehind ? 'behind' : replica.role), { role: 'img', 'aria-label': text, title });
+}
+
+function mark({ symbol, tone }, props) {
+  return h('span', { class: `cluster-mark tone-${tone}`, ...props }, symbol);
+}
+
+function role(name) {
+  return ROLES.get(name) ?? { name, symbol: '?', tone: 'neutral' };
+}
+
+function replicaOn(group, nodeId) {
+  return group.replicas?.find((replica) => replica.nodeId === nodeId);
+}
+
+function groupName(group) {
+  return group.isMeta ? 'Metadata' : `Shard ${group.groupId}`;
+}
+
+function groupState(group) {
+  if (group.quorumLost) return badge('No quorum', 'danger');
+  if (!group.leader) return badge('Electing', 'warning');
+  return Boolean(group.currentMove) && h('div', { class: 'hint' }, group.currentMove);
+}
+
+function lagText({ role: name, lag }) {
+  // A replica that is down has no lag while its group is idle, and "lag 0" would suggest that it keeps up.
+  return name === 'leader' || lag == null || (name === 'down' && Number(lag) === 0) ? '' : `lag ${formatCount(lag)}`;
+}

@@ -1,0 +1,135 @@
+//! `ClusterStatus` returns this node's view of the cluster and the status of each member that responds.
+//!
+//! # Contract
+//! It needs no quorum, and waits at most a second for the members. Concurrent calls share a round of requests, so a
+//! call takes at most two rounds. An ordinary call gets reports that were requested after it arrived. Periodic calls,
+//! which ask for statistics or an overview, cause about one round per second, however many there are.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_backup::agent::current_as_of;
+use bristlecone_base::live_charts::History;
+use bristlecone_control::cluster_status::{self, ClusterView};
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_machine::time::{nanos, timestamp};
+use bristlecone_proto::admin::{
+    BackupStatusResponse, BackupSummary, ClusterStatusRequest, ClusterStatusResponse, Overview,
+};
+use bristlecone_proto::node::{StatusReply, StatusRequest};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::enums::v1::ArchivalState;
+use bytes::Bytes;
+use futures::future::{join, join_all};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::shared_rounds::SharedRounds;
+use super::{Admin, STATUS_TIMEOUT};
+
+/// How long a round serves periodic calls. With a whole second, a viewer that asks every second would get each result
+/// twice.
+const PERIODIC_AGE_MAX: Duration = Duration::from_millis(900);
+
+/// The state that the calls of `ClusterStatus` share.
+#[derive(Debug, Default)]
+pub(super) struct StatusReports {
+    ordinary: SharedRounds<Report>,
+    periodic: SharedRounds<Report>,
+    /// Only periodic rounds update it.
+    history: Mutex<History>,
+}
+
+/// The result of one round.
+#[derive(Debug)]
+struct Report {
+    /// When the members were asked. `status.time` is the same moment.
+    asked: Instant,
+    status: ClusterStatusResponse,
+    overview: Overview,
+}
+
+pub(crate) async fn cluster_status(admin: &Admin, request: ClusterStatusRequest) -> Result<ClusterStatusResponse> {
+    // A node that has just joined has no metadata yet, and would report a cluster without members.
+    if !admin.meta.view().is_initialized() {
+        admin.meta.catch_up().await?;
+    }
+    let StatusReports { ordinary, periodic, history } = &*admin.reports;
+    let report: Arc<Report> = if request.overview || request.statistics_since.is_some() {
+        periodic.recent(PERIODIC_AGE_MAX, collect(admin, Some(history))).await
+    } else {
+        ordinary.next(collect(admin, None)).await
+    };
+    let mut status = report.status.clone();
+    if let (Some(since), Some(time)) = (&request.statistics_since, &status.time) {
+        status.statistics = history.lock().points(report.asked, nanos(time), nanos(since));
+    }
+    if request.overview {
+        status.overview = Some(report.overview.clone());
+        status.shards.clear();
+        for reply in status.nodes.values_mut() {
+            reply.groups.clear();
+            reply.shards.clear();
+        }
+    }
+    Ok(status)
+}
+
+/// Asks all members for their status, and for their new samples if `history` is given.
+async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
+    let (asked, time, view) = (Instant::now(), admin.clock.wall(), admin.meta.view());
+    let replies = join_all(view.present_members().map(|member| ask(admin, member.node_id, history)));
+    let (replies, backup) = join(replies, admin.backup.status()).await;
+    let last_seen = view.members().filter_map(|member| {
+        let elapsed = admin.control.last_seen(member.node_id)?;
+        Some((member.node_id, u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)))
+    });
+    let failures = view.present_members().map(|member| member.node_id);
+    let mut status = ClusterStatusResponse {
+        // The token signing key is secret.
+        cluster: Some(record::Cluster {
+            token_key: Bytes::new(),
+            other_token_keys: Vec::new(),
+            ..view.cluster.clone()
+        }),
+        members: view.members().map(|member| (**member).clone()).collect(),
+        shards: view.shards().map(|shard| (**shard).clone()).collect(),
+        nodes: replies.into_iter().flatten().collect(),
+        answered_by: admin.control.node().node_id,
+        last_seen_ms: last_seen.collect(),
+        connection_failures: failures
+            .filter_map(|node| Some((node, admin.control.connection_failure(node)?)))
+            .collect(),
+        time: Some(timestamp(time)),
+        backup: backup_summary(&backup),
+        backup_warnings: backup.warnings,
+        ..ClusterStatusResponse::default()
+    };
+    let conclusions = ClusterView::new(&status);
+    let overview = cluster_status::summarize(&conclusions, &status, is_archiving(&view));
+    status.problems = conclusions.findings;
+    Report { asked, status, overview }
+}
+
+async fn ask(admin: &Admin, node_id: u64, history: Option<&Mutex<History>>) -> Option<(u64, StatusReply)> {
+    let request = StatusRequest { samples_from: history.map(|history| history.lock().cursor(node_id)) };
+    let mut reply = admin.control.ask_status(node_id, request, STATUS_TIMEOUT).await?;
+    if let (Some(history), Some(samples)) = (history, reply.samples.take()) {
+        history.lock().add(node_id, samples);
+    }
+    Some((node_id, reply))
+}
+
+fn backup_summary(backup: &BackupStatusResponse) -> Option<BackupSummary> {
+    let state = backup.state.as_ref().filter(|state| state.target.is_some())?;
+    let current_as_of = current_as_of(state, &backup.nodes).map(timestamp);
+    Some(BackupSummary { is_scheduled: state.schedule.is_some(), current_as_of })
+}
+
+fn is_archiving(view: &MetaView) -> bool {
+    view.namespaces().any(|namespace| {
+        let record = &namespace.record;
+        [record.history_archival_state, record.visibility_archival_state].contains(&ArchivalState::Enabled.into())
+    })
+}

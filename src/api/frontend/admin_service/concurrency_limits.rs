@@ -1,0 +1,165 @@
+//! The RPCs that change and show the concurrency limits of task queues.
+//!
+//! # Contract
+//! A change succeeds only after every shard has been fenced. No attempt starts under the previous limits after that.
+
+use std::sync::Arc;
+
+use bristlecone_engine::matching::{self, RUNNING_MAX};
+use bristlecone_engine::metadata::concurrency::KEY_LIMITS_MAX;
+use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
+use bristlecone_machine::{Limits, reply};
+use bristlecone_proto::admin::{
+    DescribeConcurrencyLimitRequest, DescribeConcurrencyLimitResponse, LimitedQueue, ListConcurrencyLimitsRequest,
+    ListConcurrencyLimitsResponse, SetConcurrencyLimitRequest, SetConcurrencyLimitResponse,
+    UnsetConcurrencyLimitRequest, UnsetConcurrencyLimitResponse,
+};
+use bristlecone_proto::node::{ChangeConcurrencyLimit, DescribeLimits, QueueKey, meta_call};
+use bristlecone_proto::record::ConcurrencyLimit;
+use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
+use tokio::time::Instant;
+
+use super::super::{Result, check};
+use super::create_api_key::creator;
+use super::{Admin, STATUS_TIMEOUT};
+use crate::auth::Claims;
+
+/// Temporal's limit on the length of a fairness key.
+const KEY_BYTES_MAX: usize = 64;
+const REASON_BYTES_MAX: usize = 1_000;
+/// The number of fairness keys that are described if the request names none.
+const KEYS_DESCRIBED: u32 = 100;
+
+pub(crate) async fn set_concurrency_limit(
+    admin: &Admin,
+    request: SetConcurrencyLimitRequest,
+    caller: Option<Arc<Claims>>,
+    deadline: Instant,
+) -> Result<SetConcurrencyLimitResponse> {
+    let SetConcurrencyLimitRequest { namespace, task_queue, queue_max, key_default_max, key_max, reason } = request;
+    check_keys(key_max.keys())?;
+    match queue_max.into_iter().chain(key_default_max).chain(key_max.values().copied()).max() {
+        None => return Err(reply::invalid_argument("set a limit for the queue, for every key, or for a named key")),
+        Some(0..=RUNNING_MAX) => {}
+        Some(_) => return Err(reply::invalid_argument(format!("a concurrency limit must be at most {RUNNING_MAX}"))),
+    }
+    let set = ConcurrencyLimit { queue_max, key_default_max, key_max, ..signed(caller.as_deref(), reason)? };
+    let queue = queue_key(admin, &namespace, task_queue, caller.as_deref()).await?;
+    let change = ChangeConcurrencyLimit { set: Some(set), ..ChangeConcurrencyLimit::default() };
+    Ok(SetConcurrencyLimitResponse { limit: commit(admin, queue, change, deadline).await? })
+}
+
+pub(crate) async fn unset_concurrency_limit(
+    admin: &Admin,
+    request: UnsetConcurrencyLimitRequest,
+    caller: Option<Arc<Claims>>,
+    deadline: Instant,
+) -> Result<UnsetConcurrencyLimitResponse> {
+    check_keys(request.keys.iter())?;
+    if request.all == (request.queue_max || request.key_default_max || !request.keys.is_empty()) {
+        return Err(reply::invalid_argument("select either all limits, or the limits to remove"));
+    }
+    let change = ChangeConcurrencyLimit {
+        queue: None,
+        set: Some(signed(caller.as_deref(), request.reason)?),
+        unset_queue_max: request.queue_max,
+        unset_key_default_max: request.key_default_max,
+        unset_keys: request.keys,
+        unset_all: request.all,
+    };
+    let queue = queue_key(admin, &request.namespace, request.task_queue, caller.as_deref()).await?;
+    Ok(UnsetConcurrencyLimitResponse { limit: commit(admin, queue, change, deadline).await? })
+}
+
+pub(crate) async fn describe_concurrency_limit(
+    admin: &Admin,
+    request: DescribeConcurrencyLimitRequest,
+    caller: Option<Arc<Claims>>,
+) -> Result<DescribeConcurrencyLimitResponse> {
+    let DescribeConcurrencyLimitRequest { namespace, task_queue, fairness_keys } = request;
+    check_keys(fairness_keys.iter())?;
+    let queue = queue_key(admin, &namespace, task_queue, caller.as_deref()).await?;
+    let keys_max = if fairness_keys.is_empty() { KEYS_DESCRIBED } else { 0 };
+    let described = describe(admin, DescribeLimits { queues: vec![queue], fairness_keys, keys_max }).await;
+    Ok(DescribeConcurrencyLimitResponse { queue: described.into_iter().next() })
+}
+
+pub(crate) async fn list_concurrency_limits(
+    admin: &Admin,
+    request: ListConcurrencyLimitsRequest,
+    caller: Option<Arc<Claims>>,
+) -> Result<ListConcurrencyLimitsResponse> {
+    let id = namespace_id(admin, &request.namespace, caller.as_deref()).await?;
+    let view = admin.meta.view();
+    let limits = view.concurrency_limits().of_namespace(&id);
+    let queues = limits.map(|(name, _)| matching::LimitedQueue::new(&id, name).key()).collect();
+    Ok(ListConcurrencyLimitsResponse { queues: describe(admin, DescribeLimits { queues, ..Default::default() }).await })
+}
+
+async fn commit(
+    admin: &Admin,
+    queue: QueueKey,
+    change: ChangeConcurrencyLimit,
+    deadline: Instant,
+) -> Result<Option<ConcurrencyLimit>> {
+    let namespace_id = queue.namespace_id.clone();
+    let change = meta_call::Kind::ChangeConcurrencyLimit(ChangeConcurrencyLimit { queue: Some(queue), ..change });
+    let limit = admin.meta.call(change, deadline).await?.concurrency_limit;
+    admin.namespace_data.fence_shards(&namespace_id, deadline).await.map_err(|mut rejection| {
+        rejection.message = format!("the change is saved but may not be in force yet: {}", rejection.message);
+        rejection
+    })?;
+    Ok(limit)
+}
+
+/// Describes those of the requested queues that have a limit.
+async fn describe(admin: &Admin, mut request: DescribeLimits) -> Vec<LimitedQueue> {
+    let limits = admin.meta.view().concurrency_limits().clone();
+    request.queues.retain(|queue| limits.of_queue(queue).is_some());
+    let queues = request.queues.clone();
+    let mut statuses = admin.dispatcher.describe_limits(request, Instant::now() + 2 * STATUS_TIMEOUT).await;
+    let described = queues.into_iter().map(|queue| LimitedQueue {
+        limit: limits.of_queue(&queue).map(|limit| (**limit).clone()),
+        status: statuses.remove(&queue.name),
+        task_queue: queue.name,
+    });
+    described.collect()
+}
+
+async fn queue_key(admin: &Admin, namespace: &str, name: String, caller: Option<&Claims>) -> Result<QueueKey> {
+    let name = check::task_queue(Some(&TaskQueue { name, ..TaskQueue::default() }), &Limits::default())?.name;
+    if name == INTERNAL_TASK_QUEUE {
+        return Err(reply::invalid_argument(format!("the internal task queue {name} cannot have a concurrency limit")));
+    }
+    Ok(matching::LimitedQueue::new(&namespace_id(admin, namespace, caller).await?, &name).key())
+}
+
+/// Resolves a namespace name. An API key that was granted for an earlier namespace of that name does not find it.
+async fn namespace_id(admin: &Admin, name: &str, caller: Option<&Claims>) -> Result<String> {
+    let granted = caller.and_then(|claims| claims.namespace_ids.get(name));
+    let look_up = || {
+        let id = admin.meta.view().namespace(name).filter(|entry| !entry.is_deleted())?.record.id.clone();
+        granted.is_none_or(|granted| *granted == id).then_some(id)
+    };
+    // Limits can be inspected while the metadata has no quorum, but stale metadata must not cause a final error.
+    let caught_up = admin.meta.catch_up().await;
+    look_up().ok_or_else(|| caught_up.err().unwrap_or_else(|| reply::namespace_not_found(name)))
+}
+
+/// Returns a record without limits that names the caller and the reason for a change.
+fn signed(caller: Option<&Claims>, reason: String) -> Result<ConcurrencyLimit> {
+    if reason.len() > REASON_BYTES_MAX || reason.contains(char::is_control) {
+        let text = format!("the reason must be at most {REASON_BYTES_MAX} bytes, without control characters");
+        return Err(reply::invalid_argument(text));
+    }
+    Ok(ConcurrencyLimit { updated_by: caller.map(creator).unwrap_or_default(), reason, ..ConcurrencyLimit::default() })
+}
+
+fn check_keys<'a>(mut keys: impl ExactSizeIterator<Item = &'a String>) -> Result<()> {
+    if keys.len() > KEY_LIMITS_MAX || keys.any(|key| key.len() > KEY_BYTES_MAX) {
+        let text =
+            format!("a request may name at most {KEY_LIMITS_MAX} fairness keys of at most {KEY_BYTES_MAX} bytes");
+        return Err(reply::invalid_argument(text));
+    }
+    Ok(())
+}

@@ -1,0 +1,19 @@
+//! `DescribeCa` returns the CAs that each member trusts, and the progress of the latest CA rotation.
+
+use bristlecone_engine::metadata::peer_credentials::latest_rotation;
+use bristlecone_proto::admin::DescribeCaResponse;
+use bristlecone_proto::admin::describe_ca_response::Member;
+use futures::future::join_all;
+
+use super::super::Result;
+use super::{Admin, STATUS_TIMEOUT};
+
+pub(crate) async fn describe_ca(admin: &Admin) -> Result<DescribeCaResponse> {
+    let view = admin.meta.view();
+    let members = view.present_members().map(|member| async move {
+        let status = admin.control.status_of(member.node_id, STATUS_TIMEOUT).await;
+        let (responds, tls) = (status.is_some(), status.and_then(|status| status.peer_tls));
+        Member { node_id: member.node_id, name: member.name.clone(), responds, tls }
+    });
+    Ok(DescribeCaResponse { members: join_all(members).await, rotation: latest_rotation(&view) })
+}

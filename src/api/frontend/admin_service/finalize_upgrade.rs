@@ -1,0 +1,52 @@
+//! `FinalizeUpgrade` raises the cluster's feature level, after which no member can be rolled back.
+//!
+//! # Contract
+//! It surveys the members, locks their data directories, and then commits the level (`metadata::feature_level`).
+//!
+//! | failure during | state | recovery |
+//! | --- | --- | --- |
+//! | the survey | unchanged | finalize again, or roll back |
+//! | the locking | the old level, and some members can no longer be rolled back | finalize again |
+//! | the commit | either level, and no member can be rolled back | finalize again |
+
+use bristlecone_machine::reply;
+use bristlecone_proto::admin::{FinalizeUpgradeResponse, MemberLevels, UpgradeStatusResponse};
+use bristlecone_proto::node::{RaiseFeatureLevel, meta_call};
+use bristlecone_storage::planted;
+use futures::future::try_join_all;
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::{Admin, upgrade_status};
+
+pub(crate) async fn finalize_upgrade(admin: &Admin, deadline: Instant) -> Result<FinalizeUpgradeResponse> {
+    admin.meta.catch_up().await?;
+    let UpgradeStatusResponse { feature_level: previous_level, target_level, members, blockers } =
+        upgrade_status(admin).await?;
+    if !blockers.is_empty() {
+        let message = format!("cannot finalize feature level {target_level}: {}", blockers.join("; "));
+        return Err(reply::failed_precondition(message));
+    }
+    if target_level > previous_level {
+        let locks = members.iter().map(|member| lock(admin, member, target_level, deadline));
+        let raise = RaiseFeatureLevel { feature_level: target_level, locked_nodes: try_join_all(locks).await? };
+        admin.meta.call(meta_call::Kind::RaiseFeatureLevel(raise), deadline).await?;
+    }
+    Ok(FinalizeUpgradeResponse { previous_level, feature_level: target_level })
+}
+
+/// Locks a member's data directory to `level`, and returns the member's id.
+async fn lock(admin: &Admin, member: &MemberLevels, level: u32, deadline: Instant) -> Result<u64> {
+    let MemberLevels { node_id, name, .. } = member;
+    match admin.control.lock_feature_level(*node_id, level, deadline).await {
+        Err(rejection) if !planted!(AbsentMemberTrusted) => {
+            let message = format!(
+                "node {node_id} ({name}) did not confirm feature level {level}: {}. Other members may already refuse a \
+                 rollback; check `bristlecone cluster upgrade status`, and finalize again",
+                rejection.message
+            );
+            Err(reply::plain(rejection.code, message))
+        }
+        Ok(()) | Err(_) => Ok(*node_id),
+    }
+}

@@ -1,0 +1,30 @@
+//! `HoldCluster` stops a running cluster's workflows until `ResumeCluster`.
+
+use bristlecone_proto::Feature;
+use bristlecone_proto::admin::{HoldClusterRequest, HoldClusterResponse};
+use bristlecone_proto::node::meta_call;
+use bristlecone_proto::record::Hold;
+use bristlecone_storage::planted;
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::Admin;
+
+pub(crate) async fn hold_cluster(
+    admin: &Admin,
+    request: HoldClusterRequest,
+    deadline: Instant,
+) -> Result<HoldClusterResponse> {
+    admin.meta.catch_up().await?;
+    admin.meta.view().require(Feature::OperatorHold, "a hold")?;
+    let wanted = Hold { since: None, is_read_only: request.read_only };
+    let cluster = admin.meta.call(meta_call::Kind::Hold(wanted), deadline).await?.cluster.unwrap_or_default();
+    if !planted!(HoldNotFenced) {
+        // The fence belongs to no namespace, so it waits behind no namespace's requests.
+        admin.namespace_data.fence_shards(&cluster.cluster_id, deadline).await.map_err(|mut rejection| {
+            rejection.message = format!("the cluster is held only in part; repeat the command: {}", rejection.message);
+            rejection
+        })?;
+    }
+    Ok(HoldClusterResponse { hold: cluster.hold })
+}

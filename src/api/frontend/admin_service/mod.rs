@@ -1,0 +1,225 @@
+//! Handlers for the admin service, which `bristlecone cluster` calls on the API port of any node.
+//!
+//! # Contract
+//! Each RPC has its own file. A slow operation (drain, leave) records the desired state of the member in the metadata,
+//! and every node's reconciler acts on that state. The call then waits for the result, at most until the caller's
+//! deadline. The response reports the remaining work, and repeating the call resumes the wait.
+
+mod archive_status;
+mod backup_status;
+mod check_replicas;
+mod check_visibility;
+mod cluster_status;
+mod concurrency_limits;
+mod create_api_key;
+mod create_join_token;
+mod describe_ca;
+mod describe_usage;
+mod diagnose;
+mod drain_node;
+mod endpoint_callers;
+mod finalize_upgrade;
+mod hold_cluster;
+mod join_node;
+mod leave_node;
+mod list_api_keys;
+mod list_join_tokens;
+mod quorum;
+mod release_workflow;
+mod relocate_archive;
+mod remove_node;
+mod resume_cluster;
+mod revoke_api_key;
+mod revoke_join_token;
+mod rotate_ca;
+mod rotate_token_key;
+mod run_backup;
+mod schedule_backup;
+mod shared_rounds;
+mod transfer_leader;
+mod undelete_namespace;
+mod undrain_node;
+mod upgrade_status;
+mod who_am_i;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_backup::agent::BackupAgent;
+use bristlecone_control::doctor::Diagnoser;
+use bristlecone_control::node::ClusterControl;
+use bristlecone_engine::metadata::Meta;
+use bristlecone_engine::routing::{NamespaceData, Router, TaskDispatcher, VisibilityClient};
+use bristlecone_machine::reply;
+use bristlecone_proto::node::{PeerCredentialsChange, SetMemberState, StopPhase, meta_call, peer_credentials_change};
+use bristlecone_proto::record::member::State;
+use bristlecone_storage::runtime::Clock;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Result;
+
+pub(crate) use archive_status::archive_status;
+pub(crate) use backup_status::backup_status;
+pub(crate) use check_replicas::check_replicas;
+pub(crate) use check_visibility::check_visibility;
+pub(crate) use cluster_status::cluster_status;
+pub(crate) use concurrency_limits::{
+    describe_concurrency_limit, list_concurrency_limits, set_concurrency_limit, unset_concurrency_limit,
+};
+pub(crate) use create_api_key::create_api_key;
+pub(crate) use create_join_token::create_join_token;
+pub(crate) use describe_ca::describe_ca;
+pub(crate) use describe_usage::describe_usage;
+pub(crate) use diagnose::{collect_details, diagnose};
+pub(crate) use drain_node::drain_node;
+pub(crate) use endpoint_callers::{list_endpoint_callers, set_endpoint_callers};
+pub(crate) use finalize_upgrade::finalize_upgrade;
+pub(crate) use hold_cluster::hold_cluster;
+pub(crate) use join_node::join_node;
+pub(crate) use leave_node::leave_node;
+pub(crate) use list_api_keys::list_api_keys;
+pub(crate) use list_join_tokens::list_join_tokens;
+pub(crate) use release_workflow::release_workflow;
+pub(crate) use relocate_archive::relocate_archive;
+pub(crate) use remove_node::remove_node;
+pub use remove_node::remove_replaced;
+pub(crate) use resume_cluster::resume_cluster;
+pub(crate) use revoke_api_key::revoke_api_key;
+pub(crate) use revoke_join_token::revoke_join_token;
+pub(crate) use rotate_ca::rotate_ca;
+pub(crate) use rotate_token_key::rotate_token_key;
+pub(crate) use run_backup::run_backup;
+pub(crate) use schedule_backup::schedule_backup;
+pub(crate) use transfer_leader::transfer_leader;
+pub(crate) use undelete_namespace::undelete_namespace;
+pub(crate) use undrain_node::undrain_node;
+pub(crate) use upgrade_status::upgrade_status;
+pub(crate) use who_am_i::who_am_i;
+
+/// Timeout for one node's status report.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between progress checks while waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time reserved at the end of a call, so that a node can be removed even if it is slow to stop.
+const REMOVAL_RESERVE: Duration = Duration::from_secs(3);
+/// How long a node that removes itself lets its other calls finish first.
+const SELF_REMOVAL_GRACE: Duration = Duration::from_secs(1);
+
+/// The admin service of a cluster member.
+#[derive(Debug, Clone)]
+pub struct Admin {
+    meta: Meta,
+    router: Router,
+    dispatcher: TaskDispatcher,
+    namespace_data: Arc<NamespaceData>,
+    visibility: Arc<VisibilityClient>,
+    control: Arc<ClusterControl>,
+    backup: Arc<BackupAgent>,
+    diagnoser: Arc<Diagnoser>,
+    clock: Arc<dyn Clock>,
+    reports: Arc<cluster_status::StatusReports>,
+}
+
+impl Admin {
+    /// Creates the service for a node that belongs to a cluster.
+    #[expect(clippy::too_many_arguments, reason = "one argument for each component that the handlers use")]
+    pub fn new(
+        meta: Meta,
+        router: Router,
+        dispatcher: TaskDispatcher,
+        namespace_data: Arc<NamespaceData>,
+        visibility: Arc<VisibilityClient>,
+        control: Arc<ClusterControl>,
+        backup: Arc<BackupAgent>,
+        diagnoser: Arc<Diagnoser>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self {
+            meta,
+            router,
+            dispatcher,
+            namespace_data,
+            visibility,
+            control,
+            backup,
+            diagnoser,
+            clock,
+            reports: Arc::default(),
+        }
+    }
+
+    async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {
+        let change = SetMemberState { node_id, state: state.into(), ..SetMemberState::default() };
+        self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
+    }
+
+    /// Commits a change to the join tokens or the built-in CA, unless the cluster uses neither.
+    async fn change_peer_credentials(&self, kind: peer_credentials_change::Kind, deadline: Instant) -> Result<()> {
+        let problem = match self.control.local_status().peer_tls {
+            None => "does not use node TLS; see docs/operate/node-tls.md for how to turn it on",
+            Some(tls) if tls.is_external => {
+                "uses external certificates (--peer-cert), so it has no tokens or CA to manage"
+            }
+            Some(_) => {
+                let change = meta_call::Kind::PeerCredentials(PeerCredentialsChange { kind: Some(kind) });
+                return self.meta.call(change, deadline).await.map(drop);
+            }
+        };
+        Err(reply::failed_precondition(format!("this cluster {problem}")))
+    }
+
+    /// Permanently removes a member, unless a concurrent removal has made the survey stale. A running node is shut down
+    /// gracefully first, because after its removal the other nodes reject its connections and it cannot finish its
+    /// work.
+    async fn remove(
+        &self,
+        node_id: u64,
+        only_if_leaving: bool,
+        survey: &quorum::Survey,
+        deadline: Instant,
+    ) -> Result<()> {
+        if survey.responds(node_id) {
+            let stopped_by = deadline.checked_sub(REMOVAL_RESERVE).unwrap_or(deadline);
+            drop(timeout_at(stopped_by, self.retire(node_id, deadline)).await);
+        }
+        let change = SetMemberState {
+            node_id,
+            state: State::Removed.into(),
+            relies_on: survey.others(node_id),
+            only_if_leaving,
+            ..SetMemberState::default()
+        };
+        self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
+    }
+
+    async fn retire(&self, node_id: u64, deadline: Instant) {
+        if node_id == self.control.node().node_id {
+            // The shutdown waits for this call to finish, so this call can only wait for part of the shutdown.
+            self.control.retire_local(StopPhase::Closing).await;
+            sleep(SELF_REMOVAL_GRACE).await;
+        } else {
+            self.control.retire_peer(node_id, deadline).await;
+        }
+    }
+
+    /// Returns the state of a member, or an error if the node is unknown or removed.
+    fn member_state(&self, node_id: u64) -> Result<State> {
+        let view = self.meta.view();
+        let member =
+            view.member(node_id).ok_or_else(|| reply::not_found(format!("the cluster has no node {node_id}")))?;
+        match member.state() {
+            State::Removed => Err(reply::failed_precondition(format!("node {node_id} was removed"))),
+            state => Ok(state),
+        }
+    }
+
+    /// Fails unless the cluster has an active member other than `node_id`.
+    fn require_other_active_member(&self, node_id: u64) -> Result<()> {
+        let view = self.meta.view();
+        let another = view.members().any(|member| member.node_id != node_id && member.state() == State::Active);
+        if another {
+            return Ok(());
+        }
+        Err(reply::failed_precondition(format!("node {node_id} is the last active member of the cluster")))
+    }
+}

@@ -1,0 +1,177 @@
+//! Checks that every group keeps a quorum without a node, before that node is permanently removed.
+//!
+//! # Contract
+//! A removed node never comes back, so a group that needs it for a quorum is lost even if all disks are intact. Only
+//! voters that respond count towards the quorum, because a voter that is down now may never come back either.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bristlecone_base::node_health::quorum::voter_sets;
+use bristlecone_engine::metadata::{META_GROUP, placement};
+use bristlecone_proto::node::NodeStatus;
+use bristlecone_proto::raft::GroupStatus;
+use futures::future::join_all;
+
+use super::Admin;
+
+/// How long a node may take to report its groups. A busy node that misses it counts as down.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The replicas that the members report, and their placement according to the shard map.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    /// The groups on each node that responded, by node id.
+    reports: BTreeMap<u64, Vec<GroupStatus>>,
+    /// The nodes that should hold each group, by group id. Includes the meta group.
+    placements: BTreeMap<u64, Vec<u64>>,
+    /// The status of each node that responded.
+    nodes: Vec<NodeStatus>,
+}
+
+impl Survey {
+    /// Collects the status of all members.
+    pub(super) async fn take(admin: &Admin) -> Self {
+        let view = admin.meta.view();
+        let asked = view.present_members().map(|member| member.node_id).map(|node| async move {
+            admin.control.status_of(node, REPORT_TIMEOUT).await.map(|status| (node, status))
+        });
+        let replies: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+        let nodes = replies.iter().filter_map(|(_, status)| status.node.clone()).collect();
+        let reports = replies.into_iter().map(|(node, status)| (node, status.groups)).collect();
+        let shards = view.shards().map(|shard| (shard.group_id, Vec::from_iter(placement::planned_voters(shard))));
+        Self { reports, nodes, placements: shards.chain([(META_GROUP, Vec::new())]).collect() }
+    }
+
+    pub(super) fn responds(&self, node: u64) -> bool {
+        self.reports.contains_key(&node)
+    }
+
+    /// Returns for how long no responding node has heard from `node`.
+    pub(super) fn silence(&self, node: u64) -> Duration {
+        bristlecone_control::cluster_status::silence(self.nodes.iter(), node)
+    }
+
+    /// Returns the responding nodes other than `node`. A decision to remove `node` relies on them.
+    pub(super) fn others(&self, node: u64) -> Vec<u64> {
+        self.reports.keys().copied().filter(|other| *other != node).collect()
+    }
+
+    /// Returns the ids of the groups that would have no quorum of responding voters without `node`.
+    pub(super) fn groups_needing(&self, node: u64) -> Vec<u64> {
+        let needing = self.placements.iter().filter(|(group, placement)| self.needs(**group, placement, node));
+        needing.map(|(group, _)| *group).collect()
+    }
+
+    fn needs(&self, group: u64, placement: &[u64], node: u64) -> bool {
+        let reported = self.reports.iter().filter_map(|(reporter, groups)| {
+            groups.iter().find(|status| status.group_id == group).map(|status| (*reporter, status))
+        });
+        let replicas: BTreeMap<u64, &GroupStatus> = reported.collect();
+        let leaders = replicas.iter().filter(|(reporter, status)| status.leader == **reporter);
+        let leader = leaders.map(|(_, status)| *status).max_by_key(|status| status.term);
+        if leader.is_none() && replicas.values().all(|status| status.voters.is_empty()) {
+            // No replica reports the group's voters, so assume that the group needs the node. The shard map cannot
+            // prove otherwise, because it changes before the group's actual membership does.
+            return true;
+        }
+
+        // The leader's latest membership may be uncommitted, so also check the membership that each voter reports.
+        let is_current = |reporter: u64| leader.is_none_or(|leader| leader.voters.contains(&reporter));
+        let current = replicas.iter().filter(|(reporter, _)| is_current(**reporter));
+        let mut voter_sets: Vec<&[u64]> = current.flat_map(|(_, status)| voter_sets(status)).collect();
+        // Also check the planned placement: a node that is up may become a voter at any moment, and without a
+        // leader the reports may be stale.
+        if leader.is_none() || self.responds(node) {
+            voter_sets.push(placement);
+        }
+
+        let suspended: BTreeSet<u64> = replicas.values().flat_map(|status| &status.suspended).copied().collect();
+        let counts = |voter: &&u64| {
+            let is_sound = replicas.get(*voter).is_some_and(|status| !status.is_suspended());
+            **voter != node && is_sound && !suspended.contains(*voter)
+        };
+        let loses_quorum = |voters: &[u64]| voters.iter().filter(counts).count() <= voters.len() / 2;
+        voter_sets.into_iter().any(|voters| voters.contains(&node) && loses_quorum(voters))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::raft::membership::Config;
+
+    use super::*;
+
+    const SHARD: u64 = 2;
+
+    /// Builds a survey of one shard. Only the nodes in `up` respond, and `leader` is 0 if there is none.
+    fn survey(voters: &[u64], up: &[u64], leader: u64) -> Survey {
+        let status = GroupStatus { group_id: SHARD, leader, voters: voters.to_vec(), ..GroupStatus::default() };
+        let report = |node: &u64| (*node, if voters.contains(node) { vec![status.clone()] } else { Vec::new() });
+        Survey {
+            nodes: Vec::new(),
+            reports: up.iter().map(report).collect(),
+            placements: [(SHARD, voters.to_vec())].into(),
+        }
+    }
+
+    fn change(mut survey: Survey, change: impl Fn(u64, &mut GroupStatus)) -> Survey {
+        for (node, groups) in &mut survey.reports {
+            for status in groups {
+                change(*node, status);
+            }
+        }
+        survey
+    }
+
+    fn is_needed(survey: &Survey, node: u64) -> bool {
+        survey.groups_needing(node) == [SHARD]
+    }
+
+    #[test]
+    fn voter_is_removable_only_if_a_quorum_of_others_responds() {
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2], 1), 3));
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2, 3], 1), 1));
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 2], 0), 3), "an election does not block the removal");
+        assert!(is_needed(&survey(&[1, 2, 3], &[1, 2], 1), 2));
+        assert!(is_needed(&survey(&[1, 2, 3], &[1, 4, 5], 0), 2));
+        assert!(is_needed(&survey(&[1, 2], &[1, 2], 1), 2));
+        assert!(is_needed(&survey(&[1], &[1, 2], 1), 1));
+        assert!(!is_needed(&survey(&[1, 2, 3], &[1, 4, 5], 0), 4), "node 4 is not a voter");
+    }
+
+    #[test]
+    fn shard_without_responding_replicas_blocks_any_removal() {
+        assert!(is_needed(&survey(&[1], &[2], 0), 1));
+        assert!(is_needed(&survey(&[1], &[2], 0), 3));
+    }
+
+    #[test]
+    fn both_halves_of_a_joint_membership_need_a_quorum() {
+        let joint = change(survey(&[1, 2, 3], &[1, 3], 1), |_, status| {
+            status.joint_configs = vec![Config { voters: vec![1, 2, 3] }, Config { voters: vec![1, 2] }];
+        });
+        assert!(is_needed(&joint, 2));
+    }
+
+    #[test]
+    fn a_suspended_voter_does_not_count() {
+        let all_up = || survey(&[1, 2, 3], &[1, 2, 3], 1);
+        let known_to_leader = change(all_up(), |_, status| status.suspended = vec![2]);
+        assert!(is_needed(&known_to_leader, 3) && !is_needed(&known_to_leader, 2));
+        let known_to_itself = change(all_up(), |node, status| {
+            if node == 2 {
+                status.role = "suspended".to_string();
+            }
+        });
+        assert!(is_needed(&known_to_itself, 3));
+    }
+
+    #[test]
+    fn learner_is_removable_when_down_but_not_before_promotion() {
+        for (up, needed) in [(&[1][..], false), (&[1, 2][..], true)] {
+            let growing = Survey { placements: [(SHARD, vec![1, 2])].into(), ..survey(&[1], up, 1) };
+            assert_eq!(is_needed(&growing, 2), needed);
+        }
+    }
+}

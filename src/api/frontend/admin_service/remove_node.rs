@@ -1,0 +1,101 @@
+//! `RemoveNode` removes a dead node from the cluster. Its id is never reused.
+
+use bristlecone_control::cluster_status::REMOVABLE_AFTER;
+use bristlecone_engine::metadata::{META_GROUP, group_name};
+use bristlecone_machine::reply;
+use bristlecone_proto::admin::{RemoveNodeRequest, RemoveNodeResponse};
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::Admin;
+use super::quorum::Survey;
+
+/// On what grounds a node is removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Grounds {
+    /// An operator believes that it is lost.
+    Lost,
+    /// An operator has passed `--force`.
+    Forced,
+    /// It is back with an empty disk.
+    Replaced,
+}
+
+pub(crate) async fn remove_node(
+    admin: &Admin,
+    request: RemoveNodeRequest,
+    deadline: Instant,
+) -> Result<RemoveNodeResponse> {
+    let grounds = if request.force { Grounds::Forced } else { Grounds::Lost };
+    remove(admin, request.node_id, grounds, request.accept_data_loss, deadline).await.map(|()| RemoveNodeResponse {})
+}
+
+/// Removes a member whose place a node with an empty disk is about to take.
+///
+/// # Errors
+/// The removal would break a quorum, or did not finish by the deadline.
+pub async fn remove_replaced(admin: &Admin, node_id: u64, deadline: Instant) -> Result<()> {
+    remove(admin, node_id, Grounds::Replaced, false, deadline).await
+}
+
+async fn remove(
+    admin: &Admin,
+    node_id: u64,
+    grounds: Grounds,
+    accept_data_loss: bool,
+    deadline: Instant,
+) -> Result<()> {
+    admin.member_state(node_id)?;
+    admin.require_other_active_member(node_id)?;
+    // A removal is a metadata change, so it cannot restore a quorum that is already lost.
+    admin.meta.lost_quorums().check(META_GROUP)?;
+    let survey = Survey::take(admin).await;
+    if grounds != Grounds::Forced && survey.responds(node_id) {
+        return Err(reply::failed_precondition(format!(
+            "node {node_id} is still running: use `cluster leave`, or --force to stop it without moving its replicas"
+        )));
+    }
+    let needing = survey.groups_needing(node_id);
+    // Losing the meta group loses the whole cluster, so `accept_data_loss` does not apply to it.
+    if needing.contains(&META_GROUP) || !(needing.is_empty() || accept_data_loss) {
+        return Err(reply::failed_precondition(rejection(node_id, &needing, &survey)));
+    }
+    if grounds == Grounds::Lost {
+        check_silence(node_id, &survey)?;
+        admin.meta.view().check_replication_without(node_id, |other| survey.responds(other))?;
+    }
+    admin.remove(node_id, false, &survey, deadline).await?;
+    if !needing.is_empty() {
+        tracing::warn!(peer = node_id, shards = ?needing, "removed a node although shards have no quorum without it");
+    }
+    Ok(())
+}
+
+pub(super) fn check_silence(node_id: u64, survey: &Survey) -> Result<()> {
+    let (silence, needed) = (survey.silence(node_id).as_secs(), REMOVABLE_AFTER.as_secs());
+    if silence >= needed {
+        return Ok(());
+    }
+    Err(reply::failed_precondition(format!(
+        "node {node_id} is known to be silent for only {silence} s, and may come back. A removal is permanent, and \
+         makes its data unusable. Start the node, wait until it has been silent for {needed} s, or pass --force if \
+         its disk is lost"
+    )))
+}
+
+fn rejection(node_id: u64, needing: &[u64], survey: &Survey) -> String {
+    let groups = needing.iter().copied().map(group_name).collect::<Vec<String>>().join(", ");
+    let others = survey.others(node_id);
+    let advice = if survey.responds(node_id) {
+        "Start the nodes that are down, or use `cluster leave`, which moves the replicas first"
+    } else if needing.contains(&META_GROUP) {
+        "Start the nodes that are down. If they are permanently lost, see docs/operate/disaster-recovery.md"
+    } else {
+        "Start the nodes that are down. If they are permanently lost, `cluster remove --accept-data-loss` abandons \
+         these shards, and `cluster recover` saves what the other nodes have of them \
+         (see docs/operate/disaster-recovery.md)"
+    };
+    format!(
+        "removing node {node_id} would leave {groups} without a quorum (other nodes that respond: {others:?}). {advice}"
+    )
+}

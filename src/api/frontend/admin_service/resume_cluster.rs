@@ -1,0 +1,102 @@
+//! `ResumeCluster` ends a hold, unless another cluster may be running the same workflows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_backup::{PointRef, PointSelector, Repository, format_time};
+use bristlecone_engine::metadata::hold::HoldKind;
+use bristlecone_machine::reply;
+use bristlecone_proto::Feature;
+use bristlecone_proto::admin::{ResumeClusterRequest, ResumeClusterResponse};
+use bristlecone_proto::node::{Done, meta_call};
+use bristlecone_proto::record::Restore;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::super::Result;
+use super::Admin;
+
+/// The source counts as stopped once it has missed this many points of a continuous backup.
+const MISSED_POINTS: u32 = 3;
+/// The longest wait for that.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// How far the source's clock may be ahead, in nanoseconds.
+const CLOCK_DIFFERENCE_MAX: i64 = 600 * 1_000_000_000;
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) async fn resume_cluster(
+    admin: &Admin,
+    request: ResumeClusterRequest,
+    deadline: Instant,
+) -> Result<ResumeClusterResponse> {
+    admin.meta.catch_up().await?;
+    let (view, mut notes) = (admin.meta.view(), Vec::new());
+    if request.allow_outbound && !view.is_clone() {
+        return Err(reply::invalid_argument("--allow-outbound is only for a cluster that was restored with --clone"));
+    }
+    match (view.hold().filter(|_| !request.force), &view.cluster.restore) {
+        (Some(HoldKind::ReadOnly), _) => {
+            return Err(reply::failed_precondition(
+                "the cluster was held read-only for a move, so another cluster may have taken over its workflows. If \
+                 none has been resumed, pass --force",
+            ));
+        }
+        (Some(HoldKind::Restored), Some(restore)) if !restore.is_clone => {
+            notes.extend(check_source(admin, restore).await?);
+        }
+        (Some(HoldKind::Restored | HoldKind::Operator) | None, _) => {}
+    }
+    if request.allow_outbound {
+        view.require(Feature::OperatorHold, "--allow-outbound")?;
+        admin.meta.call(meta_call::Kind::AllowOutbound(Done {}), deadline).await?;
+    }
+    if view.is_held() {
+        admin.meta.call(meta_call::Kind::Resume(Done {}), deadline).await?;
+    }
+    admin.meta.catch_up().await?;
+    Ok(ResumeClusterResponse { was_held: view.is_held(), restore: admin.meta.view().cluster.restore.clone(), notes })
+}
+
+/// Fails if the source still stores restore points. If its store cannot be read, this only returns a warning, because
+/// the store may have been lost in the same disaster.
+async fn check_source(admin: &Admin, restore: &Restore) -> Result<Option<String>> {
+    if restore.source_backup_uri.is_empty() {
+        return Ok(None);
+    }
+    let source = &restore.source_cluster_id;
+    match next_point(admin, restore).await {
+        Ok(None) => Ok(None),
+        Ok(Some(point)) => Err(reply::failed_precondition(format!(
+            "cluster {source}, from which this one was restored, is still running: it stored a restore point at {}. \
+             Both would run the same workflows. Stop it for good and repeat the command, or pass --force",
+            format_time(point.time)
+        ))),
+        Err(error) => Ok(Some(format!("cannot check that cluster {source} has stopped storing backups: {error:#}"))),
+    }
+}
+
+/// Waits until the source stores another point, or has been silent for long enough.
+async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<PointRef>> {
+    let ctx = admin.backup.context();
+    let root = ctx.blobs.open(&restore.source_backup_uri.parse()?)?;
+    // Only names are listed, so no key is needed.
+    let source = Repository::new(&root, &restore.source_cluster_id, None, ctx.tasks.clone(), Arc::clone(&ctx.entropy));
+    let newest = || {
+        // A point that a wrong clock has dated in the future must not hide new ones.
+        let present = PointSelector::Time(ctx.clock.wall().saturating_add(CLOCK_DIFFERENCE_MAX));
+        let source = &source;
+        timeout(LIST_TIMEOUT, async move { source.find_point(&present).await })
+    };
+    let first = newest().await??;
+    let age = Duration::from_nanos(ctx.clock.wall().saturating_sub(first.time).try_into().unwrap_or(0));
+    let silence = admin.backup.settings().point_interval().saturating_mul(MISSED_POINTS).min(SILENCE_MAX);
+    let end = Instant::now() + silence.saturating_sub(age);
+    while Instant::now() < end {
+        sleep(LIST_INTERVAL).await;
+        let point = newest().await??;
+        if point != first {
+            return Ok(Some(point));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,19 @@
+//! `RunBackup` checks the destination and records a request for a backup. `BackupStatus` shows its progress.
+
+use bristlecone_engine::metadata::backup::call;
+use bristlecone_proto::admin::{RunBackupRequest, RunBackupResponse};
+use bristlecone_proto::backup::{RequestRun, change};
+use tokio::time::Instant;
+
+use super::super::Result;
+use super::Admin;
+
+pub(crate) async fn run_backup(
+    admin: &Admin,
+    request: RunBackupRequest,
+    deadline: Instant,
+) -> Result<RunBackupResponse> {
+    let (target, notes) = admin.backup.check_destination(&request.destination, false, deadline).await?;
+    let run = change::Kind::RequestRun(RequestRun { target: Some(target), full: request.full });
+    Ok(RunBackupResponse { run: admin.meta.call(call(run), deadline).await?.backup_run, notes })
+}

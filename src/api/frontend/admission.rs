@@ -1,0 +1,333 @@
+//! The admission path that every client call takes, whatever its transport.
+//!
+//! # Contract
+//! A transport creates one [`Endpoint`] per RPC and takes each call through these steps:
+//!
+//! 1. [`Endpoint::admit`] sees only the call's metadata, before the request is read. It rejects callers that are not
+//!    authenticated, RPCs without a handler, unsupported client versions and expired deadlines, in that order.
+//! 2. [`Admission::run`] wraps the rest of the call in its tracing span, metrics, deadline, panic guard and memory
+//!    scope. The transport reads the request inside it.
+//! 3. [`AdmittedCall::handle`] takes the typed request. It authorizes the call, applies the node's rate limit to
+//!    cluster-wide RPCs, passes the metadata read barrier if the RPC needs it, and runs the handler.
+//!    [`AdmittedCall::handle_encoded`] does the same for protobuf bytes, after checking their shape and charging their
+//!    memory.
+//!
+//! A namespace's rate limit and memory share apply when the handler resolves the namespace (`namespaces.rs`), because
+//! some requests name it only inside a task token.
+
+use std::any::Any;
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bristlecone_base::live_charts::CallRecord;
+use bristlecone_base::memory::{self, CallMemory, Priority};
+use bristlecone_base::prometheus;
+use bristlecone_engine::routing;
+use bristlecone_machine::reply::{code, plain};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
+use bytes::Bytes;
+use tokio::time::Instant;
+use tracing::Instrument;
+
+use super::authorization::{Target, authorize, principal};
+use super::encoded::{self, EncodedResponse};
+use super::freshness::Freshness;
+use super::observe::{Meter, Outcome};
+use super::rates::Quota;
+use super::rpcs::{
+    Action, EncodedHandler, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, Rpc, RpcRequest, UnhandledRequest,
+};
+use super::traced::CallTrace;
+use super::{Call, CallMetadata, Frontend, Result, actions, errors, hold, version};
+use crate::auth::{Caller, Credentials, Origin, Refusal, Requirement};
+
+/// The memory tenant of all anonymous calls of open RPCs. No namespace has this id.
+pub(crate) const GUESTS: &str = "guests";
+
+/// The policy of RPCs without a handler, whose requests are read only to be authorized.
+const UNHANDLED: Policy = Policy {
+    quota: Quota::Execution(4),
+    priority: Priority::Normal,
+    metadata: MetadataAccess::Cached,
+    long_poll: LongPoll::Never,
+};
+
+/// The entry point for calls of one RPC.
+pub struct Endpoint {
+    rpc: &'static Rpc,
+    meter: Meter,
+}
+
+/// A call whose metadata has been checked. Even a rejected call must be [run](Self::run), so that it is counted.
+#[must_use]
+pub struct Admission<'a> {
+    endpoint: &'a Endpoint,
+    call: Call,
+    trace: CallTrace,
+    verdict: Result<AdmittedCall>,
+    record: CallRecord,
+}
+
+/// A call that passed the checks on its metadata and is ready for its request.
+pub struct AdmittedCall {
+    rpc: &'static Rpc,
+    /// `None` if the call is neither authorized nor recorded.
+    caller: Option<Arc<Caller>>,
+    policy: &'static Policy,
+    encoded_handler: EncodedHandler,
+    frontend: Frontend,
+    call: Call,
+    memory: CallMemory,
+    trace: CallTrace,
+}
+
+impl Endpoint {
+    /// Creates the endpoint of an RPC.
+    pub fn new(rpc: &'static Rpc) -> Self {
+        Self { rpc, meter: Meter::new(operation(rpc)) }
+    }
+
+    /// Starts a call and makes the checks that do not need its request.
+    pub async fn admit(&self, frontend: &Frontend, metadata: &CallMetadata<'_>, origin: Origin<'_>) -> Admission<'_> {
+        let mut call = Call::new(metadata, Instant::now());
+        let record = frontend.backends().statistics.begin_call(call.started, self.rpc.may_wait());
+        let mut caller = frontend.guard().authenticate(self.rpc.method(), origin).await;
+        if let Err(refusal @ Refusal::Unavailable(_)) = &caller
+            && self.rpc.may_wait()
+        {
+            // A key that was valid when this node last had a quorum is enough to be told to poll again.
+            call.unconfirmed_key = Some(Box::new(refusal.clone().into()));
+            let credentials = Credentials { allows_stale_key: true, ..origin.credentials };
+            caller = Box::pin(frontend.guard().authenticate(self.rpc.method(), Origin { credentials, ..origin })).await;
+        }
+        // Anonymous callers must not be able to write to the trace collector, or to use up the limit on spans.
+        let trace = match &caller {
+            Ok(caller) if call.unconfirmed_key.is_none() && !caller.as_deref().is_some_and(Caller::is_guest) => {
+                CallTrace::new(frontend.tracer(), self.rpc, metadata.headers)
+            }
+            _ => CallTrace::default(),
+        };
+        let check = |caller| self.check(frontend, metadata, &call, caller, trace.clone());
+        let verdict = caller.map_err(Into::into).and_then(check);
+        Admission { endpoint: self, call, trace, verdict, record }
+    }
+
+    fn check(
+        &self,
+        frontend: &Frontend,
+        metadata: &CallMetadata<'_>,
+        call: &Call,
+        caller: Option<Arc<Caller>>,
+        trace: CallTrace,
+    ) -> Result<AdmittedCall> {
+        let rpc = self.rpc;
+        let (policy, encoded_handler): (_, EncodedHandler) = match &rpc.action {
+            Action::Handle(policy, handler) => (policy, *handler),
+            Action::Reject(_) if caller.is_some() => {
+                (&UNHANDLED, |call, bytes| encoded::handle(bytes, |request| call.reject(request)))
+            }
+            Action::Reject(rejection) => return Err(rejection(rpc.name)),
+        };
+        version::check(metadata)?;
+        if let Some(reason) = frontend.health().fence() {
+            return Err(errors::fenced(reason));
+        }
+        // The caller has already given up and may retry, so starting the work now could duplicate it.
+        if call.deadline.is_some_and(|deadline| deadline <= call.started) {
+            return Err(errors::deadline_exceeded());
+        }
+        Ok(AdmittedCall {
+            rpc,
+            caller,
+            policy,
+            encoded_handler,
+            frontend: frontend.for_call(rpc.name, policy.quota),
+            call: call.clone(),
+            memory: CallMemory::new(frontend.memory(), policy.priority),
+            trace,
+        })
+    }
+}
+
+impl Admission<'_> {
+    /// Runs `exchange`, in which the transport reads the request, passes it to the [`AdmittedCall`] and builds the
+    /// response. If the call was rejected, returns the rejection without running `exchange`.
+    pub async fn run<R: Outcome, F: Future<Output = R>>(self, exchange: impl FnOnce(AdmittedCall) -> F) -> R {
+        let Self { endpoint, call, trace, verdict, record } = self;
+        let caller = verdict.as_ref().ok().and_then(|admitted| admitted.caller.clone());
+        let work = async {
+            match verdict {
+                Ok(admitted) => memory::within(Some(admitted.memory()), exchange(admitted)).await,
+                Err(rejection) => R::rejected(rejection),
+            }
+        };
+        let span = tracing::debug_span!("rpc", method = endpoint.rpc.name);
+        let outcome = endpoint.meter.observe(&call, work).instrument(span).await;
+        trace.finish(&call, || outcome.failure().map(|(code, _)| code));
+        record.finish(outcome.failure().map(|(code, _)| code));
+        if let Some(caller) = caller {
+            caller.finish(|| outcome.failure().map(|(code, _)| code));
+        }
+        outcome
+    }
+}
+
+impl AdmittedCall {
+    /// Returns the call's memory charges. A transport keeps the response's charge until it has sent the response.
+    pub fn memory(&self) -> CallMemory {
+        self.memory.clone()
+    }
+
+    /// Returns the caller, unless the call is neither authorized nor recorded.
+    pub fn caller(&self) -> Option<&Caller> {
+        self.caller.as_deref()
+    }
+
+    /// Returns whether this is an anonymous call of an open RPC, whose request must be small.
+    pub fn is_guest(&self) -> bool {
+        self.caller.as_deref().is_some_and(Caller::is_guest)
+    }
+
+    /// Checks and decodes a protobuf request, [handles](Self::handle) it, and encodes the response.
+    pub fn handle_encoded(self, request: Bytes) -> EncodedResponse {
+        let (handler, trace) = (self.encoded_handler, self.trace.clone());
+        encoded::offload_if_large(request, move |request| trace.scope(handler(self, request)))
+    }
+
+    /// Decides whether the call is traced, now that its request is decoded.
+    pub(super) fn begin_trace(&self, request: &dyn Any, namespace: Option<&str>) {
+        self.trace.note_request(&self.call, request, namespace);
+    }
+
+    /// Runs the RPC's handler. A long poll ends early if its namespace is deleted, or its credentials are revoked.
+    ///
+    /// # Errors
+    /// - `PERMISSION_DENIED`: the caller lacks a permission.
+    /// - `RESOURCE_EXHAUSTED`: a rate limit or memory limit is reached.
+    /// - `UNAVAILABLE`: the node could not confirm that its metadata is current, or the cluster is held.
+    /// - Any rejection from the handler.
+    pub async fn handle<Q: RpcRequest>(self, request: Q) -> Result<Q::Response> {
+        let Self { rpc, caller, policy, frontend, call, trace, .. } = self;
+        debug_assert_eq!(rpc.name, Q::RPC, "the request belongs to another endpoint");
+        if let Some(caller) = &caller {
+            // Boxed, so that it does not enlarge every call while authorization is off.
+            let authorized = Box::pin(authorize(&frontend, caller, request.target(frontend.tokens()))).await;
+            // A denial is final, so it must not rest on stale claims.
+            authorized.map_err(|denial| call.unconfirmed_key.as_deref().cloned().unwrap_or(denial))?;
+        }
+        call.attribution.set(|| labels(&frontend, rpc, &request));
+        let action = call.attribution.is_set().then(|| actions::of(rpc.name, &request)).flatten();
+        let action = action.map(|action_type| (call.attribution.clone(), action_type));
+        let name = request.target_namespace();
+        if caller.as_deref().is_some_and(Caller::is_guest) {
+            // Anonymous callers must not use up the node's rate limit or its memory.
+            memory::assign(GUESTS, Some(Priority::Waiter))?;
+        } else if name.is_none() {
+            if let Some(tenant) = caller.as_deref().and_then(Caller::tenant) {
+                memory::assign(&tenant.to_string(), Some(Priority::Waiter))?;
+            }
+            frontend.admit_to_node()?;
+        }
+        let is_cli = call.is_cli();
+        let adapt = |rejection| if is_cli { final_if_quorum_lost(&frontend, rejection) } else { rejection };
+        if hold::applies(&frontend, rpc) {
+            Box::pin(hold::check(&frontend, rpc.while_held, &call, is_cli)).await.map_err(adapt)?;
+        }
+        let freshness = Freshness::before(policy.metadata, &frontend, name).await.map_err(adapt)?;
+        let waits_in = name
+            .filter(|_| policy.long_poll != LongPoll::Never)
+            .and_then(|name| frontend.meta().namespace(name).cloned())
+            .filter(|namespace| !namespace.is_deleted());
+        let deleted = async {
+            let Some(namespace) = &waits_in else { return std::future::pending().await };
+            frontend.metadata().deletions().wait(&namespace.record.id).await;
+            metrics::counter!("service_waits_ended_by_deletion").increment(1);
+            if policy.long_poll == LongPoll::Task {
+                Ok(Q::Response::default())
+            } else {
+                Err(errors::namespace_not_found(&namespace.record.name))
+            }
+        };
+        let revoked = async {
+            let Some(caller) = caller.as_deref().filter(|_| policy.long_poll != LongPoll::Never) else {
+                return std::future::pending().await;
+            };
+            Box::pin(caller.revoked()).await;
+            // The client's next call is checked in full.
+            match policy.long_poll {
+                LongPoll::Task => Ok(Q::Response::default()),
+                LongPoll::Event | LongPoll::Never => {
+                    Err(plain(code::UNAVAILABLE, "the credentials have changed; retry"))
+                }
+            }
+        };
+        let principal = caller.as_deref().and_then(|caller| principal(&frontend, caller, name));
+        let outcome = tokio::select! {
+            biased;
+            outcome = routing::on_behalf_of(principal, request.handle(frontend.clone(), call)) => outcome,
+            outcome = deleted => outcome,
+            outcome = revoked => outcome,
+        };
+        match outcome {
+            Ok(response) => {
+                trace.note_response(&frontend, &response);
+                if let Some((attribution, action_type)) = action.filter(|_| actions::is_confirmed_by(&response)) {
+                    attribution.count_action(action_type);
+                }
+                Ok(response)
+            }
+            Err(rejection) => Err(adapt(freshness.confirm(&frontend, rejection).await)),
+        }
+    }
+
+    /// Authorizes a call of an RPC that has no handler, and then rejects it.
+    async fn reject(self, request: UnhandledRequest) -> Result<()> {
+        let Self { rpc, caller, frontend, .. } = self;
+        if let Some(caller) = &caller {
+            let name = (rpc.requirement != Requirement::ClusterAdmin).then_some(request.namespace.as_str());
+            authorize(&frontend, caller, Target { name, ..Target::default() }).await?;
+        }
+        Err(match rpc.action {
+            Action::Reject(rejection) => rejection(rpc.name),
+            Action::Handle(..) => errors::unimplemented(rpc.name),
+        })
+    }
+}
+
+/// Returns an RPC's `operation` label.
+fn operation(rpc: &Rpc) -> Cow<'static, str> {
+    match rpc.action {
+        Action::Handle(..) if rpc.service == OPERATOR_SERVICE => format!("Operator{}", rpc.name).into(),
+        Action::Handle(..) => rpc.name.into(),
+        Action::Reject(_) => "Unimplemented".into(),
+    }
+}
+
+/// Returns the namespace and the operation that a call counts for.
+fn labels<Q: RpcRequest>(
+    frontend: &Frontend,
+    rpc: &Rpc,
+    request: &Q,
+) -> (Arc<prometheus::Namespace>, Cow<'static, str>) {
+    let namespace = match request.target_namespace() {
+        Some("") => request.target(frontend.tokens()).id.map(|id| prometheus::namespace(&id)),
+        Some(name) => frontend.meta().namespace(name).map(|entry| Arc::clone(&entry.metrics)),
+        None => None,
+    };
+    // A long poll has its own name, so that it does not distort the latency of plain reads.
+    let history = (request as &dyn Any).downcast_ref::<GetWorkflowExecutionHistoryRequest>();
+    let waits = history.is_some_and(|history| history.wait_new_event);
+    let operation = if waits { "PollWorkflowExecutionHistory".into() } else { operation(rpc) };
+    (namespace.unwrap_or_else(prometheus::unknown_namespace), operation)
+}
+
+/// Makes the error for a lost quorum non-retryable. The `temporal` CLI retries `UNAVAILABLE` until its deadline, and
+/// then reports only "context deadline exceeded".
+fn final_if_quorum_lost(frontend: &Frontend, rejection: Rejection) -> Rejection {
+    if frontend.metadata().lost_quorums().is_cause_of(&rejection) {
+        Rejection { code: code::FAILED_PRECONDITION, ..rejection }
+    } else {
+        rejection
+    }
+}

@@ -1,0 +1,112 @@
+//! Finds the namespaces that a request acts on, and authorizes the call in each.
+//!
+//! # Contract
+//! - A name is authorized without looking it up, so a denial does not reveal whether the namespace exists.
+//! - An id, from a task token or a request field, is authorized under the namespace's current name. The denial does not
+//!   contain that name, and is the same for an id that does not exist.
+//! - The call is then [confined](Confinement) to the authorized namespace, so a handler cannot admit it to another.
+
+use std::collections::BTreeSet;
+
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::common::v1::Principal;
+
+use super::{Frontend, Result, errors};
+use crate::auth::{Caller, Decision, TargetIds};
+
+/// The namespaces that a request acts on. The RPC table derives them; see `rpcs/targets.rs`.
+#[derive(Debug, Default)]
+pub struct Target<'a> {
+    /// The request's namespace field, which may be empty. `None` if the RPC concerns the whole cluster.
+    pub name: Option<&'a str>,
+    /// The namespace id in the request or in its task token.
+    pub id: Option<String>,
+    /// The namespaces that workflow commands name, each with the RPC that has the same effect as its command.
+    pub commands: BTreeSet<(&'a str, &'static str)>,
+    /// The ids to record for an audited call.
+    pub audit_ids: TargetIds,
+}
+
+/// The only namespace that an authorized call may be admitted to.
+#[derive(Debug)]
+pub(super) enum Confinement {
+    Name(String),
+    Id(String),
+    /// The id in [`Claims::namespace_ids`](crate::auth::Claims::namespace_ids).
+    Granted(String),
+}
+
+impl Confinement {
+    pub fn allows(&self, namespace: &record::Namespace) -> bool {
+        match self {
+            Self::Name(name) => *name == namespace.name,
+            Self::Id(id) | Self::Granted(id) => *id == namespace.id,
+        }
+    }
+}
+
+/// Authorizes a call, confines `frontend` to its namespace, and begins its audit record.
+///
+/// # Errors
+/// - `PERMISSION_DENIED`: the caller lacks a permission.
+/// - `NOT_FOUND`: the namespace id is unknown, and the caller would be allowed in any namespace.
+/// - `UNAVAILABLE` or `RESOURCE_EXHAUSTED`: the node could not confirm which namespace has the id, or could not
+///   write the audit record.
+pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Target<'_>) -> Result<()> {
+    let Target { name, id, commands, audit_ids } = target;
+    let given = name.unwrap_or_default();
+    caller.confirm().await?;
+    if !given.is_empty() || id.is_none() {
+        caller.authorize(given).await?;
+    }
+    let own = match &id {
+        Some(id) => authorize_id(frontend, caller, id, given).await?,
+        None => given.to_owned(),
+    };
+    // This applies even if cross-namespace commands are disabled, because their errors differ for unknown namespaces.
+    for (other, rpc) in commands.into_iter().filter(|(other, _)| *other != own) {
+        if let Decision::Deny(reason) = caller.decide(rpc, other).await {
+            return Err(caller.deny(other, &format!("a command targets another namespace: {reason}")).into());
+        }
+    }
+    caller.begin(&own, audit_ids).await?;
+    if name.is_some() && frontend.guard().is_enforcing() {
+        frontend.confine(match (caller.claims().and_then(|claims| claims.namespace_ids.get(&own)), id) {
+            (Some(granted), _) => Confinement::Granted(granted.clone()),
+            (None, Some(id)) if given.is_empty() => Confinement::Id(id),
+            (None, _) => Confinement::Name(given.into()),
+        });
+    }
+    Ok(())
+}
+
+/// Returns the identity that the events of a call in `namespace` record, if the namespace records any.
+pub(super) fn principal(frontend: &Frontend, caller: &Caller, namespace: Option<&str>) -> Option<Box<Principal>> {
+    let claims = caller.claims()?;
+    let is_enabled = frontend.settings_of(namespace?).protocol.principals;
+    is_enabled.then(|| Box::new(Principal { r#type: claims.method.into(), name: claims.subject.clone() }))
+}
+
+/// Authorizes the call in the namespace with this id, and returns its name. The call is already `authorized` in one
+/// namespace, unless that name is empty.
+async fn authorize_id(frontend: &Frontend, caller: &Caller, id: &str, authorized: &str) -> Result<String> {
+    let method = caller.method();
+    let look_up = || frontend.meta().namespace_by_id(id).map(|entry| entry.record.name.clone());
+    if let Some(name) = look_up()
+        && (name == authorized || caller.decide(method.name, &name).await == Decision::Allow)
+    {
+        return Ok(name);
+    }
+    // Stale metadata must not cause a denial, which clients do not retry. Known and unknown ids both wait here.
+    frontend.catch_up_unadmitted().await?;
+    let name = look_up();
+    let current = name.as_deref().unwrap_or_default();
+    if caller.decide(method.name, current).await == Decision::Allow {
+        return name.ok_or_else(|| frontend.unless_catching_up(errors::namespace_not_found(id)));
+    }
+    let reason = format!(
+        "{} needs {} access to the namespace that the task token or namespace id belongs to",
+        method.name, method.requirement
+    );
+    Err(caller.deny(current, &reason).into())
+}

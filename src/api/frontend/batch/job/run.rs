@@ -1,0 +1,214 @@
+//! A job's activity: pages through the executions and processes them with bounded concurrency.
+
+use std::future::Future;
+use std::time::Duration;
+
+use crate::frontend::batch::progress::{Progress, Target, json, payloads, read};
+use crate::frontend::batch::{request, workflow};
+use crate::frontend::{Call, Frontend, workflow_service as api};
+use bristlecone_base::memory::{Tenant, weigh};
+use bristlecone_base::rate_limit::RateLimiter;
+use bristlecone_machine::reply::{code, is_transient};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollActivityTaskQueueResponse, RecordActivityTaskHeartbeatRequest,
+};
+use bristlecone_query::Filter;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+use super::operate::{Executor, OperationError};
+use super::targets::Targets;
+
+/// How often progress is saved in a heartbeat.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of retries for one execution.
+const RETRIES_MAX: u32 = 50;
+
+/// The outcome of an activity attempt.
+#[derive(Debug)]
+pub enum AttemptOutcome {
+    /// All executions were processed.
+    Done(Box<Progress>),
+    /// The job can never succeed, and must not be retried.
+    Invalid(String),
+    /// This attempt failed, and the next one can resume the job.
+    Failed(Rejection),
+    /// Cancellation of the job was requested.
+    Canceled,
+    /// A heartbeat failed: this node no longer owns the activity, or the job has ended.
+    Lost,
+}
+
+/// Runs a job, resuming from the progress in its last heartbeat.
+pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQueueResponse) -> AttemptOutcome {
+    let Some(request) = workflow::decode_request(task.input.as_ref()) else {
+        return AttemptOutcome::Invalid("the job has no input".into());
+    };
+    let settings = frontend.settings_of(namespace);
+    let limits = &settings.core;
+    let requested = f64::from(request.max_operations_per_second);
+    let limit = f64::from(limits.batch_rps);
+    let entry = match frontend.namespace(namespace) {
+        Ok(entry) => entry,
+        Err(rejection) => return AttemptOutcome::Failed(rejection),
+    };
+    let filter = match request::filter(&request, &entry.record.search_attributes) {
+        Ok(filter) => filter,
+        Err(error) => return AttemptOutcome::Invalid(format!("invalid query: {error}")),
+    };
+    // The job is already accepted, so its memory is charged even if that exceeds the budget. The request counts twice
+    // because the activity task holds a second copy of it.
+    let held_bytes = 2 * weigh(&request) + filter.as_ref().map_or(0, Filter::bytes);
+    let _held = frontend.memory().pinned.charge(Tenant::of(&entry.record.id), held_bytes);
+    let targets =
+        Targets { visibility: frontend.visibility(), namespace_id: &entry.record.id, request: &request, filter };
+    let job_run_id = task.workflow_execution.as_ref().map_or("", |job| &job.run_id);
+    let job_frontend = frontend.for_batch_job(job_run_id);
+    let run = Run {
+        frontend,
+        namespace,
+        task,
+        targets: &targets,
+        executor: Executor { frontend: &job_frontend, namespace, job_run_id, request: &request, targets: &targets },
+        rate_limiter: rate_limiter(if requested > 0.0 { requested.min(limit) } else { limit }),
+        concurrency: usize::try_from(limits.batch_concurrency).unwrap_or(1).max(1),
+    };
+    match run.process_all().await {
+        Ok(progress) => AttemptOutcome::Done(Box::new(progress)),
+        Err(end) => end,
+    }
+}
+
+/// Returns a limiter for `per_second` operations per second, with a burst of one second's worth, rounded up.
+fn rate_limiter(per_second: f64) -> RateLimiter {
+    RateLimiter::new(per_second.clamp(0.001, 1e6), Instant::now()).with_burst(per_second.ceil() as u64)
+}
+
+struct Run<'a> {
+    frontend: &'a Frontend,
+    namespace: &'a str,
+    task: &'a PollActivityTaskQueueResponse,
+    targets: &'a Targets<'a>,
+    executor: Executor<'a>,
+    rate_limiter: RateLimiter,
+    concurrency: usize,
+}
+
+impl Run<'_> {
+    async fn process_all(&self) -> Result<Progress, AttemptOutcome> {
+        let known: Option<Progress> = read(self.task.heartbeat_details.as_ref());
+        let mut progress = match known {
+            // An attempt that ended during the initial count saved only empty progress.
+            Some(progress) if progress != Progress::default() => progress,
+            _ => self.with_heartbeats(&Progress::default(), self.targets.begin()).await?.map_err(search_failed)?,
+        };
+        self.heartbeat(&progress).await?;
+        loop {
+            if progress.pending.is_empty() {
+                if progress.is_last {
+                    return Ok(progress);
+                }
+                progress =
+                    self.with_heartbeats(&progress, self.targets.next_page(&progress)).await?.map_err(search_failed)?;
+                self.heartbeat(&progress).await?;
+            }
+            self.process_page(&mut progress).await?;
+        }
+    }
+
+    /// Processes the pending executions of the current page, with periodic heartbeats.
+    async fn process_page(&self, progress: &mut Progress) -> Result<(), AttemptOutcome> {
+        let mut left = progress.pending.clone().into_iter();
+        let mut in_flight: FuturesUnordered<_> =
+            left.by_ref().take(self.concurrency).map(|it| self.process_target(it)).collect();
+        let mut ticks = interval(HEARTBEAT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks.reset();
+        loop {
+            tokio::select! {
+                done = in_flight.next() => match done {
+                    Some((target, succeeded)) => {
+                        progress.done(&target, succeeded);
+                        in_flight.extend(left.next().map(|it| self.process_target(it)));
+                    }
+                    None => return Ok(()),
+                },
+                _ = ticks.tick() => self.heartbeat(progress).await?,
+            }
+        }
+    }
+
+    /// Processes one execution, with retries. Returns the execution and whether the operation succeeded.
+    async fn process_target(&self, target: Target) -> (Target, bool) {
+        let mut attempt = 0;
+        let reason = loop {
+            self.rate_limiter.acquire().await;
+            // A held cluster rejects the operation, which must not use up its retries.
+            drop(self.frontend.metadata().watch().wait_for(|view| !view.is_held()).await);
+            let rejection = match self.executor.operate(&target).await {
+                Ok(()) => return (target, true),
+                Err(OperationError::Permanent(reason)) => break reason,
+                Err(OperationError::Retryable(rejection)) if attempt == RETRIES_MAX => break rejection.message,
+                Err(OperationError::Retryable(rejection)) => rejection,
+            };
+            let (workflow_id, reason) = (&target.workflow_id, &rejection.message);
+            tracing::debug!(workflow_id, attempt, reason, "batch operation failed; will retry");
+            attempt += 1;
+            // Back off during an election or overload.
+            if is_transient(&rejection) {
+                sleep(HEARTBEAT_INTERVAL.min(Duration::from_millis(20) * attempt)).await;
+            }
+        };
+        tracing::info!(workflow_id = target.workflow_id, reason, "batch operation failed");
+        (target, false)
+    }
+
+    /// Awaits a search while sending heartbeats, because the search may take longer than the heartbeat timeout.
+    async fn with_heartbeats<T>(
+        &self,
+        progress: &Progress,
+        search: impl Future<Output = T>,
+    ) -> Result<T, AttemptOutcome> {
+        tokio::pin!(search);
+        loop {
+            match timeout(HEARTBEAT_INTERVAL, &mut search).await {
+                Ok(found) => return Ok(found),
+                Err(_) => self.heartbeat(progress).await?,
+            }
+        }
+    }
+
+    /// Saves progress in a heartbeat. Fails if the job was canceled or the heartbeat cannot be recorded.
+    async fn heartbeat(&self, progress: &Progress) -> Result<(), AttemptOutcome> {
+        const HEARTBEAT_RETRY_TIME: Duration = Duration::from_secs(8);
+        let begun = Instant::now();
+        loop {
+            let heartbeat = RecordActivityTaskHeartbeatRequest {
+                namespace: self.namespace.to_owned(),
+                task_token: self.task.task_token.clone(),
+                details: Some(payloads(json(progress))),
+                identity: super::worker::IDENTITY.into(),
+                ..RecordActivityTaskHeartbeatRequest::default()
+            };
+            match api::record_activity_task_heartbeat::handle(self.frontend.clone(), Call::internal(), heartbeat).await
+            {
+                Ok(response) if response.cancel_requested => return Err(AttemptOutcome::Canceled),
+                Ok(_) => return Ok(()),
+                Err(rejection) if !is_transient(&rejection) || begun.elapsed() > HEARTBEAT_RETRY_TIME => {
+                    return Err(AttemptOutcome::Lost);
+                }
+                Err(_) => sleep(Duration::from_millis(100)).await,
+            }
+        }
+    }
+}
+
+/// Classifies a failed search. An invalid query is permanent, and anything else can be retried.
+fn search_failed(rejection: Rejection) -> AttemptOutcome {
+    if rejection.code == code::INVALID_ARGUMENT {
+        AttemptOutcome::Invalid(rejection.message)
+    } else {
+        AttemptOutcome::Failed(rejection)
+    }
+}

@@ -1,0 +1,113 @@
+//! Asks brokers about the pollers and backlogs of a version's task queues.
+
+use bristlecone_engine::metadata::deployments::VersionEntry;
+use bristlecone_machine::versioning::version_string;
+use bristlecone_proto::node::deployment_change::{Kind, QueueCheck};
+use bristlecone_proto::node::{DeploymentChange, QueueDescription, QueueKey, TaskKind};
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
+use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use tokio::time::Instant;
+
+use crate::frontend::{Frontend, Result};
+
+/// Maximum number of queues that one call describes at the same time.
+const CONCURRENT_DESCRIBES: usize = 16;
+
+impl Frontend {
+    /// Returns a version's share of each of `queues`, in the same order.
+    pub(in crate::frontend) fn describe_version_queues<'a>(
+        &'a self,
+        namespace_id: &'a str,
+        version: &'a WorkerDeploymentVersion,
+        queues: Vec<VersionTaskQueueInfo>,
+        deadline: Instant,
+    ) -> BoxStream<'a, Result<QueueDescription>> {
+        let describe = move |queue: VersionTaskQueueInfo| async move {
+            let queue = QueueKey { namespace_id: namespace_id.to_owned(), name: queue.name, kind: queue.r#type };
+            self.dispatcher().describe_queue_version(queue, &version_string(version), deadline).await
+        };
+        stream::iter(queues).map(describe).buffered(CONCURRENT_DESCRIBES).boxed()
+    }
+
+    /// Returns the version that a change would delete, provided that it has no pollers: the one that it names, or the
+    /// oldest unused version of a full deployment.
+    pub(super) async fn version_to_delete(
+        &self,
+        change: &DeploymentChange,
+        deadline: Instant,
+    ) -> Result<Option<String>> {
+        let (view, namespace_id) = (self.meta(), &change.namespace_id);
+        let Some(deployment) = view.deployment(namespace_id, &change.deployment_name) else { return Ok(None) };
+        let named = deployment.version(&change.build_id);
+        if let (Some(Kind::DeleteVersion(_)), Some(version)) = (&change.kind, named) {
+            let has_pollers = self.has_pollers(namespace_id, version, deadline).await?;
+            return Ok((!has_pollers).then(|| change.build_id.clone()));
+        }
+        let may_add = match &change.kind {
+            Some(Kind::RegisterQueue(_) | Kind::CreateVersion(_)) => true,
+            Some(Kind::SetCurrent(route) | Kind::SetRamping(route)) => route.allow_no_pollers,
+            _ => false,
+        };
+        let is_full = change.limits.is_some_and(|limits| deployment.versions().len() as u64 >= limits.versions_max);
+        if !may_add || named.is_some() || change.build_id.is_empty() || !is_full {
+            return Ok(None);
+        }
+        let mut unused: Vec<&VersionEntry> = deployment.versions().filter(|version| version.is_unused()).collect();
+        unused.sort_by_key(|version| version.created());
+        // An unreachable broker must not block a rollout while another version can be deleted.
+        let mut outcome = Ok(None);
+        for version in unused {
+            match self.has_pollers(namespace_id, version, deadline).await {
+                Ok(false) => return Ok(Some(version.version.build_id.clone())),
+                Ok(true) => {}
+                Err(rejection) => outcome = Err(rejection),
+            }
+        }
+        outcome
+    }
+
+    /// Looks for task queues that the target of a routing change lacks, and in which the current version has a backlog
+    /// or receives tasks. A queue that has moved to another deployment does not count.
+    pub(super) async fn check_missing_queues(
+        &self,
+        namespace_id: &str,
+        target: &WorkerDeploymentVersion,
+        deadline: Instant,
+    ) -> Result<QueueCheck> {
+        let view = self.meta();
+        let routing = view.deployment(namespace_id, &target.deployment_name).and_then(|it| it.record.routing.as_ref());
+        let current = routing.and_then(|routing| routing.current_deployment_version.as_ref());
+        let Some(current) = current.and_then(|current| view.deployment_version(namespace_id, current)) else {
+            return Ok(QueueCheck::default());
+        };
+        let is_missing = |queue: &&VersionTaskQueueInfo| {
+            let routing = view.queue_routing(namespace_id, kind_of(queue), &queue.name);
+            routing.is_some_and(|routing| routing.current.as_ref() == Some(&current.version))
+                && !view.version_has_queue(namespace_id, target, kind_of(queue), &queue.name)
+        };
+        let missing = current.info.task_queue_infos.iter().filter(is_missing).cloned().collect();
+        let mut described = self.describe_version_queues(namespace_id, &current.version, missing, deadline);
+        let mut check = QueueCheck { current_build_id: current.version.build_id.clone(), misses_active_queues: false };
+        while let Some(queue) = described.try_next().await? {
+            let stats = queue.stats.unwrap_or_default();
+            check.misses_active_queues |= stats.approximate_backlog_count > 0 || stats.tasks_add_rate > 0.0;
+        }
+        Ok(check)
+    }
+
+    async fn has_pollers(&self, namespace_id: &str, entry: &VersionEntry, deadline: Instant) -> Result<bool> {
+        let queues = entry.info.task_queue_infos.clone();
+        let mut described = self.describe_version_queues(namespace_id, &entry.version, queues, deadline);
+        while let Some(queue) = described.try_next().await? {
+            if !queue.pollers.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn kind_of(queue: &VersionTaskQueueInfo) -> TaskKind {
+    TaskKind::try_from(queue.r#type).unwrap_or_default()
+}

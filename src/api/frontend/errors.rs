@@ -1,0 +1,139 @@
+//! Rejections that originate in the frontend. Most messages match Temporal's.
+
+use bristlecone_engine::routing;
+pub(crate) use bristlecone_engine::routing::deadline_exceeded;
+pub use bristlecone_machine::reply::namespace_not_found;
+use bristlecone_machine::reply::{code, failed_precondition, invalid_argument, plain, with_detail};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ResourceExhaustedCause, ResourceExhaustedScope};
+use bristlecone_proto::temporal::api::errordetails::v1::{
+    NamespaceAlreadyExistsFailure, NamespaceInvalidStateFailure, ResourceExhaustedFailure,
+};
+use bristlecone_query::FilterError;
+
+pub fn namespace_not_set() -> Rejection {
+    invalid_argument("Namespace not set on request.")
+}
+
+/// The variant of [`namespace_not_set`] that the operator service returns.
+pub fn namespace_missing() -> Rejection {
+    invalid_argument("Namespace is not set on request.")
+}
+
+pub fn namespace_already_exists(name: &str) -> Rejection {
+    let message = format!("Namespace {name:?} already exists");
+    with_detail(code::ALREADY_EXISTS, message, &NamespaceAlreadyExistsFailure {})
+}
+
+pub fn namespace_in_wrong_state(namespace: &record::Namespace, allowed: &[NamespaceState]) -> Rejection {
+    let names: Vec<String> = allowed.iter().map(|state| format!("{state:?}")).collect();
+    let message = format!("Namespace has invalid state: {:?}. Must be {}.", namespace.state(), names.join(" or "));
+    let detail = NamespaceInvalidStateFailure {
+        namespace: namespace.name.clone(),
+        state: namespace.state,
+        allowed_states: allowed.iter().map(|state| (*state).into()).collect(),
+    };
+    with_detail(code::FAILED_PRECONDITION, message, &detail)
+}
+
+/// The node has just started and its metadata may be incomplete.
+pub fn starting() -> Rejection {
+    plain(code::UNAVAILABLE, "this node has just started and is still catching up; retry, or use another node")
+}
+
+/// The node is shutting down, and the caller should retry on another.
+pub fn stopping() -> Rejection {
+    plain(code::UNAVAILABLE, "this node is shutting down")
+}
+
+/// The node rejects all client calls for the given reason.
+pub fn fenced(reason: String) -> Rejection {
+    plain(code::UNAVAILABLE, reason)
+}
+
+/// The node is shedding new workflows for the given reason.
+pub fn overloaded(reason: &str) -> Rejection {
+    routing::overloaded(&format!("not accepting new workflows: {reason}"))
+}
+
+pub fn namespace_rate_exceeded() -> Rejection {
+    rate_exceeded(ResourceExhaustedScope::Namespace, "namespace rate limit exceeded")
+}
+
+pub fn service_rate_exceeded() -> Rejection {
+    rate_exceeded(ResourceExhaustedScope::System, "service rate limit exceeded")
+}
+
+pub fn deployment_read_rate_exceeded(namespace: &str) -> Rejection {
+    let message = format!("Worker Deployment Read API rate limit exceeded for namespace {namespace:?}");
+    rate_exceeded(ResourceExhaustedScope::Unspecified, &message)
+}
+
+fn rate_exceeded(scope: ResourceExhaustedScope, message: &str) -> Rejection {
+    let detail = ResourceExhaustedFailure { cause: ResourceExhaustedCause::RpsLimit.into(), scope: scope.into() };
+    with_detail(code::RESOURCE_EXHAUSTED, message, &detail)
+}
+
+pub fn too_many_batches() -> Rejection {
+    concurrency_limit_reached("Max concurrent batch operations is reached")
+}
+
+pub fn too_many_long_polls() -> Rejection {
+    concurrency_limit_reached("namespace concurrent poller limit exceeded")
+}
+
+pub fn too_many_archive_reads() -> Rejection {
+    concurrency_limit_reached("the namespace has too many concurrent reads of its archive; retry with backoff")
+}
+
+fn concurrency_limit_reached(message: &str) -> Rejection {
+    let detail = ResourceExhaustedFailure {
+        cause: ResourceExhaustedCause::ConcurrentLimit.into(),
+        scope: ResourceExhaustedScope::Namespace.into(),
+    };
+    with_detail(code::RESOURCE_EXHAUSTED, message, &detail)
+}
+
+pub fn bad_task_token() -> Rejection {
+    invalid_argument("Error deserializing task token.")
+}
+
+pub fn bad_history_token() -> Rejection {
+    invalid_argument("Invalid NextPageToken.")
+}
+
+pub fn bad_list_token() -> Rejection {
+    invalid_argument("unable to deserialize page token")
+}
+
+pub fn no_deadline() -> Rejection {
+    invalid_argument("Context timeout is not set.")
+}
+
+pub fn deadline_too_short() -> Rejection {
+    failed_precondition("Context timeout is too short.")
+}
+
+pub fn bad_query(error: &FilterError) -> Rejection {
+    // Errors quote the query, and a status travels in HTTP/2 trailers, which clients limit to 8 KiB.
+    const CHARS_MAX: usize = 500;
+    let reason = if matches!(error, FilterError::TooLarge { .. }) { "too_large" } else { "invalid" };
+    metrics::counter!("visibility_queries_rejected", "reason" => reason).increment(1);
+    invalid_argument(format!("invalid query: {error}").chars().take(CHARS_MAX).collect::<String>())
+}
+
+/// Returns `INTERNAL` for a metadata reply that lacks the record that the call changed.
+pub fn incomplete_metadata_reply() -> Rejection {
+    plain(code::INTERNAL, "the metadata reply lacks the changed record")
+}
+
+/// Returns `INTERNAL` for a handler that resolved a namespace other than the authorized one.
+pub fn wrong_namespace() -> Rejection {
+    plain(code::INTERNAL, "the call was not authorized in the namespace that it acts on")
+}
+
+/// The RPC is not implemented by this server.
+pub fn unimplemented(rpc: &str) -> Rejection {
+    plain(code::UNIMPLEMENTED, format!("method {rpc} not implemented"))
+}

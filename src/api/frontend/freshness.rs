@@ -1,0 +1,160 @@
+//! Prevents stale metadata from causing a non-retryable error.
+//!
+//! # Contract
+//! Each node reads namespaces from its own replica of the meta group, which may lag. RPCs that return or change
+//! metadata, or parse a query with it, pass a read barrier first. All others use the local copy, and pass the barrier
+//! only before reporting that a namespace is missing or in the wrong state. A rejection that cannot be confirmed, or
+//! that turns out to be outdated, becomes `UNAVAILABLE`, which clients retry.
+//!
+//! A barrier is a round trip to a quorum, so a call must be admitted before it starts one. Some calls are not covered
+//! by any rate limit, such as those for unknown namespaces. These calls share barriers through [`PacedBarriers`], and
+//! their memory is charged as if they all belonged to one tenant.
+
+use std::time::Duration;
+
+use bristlecone_base::memory::{self, Priority};
+use bristlecone_machine::reply::{self, code};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::errordetails::v1::{NamespaceInvalidStateFailure, NamespaceNotFoundFailure};
+use bristlecone_storage::planted;
+use parking_lot::Mutex;
+use prost::{Message, Name};
+use tokio::time::Instant;
+
+use super::rpcs::MetadataAccess;
+use super::{Frontend, Result};
+
+/// Time between two rounds of [`PacedBarriers`].
+const BARRIER_PAUSE: Duration = Duration::from_millis(20);
+/// The memory tenant of all calls that wait for a round of [`PacedBarriers`]. No namespace has this id.
+const UNADMITTED: &str = "unadmitted";
+
+/// A call's knowledge of how current this node's metadata is.
+pub(super) enum Freshness {
+    /// The metadata includes every change that was acknowledged before the call.
+    Current,
+    /// The barrier failed.
+    Unconfirmed(Rejection),
+    /// No barrier was attempted.
+    Unchecked,
+}
+
+/// Batches calls into rounds that share a barrier, so that more calls do not put more load on the meta group.
+#[derive(Debug, Default)]
+pub(super) struct PacedBarriers {
+    latest_round: Mutex<Option<Instant>>,
+}
+
+impl Freshness {
+    /// Passes the read barrier if the RPC needs it up front. `namespace` is `None` for an RPC that has none.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the barrier fails and the RPC changes metadata. `RESOURCE_EXHAUSTED` if the call is not
+    /// admitted.
+    pub async fn before(access: MetadataAccess, frontend: &Frontend, namespace: Option<&str>) -> Result<Self> {
+        if planted!(StaleMetadataFinal) {
+            return Ok(Self::Current);
+        }
+        if access == MetadataAccess::Cached {
+            return Ok(Self::Unchecked);
+        }
+        match namespace.map(|name| frontend.find_namespace(name)) {
+            None => {}
+            Some(Ok(namespace)) if !namespace.is_deleted() => frontend.admit_to(&namespace)?,
+            Some(_) => frontend.paced_barriers().next_round().await?,
+        }
+        match frontend.metadata().catch_up().await {
+            Ok(()) => Ok(Self::Current),
+            Err(unavailable) if access == MetadataAccess::Write => Err(unavailable),
+            Err(unavailable) => Ok(Self::Unconfirmed(unavailable)),
+        }
+    }
+
+    /// Returns the handler's rejection, or `UNAVAILABLE` if stale metadata may have caused it.
+    pub async fn confirm(self, frontend: &Frontend, rejection: Rejection) -> Rejection {
+        let may_be_stale =
+            matches!(rejection.code, code::NOT_FOUND | code::INVALID_ARGUMENT | code::FAILED_PRECONDITION);
+        match self {
+            Self::Unconfirmed(unavailable) if may_be_stale => unavailable,
+            Self::Unchecked if may_be_stale => confirm_namespace(frontend, rejection).await,
+            Self::Current | Self::Unconfirmed(_) | Self::Unchecked => rejection,
+        }
+    }
+}
+
+impl Frontend {
+    /// Passes the read barrier for a call that no rate limit covers.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the barrier fails. `RESOURCE_EXHAUSTED` if too many such calls are waiting.
+    pub(super) async fn catch_up_unadmitted(&self) -> Result<()> {
+        self.paced_barriers().next_round().await?;
+        self.metadata().catch_up().await
+    }
+}
+
+impl PacedBarriers {
+    /// Waits until the caller may start a barrier. Returns immediately unless there was a recent round.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if the waiting calls have used up their memory share.
+    async fn next_round(&self) -> Result<()> {
+        memory::assign(UNADMITTED, Some(Priority::Waiter))?;
+        let now = Instant::now();
+        let round = {
+            let mut latest = self.latest_round.lock();
+            let next = latest.map_or(now, |latest| if latest > now { latest } else { now.max(latest + BARRIER_PAUSE) });
+            *latest.insert(next)
+        };
+        if round > now {
+            tokio::time::sleep_until(round).await;
+        }
+        Ok(())
+    }
+}
+
+/// Rechecks a rejection about a namespace against current metadata.
+async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejection {
+    let missing = detail::<NamespaceNotFoundFailure>(&rejection).map(|detail| (detail.namespace, None));
+    let wrong_state =
+        || detail::<NamespaceInvalidStateFailure>(&rejection).map(|detail| (detail.namespace, Some(detail.state)));
+    let Some((name, reported_state)) = missing.or_else(wrong_state) else { return rejection };
+    if let Err(unconfirmed) = frontend.catch_up_unadmitted().await {
+        return unconfirmed;
+    }
+    let view = frontend.meta();
+    let state = view.namespace(&name).or_else(|| view.namespace_by_id(&name)).map(|entry| entry.record.state);
+    let still_holds = match reported_state {
+        // Shards report a deleted namespace as missing.
+        None => state.is_none_or(|state| state == i32::from(NamespaceState::Deleted)),
+        Some(reported) => state == Some(reported),
+    };
+    if still_holds {
+        return rejection;
+    }
+    reply::plain(code::UNAVAILABLE, format!("namespace {name} has just changed; retry"))
+}
+
+/// Decodes a rejection's detail, if it is an `M`.
+pub(super) fn detail<M: Message + Name + Default>(rejection: &Rejection) -> Option<M> {
+    let detail = rejection.detail.as_ref().filter(|detail| detail.type_url.ends_with(M::NAME))?;
+    M::decode(detail.value.as_slice()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_that_arrive_between_two_rounds_share_the_next() {
+        let (barriers, begun) = (PacedBarriers::default(), Instant::now());
+        let call = async |arrival_ms| {
+            tokio::time::sleep(Duration::from_millis(arrival_ms)).await;
+            barriers.next_round().await.expect("no memory is charged");
+            begun.elapsed().as_millis()
+        };
+        let rounds = futures::future::join_all([0, 1, 2, 19, 21, 30, 100].map(call)).await;
+        assert_eq!(rounds, [0, 20, 20, 20, 40, 40, 100]);
+    }
+}

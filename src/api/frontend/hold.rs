@@ -1,0 +1,46 @@
+//! Decides which calls a held cluster accepts.
+//!
+//! # Contract
+//! A held cluster serves reads and rejects the work of applications; [`HoldKind`] says what else it accepts. Polls wait
+//! as usual, and get no tasks but queries. This check only spares the shards, which have the last word
+//! (`shard/actor/hold.rs`).
+
+use std::time::Duration;
+
+use bristlecone_engine::metadata::hold::HoldKind;
+use bristlecone_machine::reply::code;
+use bristlecone_proto::entity::Rejection;
+use tokio::time::{Instant, timeout};
+
+use super::rpcs::{Rpc, WhileHeld};
+use super::{Call, Frontend, Result};
+use crate::auth::Requirement;
+
+/// How long a worker's result or heartbeat waits for the hold to end. A worker whose call is waiting reports right
+/// after the resume, before its activity times out, whereas a worker that backs off would be too late.
+const WORKER_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Returns whether a call of `rpc` must pass [`check`].
+pub(super) fn applies(frontend: &Frontend, rpc: &Rpc) -> bool {
+    rpc.requirement == Requirement::NamespaceWrite && rpc.while_held != WhileHeld::Accepted && frontend.meta().is_held()
+}
+
+/// Confirms that the cluster is still held, and then rejects the call.
+///
+/// # Errors
+/// `UNAVAILABLE`, which SDKs retry. The `temporal` CLI gets `FAILED_PRECONDITION`, so that it shows the message.
+pub(super) async fn check(frontend: &Frontend, while_held: WhileHeld, call: &Call, is_cli: bool) -> Result<()> {
+    if while_held == WhileHeld::Waits && frontend.meta().hold() == Some(HoldKind::Operator) {
+        return Ok(());
+    }
+    frontend.metadata().catch_up().await?;
+    if !is_cli && while_held == WhileHeld::Waits {
+        let left = call.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let wait = left.map_or(WORKER_WAIT_MAX, |left| WORKER_WAIT_MAX.min(left / 2));
+        let mut view = frontend.metadata().watch();
+        drop(timeout(wait, view.wait_for(|view| !view.is_held())).await);
+    }
+    let Some(hold) = frontend.meta().hold() else { return Ok(()) };
+    let code = if is_cli { code::FAILED_PRECONDITION } else { code::UNAVAILABLE };
+    Err(Rejection { code, ..hold.rejection() })
+}

@@ -1,0 +1,260 @@
+//! Resolves the namespace of a request, admits the call to it, and describes namespaces to clients.
+
+use std::sync::Arc;
+
+use bristlecone_base::config::Settings;
+use bristlecone_engine::metadata::{NamespaceEntry, SYSTEM_NAMESPACE};
+use bristlecone_machine::time::duration_nanos;
+use bristlecone_machine::{Limits, reply, validate};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::{EntityId, Rejection};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ReplicationState};
+use bristlecone_proto::temporal::api::namespace::v1::{
+    BadBinaries, BadBinaryInfo, NamespaceConfig, NamespaceInfo, namespace_info,
+};
+use bristlecone_proto::temporal::api::replication::v1::{ClusterReplicationConfig, NamespaceReplicationConfig};
+use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceResponse;
+use prost_types::Duration;
+
+use super::{Frontend, Result, errors, search_attributes};
+
+/// The cluster name that the API reports. It is the default name of a standalone Temporal server.
+pub const CLUSTER_NAME: &str = "active";
+/// States in which new workflows may be started.
+const OPEN: [NamespaceState; 1] = [NamespaceState::Registered];
+/// States in which all other operations are allowed.
+const USABLE: [NamespaceState; 2] = [NamespaceState::Registered, NamespaceState::Deprecated];
+
+impl Frontend {
+    /// Resolves a registered or deprecated namespace and admits the call to it.
+    pub(crate) fn namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
+        self.admitted(in_state(self.find_namespace(name)?, &USABLE)?)
+    }
+
+    /// Resolves a namespace that accepts new workflows and admits the call to it. Fails if the node is shedding load.
+    pub(super) fn namespace_for_start(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
+        let namespace = self.admitted(in_state(self.find_namespace(name)?, &OPEN)?)?;
+        self.check_load().map(|()| namespace)
+    }
+
+    /// Fails if the node is currently shedding new work.
+    pub(super) fn check_load(&self) -> Result<()> {
+        let health = self.health();
+        if !health.rejects_starts() {
+            return Ok(());
+        }
+        self.refund();
+        Err(errors::overloaded(&health.shedding()))
+    }
+
+    /// Like [`Frontend::namespace`], but returns `None` for an empty name, which the operator service reports later.
+    pub(super) fn optional_namespace(&self, name: &str) -> Result<Option<Arc<NamespaceEntry>>> {
+        if name.is_empty() { Ok(None) } else { self.namespace(name).map(Some) }
+    }
+
+    /// Resolves a namespace in any state and admits the call to it.
+    pub(super) fn any_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
+        self.admitted(self.find_namespace(name)?)
+    }
+
+    /// Like [`Frontend::any_namespace`], but does not count the call against the namespace's limits.
+    pub(super) fn find_namespace(&self, name: &str) -> Result<Arc<NamespaceEntry>> {
+        check_name(name, &self.settings().core)?;
+        self.meta().namespace(name).cloned().ok_or_else(|| self.unknown_namespace(name))
+    }
+
+    /// Resolves a namespace by id, in any state, and admits the call to it.
+    pub(super) fn namespace_by_id(&self, id: &str) -> Result<Arc<NamespaceEntry>> {
+        self.admitted(self.find_namespace_by_id(id)?)
+    }
+
+    fn admitted(&self, namespace: Arc<NamespaceEntry>) -> Result<Arc<NamespaceEntry>> {
+        self.admit_to(&namespace).map(|()| namespace)
+    }
+
+    fn find_namespace_by_id(&self, id: &str) -> Result<Arc<NamespaceEntry>> {
+        let meta = self.meta();
+        meta.namespace_by_id(id).cloned().ok_or_else(|| self.unknown_namespace(id))
+    }
+
+    fn unknown_namespace(&self, name: &str) -> Rejection {
+        self.unless_catching_up(errors::namespace_not_found(name))
+    }
+
+    /// Returns `not_found`, or a retryable error if this node has just started and its metadata may be incomplete.
+    pub(super) fn unless_catching_up(&self, not_found: Rejection) -> Rejection {
+        if self.health().is_caught_up() { not_found } else { errors::starting() }
+    }
+
+    /// Resolves the namespace of a task token and admits the call to it. `name`, if not empty, must be that namespace.
+    pub(super) fn token_namespace(&self, namespace_id: &str, name: &str) -> Result<Arc<NamespaceEntry>> {
+        if namespace_id.is_empty() {
+            return Err(errors::namespace_not_set());
+        }
+        let of_token = self.find_namespace_by_id(namespace_id)?;
+        if !name.is_empty() && name != of_token.record.name {
+            return Err(reply::invalid_argument("Operation requested with a token from a different namespace."));
+        }
+        self.admitted(in_state(of_token, &USABLE)?)
+    }
+
+    /// Builds a namespace's description. Workers enable features based on it.
+    pub(super) fn describe_namespace(&self, namespace: &record::Namespace) -> DescribeNamespaceResponse {
+        DescribeNamespaceResponse {
+            namespace_info: Some(info(namespace, &self.settings_of(&namespace.name))),
+            config: Some(config(namespace)),
+            replication_config: Some(replication()),
+            is_global_namespace: namespace.is_global,
+            ..DescribeNamespaceResponse::default()
+        }
+    }
+}
+
+/// Returns the entity id of a workflow.
+pub fn entity_id(namespace: &record::Namespace, workflow_id: &str) -> EntityId {
+    EntityId::new(&namespace.id, &namespace.name, EntityKind::Workflow, workflow_id)
+}
+
+/// Checks that a namespace name is set and within the length limit.
+pub(super) fn check_name(name: &str, limits: &Limits) -> Result<()> {
+    if name.is_empty() {
+        return Err(errors::namespace_not_set());
+    }
+    if name.len() > limits.id_bytes_max {
+        return Err(reply::invalid_argument("Namespace length exceeds limit."));
+    }
+    Ok(())
+}
+
+/// Rejects the deletion of the system namespace, and of one that the operator has protected.
+pub(super) fn check_deletable(name: &str, settings: &Settings) -> Result<()> {
+    if name == SYSTEM_NAMESPACE {
+        return Err(reply::failed_precondition("unable to delete system namespace"));
+    }
+    if settings.frontend.protected_namespaces.iter().any(|protected| protected == name) {
+        return Err(reply::failed_precondition(format!("namespace {name} is protected from deletion")));
+    }
+    Ok(())
+}
+
+/// Validates a retention period against the configured minimum, and caps it at 100 years.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if it is missing or too short.
+pub fn check_retention(retention: Option<Duration>, settings: &Settings) -> Result<Duration> {
+    let retention = validate::duration(retention.as_ref()).ok().flatten();
+    retention
+        .filter(|retention| duration_nanos(Some(retention)) / 1_000_000 >= settings.frontend.retention_ms_min)
+        .ok_or_else(|| reply::invalid_argument("A valid retention period is not set on request."))
+}
+
+/// Rejects any cluster other than this one, because namespaces are not replicated. Both arguments may be empty.
+pub(super) fn check_clusters(active: &str, clusters: &[ClusterReplicationConfig]) -> Result<()> {
+    let names = clusters.iter().map(|cluster| cluster.cluster_name.as_str());
+    let elsewhere =
+        Some(active).filter(|active| !active.is_empty()).into_iter().chain(names).find(|name| *name != CLUSTER_NAME);
+    match elsewhere {
+        Some(name) => Err(reply::invalid_argument(format!("Invalid cluster name: {name}"))),
+        None if clusters.len() > 1 => Err(reply::invalid_argument("Invalid local namespace clusters")),
+        None => Ok(()),
+    }
+}
+
+/// Returns the namespace if it is in one of the `allowed` states, and a rejection otherwise.
+pub(super) fn in_state(namespace: Arc<NamespaceEntry>, allowed: &[NamespaceState]) -> Result<Arc<NamespaceEntry>> {
+    if allowed.contains(&namespace.record.state()) {
+        Ok(namespace)
+    } else {
+        Err(errors::namespace_in_wrong_state(&namespace.record, allowed))
+    }
+}
+
+fn info(namespace: &record::Namespace, settings: &Settings) -> NamespaceInfo {
+    let (limits, frontend) = (&settings.core, &settings.frontend);
+    let bytes = |limit: usize| i64::try_from(limit).unwrap_or(i64::MAX);
+    NamespaceInfo {
+        name: namespace.name.clone(),
+        state: namespace.state,
+        description: namespace.description.clone(),
+        owner_email: namespace.owner_email.clone(),
+        data: namespace.data.clone(),
+        id: namespace.id.clone(),
+        capabilities: Some(namespace_info::Capabilities {
+            eager_workflow_start: frontend.eager_start,
+            sync_update: frontend.updates,
+            async_update: frontend.async_updates,
+            workflow_update_callbacks: frontend.updates,
+            worker_heartbeats: frontend.worker_heartbeats,
+            reported_problems_search_attribute: limits.problems_reported_from > 0,
+            poller_autoscaling: true,
+            poller_autoscaling_auto_enroll: settings.protocol.poller_autoscaling,
+            worker_commands: settings.protocol.worker_commands,
+            workflow_task_completion_pagination: settings.protocol.completion_pages,
+            standalone_activity_batch_operations: frontend.standalone_activities && settings.protocol.activity_batches,
+            workflow_pause: limits.pause_enabled,
+            standalone_activities: frontend.standalone_activities,
+            standalone_activity_start_delay: true,
+            standalone_activity_operator_commands: true,
+            standalone_nexus_operation: frontend.standalone_operations,
+            worker_poll_complete_on_shutdown: frontend.polls_end_at_shutdown,
+        }),
+        limits: Some(namespace_info::Limits {
+            blob_size_limit_error: bytes(limits.blob_bytes_max),
+            memo_size_limit_error: bytes(limits.memo_bytes_max),
+            workflow_task_completion_size_limit_error: bytes(limits.completion_pages_bytes_max),
+        }),
+        supports_schedules: frontend.schedules,
+    }
+}
+
+/// Converts a namespace's stored configuration to its form in the API.
+pub(super) fn config(namespace: &record::Namespace) -> NamespaceConfig {
+    let bad_binaries = namespace.bad_binaries.iter().map(|(checksum, binary)| {
+        let info = BadBinaryInfo {
+            reason: binary.reason.clone(),
+            operator: binary.operator.clone(),
+            create_time: binary.created,
+        };
+        (checksum.clone(), info)
+    });
+    NamespaceConfig {
+        workflow_execution_retention_ttl: namespace.retention,
+        bad_binaries: Some(BadBinaries { binaries: bad_binaries.collect() }),
+        history_archival_state: namespace.history_archival_state,
+        history_archival_uri: namespace.history_archival_uri.clone(),
+        visibility_archival_state: namespace.visibility_archival_state,
+        visibility_archival_uri: namespace.visibility_archival_uri.clone(),
+        custom_search_attribute_aliases: search_attributes::by_field(&namespace.search_attributes),
+    }
+}
+
+fn replication() -> NamespaceReplicationConfig {
+    NamespaceReplicationConfig {
+        active_cluster_name: CLUSTER_NAME.to_owned(),
+        clusters: vec![ClusterReplicationConfig {
+            cluster_name: CLUSTER_NAME.to_owned(),
+            ..ClusterReplicationConfig::default()
+        }],
+        state: ReplicationState::Normal.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_other_clusters() {
+        let check = |active: &str, clusters: &[&str]| {
+            let named =
+                |name: &&str| ClusterReplicationConfig { cluster_name: (*name).to_owned(), ..Default::default() };
+            let clusters: Vec<_> = clusters.iter().map(named).collect();
+            check_clusters(active, &clusters).map_err(|rejection| rejection.message)
+        };
+        assert_eq!((check("", &[]), check("active", &["active"])), (Ok(()), Ok(())));
+        assert_eq!(check("there", &["active"]), Err("Invalid cluster name: there".to_owned()));
+        assert_eq!(check("", &["active", "there"]), Err("Invalid cluster name: there".to_owned()));
+        assert_eq!(check("", &["active", "active"]), Err("Invalid local namespace clusters".to_owned()));
+    }
+}

@@ -1,0 +1,213 @@
+//! The [`Target`] of each RPC whose request says more about what it acts on than a namespace name.
+//!
+//! The `target` column of the RPC table names one of these functions, which adds to the request's namespace field.
+
+use bristlecone_base::token::Tokens;
+use bristlecone_proto::entity::{ActivityTaskToken, NexusTaskToken, QueryTaskToken, WorkflowTaskToken};
+use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::enums::v1::{WorkflowIdConflictPolicy, WorkflowIdReusePolicy};
+use bristlecone_proto::temporal::api::nexus::v1::EndpointSpec;
+use bristlecone_proto::temporal::api::nexus::v1::endpoint_target::Variant;
+use bristlecone_proto::temporal::api::operatorservice::v1::{
+    AddSearchAttributesRequest, CreateNexusEndpointRequest, DeleteNamespaceRequest, RemoveSearchAttributesRequest,
+    UpdateNexusEndpointRequest,
+};
+use bristlecone_proto::temporal::api::workflowservice::v1::execute_multi_operation_request::operation;
+use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DeleteWorkerDeploymentVersionRequest, DescribeNamespaceRequest, ExecuteMultiOperationRequest,
+    RespondWorkflowTaskCompletedRequest, SignalWithStartWorkflowExecutionRequest, StartBatchOperationRequest,
+    StartWorkflowExecutionRequest, UpdateNamespaceRequest,
+};
+use url::{Position, Url};
+
+use crate::frontend::authorization::Target;
+
+/// The start of a request to an RPC that has no handler. Every such RPC that needs a namespace role has this field.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(in crate::frontend) struct UnhandledRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: String,
+}
+
+impl prost::Name for UnhandledRequest {
+    const NAME: &'static str = "Request";
+    const PACKAGE: &'static str = "bristlecone.unhandled";
+}
+
+// An invalid token yields no id. The handler then rejects the call without acting on anything.
+
+pub(super) fn workflow_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
+    Target { id: tokens.open::<WorkflowTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
+}
+
+pub(super) fn activity_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
+    Target { id: tokens.open::<ActivityTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
+}
+
+pub(super) fn query_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
+    Target { id: tokens.open::<QueryTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
+}
+
+pub(super) fn nexus_task<'a>(token: &[u8], tokens: &Tokens) -> Target<'a> {
+    Target { id: tokens.open::<NexusTaskToken>(token).ok().map(|token| token.namespace_id), ..Target::default() }
+}
+
+pub(super) fn commands<'a>(request: &'a RespondWorkflowTaskCompletedRequest, tokens: &Tokens) -> Target<'a> {
+    let commands = request.commands.iter().filter_map(command_target).filter(|(name, _)| !name.is_empty()).collect();
+    Target { commands, ..workflow_task(&request.task_token, tokens) }
+}
+
+pub(super) fn describe_namespace<'a>(request: &'a DescribeNamespaceRequest, _: &Tokens) -> Target<'a> {
+    Target { id: (!request.id.is_empty()).then(|| request.id.clone()), ..Target::default() }
+}
+
+pub(super) fn delete_namespace<'a>(request: &'a DeleteNamespaceRequest, _: &Tokens) -> Target<'a> {
+    let id = (!request.namespace_id.is_empty()).then(|| request.namespace_id.clone());
+    Target { audit_ids: id.iter().map(|id| ("namespace_id", id.clone())).collect(), id, ..Target::default() }
+}
+
+pub(super) fn added_attributes<'a>(request: &'a AddSearchAttributesRequest, _: &Tokens) -> Target<'a> {
+    let names: Vec<&str> = request.search_attributes.keys().map(String::as_str).collect();
+    audited([("search_attributes", names.join(","))])
+}
+
+pub(super) fn removed_attributes<'a>(request: &'a RemoveSearchAttributesRequest, _: &Tokens) -> Target<'a> {
+    audited([("search_attributes", request.search_attributes.join(","))])
+}
+
+pub(super) fn created_endpoint<'a>(request: &'a CreateNexusEndpointRequest, _: &Tokens) -> Target<'a> {
+    audited([endpoint_name(request.spec.as_ref()), endpoint_target(request.spec.as_ref())])
+}
+
+pub(super) fn updated_endpoint<'a>(request: &'a UpdateNexusEndpointRequest, _: &Tokens) -> Target<'a> {
+    audited([("id", request.id.clone()), endpoint_name(request.spec.as_ref()), endpoint_target(request.spec.as_ref())])
+}
+
+pub(super) fn id<'a>(id: &str, _: &Tokens) -> Target<'a> {
+    audited([("id", id.to_owned())])
+}
+
+#[expect(clippy::ref_option, reason = "the RPC table passes a field")]
+pub(super) fn execution<'a>(execution: &Option<WorkflowExecution>, _: &Tokens) -> Target<'a> {
+    let WorkflowExecution { workflow_id, run_id } = execution.clone().unwrap_or_default();
+    audited([("workflow_id", workflow_id), ("run_id", run_id)])
+}
+
+pub(super) fn start<'a>(request: &'a StartWorkflowExecutionRequest, _: &Tokens) -> Target<'a> {
+    replaced(&request.workflow_id, request.workflow_id_conflict_policy(), request.workflow_id_reuse_policy())
+}
+
+pub(super) fn signal_with_start<'a>(request: &'a SignalWithStartWorkflowExecutionRequest, _: &Tokens) -> Target<'a> {
+    replaced(&request.workflow_id, request.workflow_id_conflict_policy(), request.workflow_id_reuse_policy())
+}
+
+pub(super) fn multi_operation<'a>(request: &'a ExecuteMultiOperationRequest, tokens: &Tokens) -> Target<'a> {
+    match request.operations.first().and_then(|first| first.operation.as_ref()) {
+        Some(operation::Operation::StartWorkflow(first)) => start(first, tokens),
+        Some(operation::Operation::UpdateWorkflow(_)) | None => Target::default(),
+    }
+}
+
+/// Has a start recorded if it would terminate a running workflow.
+fn replaced<'a>(workflow_id: &str, conflict: WorkflowIdConflictPolicy, reuse: WorkflowIdReusePolicy) -> Target<'a> {
+    #[expect(deprecated, reason = "older clients send this policy")]
+    let replaces =
+        conflict == WorkflowIdConflictPolicy::TerminateExisting || reuse == WorkflowIdReusePolicy::TerminateIfRunning;
+    if replaces { audited([("workflow_id", workflow_id.to_owned())]) } else { Target::default() }
+}
+
+pub(super) fn deployment_version<'a>(request: &'a DeleteWorkerDeploymentVersionRequest, _: &Tokens) -> Target<'a> {
+    #[expect(deprecated, reason = "older clients send only this field")]
+    let (older, newer) = (&request.version, request.deployment_version.as_ref());
+    audited([("id", newer.map_or_else(|| older.clone(), |it| format!("{}.{}", it.deployment_name, it.build_id)))])
+}
+
+pub(super) fn batch<'a>(request: &'a StartBatchOperationRequest, _: &Tokens) -> Target<'a> {
+    #[expect(deprecated, reason = "older clients send only this field")]
+    let StartBatchOperationRequest { job_id, visibility_query, executions, target_executions, .. } = request;
+    let operation = match &request.operation {
+        Some(Operation::TerminationOperation(_)) => "terminate",
+        Some(Operation::DeletionOperation(_)) => "delete",
+        Some(Operation::ResetOperation(_)) => "reset",
+        Some(Operation::CancellationOperation(_)) => "cancel",
+        Some(Operation::SignalOperation(_)) => "signal",
+        Some(_) | None => "other",
+    };
+    audited([
+        ("id", job_id.clone()),
+        ("operation", operation.to_owned()),
+        ("query", visibility_query.clone()),
+        ("executions", (executions.len() + target_executions.len()).to_string()),
+    ])
+}
+
+/// Records the new values of the settings that decide what is kept, and the names of the other fields that are set.
+pub(super) fn updated_namespace<'a>(request: &'a UpdateNamespaceRequest, _: &Tokens) -> Target<'a> {
+    let (info, config) = (request.update_info.clone().unwrap_or_default(), request.config.clone().unwrap_or_default());
+    let others = [
+        ("description", info.description.is_empty()),
+        ("owner_email", info.owner_email.is_empty()),
+        ("data", info.data.is_empty()),
+        ("bad_binaries", config.bad_binaries.is_none() && request.delete_bad_binary.is_empty()),
+        ("search_attribute_aliases", config.custom_search_attribute_aliases.is_empty()),
+    ];
+    let others: Vec<&str> = others.into_iter().filter(|(_, is_unset)| !is_unset).map(|(name, _)| name).collect();
+    let named = |number, name: &str| if number == 0 { String::new() } else { name.to_owned() };
+    let mut target = audited([
+        ("state", named(info.state, info.state().as_str_name())),
+        ("retention", config.workflow_execution_retention_ttl.map(|it| it.to_string()).unwrap_or_default()),
+        ("history_archival", named(config.history_archival_state, config.history_archival_state().as_str_name())),
+        (
+            "visibility_archival",
+            named(config.visibility_archival_state, config.visibility_archival_state().as_str_name()),
+        ),
+        ("history_archival_uri", without_secrets(&config.history_archival_uri)),
+        ("visibility_archival_uri", without_secrets(&config.visibility_archival_uri)),
+        ("others", others.join(",")),
+    ]);
+    target.audit_ids.retain(|(_, value)| !value.is_empty());
+    target
+}
+
+/// Returns the namespace that a command names, and the RPC with the same effect. Like the state machine, this goes by
+/// the command's attributes and not by its type field.
+#[expect(deprecated, reason = "these fields are the only way to name another namespace")]
+fn command_target(command: &Command) -> Option<(&str, &'static str)> {
+    match command.attributes.as_ref()? {
+        Attributes::StartChildWorkflowExecutionCommandAttributes(child) => {
+            Some((&child.namespace, "StartWorkflowExecution"))
+        }
+        Attributes::SignalExternalWorkflowExecutionCommandAttributes(signal) => {
+            Some((&signal.namespace, "SignalWorkflowExecution"))
+        }
+        Attributes::RequestCancelExternalWorkflowExecutionCommandAttributes(cancel) => {
+            Some((&cancel.namespace, "RequestCancelWorkflowExecution"))
+        }
+        _ => None,
+    }
+}
+
+fn endpoint_name(spec: Option<&EndpointSpec>) -> (&'static str, String) {
+    ("name", spec.map(|spec| spec.name.clone()).unwrap_or_default())
+}
+
+fn endpoint_target(spec: Option<&EndpointSpec>) -> (&'static str, String) {
+    let target = match spec.and_then(|spec| spec.target.as_ref()?.variant.as_ref()) {
+        Some(Variant::Worker(worker)) => format!("{}/{}", worker.namespace, worker.task_queue),
+        Some(Variant::External(external)) => without_secrets(&external.url),
+        None => String::new(),
+    };
+    ("target", target)
+}
+
+/// Returns a URL without its user, password and query.
+fn without_secrets(url: &str) -> String {
+    let shown = |url: Url| format!("{}://{}", url.scheme(), &url[Position::BeforeHost..Position::AfterPath]);
+    Url::parse(url).map(shown).unwrap_or_default()
+}
+
+fn audited<'a, const N: usize>(ids: [(&'static str, String); N]) -> Target<'a> {
+    Target { audit_ids: ids.into(), ..Target::default() }
+}

@@ -1,0 +1,87 @@
+//! Resolves a worker's task token, or an activity's ids, to the entity that owns the task.
+
+use bristlecone_base::token::{BadToken, Token};
+use bristlecone_machine::reply;
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::{
+    ActivityRef, ActivityTaskToken, EntityId, NexusTaskToken, QueryTaskToken, Rejection, WorkflowTaskToken,
+};
+
+use super::namespaces::entity_id;
+use super::{Frontend, Result, activities, check, errors};
+
+impl Frontend {
+    /// Verifies and decodes a task token. `namespace` comes from the request and may be empty. An unknown namespace is
+    /// reported before an invalid token.
+    pub(super) fn open_task<T: Token>(&self, token: &[u8], namespace: &str) -> Result<T> {
+        if !namespace.is_empty() {
+            self.find_namespace(namespace)?;
+        }
+        if token.is_empty() {
+            return Err(reply::invalid_argument("Task token not set on request."));
+        }
+        self.tokens().open(token).map_err(|BadToken| self.wrong_token::<T>(token))
+    }
+
+    /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`,
+    /// as in Temporal. This case does occur: when the replay for a query fails, the Go SDK sends the query task's token
+    /// to `RespondWorkflowTaskFailed`. So does a token from before a restore.
+    fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
+        let tokens = self.tokens();
+        let is_task_token = tokens.is_authentic::<WorkflowTaskToken>(token)
+            || tokens.is_authentic::<ActivityTaskToken>(token)
+            || tokens.is_authentic::<NexusTaskToken>(token)
+            || tokens.is_authentic::<QueryTaskToken>(token);
+        match T::KIND {
+            _ if !is_task_token => errors::bad_task_token(),
+            WorkflowTaskToken::KIND => reply::workflow_task_not_found(),
+            ActivityTaskToken::KIND => reply::activity_not_found(),
+            NexusTaskToken::KIND => reply::nexus_task_not_found(),
+            _ => reply::not_found("query task not found, or already expired"),
+        }
+    }
+
+    /// Resolves the activity that a token was issued for. `namespace` comes from the request and may be empty.
+    pub(super) fn activity_by_token(&self, token: &[u8], namespace: &str) -> Result<(EntityId, ActivityRef)> {
+        let token: ActivityTaskToken = self.open_task(token, namespace)?;
+        let namespace = self.token_namespace(&token.namespace_id, namespace)?;
+        match EntityKind::of(&token.workflow_id) {
+            EntityKind::Activity => self.check_standalone_activities(&namespace.record.name)?,
+            EntityKind::Workflow | EntityKind::Schedule | EntityKind::NexusOperation => {}
+        }
+        let entity = entity_id(&namespace.record, &token.workflow_id);
+        let activity = ActivityRef {
+            run_id: token.run_id,
+            scheduled_event_id: token.scheduled_event_id,
+            activity_id: token.activity_id,
+            attempt: token.attempt,
+            by_id: false,
+            started_time: token.started_time,
+        };
+        Ok((entity, activity))
+    }
+
+    /// Resolves an activity by id. An empty workflow id means a standalone activity, and an empty run id means the
+    /// current run.
+    pub(super) fn activity_by_id(
+        &self,
+        namespace: &str,
+        workflow_id: &str,
+        run_id: String,
+        activity_id: String,
+    ) -> Result<(EntityId, ActivityRef)> {
+        let namespace = self.namespace(namespace)?;
+        if activity_id.is_empty() {
+            return Err(reply::invalid_argument("ActivityId is not set on request."));
+        }
+        check::run_id(&run_id)?;
+        let alone = workflow_id.is_empty() && self.check_standalone_activities(&namespace.record.name).is_ok();
+        let entity = if alone {
+            activities::entity(&namespace.record, &activity_id)
+        } else {
+            check::workflow_id(workflow_id, &self.settings().core)?;
+            entity_id(&namespace.record, workflow_id)
+        };
+        Ok((entity, ActivityRef { run_id, activity_id, by_id: true, ..ActivityRef::default() }))
+    }
+}

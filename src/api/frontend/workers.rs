@@ -1,0 +1,217 @@
+//! Records worker heartbeats and evaluates queries over them.
+//!
+//! # Contract
+//! Queries use the visibility query syntax on a worker's attributes. Strings support `=`, `!=`, `STARTS_WITH` and
+//! `NOT STARTS_WITH`. Times support comparisons and `BETWEEN`. Both support `IS NULL`, and conditions combine with
+//! `AND`, `OR` and parentheses. An invalid condition, such as one on an unknown attribute, is not an error. It matches
+//! no worker.
+
+use std::cmp::Ordering;
+
+use bristlecone_base::memory;
+use bristlecone_machine::{reply, time};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::worker::v1::{WorkerHeartbeat, WorkerListInfo};
+use bristlecone_query as query;
+use bristlecone_query::{Expr, Literal, Operator, Query, Test, parse_datetime};
+
+use super::{Frontend, Result};
+
+/// The value of a worker's attribute. An empty string or an unset time counts as null.
+enum Attribute {
+    Text(String),
+    Time(Option<i64>),
+}
+
+impl Frontend {
+    /// Records worker heartbeats, unless that feature is disabled.
+    pub(super) fn record_workers(&self, namespace: &record::Namespace, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
+        if !heartbeats.is_empty() && self.settings_of(&namespace.name).frontend.worker_heartbeats {
+            self.workers().record_heartbeats(&namespace.id, heartbeats)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the workers that match the query. An empty query matches all.
+pub(super) fn matching(query: &str, mut workers: Vec<WorkerHeartbeat>) -> Result<Vec<WorkerHeartbeat>> {
+    let _parsing = memory::scratch(query::parsing_bytes(query))?;
+    let query = Query::parse_predicate(query).map_err(|error| {
+        let text = error.to_string().replacen("malformed SQL query", "malformed query", 1);
+        reply::invalid_argument(text)
+    })?;
+    if let Some(condition) = query.condition {
+        workers.retain(|worker| matches(&condition, worker) == Some(true));
+    }
+    Ok(workers)
+}
+
+/// Converts a heartbeat into a worker's list entry.
+pub(super) fn summary(worker: &WorkerHeartbeat) -> WorkerListInfo {
+    let host = worker.host_info.clone().unwrap_or_default();
+    WorkerListInfo {
+        worker_instance_key: worker.worker_instance_key.clone(),
+        worker_identity: worker.worker_identity.clone(),
+        task_queue: worker.task_queue.clone(),
+        deployment_version: worker.deployment_version.clone(),
+        sdk_name: worker.sdk_name.clone(),
+        sdk_version: worker.sdk_version.clone(),
+        status: worker.status,
+        start_time: worker.start_time,
+        host_name: host.host_name,
+        worker_grouping_key: host.worker_grouping_key,
+        process_id: host.process_id,
+        plugins: worker.plugins.clone(),
+        drivers: worker.drivers.clone(),
+    }
+}
+
+/// Evaluates a condition. Returns `None` if the condition is invalid.
+fn matches(condition: &Expr, worker: &WorkerHeartbeat) -> Option<bool> {
+    match condition {
+        Expr::And(all) => short_circuit(false, all, worker),
+        Expr::Or(any) => short_circuit(true, any, worker),
+        Expr::Not(_) => None,
+        Expr::Test(test) => match attribute(&test.name, worker)? {
+            Attribute::Text(text) => matches_text(&text, test),
+            Attribute::Time(time) => matches_time(time, test),
+        },
+    }
+}
+
+/// Evaluates operands in order, stopping at the first that is invalid or evaluates to `decisive`.
+fn short_circuit(decisive: bool, operands: &[Expr], worker: &WorkerHeartbeat) -> Option<bool> {
+    for operand in operands {
+        if matches(operand, worker)? == decisive {
+            return Some(decisive);
+        }
+    }
+    Some(!decisive)
+}
+
+fn attribute(name: &str, worker: &WorkerHeartbeat) -> Option<Attribute> {
+    let version = worker.deployment_version.as_ref();
+    let text = match name {
+        "WorkerInstanceKey" => worker.worker_instance_key.clone(),
+        "WorkerIdentity" => worker.worker_identity.clone(),
+        "HostName" => worker.host_info.as_ref().map(|host| host.host_name.clone()).unwrap_or_default(),
+        "TaskQueue" => worker.task_queue.clone(),
+        "DeploymentName" => version.map(|version| version.deployment_name.clone()).unwrap_or_default(),
+        "BuildId" => version.map(|version| version.build_id.clone()).unwrap_or_default(),
+        "SdkName" => worker.sdk_name.clone(),
+        "SdkVersion" => worker.sdk_version.clone(),
+        "WorkerStatus" | "Status" | "status" => format!("{:?}", worker.status()),
+        "StartTime" => return Some(Attribute::Time(worker.start_time.as_ref().map(time::nanos))),
+        "HeartbeatTime" => return Some(Attribute::Time(worker.heartbeat_time.as_ref().map(time::nanos))),
+        _ => return None,
+    };
+    Some(Attribute::Text(text))
+}
+
+fn matches_text(text: &str, test: &Test) -> Option<bool> {
+    match (test.operator, test.literals.as_slice()) {
+        (Operator::IsNull, _) => Some(text.is_empty()),
+        (Operator::IsNotNull, _) => Some(!text.is_empty()),
+        (_, [Literal::Text(wanted)]) if wanted.is_empty() => None,
+        (Operator::Equal, [Literal::Text(wanted)]) => Some(text == wanted),
+        (Operator::NotEqual, [Literal::Text(wanted)]) => Some(text != wanted),
+        (Operator::StartsWith, [Literal::Text(prefix)]) => Some(text.starts_with(prefix.as_str())),
+        (Operator::NotStartsWith, [Literal::Text(prefix)]) => Some(!text.starts_with(prefix.as_str())),
+        _ => None,
+    }
+}
+
+/// Evaluates a condition on a time. An unset time compares as the Unix epoch, and fails `BETWEEN` and `NOT BETWEEN`.
+fn matches_time(time: Option<i64>, test: &Test) -> Option<bool> {
+    let bounds: Vec<i64> = test.literals.iter().map(time_of).collect::<Option<_>>()?;
+    let ordered = |bound: i64, wanted: fn(Ordering) -> bool| Some(wanted(time.unwrap_or(0).cmp(&bound)));
+    match (test.operator, bounds.as_slice()) {
+        (Operator::IsNull, _) => Some(time.is_none()),
+        (Operator::IsNotNull, _) => Some(time.is_some()),
+        (Operator::Equal, [bound]) => ordered(*bound, Ordering::is_eq),
+        (Operator::NotEqual, [bound]) => ordered(*bound, Ordering::is_ne),
+        (Operator::Less, [bound]) => ordered(*bound, Ordering::is_lt),
+        (Operator::LessEqual, [bound]) => ordered(*bound, Ordering::is_le),
+        (Operator::Greater, [bound]) => ordered(*bound, Ordering::is_gt),
+        (Operator::GreaterEqual, [bound]) => ordered(*bound, Ordering::is_ge),
+        (Operator::Between, [from, to]) => Some(time.is_some_and(|time| (*from..=*to).contains(&time))),
+        (Operator::NotBetween, [from, to]) => Some(time.is_some_and(|time| !(*from..=*to).contains(&time))),
+        _ => None,
+    }
+}
+
+fn time_of(literal: &Literal) -> Option<i64> {
+    match literal {
+        Literal::Text(text) => parse_datetime(text),
+        Literal::Int(nanos) => Some(*nanos),
+        Literal::Float(_) | Literal::Bool(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
+    use bristlecone_proto::temporal::api::worker::v1::WorkerHostInfo;
+    use prost_types::Timestamp;
+
+    use super::*;
+
+    fn worker(key: &str, queue: &str, seconds: i64) -> WorkerHeartbeat {
+        WorkerHeartbeat {
+            worker_instance_key: key.into(),
+            task_queue: queue.into(),
+            host_info: Some(WorkerHostInfo { host_name: "h1".into(), ..WorkerHostInfo::default() }),
+            status: WorkerStatus::Running.into(),
+            start_time: Some(Timestamp { seconds, nanos: 0 }),
+            ..WorkerHeartbeat::default()
+        }
+    }
+
+    fn keys(query: &str) -> std::result::Result<Vec<String>, String> {
+        let workers = vec![worker("a", "orders", 10), worker("b", "mail", 20)];
+        let kept = matching(query, workers).map_err(|rejection| rejection.message)?;
+        Ok(kept.into_iter().map(|worker| worker.worker_instance_key).collect())
+    }
+
+    #[test]
+    fn queries_filter_workers() {
+        for (query, expected) in [
+            ("", "ab"),
+            ("TaskQueue = 'orders'", "a"),
+            ("TaskQueue != 'orders' AND HostName = 'h1'", "b"),
+            ("TaskQueue STARTS_WITH 'or' OR WorkerInstanceKey = 'b'", "ab"),
+            ("(BuildId IS NULL) AND SdkName IS NOT NULL", ""),
+            ("WorkerStatus = 'Running' AND Status = 'Running' AND `status` != 'Shutdown'", "ab"),
+            ("StartTime > '1970-01-01T00:00:15Z'", "b"),
+            ("StartTime BETWEEN '1970-01-01T00:00:05Z' AND '1970-01-01T00:00:15Z'", "a"),
+            ("HeartbeatTime IS NULL", "ab"),
+            ("HeartbeatTime < '2100-01-01T00:00:00Z'", "ab"),
+            ("HeartbeatTime NOT BETWEEN '2100-01-01T00:00:00Z' AND '2101-01-01T00:00:00Z'", ""),
+            ("TaskQueue = 'orders' ORDER BY StartTime", "a"),
+        ] {
+            assert_eq!(keys(query).map(|keys| keys.concat()), Ok(expected.to_owned()), "{query}");
+        }
+    }
+
+    #[test]
+    fn invalid_conditions_match_no_worker() {
+        for (query, expected) in [
+            ("Nothing = 'x'", ""),
+            ("TaskQueue = ''", ""),
+            ("TaskQueue > 'x'", ""),
+            ("TaskQueue IN ('orders')", ""),
+            ("StartTime = 'now'", ""),
+            ("NOT TaskQueue = 'x'", ""),
+            ("TaskQueue = 'orders' OR Nothing = 'x'", "a"),
+            ("Nothing = 'x' OR TaskQueue = 'orders'", ""),
+        ] {
+            assert_eq!(keys(query).map(|keys| keys.concat()), Ok(expected.to_owned()), "{query}");
+        }
+    }
+
+    #[test]
+    fn rejects_malformed_query() {
+        let error = "malformed query: syntax error at position 39 (11 characters into the query: expected a value)";
+        assert_eq!(keys("TaskQueue ="), Err(error.to_owned()));
+    }
+}

@@ -1,0 +1,26 @@
+//! `CountNexusOperationExecutions` counts the standalone Nexus operations that match a query, optionally by status.
+
+use bristlecone_proto::temporal::api::workflowservice::v1::count_nexus_operation_executions_response::AggregationGroup;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    CountNexusOperationExecutionsRequest, CountNexusOperationExecutionsResponse,
+};
+use bristlecone_query::Standalone;
+
+use crate::frontend::call::Call;
+use crate::frontend::{Frontend, Result};
+
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: CountNexusOperationExecutionsRequest,
+) -> Result<CountNexusOperationExecutionsResponse> {
+    frontend.check_standalone_operations(&request.namespace)?;
+    let namespace = frontend.namespace(&request.namespace)?;
+    let filter = frontend.standalone_filter(Standalone::NexusOperations, &request.query, &namespace.record)?;
+    let counted = frontend.count_by_filter(&call, &namespace.record, &filter).await?;
+    let groups = counted
+        .groups
+        .into_iter()
+        .map(|group| AggregationGroup { group_values: group.group_values, count: group.count });
+    Ok(CountNexusOperationExecutionsResponse { count: counted.count, groups: groups.collect() })
+}

@@ -1,0 +1,27 @@
+//! `DescribeWorkerDeployment` returns the routing of a deployment, and a summary of each of its versions.
+
+use bristlecone_engine::metadata::deployments::conflict_token;
+use bristlecone_engine::metadata::deployments::errors::deployment_not_found;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    DescribeWorkerDeploymentRequest, DescribeWorkerDeploymentResponse,
+};
+
+use crate::frontend::call::Call;
+use crate::frontend::deployments::describe;
+use crate::frontend::{Frontend, Result};
+
+pub async fn handle(
+    frontend: Frontend,
+    _: Call,
+    request: DescribeWorkerDeploymentRequest,
+) -> Result<DescribeWorkerDeploymentResponse> {
+    let namespace = frontend.deployment_namespace(&request.namespace)?;
+    frontend.admit_deployment_read(&request.namespace)?;
+    let (view, name) = (frontend.meta(), &request.deployment_name);
+    frontend.check_deployment_name(name)?;
+    let entry = view.deployment(&namespace.record.id, name).ok_or_else(|| deployment_not_found(name))?;
+    Ok(DescribeWorkerDeploymentResponse {
+        conflict_token: conflict_token(&entry.record),
+        worker_deployment_info: Some(describe::deployment(entry)),
+    })
+}

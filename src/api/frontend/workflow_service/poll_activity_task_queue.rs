@@ -1,0 +1,36 @@
+//! `PollActivityTaskQueue` waits for an activity task. The response is empty if none arrives in time.
+
+use bristlecone_base::config::TaskType;
+use bristlecone_proto::node::TaskKind;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollActivityTaskQueueRequest, PollActivityTaskQueueResponse,
+};
+
+use crate::frontend::call::Call;
+use crate::frontend::poll::PollFields;
+use crate::frontend::{Frontend, Result};
+
+pub async fn handle(
+    frontend: Frontend,
+    call: Call,
+    request: PollActivityTaskQueueRequest,
+) -> Result<PollActivityTaskQueueResponse> {
+    let control_queue = frontend.control_queue(&request.namespace, request.worker_control_task_queue)?;
+    let mut waiting = frontend.accept_poll(
+        &call,
+        PollFields {
+            task_type: TaskType::Activity,
+            namespace: request.namespace,
+            queue: request.task_queue,
+            identity: request.identity,
+            version: request.worker_version_capabilities,
+            deployment: request.deployment_options,
+            worker_instance_key: request.worker_instance_key,
+            tasks_per_second_max: request.task_queue_metadata.and_then(|metadata| metadata.max_tasks_per_second),
+        },
+    )?;
+    waiting.poll.control_queue = control_queue;
+    frontend.register_poller(&waiting, TaskKind::Activity).await?;
+    let task = frontend.dispatcher().poll_activity_task(&waiting.namespace.record, waiting.poll, waiting.until).await?;
+    Ok(task.unwrap_or_default())
+}

@@ -1,0 +1,301 @@
+//! Routes each HTTP/2 request by its path to the frontend or to one of the auxiliary services.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bristlecone_base::memory::{Account, Charge, Exhausted, Priority, Tenant};
+use bristlecone_base::tls::{Listener, Port};
+use bristlecone_base::traces::{self, Span};
+use bristlecone_proto::OWN_DESCRIPTORS;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
+use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
+use tonic_reflection::server::Builder;
+use tower::ServiceExt;
+
+use super::test_service::{TestCall, served_descriptors};
+use super::{access, admin, codec, headers, status, upload};
+use crate::auth::{Caller, Origin};
+use crate::connection::{self, Client, Options, Paid, Pools, Running, STREAMS_MAX, Sender, Unsent, Uploads};
+use crate::frontend::admission::{AdmittedCall, Endpoint, GUESTS};
+use crate::frontend::observe::Outcome;
+use crate::frontend::rpcs::{self, OPERATOR_SERVICE, WORKFLOW_SERVICE};
+use crate::frontend::{Call, CallMetadata, Frontend, errors};
+
+/// Service names that health checks may ask about. The empty name means the whole node.
+pub(super) const HEALTH_NAMES: [&str; 3] = ["", WORKFLOW_SERVICE, OPERATOR_SERVICE];
+
+/// Maximum size in bytes of a request to the admin, health or reflection service.
+pub(crate) const OTHER_REQUEST_BYTES_MAX: usize = 32 << 10;
+/// Maximum size in bytes of an anonymous request to an open method, while authorization is on.
+pub(super) const GUEST_REQUEST_BYTES_MAX: usize = 1 << 10;
+
+/// All gRPC services of the API port: Temporal's API, health checks, reflection and the node's additional services.
+#[derive(Clone)]
+pub struct ApiService {
+    frontend: Frontend,
+    /// The endpoints of Temporal's API, by request path.
+    endpoints: Arc<HashMap<String, Endpoint>>,
+    health: HealthReporter,
+    others: Routes,
+    uploads: Arc<Uploads>,
+}
+
+impl ApiService {
+    /// Creates the service, with the additional services in `own`. The metrics recorder must already be installed.
+    pub fn new(frontend: Frontend, own: Routes) -> Self {
+        let endpoints = rpcs::all().map(|rpc| (rpc.method().path(), Endpoint::new(rpc)));
+        let endpoints = Arc::new(endpoints.collect());
+        let reporter = HealthReporter::new();
+        let others = own.add_service(HealthServer::new(HealthService::from_health_reporter(reporter.clone())));
+        let others = add_reflection(others, &served_descriptors(frontend.test_clock().is_some()));
+        let uploads = Arc::new(Uploads::new(frontend.memory().uploads.clone()));
+        Self { frontend, endpoints, health: reporter, others, uploads }
+    }
+
+    /// Returns the frontend that handles the API's calls.
+    pub fn frontend(&self) -> &Frontend {
+        &self.frontend
+    }
+
+    /// Returns the request bodies that the node is receiving.
+    pub(crate) fn uploads(&self) -> &Arc<Uploads> {
+        &self.uploads
+    }
+
+    /// Serves the API port until `shutdown` completes and its connections are closed.
+    pub async fn listen(&self, listener: Listener, pools: Pools, shutdown: impl Future<Output = ()>) {
+        let dynamic = Arc::clone(self.frontend.dynamic());
+        let options = Options { port: Port::Api, pools, streams_max: STREAMS_MAX, dynamic };
+        tokio::select! {
+            () = connection::serve(listener, self.clone(), options, self.frontend.tasks(), shutdown) => {}
+            () = self.follow_readiness(self.frontend.health().watch_ready()) => {}
+        }
+    }
+
+    /// Sets the status that health checks return.
+    pub async fn set_serving(&self, serving: bool) {
+        let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+        for name in HEALTH_NAMES {
+            self.health.set_service_status(name, status).await;
+        }
+    }
+
+    /// Keeps the health status in sync with the node's readiness. Never returns.
+    async fn follow_readiness(&self, mut ready: watch::Receiver<bool>) {
+        loop {
+            let serving = *ready.borrow_and_update() && !self.frontend.is_draining();
+            self.set_serving(serving).await;
+            if ready.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
+        let is_reserved = request.extensions().get::<Client>().is_some_and(Client::is_reserved);
+        if is_reserved && request.uri().path().starts_with("/temporal.") {
+            let message = "this node has reached its connection limit; retry on another";
+            return tonic::Status::unavailable(message).into_http();
+        }
+        let Some(endpoint) = self.endpoints.get(request.uri().path()) else {
+            let serve = |request| self.serve_other_in_time(request);
+            return Box::pin(access::guarded(self.frontend.guard(), request, serve)).await;
+        };
+        let polls_end = request.extensions().get::<Client>().and_then(Client::polls_end);
+        let metadata = CallMetadata { polls_end, ..headers::metadata(request.headers()) };
+        let origin = Origin::of(request.headers(), request.extensions());
+        let admission = endpoint.admit(&self.frontend, &metadata, origin).await;
+        admission.run(|call| self.exchange(call, request)).await
+    }
+
+    /// Reads the request of an admitted call, passes it to the frontend, and builds the response.
+    async fn exchange(&self, call: AdmittedCall, request: http::Request<Body>) -> http::Response<Body> {
+        let (head, body) = request.into_parts();
+        let (client, bytes_max) = (head.extensions.get::<Client>().cloned(), request_bytes_max(call.is_guest()));
+        let headers = codec::needed_headers(&head.headers);
+        drop(head);
+        let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
+        let mut request = match upload::receive(&self.uploads, connection, body, bytes_max).await {
+            Ok(body) => http::Request::new(Body::new(Full::new(body))),
+            Err(status) => return status.into_http(),
+        };
+        *request.headers_mut() = headers;
+        let (running, memory) = (client.map(|client| client.begin_call(Sender::of(call.caller()))), call.memory());
+        let response = codec::serve(request, bytes_max, Box::new(|message| call.handle_encoded(message))).await;
+        until_sent(response, memory.take_response(), running)
+    }
+
+    async fn serve_other_in_time(&self, request: http::Request<Body>) -> http::Response<Body> {
+        let deadline = Call::new(&headers::metadata(request.headers()), Instant::now()).hard_deadline();
+        let span = admin::start_span(self.frontend.tracer(), &request);
+        let response = async move {
+            let response = tokio::time::timeout_at(deadline, self.serve_other(request)).await;
+            let response = response.unwrap_or_else(|_| Err(status::of(errors::deadline_exceeded())));
+            response.unwrap_or_else(tonic::Status::into_http)
+        };
+        let record_status = |span: &Span, response: &http::Response<Body>| {
+            span.set_grpc_status(response.failure().map_or(tonic::Code::Ok, |(code, _)| code.into()));
+        };
+        traces::within(span, response, record_status).await
+    }
+
+    /// Serves a call to an auxiliary service. Admin calls and health checks are small and get the highest memory
+    /// priority. Reflection and health watches are long-lived streams, so they get the priority of waiting calls.
+    async fn serve_other(&self, request: http::Request<Body>) -> Result<http::Response<Body>, tonic::Status> {
+        let is_reflection = request.uri().path().starts_with("/grpc.reflection.");
+        let is_stream = is_reflection || request.uri().path().ends_with("/Watch");
+        let client = request.extensions().get::<Client>().cloned();
+        let sender = Sender::of(request.extensions().get::<Arc<Caller>>().map(Arc::as_ref));
+        let (budget, connection) = (self.frontend.memory(), client.as_ref().map_or(Tenant::NONE, Client::tenant));
+        let bytes_max = request_bytes_max(sender == Sender::Guest).min(OTHER_REQUEST_BYTES_MAX);
+        // Only reflection takes several messages. It needs a role, and accepts no compression.
+        let request =
+            if is_reflection { request } else { upload::receive_plain(&self.uploads, request, bytes_max).await? };
+        let running = client.filter(|_| !is_stream).map(|client| client.begin_call(sender));
+        let charge = if is_stream {
+            budget.requests.try_charge(share_of(sender, connection).0, 2 * OTHER_REQUEST_BYTES_MAX, Priority::Waiter)
+        } else {
+            charge_response(&budget.responses, sender, connection, running.as_ref())
+        };
+        let charge = charge.map_err(|exhausted| status::of(exhausted.into()))?;
+        let mut response = self.route_other(request).await;
+        response.extensions_mut().insert(sender);
+        let response = if is_stream { response.map(|body| self.until_drained(body)) } else { response };
+        Ok(until_sent(response, charge, running))
+    }
+
+    async fn route_other(&self, request: http::Request<Body>) -> http::Response<Body> {
+        if let Some(call) = TestCall::of(&self.frontend, request.uri().path()) {
+            return call.serve(request).await;
+        }
+        let Ok(response) = self.others.clone().oneshot(request).await;
+        response
+    }
+
+    /// Ends a long-lived stream with `UNAVAILABLE` when the node drains, so that it does not block shutdown.
+    fn until_drained(&self, body: Body) -> Body {
+        if http_body::Body::is_end_stream(&body) {
+            return body;
+        }
+        let frontend = self.frontend.clone();
+        let frames = BodyStream::new(body).take_until(async move { frontend.drained().await });
+        // This runs only if the drain ended the stream. A stream that ends normally sends its own trailers, and the
+        // body is not read any further after those.
+        let stopping = futures::stream::once(async {
+            let mut trailers = http::HeaderMap::new();
+            status::of(errors::stopping()).add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))
+        });
+        Body::new(StreamBody::new(frames.chain(stopping)))
+    }
+}
+
+impl tower::Service<http::Request<Body>> for ApiService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        self.clone().serve(request).map(Ok).boxed()
+    }
+}
+
+impl std::fmt::Debug for ApiService {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ApiService")
+    }
+}
+
+/// Keeps `charge` and `running` alive until the response is written.
+fn until_sent(mut response: http::Response<Body>, charge: Charge, running: Option<Running>) -> http::Response<Body> {
+    if http_body::Body::is_end_stream(response.body()) {
+        return response;
+    }
+    response.extensions_mut().insert(Paid::Whole);
+    let unsent = Unsent::new(charge, running);
+    response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(|data| unsent.tie(data)))))
+}
+
+/// Returns the maximum size in bytes of a request to Temporal's API.
+pub(crate) fn request_bytes_max(is_guest: bool) -> usize {
+    if is_guest { GUEST_REQUEST_BYTES_MAX } else { codec::REQUEST_BYTES_MAX }
+}
+
+/// Charges the response to a unary call of an auxiliary service, which its client may leave unread.
+///
+/// A connection's only call is free, so that a load balancer's health check succeeds even when its share is used up.
+fn charge_response(
+    account: &Account,
+    sender: Sender,
+    connection: Tenant,
+    running: Option<&Running>,
+) -> Result<Charge, Exhausted> {
+    if sender != Sender::Trusted && running.is_some_and(|running| running.began_alone) {
+        return Ok(account.charge(connection, 0));
+    }
+    let (tenant, priority) = share_of(sender, connection);
+    account.try_charge(tenant, OTHER_REQUEST_BYTES_MAX, priority)
+}
+
+/// Returns whose share of memory a call of an auxiliary service uses, and its priority. More connections get neither
+/// anonymous callers nor a tenant a larger share.
+pub(crate) fn share_of(sender: Sender, connection: Tenant) -> (Tenant, Priority) {
+    match sender {
+        Sender::Guest => (Tenant::of(GUESTS), Priority::Waiter),
+        Sender::Tenant(tenant) => (Tenant::numbered(tenant), Priority::Waiter),
+        Sender::Trusted => (connection, Priority::Completion),
+    }
+}
+
+fn add_reflection(routes: Routes, api_descriptors: &[u8]) -> Routes {
+    let builder = || {
+        Builder::configure()
+            .register_encoded_file_descriptor_set(api_descriptors)
+            .register_encoded_file_descriptor_set(OWN_DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let valid = "the descriptors are generated at build time";
+    let (v1, v1alpha) = (builder().build_v1().expect(valid), builder().build_v1alpha().expect(valid));
+    routes
+        .add_service(v1.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
+        .add_service(v1alpha.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_base::listen::Pool;
+    use bristlecone_base::memory::{Budget, Plan};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn unread_anonymous_responses_leave_memory_for_other_calls_and_health_checks() {
+        let account = Budget::new(Plan::development()).responses.clone();
+        let (pool, mut unread) = (Pool::new("test", 32), Vec::new());
+        for _ in 0..32 {
+            let client = Client::new(pool.admit().await.expect("not full").usage().clone(), false);
+            let call = || {
+                let running = client.clone().begin_call(Sender::Guest);
+                charge_response(&account, Sender::Guest, client.tenant(), Some(&running))
+                    .ok()
+                    .map(|charge| (charge, running))
+            };
+            unread.push(call().expect("a connection's only call is admitted"));
+            unread.extend(std::iter::from_fn(call));
+        }
+        account.check(Tenant::of("shop"), OTHER_REQUEST_BYTES_MAX, Priority::Start).expect("there is room");
+    }
+}

@@ -1,0 +1,121 @@
+//! `TestService`, through which the SDKs' time-skipping test environments control the server's clock.
+//!
+//! # Contract
+//! Only a node with a [`TestClock`] has this service. Any other node responds with `UNIMPLEMENTED` and omits it from
+//! reflection.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bristlecone_engine::shard::{TestClock, Unbalanced};
+use bristlecone_machine::reply::{failed_precondition, invalid_argument};
+use bristlecone_machine::time::{UnixNanos, duration_nanos, nanos, timestamp};
+use bristlecone_proto::API_DESCRIPTORS;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::testservice::v1::{GetCurrentTimeResponse, SleepRequest, SleepUntilRequest};
+use bytes::Bytes;
+use futures::FutureExt;
+use prost::Message;
+use prost_types::FileDescriptorSet;
+use tonic::body::Body;
+
+use super::codec;
+use super::service::OTHER_REQUEST_BYTES_MAX;
+use crate::auth::{Method, Requirement};
+use crate::frontend::{Frontend, Result, errors};
+
+const PACKAGE: &str = "temporal.api.testservice.v1";
+const SERVICE: &str = "temporal.api.testservice.v1.TestService";
+
+/// Every RPC of the service. The clock is shared by all namespaces, so moving it needs the cluster's admin role.
+pub(super) const TEST_METHODS: [Method; 6] = [
+    Method { service: SERVICE, name: "LockTimeSkipping", requirement: Requirement::ClusterAdmin },
+    Method { service: SERVICE, name: "UnlockTimeSkipping", requirement: Requirement::ClusterAdmin },
+    Method { service: SERVICE, name: "Sleep", requirement: Requirement::ClusterAdmin },
+    Method { service: SERVICE, name: "SleepUntil", requirement: Requirement::ClusterAdmin },
+    Method { service: SERVICE, name: "UnlockTimeSkippingWithSleep", requirement: Requirement::ClusterAdmin },
+    Method { service: SERVICE, name: "GetCurrentTime", requirement: Requirement::ClusterRead },
+];
+
+/// A call of the service on a node that has it.
+pub(super) struct TestCall {
+    frontend: Frontend,
+    clock: Arc<TestClock>,
+    method: &'static str,
+}
+
+/// Returns the descriptors of the parts of Temporal's API that this node serves.
+pub(super) fn served_descriptors(has_test_service: bool) -> Cow<'static, [u8]> {
+    if has_test_service {
+        return API_DESCRIPTORS.into();
+    }
+    let mut set = FileDescriptorSet::decode(API_DESCRIPTORS).expect("the descriptors are generated at build time");
+    set.file.retain(|file| file.package() != PACKAGE);
+    set.encode_to_vec().into()
+}
+
+impl TestCall {
+    /// Returns the call that a request with this path makes, or `None` if this node has no such RPC.
+    pub fn of(frontend: &Frontend, path: &str) -> Option<Self> {
+        let clock = Arc::clone(frontend.test_clock()?);
+        let method = TEST_METHODS.iter().find(|method| method.path() == path)?.name;
+        Some(Self { frontend: frontend.clone(), clock, method })
+    }
+
+    /// Handles the call.
+    pub async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
+        codec::serve(request, OTHER_REQUEST_BYTES_MAX, Box::new(|message| self.handle(message).boxed())).await
+    }
+
+    async fn handle(self, request: Bytes) -> Result<Vec<u8>> {
+        match self.method {
+            "LockTimeSkipping" => self.clock.lock(),
+            "UnlockTimeSkipping" => self.clock.unlock().map_err(unbalanced)?,
+            "Sleep" => self.sleep_until(self.end_of(&decode(request)?), false).await?,
+            "UnlockTimeSkippingWithSleep" => self.sleep_until(self.end_of(&decode(request)?), true).await?,
+            "SleepUntil" => {
+                let SleepUntilRequest { timestamp } = decode(request)?;
+                self.sleep_until(timestamp.as_ref().map_or(0, nanos), false).await?;
+            }
+            "GetCurrentTime" => {
+                return Ok(GetCurrentTimeResponse { time: Some(timestamp(self.clock.now())) }.encode_to_vec());
+            }
+            other => return Err(errors::unimplemented(other)),
+        }
+        // The other responses have no fields.
+        Ok(Vec::new())
+    }
+
+    fn end_of(&self, sleep: &SleepRequest) -> UnixNanos {
+        self.clock.now().saturating_add(duration_nanos(sleep.duration.as_ref()))
+    }
+
+    async fn sleep_until(&self, end: UnixNanos, unlocks: bool) -> Result<()> {
+        let slept = self.frontend.unless_draining(self.clock.sleep_until(end, unlocks)).await;
+        slept.ok_or_else(errors::stopping)?.map_err(unbalanced)
+    }
+}
+
+fn decode<M: Message + Default>(request: Bytes) -> Result<M> {
+    M::decode(request).map_err(|error| invalid_argument(error.to_string()))
+}
+
+fn unbalanced(error: Unbalanced) -> Rejection {
+    failed_precondition(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_reflect::DescriptorPool;
+
+    use super::*;
+
+    #[test]
+    fn reflection_has_the_service_only_where_it_is_served() {
+        let methods = |has_test_service| {
+            let pool = DescriptorPool::decode(&*served_descriptors(has_test_service)).expect("valid descriptors");
+            pool.get_service_by_name(SERVICE).map(|service| service.methods().count())
+        };
+        assert_eq!([methods(true), methods(false)], [Some(TEST_METHODS.len()), None]);
+    }
+}

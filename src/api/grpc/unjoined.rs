@@ -1,0 +1,176 @@
+//! The API port of a node that has not finished starting, typically because it has not joined a cluster yet.
+//!
+//! # Contract
+//! Health checks get `NOT_SERVING`. `JoinNode` is authorized, and served if the node is waiting for a seed. Every other
+//! call fails with `UNAVAILABLE` and the reason that `/readyz` gives to any caller.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bristlecone_base::listen::host_of;
+use bristlecone_base::memory::{Budget, Plan};
+use bristlecone_base::node_health::Health;
+use bristlecone_base::tls::Listener;
+use bristlecone_proto::admin::{JoinNodeRequest, JoinNodeResponse};
+use bristlecone_storage::runtime::Tasks;
+use futures::FutureExt;
+use tokio::sync::watch;
+use tonic::body::Body;
+use tonic::{Request, Response, Status};
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
+use tonic_prost::ProstCodec;
+use tower::{ServiceExt, service_fn};
+
+use super::service::{GUEST_REQUEST_BYTES_MAX, HEALTH_NAMES};
+use super::{access, admin, upload};
+use crate::auth::Guard;
+use crate::connection::{self, Options, Uploads};
+
+const JOIN_NODE_PATH: &str = "/bristlecone.admin.v1.AdminService/JoinNode";
+const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
+
+/// The seed that an operator gives to a node with `cluster join`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Seed {
+    /// The node has data, or finds its cluster by itself.
+    #[default]
+    NotWanted,
+    /// The node is waiting for a seed.
+    Wanted,
+    /// The latest seed. It can be corrected for as long as the node has not joined.
+    Given(String),
+}
+
+/// The services of a starting node.
+#[derive(Debug, Clone)]
+pub struct Unjoined {
+    /// Holds the reason why the node is not ready.
+    pub health: Arc<Health>,
+    /// Authorizes and records `JoinNode`.
+    pub guard: Arc<Guard>,
+    /// Receives the seed from `JoinNode`.
+    pub seed: watch::Sender<Seed>,
+}
+
+/// Serves on `listener` until `shutdown` completes, and then sends GOAWAY, so that clients reconnect.
+pub async fn serve(
+    listener: Listener,
+    node: Unjoined,
+    options: Options,
+    tasks: &Tasks,
+    shutdown: impl Future<Output = ()>,
+) {
+    let reporter = HealthReporter::new();
+    for name in HEALTH_NAMES {
+        reporter.set_service_status(name, ServingStatus::NotServing).await;
+    }
+    let health = HealthServer::new(HealthService::from_health_reporter(reporter));
+    // The node's own memory budget does not exist yet.
+    let uploads = Arc::new(Uploads::new(Budget::new(Plan::development()).uploads.clone()));
+    let service = service_fn(move |request: http::Request<Body>| {
+        let (node, health, uploads) = (node.clone(), health.clone(), Arc::clone(&uploads));
+        let respond = async move {
+            match request.uri().path() {
+                path if path.starts_with(HEALTH_PATH_PREFIX) => {
+                    let request = upload::receive_plain(&uploads, request, GUEST_REQUEST_BYTES_MAX).await?;
+                    let Ok(response) = health.oneshot(request).await;
+                    Ok(response)
+                }
+                JOIN_NODE_PATH => Ok(node.serve_join_node(&uploads, request).await),
+                _ => Err(Status::unavailable(node.reason())),
+            }
+        };
+        respond.map(|response| Ok::<_, Infallible>(response.unwrap_or_else(Status::into_http))).boxed()
+    });
+    connection::serve(listener, service, options, tasks, shutdown).await;
+}
+
+impl Unjoined {
+    /// Returns why the node does not serve calls yet.
+    pub(crate) fn reason(&self) -> String {
+        self.health.unready_reason().unwrap_or_else(|| "the node has just started; retry".to_string())
+    }
+
+    async fn serve_join_node(self, uploads: &Uploads, request: http::Request<Body>) -> http::Response<Body> {
+        let guard = Arc::clone(&self.guard);
+        let handler = service_fn(move |request: Request<JoinNodeRequest>| {
+            let (node, ids) = (self.clone(), vec![("seed", request.get_ref().seed.clone())]);
+            async move { node.join_node(admin::begin(request, ids).await?.request) }
+        });
+        let mut grpc = tonic::server::Grpc::new(ProstCodec::<JoinNodeResponse, JoinNodeRequest>::default());
+        let serve = |request| async move {
+            match upload::receive_plain(uploads, request, GUEST_REQUEST_BYTES_MAX).await {
+                Ok(request) => grpc.unary(handler, request).await,
+                Err(status) => status.into_http(),
+            }
+        };
+        access::guarded(&guard, request, serve).await
+    }
+
+    fn join_node(&self, JoinNodeRequest { seed, .. }: JoinNodeRequest) -> Result<Response<JoinNodeResponse>, Status> {
+        if host_of(&seed).is_none() {
+            return Err(Status::invalid_argument(format!("{seed:?} is not HOST:PORT")));
+        }
+        if *self.seed.borrow() == Seed::NotWanted {
+            return Err(Status::failed_precondition(format!("this node is not waiting for a seed: {}", self.reason())));
+        }
+        self.seed.send_replace(Seed::Given(seed));
+        // The node id is assigned during the join. `ClusterStatus` on the same address returns it afterward.
+        Ok(Response::new(JoinNodeResponse { node_id: 0 }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::admin::ClusterStatusRequest;
+    use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+    use tonic::Code;
+
+    use super::*;
+
+    /// Returns `SETTINGS_MAX_CONCURRENT_STREAMS` from the server's first frame.
+    async fn announced_streams_max(address: std::net::SocketAddr) -> Option<u32> {
+        let mut socket = TcpStream::connect(address).await.expect("listening");
+        socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("written");
+        let mut header = [0; 9];
+        socket.read_exact(&mut header).await.expect("a frame");
+        for _ in 0..header[2] / 6 {
+            let (id, value) = (socket.read_u16().await.expect("an id"), socket.read_u32().await.expect("a value"));
+            if id == 3 {
+                return Some(value);
+            }
+        }
+        None
+    }
+
+    #[tokio::test]
+    async fn gives_the_reason_and_accepts_a_seed_only_if_one_is_wanted() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound");
+        let listener = Listener { socket: listener, tls: None };
+        let node = Unjoined { health: Arc::default(), guard: Arc::default(), seed: watch::Sender::default() };
+        let caller = async {
+            let mut admin = AdminServiceClient::connect(format!("http://{address}")).await.expect("listening");
+            let status = admin.cluster_status(ClusterStatusRequest::default()).await.expect_err("no member");
+            assert_eq!((status.code(), status.message()), (Code::Unavailable, "the node is starting"));
+            let mut join = async |seed: &str| {
+                admin.join_node(JoinNodeRequest { seed: seed.to_string() }).await.err().map(|status| status.code())
+            };
+            assert_eq!(join("a:1").await, Some(Code::FailedPrecondition));
+            node.seed.send_replace(Seed::Wanted);
+            assert_eq!(join("nowhere").await, Some(Code::InvalidArgument));
+            assert_eq!((join("a:1").await, join("[::1]:2").await), (None, None));
+            assert_eq!(announced_streams_max(address).await, Some(Options::while_starting().streams_max));
+        };
+        let tasks = Tasks::threaded();
+        tokio::select! {
+            () = serve(listener, node.clone(), Options::while_starting(), &tasks, std::future::pending()) => panic!("the server ended"),
+            () = caller => {}
+        }
+        assert_eq!(*node.seed.borrow(), Seed::Given("[::1]:2".to_string()));
+    }
+}

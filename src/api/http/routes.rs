@@ -1,0 +1,150 @@
+//! The routes of the JSON API, which are the `google.api.http` annotations of Temporal's services.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use bristlecone_base::proto_json;
+use bristlecone_proto::admin::admin_service_server::SERVICE_NAME as ADMIN_SERVICE;
+use bristlecone_storage::runtime::compute;
+use http::Method;
+use prost_reflect::{MethodDescriptor, ServiceDescriptor};
+
+use crate::frontend::rpcs::{OPERATOR_SERVICE, WORKFLOW_SERVICE};
+
+/// One line for each annotation: the RPC, the method and the path. The descriptors that `temporalio-protos` compiles
+/// lack all options, so `cluster-tests/tests/tidy.rs` generates this list from that crate's `.proto` files.
+const ANNOTATIONS: &str = include_str!("routes.txt");
+const METHODS: [Method; 3] = [Method::GET, Method::POST, Method::DELETE];
+
+/// One way to call an RPC.
+#[derive(Debug, Clone)]
+pub(super) struct Route {
+    pub method: Method,
+    /// The path, with the names of request fields in braces.
+    pub template: String,
+    pub rpc: MethodDescriptor,
+    /// Whether the request is in the body. Otherwise it is in the query string.
+    pub has_body: bool,
+}
+
+/// A route that matches a path, with the name and the still escaped value of each parameter.
+#[derive(Debug)]
+pub(super) struct Match<'a> {
+    pub route: &'static Route,
+    pub parameters: Vec<(&'static str, &'a str)>,
+}
+
+/// All routes, indexed by method and path.
+pub(super) struct Routes {
+    pub all: Vec<Route>,
+    routers: Vec<(Method, matchit::Router<Route>)>,
+}
+
+impl Routes {
+    /// Returns the routes. The first call builds them, so a node whose HTTP port is unused saves their memory.
+    pub fn get() -> &'static Self {
+        static ROUTES: OnceLock<Routes> = OnceLock::new();
+        ROUTES.get().unwrap_or_else(|| compute(|| ROUTES.get_or_init(Self::build)))
+    }
+
+    /// Finds the route of a request. `path` is matched before it is unescaped, so a parameter may contain `%2F`.
+    pub fn find<'a>(&'static self, method: &Method, path: &'a str) -> Option<Match<'a>> {
+        let (_, router) = self.routers.iter().find(|(own, _)| own == method)?;
+        let found = router.at(path).ok()?;
+        Some(Match { route: found.value, parameters: found.params.iter().collect() })
+    }
+
+    /// Returns whether a route of any method has this path.
+    pub fn has_path(&self, path: &str) -> bool {
+        self.routers.iter().any(|(_, router)| router.at(path).is_ok())
+    }
+
+    fn build() -> Self {
+        let all: Vec<Route> =
+            ANNOTATIONS.lines().map(|line| Route::parse(line).expect("the list is checked by a test")).collect();
+        let routers = METHODS.map(|method| {
+            let mut router = matchit::Router::new();
+            for route in all.iter().filter(|route| route.method == method) {
+                router.insert(&route.template, route.clone()).expect("the API's routes do not conflict");
+            }
+            (method, router)
+        });
+        Self { all, routers: routers.into() }
+    }
+}
+
+impl Route {
+    /// Returns the route that has no path and takes the whole request in its body, for an RPC of Temporal's API or of
+    /// the admin service.
+    pub fn named(name: &str) -> Option<&'static Self> {
+        static NAMED: OnceLock<BTreeMap<String, Route>> = OnceLock::new();
+        let build = || {
+            let route = |rpc| Self { method: Method::POST, template: String::new(), rpc, has_body: true };
+            named_rpcs().into_iter().map(|rpc| (rpc.name().to_owned(), route(rpc))).collect()
+        };
+        NAMED.get().unwrap_or_else(|| compute(|| NAMED.get_or_init(build))).get(name)
+    }
+
+    /// Returns whether the RPC belongs to the admin service.
+    pub fn is_admin(&self) -> bool {
+        self.rpc.parent_service().full_name() == ADMIN_SERVICE
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let (name, rest) = line.split_once(' ')?;
+        let (method, template) = rest.split_once(' ')?;
+        let services = [WORKFLOW_SERVICE, OPERATOR_SERVICE].map(|name| proto_json::pool().get_service_by_name(name));
+        let rpc = services.iter().flatten().find_map(|service| service.methods().find(|rpc| rpc.name() == name))?;
+        Some(Self { method: method.parse().ok()?, template: template.to_owned(), rpc, has_body: method == "POST" })
+    }
+
+    /// Returns the names of the fields in the path, such as `execution.workflow_id`.
+    pub fn path_fields(&self) -> impl Iterator<Item = &str> {
+        self.template.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
+    }
+
+    /// Returns the path of the RPC in gRPC.
+    pub fn grpc_path(&self) -> String {
+        format!("/{}/{}", self.rpc.parent_service().full_name(), self.rpc.name())
+    }
+}
+
+/// Returns the RPCs that can be called by name.
+fn named_rpcs() -> Vec<MethodDescriptor> {
+    let names = [WORKFLOW_SERVICE, OPERATOR_SERVICE, ADMIN_SERVICE];
+    let services = names.map(|name| proto_json::pool().get_service_by_name(name));
+    services.iter().flatten().flat_map(ServiceDescriptor::methods).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_reflect::DynamicMessage;
+
+    use super::*;
+    use crate::http::json::append_path;
+
+    #[test]
+    fn no_two_services_have_an_rpc_of_the_same_name() {
+        for rpc in named_rpcs() {
+            assert_eq!(Route::named(rpc.name()).expect("it is listed").rpc, rpc);
+        }
+        assert!(Route::named("ClusterStatus").is_some_and(Route::is_admin));
+    }
+
+    #[test]
+    fn every_route_is_found_and_names_fields_of_its_request() {
+        let routes = Routes::get();
+        assert!(routes.all.len() > 200);
+        for route in &routes.all {
+            let found = routes.find(&route.method, &route.template).expect(&route.template);
+            assert_eq!(found.route.rpc, route.rpc);
+            assert!(found.parameters.iter().map(|(name, _)| *name).eq(route.path_fields()), "{}", route.template);
+            for name in route.path_fields() {
+                let mut encoded = Vec::new();
+                append_path(&route.rpc.input(), name, "value", &mut encoded).expect(name);
+                let request = DynamicMessage::decode(route.rpc.input(), &*encoded).expect(name);
+                assert!(serde_json::to_string(&request).expect("JSON").contains("\"value\""), "{name}");
+            }
+        }
+    }
+}

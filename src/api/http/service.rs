@@ -1,0 +1,94 @@
+//! Routes each request of the HTTP port by its path.
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::sync::Arc;
+
+use bristlecone_base::tls::{Listener, Port};
+use bristlecone_machine::reply::{code, plain};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_storage::runtime::Tasks;
+use bytes::Bytes;
+use futures::FutureExt;
+use http::StatusCode;
+use http::request::Parts;
+use http_body_util::Full;
+use tonic::body::Body;
+use tower::service_fn;
+
+use super::api::Api;
+use super::json::Format;
+use super::openapi::Version;
+use super::transfer::Transfer;
+use super::{browsers, nexus, response};
+use crate::auth::{Method, Origin, Requirement};
+use crate::connection::{self, Options, Pools, STREAMS_MAX, Uploads};
+use crate::frontend::Frontend;
+use crate::grpc::ApiService;
+use crate::grpc::unjoined::Unjoined;
+
+/// Reading an OpenAPI document needs credentials but no role, because it is the same for every cluster.
+const OPENAPI: Method = Method { service: "http", name: "GetOpenApiDocument", requirement: Requirement::Authenticated };
+
+/// Everything that the HTTP port serves.
+pub struct HttpService {
+    frontend: Frontend,
+    uploads: Arc<Uploads>,
+    api: Api,
+    /// Whether only its loopback address protects the port.
+    is_local_only: bool,
+}
+
+impl HttpService {
+    /// Serves the HTTP port with the frontend and the limits of `grpc`, until `shutdown` completes and its connections
+    /// are closed.
+    pub async fn listen(grpc: &ApiService, listener: Listener, pools: Pools, shutdown: impl Future<Output = ()>) {
+        let frontend = grpc.frontend();
+        let shared = Arc::new(Self {
+            frontend: frontend.clone(),
+            uploads: Arc::clone(grpc.uploads()),
+            api: Api::new(frontend.clone()),
+            is_local_only: browsers::is_local_only(&listener, frontend.guard()),
+        });
+        let dynamic = Arc::clone(frontend.dynamic());
+        let options = Options { port: Port::Http, pools, streams_max: STREAMS_MAX, dynamic };
+        let service = service_fn(move |request: http::Request<Body>| Arc::clone(&shared).serve(request).boxed());
+        connection::serve(listener, service, options, frontend.tasks(), shutdown).await;
+    }
+
+    async fn serve(self: Arc<Self>, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+        let (head, body) = request.into_parts();
+        let mut transfer = Transfer::new(&head, body, Arc::clone(&self.uploads));
+        let response = self.respond(&head, &mut transfer).await;
+        let response = response.unwrap_or_else(|rejection| response::error(rejection, Format::DEFAULT));
+        Ok(transfer.send(response, &self.frontend.memory().responses))
+    }
+
+    async fn respond(&self, head: &Parts, transfer: &mut Transfer) -> Result<http::Response<Bytes>, Rejection> {
+        browsers::check(head, &self.frontend.settings().http.allowed_hosts, self.is_local_only)?;
+        if let Some(version) = Version::at(head.uri.path()).filter(|_| head.method == http::Method::GET) {
+            self.frontend.guard().admit(OPENAPI, Origin::of(&head.headers, &head.extensions)).await?;
+            transfer.share_body();
+            return Ok(response::of(StatusCode::OK, version.media_type(), version.document()));
+        }
+        Ok(match nexus::handle(&self.frontend, head, transfer).await {
+            Some(response) => response,
+            None => self.api.handle(head, transfer).await,
+        })
+    }
+}
+
+/// Responds to every request with the reason why the node is not ready, until `shutdown` completes.
+pub async fn serve_unjoined(
+    listener: Listener,
+    node: Unjoined,
+    options: Options,
+    tasks: &Tasks,
+    shutdown: impl Future<Output = ()>,
+) {
+    let service = service_fn(move |_: http::Request<Body>| {
+        let response = response::error(plain(code::UNAVAILABLE, node.reason()), Format::DEFAULT);
+        ready(Ok::<_, Infallible>(response.map(|body| Body::new(Full::new(body)))))
+    });
+    connection::serve(listener, service, Options { port: Port::Http, ..options }, tasks, shutdown).await;
+}

@@ -1,0 +1,168 @@
+//! Uploads the closed runs of the shards that this node leads to their namespaces' archives.
+//!
+//! # Contract
+//! Each shard has one *worker* for each namespace with due runs, so a slow store delays only its own namespaces. A
+//! worker repeats a *round* for a batch of runs. Uploads are idempotent, and all progress is in the shard's rows.
+//!
+//! | Step of a round | If the leader fails after it |
+//! | --- | --- |
+//! | Look for each expired run in the archive | The runs are still due. The next leader looks again |
+//! | Upload each history | The runs are still due. The next leader replaces the objects with equal ones |
+//! | Upload the visibility records, together | Likewise. The records may be stored twice, which readers ignore |
+//! | Send `Archived` for each run | The runs are done. Those that have expired are purged |
+//!
+//! The archiver reads the store directly, on blocking threads. Only `Archived` passes through the shard's actor.
+
+mod read;
+mod round;
+mod worker;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::memory::{Charge, Priority, Tenant};
+use bristlecone_engine::shard::{DueRuns, Shard, ShardContext, Shards};
+use bristlecone_proto::Feature;
+use bristlecone_proto::record::Namespace;
+use bristlecone_storage::state::{Error, StateStore};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::time::sleep;
+
+use self::worker::Worker;
+use crate::Archive;
+use crate::locations::ArchiveLocations;
+
+/// Pause before a failed scan for due rows is repeated.
+const SCAN_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Pause before a charge that did not fit is tried again.
+const MEMORY_RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// An upload is *oversized* if it needs more than the account's capacity divided by this.
+const OVERSIZED_DIVISOR: usize = 4;
+
+/// The background job that archives closed runs.
+#[derive(Debug)]
+pub struct Archiver {
+    ctx: Arc<ShardContext>,
+    shards: Shards,
+    locations: Arc<ArchiveLocations>,
+    /// The version of each namespace that this process last described in its archive, by namespace id and URI.
+    described: Mutex<BTreeMap<(String, String), u64>>,
+    /// Admits one oversized upload at a time.
+    oversized: Semaphore,
+}
+
+/// The memory for one upload, held until this is dropped.
+struct Reservation<'a> {
+    _charge: Charge,
+    _turn: Option<SemaphorePermit<'a>>,
+}
+
+impl Archiver {
+    /// Creates the job of the node whose shards share `ctx`.
+    pub fn new(ctx: Arc<ShardContext>, shards: Shards, locations: Arc<ArchiveLocations>) -> Self {
+        Self { ctx, shards, locations, described: Mutex::default(), oversized: Semaphore::new(1) }
+    }
+
+    /// Archives for each epoch that [`ShardContext::archiver`] announces, until the node stops.
+    pub async fn run(self, mut epochs: mpsc::UnboundedReceiver<Arc<DueRuns>>) {
+        let archiver = Arc::new(self);
+        archiver.ctx.tasks.spawn(Arc::clone(&archiver.locations).probe_default());
+        while let Some(due_runs) = epochs.recv().await {
+            let Some(shard) = archiver.shards.get(due_runs.group_id) else { continue };
+            let owned = Arc::clone(&archiver);
+            archiver.ctx.tasks.spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = due_runs.ended() => {}
+                    () = owned.serve_epoch(&shard, &due_runs) => {}
+                }
+            });
+        }
+    }
+
+    /// Finds the due runs of earlier epochs, and then runs the shard's workers. Never returns.
+    async fn serve_epoch(&self, shard: &Shard, due_runs: &Arc<DueRuns>) {
+        for slots in read::slot_chunks(&due_runs.slots) {
+            let found = loop {
+                let (slots, began) = (slots.clone(), due_runs.began);
+                match self.read(move |store| read::summarize(store, slots, began)).await {
+                    Ok(found) => break found,
+                    Err(_) => sleep(SCAN_RETRY_PAUSE).await,
+                }
+            };
+            for ((slot, namespace_id), (floor, runs)) in found {
+                due_runs.add(namespace_id, slot, floor, runs);
+            }
+        }
+        due_runs.set_complete();
+        let mut workers = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = workers.next() => {}
+                namespace_ids = due_runs.claim() => {
+                    for namespace_id in namespace_ids {
+                        workers.push(Worker::new(self, shard, due_runs, namespace_id).run());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Runs `read` on a blocking thread, and reports its failure to the node.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn StateStore) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let store = Arc::clone(&self.ctx.store);
+        self.ctx.tasks.blocking(move || read(&*store)).await.inspect_err(|error| self.ctx.read_failures.report(error))
+    }
+
+    /// Opens a namespace's archive at `uri`, and describes the namespace there if it has changed.
+    async fn open(&self, namespace: &Namespace, uri: &str) -> crate::Result<Archive> {
+        let store = self.locations.open(uri, &namespace.id).await?;
+        let keys = self.locations.keys();
+        if keys.is_some() {
+            let allowed = self.ctx.metadata.view().require(Feature::LeastPrivilege, "encrypting an archive");
+            allowed.map_err(|rejection| crate::Error::Invalid(rejection.message))?;
+        }
+        let archive = Archive::new(store, self.ctx.tasks.clone(), &namespace.id).with_keys(keys);
+        let key = (namespace.id.clone(), uri.to_owned());
+        let is_described = self.described.lock().get(&key) == Some(&namespace.version);
+        if !is_described {
+            archive.write_namespace(namespace).await?;
+            let (view, mut described) = (self.ctx.metadata.view(), self.described.lock());
+            described.retain(|(namespace_id, _), _| view.namespace_by_id(namespace_id).is_some());
+            described.insert(key, namespace.version);
+        }
+        Ok(archive)
+    }
+
+    /// Makes the next [`Archiver::open`] describe the namespace again. That small write tests a store that has failed,
+    /// so retries do not hold memory, or the turn for oversized uploads, while they wait for a store that hangs.
+    fn forget_description(&self, namespace_id: &str) {
+        self.described.lock().retain(|(described_id, _), _| described_id != namespace_id);
+    }
+
+    /// Waits for the memory to upload `bytes` of rows to `uri`. The caller must hold no other reservation.
+    ///
+    /// A URI gets only a share of the account, so a store that hangs leaves room for the others. A history may be
+    /// larger than the whole account, so oversized uploads are limited by their number instead.
+    async fn reserve(&self, uri: &str, bytes: usize) -> Reservation<'_> {
+        // The rows, and the object that is built from them.
+        let bytes = bytes.saturating_mul(2);
+        let account = &self.ctx.memory.archival;
+        let bytes_max = account.capacity() / OVERSIZED_DIVISOR;
+        let turn = if bytes > bytes_max { self.oversized.acquire().await.ok() } else { None };
+        loop {
+            if let Ok(charge) = account.try_charge(Tenant::of(uri), bytes.min(bytes_max), Priority::Normal) {
+                return Reservation { _charge: charge, _turn: turn };
+            }
+            sleep(MEMORY_RETRY_PAUSE).await;
+        }
+    }
+}

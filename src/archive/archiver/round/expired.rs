@@ -1,0 +1,147 @@
+//! Looks for runs in the archive: before the cluster's copy of an expired one is purged, and before a late upload.
+//!
+//! # Contract
+//! A part counts as archived only if it is read back intact now, or if an operator has deleted the run from the
+//! archive. The round uploads the other parts, whatever the run's head says about them.
+
+use std::collections::BTreeMap;
+
+use bristlecone_machine::ArchiveParts;
+use bristlecone_machine::time::UnixNanos;
+use futures::{StreamExt, stream};
+
+use super::{Candidate, RECORDS_BYTES, Round, UPLOADS_MAX};
+use crate::Archive;
+
+/// A run that has been due for this many nanoseconds may have been uploaded and deleted already: by a round that failed
+/// later, or by the cluster that this one was restored from. Other runs save the request.
+const LATE: UnixNanos = 2_000_000_000;
+/// Concurrent lookups of tombstones. Unlike uploads they hold no data, and every run of a backlog needs one.
+const LOOKUPS_MAX: usize = 4 * UPLOADS_MAX;
+
+impl Round<'_> {
+    /// Corrects `closed.archived` of the expired runs, and returns the runs that are not delayed.
+    pub(super) async fn check_expired(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let (mut expired, mut others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|it| it.closed.is_expired);
+        if self.wanted.history {
+            expired = self.check_histories(expired).await;
+        }
+        if self.wanted.visibility {
+            expired = self.check_records(expired).await;
+        }
+        others.extend(expired);
+        others
+    }
+
+    /// Counts the parts of runs that an operator has deleted from the archive as archived, and returns the runs that
+    /// are not delayed.
+    pub(super) async fn skip_deleted(&self, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let (history, visibility) = (&self.namespace.history_archival_uri, &self.namespace.visibility_archival_uri);
+        if history == visibility {
+            return self.skip_deleted_parts(history, self.wanted, candidates).await;
+        }
+        for (uri, parts) in [
+            (history, ArchiveParts { visibility: false, ..self.wanted }),
+            (visibility, ArchiveParts { history: false, ..self.wanted }),
+        ] {
+            candidates = self.skip_deleted_parts(uri, parts, candidates).await;
+        }
+        candidates
+    }
+
+    /// Returns whether the round has used the namespace's current URIs, states and retention. If not, its expired runs
+    /// are left to the next sweep.
+    pub(super) async fn may_purge(&self) -> bool {
+        let metadata = &self.archiver.ctx.metadata;
+        let version = || metadata.view().namespace_by_id(&self.namespace.id).map(|entry| entry.record.version);
+        self.wanted.any() && metadata.catch_up().await.is_ok() && version() == Some(self.namespace.version)
+    }
+
+    async fn check_histories(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let Some(archive) = self.open(&self.namespace.history_archival_uri, &candidates).await else {
+            return Vec::new();
+        };
+        let archive = &archive;
+        let checks = stream::iter(candidates).map(|it| self.check_history(archive, it)).buffer_unordered(UPLOADS_MAX);
+        let (checked, losses): (Vec<_>, Vec<bool>) = checks.collect::<Vec<_>>().await.into_iter().flatten().unzip();
+        let histories = losses.into_iter().map(u64::from).sum();
+        if histories > 0 {
+            tracing::warn!(
+                namespace = self.namespace.name,
+                histories,
+                "the archive has lost histories; uploading them again"
+            );
+            self.count("archival_histories_lost", histories);
+            self.archiver.forget_description(&self.namespace.id);
+        }
+        checked
+    }
+
+    /// Also returns whether the archive has lost the history.
+    async fn check_history(&self, archive: &Archive, mut candidate: Candidate) -> Option<(Candidate, bool)> {
+        let _memory = self.archiver.reserve(&self.namespace.history_archival_uri, candidate.closed.history_bytes).await;
+        if self.is_delayed() {
+            self.delay(&candidate.run, "");
+            return None;
+        }
+        let run = candidate.identity();
+        let look = async { crate::Result::Ok(archive.has_history(&run).await? || archive.is_deleted(&run).await?) };
+        let is_archived = look.await.inspect_err(|error| self.delay(&candidate.run, error)).ok()?;
+        let was_archived = std::mem::replace(&mut candidate.closed.archived.history, is_archived);
+        Some((candidate, was_archived && !is_archived))
+    }
+
+    async fn check_records(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let Some(archive) = self.open(&self.namespace.visibility_archival_uri, &candidates).await else {
+            return Vec::new();
+        };
+        let (archive, mut by_key) = (&archive, BTreeMap::<String, Vec<Candidate>>::new());
+        for candidate in candidates {
+            by_key.entry(candidate.run.records_key.clone()).or_default().push(candidate);
+        }
+        let checks = stream::iter(by_key).map(|(key, runs)| self.check_object(archive, key, runs));
+        checks.buffer_unordered(UPLOADS_MAX).concat().await
+    }
+
+    /// Checks the records object that `candidates` were written to.
+    async fn check_object(&self, archive: &Archive, key: String, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let _memory = self.archiver.reserve(&self.namespace.visibility_archival_uri, RECORDS_BYTES / 2).await;
+        match if self.is_delayed() { Ok(false) } else { archive.has_records_object(&key).await } {
+            Ok(is_intact) => {
+                for candidate in &mut candidates {
+                    candidate.closed.archived.visibility = is_intact;
+                }
+                if !is_intact {
+                    // The archive may have lost the description too.
+                    self.archiver.forget_description(&self.namespace.id);
+                }
+            }
+            Err(error) => candidates.drain(..).for_each(|it| self.delay(&it.run, &error)),
+        }
+        candidates
+    }
+
+    async fn skip_deleted_parts(&self, uri: &str, parts: ArchiveParts, candidates: Vec<Candidate>) -> Vec<Candidate> {
+        let late = self.archiver.ctx.time().saturating_sub(LATE);
+        let lacks_part = |has: ArchiveParts| (parts.history && !has.history) || (parts.visibility && !has.visibility);
+        let (suspects, mut others): (Vec<_>, Vec<_>) = candidates
+            .into_iter()
+            .partition(|it| (it.closed.is_expired || it.run.due < late) && lacks_part(it.closed.archived));
+        let Some(archive) = self.open(uri, &suspects).await else { return others };
+        let archive = &archive;
+        let check = |mut it: Candidate| async move {
+            if self.is_delayed() {
+                self.delay(&it.run, "");
+                return None;
+            }
+            if archive.is_deleted(&it.identity()).await.inspect_err(|error| self.delay(&it.run, error)).ok()? {
+                it.closed.archived.history |= parts.history;
+                it.closed.archived.visibility |= parts.visibility;
+            }
+            Some(it)
+        };
+        let checked: Vec<_> = stream::iter(suspects).map(check).buffer_unordered(LOOKUPS_MAX).collect().await;
+        others.extend(checked.into_iter().flatten());
+        others
+    }
+}

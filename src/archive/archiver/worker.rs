@@ -1,0 +1,148 @@
+//! Paces the rounds of one namespace in one shard.
+//!
+//! # Contract
+//! A round begins when the oldest run has waited for the configured delay, or when a full batch is due. While the store
+//! fails, rounds back off and have few runs, so an outage costs almost nothing. A run with a problem of its own is
+//! set aside for a while, and does not delay the runs behind it.
+
+use std::time::Duration;
+
+use bristlecone_base::prometheus;
+use bristlecone_engine::shard::{DueRuns, Floors, Shard};
+use bristlecone_storage::runtime::UnixNanos;
+use tokio::time::{Instant, sleep};
+
+use super::round::{Outcome, Round, Unfinished};
+use super::{Archiver, read};
+
+/// Maximum runs in one round.
+const RUNS_MAX: usize = 512;
+/// Runs in a round that follows a failed one. More than one, because the store may reject only the oldest run.
+const RUNS_IN_BACKOFF: usize = 4;
+/// The pause after a failed round doubles from the first of these to the second.
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
+/// How long runs with a problem of their own are set aside.
+const BLOCKED_PAUSE: Duration = Duration::from_secs(60);
+/// How often a worker that cannot begin a round looks again.
+const IDLE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The archiver of one namespace in one shard.
+pub(super) struct Worker<'a> {
+    archiver: &'a Archiver,
+    shard: &'a Shard,
+    due_runs: &'a DueRuns,
+    namespace_id: String,
+    /// The last pause. `None` unless the last round failed for all its runs.
+    backoff: Option<Duration>,
+    /// The runs that are set aside, and until when.
+    blocked: Unfinished,
+    blocked_until: Option<Instant>,
+}
+
+impl<'a> Worker<'a> {
+    pub(super) fn new(archiver: &'a Archiver, shard: &'a Shard, due_runs: &'a DueRuns, namespace_id: String) -> Self {
+        let blocked = Unfinished::default();
+        Self { archiver, shard, due_runs, namespace_id, backoff: None, blocked, blocked_until: None }
+    }
+
+    /// Runs rounds until the namespace has no due runs.
+    pub(super) async fn run(mut self) {
+        loop {
+            if self.blocked_until.take_if(|until| *until <= Instant::now()).is_some() {
+                let Unfinished { floors, error } = std::mem::take(&mut self.blocked);
+                self.due_runs.put_back(&self.namespace_id, floors, &Floors::default(), &error);
+            }
+            match self.due_runs.oldest(&self.namespace_id) {
+                None if self.blocked_until.is_none() && self.due_runs.release(&self.namespace_id) => return,
+                // A restored cluster may yet be discarded, so it does not write to the archive until it is resumed.
+                Some(oldest) if !self.archiver.ctx.metadata.view().is_held() => {
+                    sleep(self.backoff.unwrap_or_else(|| self.delay(oldest))).await;
+                    self.round().await;
+                }
+                _ => self.idle().await,
+            }
+        }
+    }
+
+    /// Pauses. If a run is deleted meanwhile, it may be the one that was set aside, so those are tried again.
+    async fn idle(&mut self) {
+        let runs = self.due_runs.runs(&self.namespace_id);
+        sleep(IDLE_PAUSE).await;
+        if self.due_runs.runs(&self.namespace_id) < runs {
+            self.blocked_until = self.blocked_until.map(|_| Instant::now());
+        }
+    }
+
+    /// Returns how long to wait for more runs.
+    fn delay(&self, oldest: UnixNanos) -> Duration {
+        if self.due_runs.runs(&self.namespace_id) >= RUNS_MAX as u64 && self.blocked_until.is_none() {
+            return Duration::ZERO;
+        }
+        let delay_ms = self.archiver.ctx.dynamic.global().closed_runs.archive_delay_ms;
+        let waited = u64::try_from(self.due_runs.now().saturating_sub(oldest)).unwrap_or(0);
+        Duration::from_millis(delay_ms.unsigned_abs()).saturating_sub(Duration::from_nanos(waited))
+    }
+
+    async fn round(&mut self) {
+        let floors = self.due_runs.take(&self.namespace_id);
+        let (mut rest, outcome) = match self.archive(floors.clone()).await {
+            Ok(outcome) => outcome,
+            Err(error) => {
+                let delayed = Unfinished { floors, error: error.to_string() };
+                (Floors::default(), Outcome { delayed, ..Outcome::default() })
+            }
+        };
+        self.note(&outcome);
+        let Outcome { delayed, blocked, .. } = outcome;
+        rest.merge(delayed.floors);
+        if !blocked.error.is_empty() {
+            self.blocked.floors.merge(blocked.floors);
+            self.blocked.error = blocked.error;
+            self.blocked_until.get_or_insert_with(|| Instant::now() + BLOCKED_PAUSE);
+        }
+        let error = if delayed.error.is_empty() { &self.blocked.error } else { &delayed.error };
+        self.due_runs.put_back(&self.namespace_id, rest, &self.blocked.floors, error);
+    }
+
+    /// Archives the first runs at `floors`. Returns the floors of the runs that it did not try, and its outcome.
+    async fn archive(&self, floors: Floors) -> anyhow::Result<(Floors, Outcome)> {
+        let namespace_id = self.namespace_id.clone();
+        let limit = if self.backoff.is_some() { RUNS_IN_BACKOFF } else { RUNS_MAX };
+        let (runs, rest) =
+            self.archiver.read(move |store| read::due_runs(store, &namespace_id, &floors, limit)).await?;
+        if runs.is_empty() {
+            return Ok((rest, Outcome::default()));
+        }
+        let metadata = &self.archiver.ctx.metadata;
+        let archives = metadata.view().namespace_by_id(&self.namespace_id).map(|entry| entry.for_machine.archives);
+        if !archives.unwrap_or_default().any() {
+            // The round would drop the backlog, but this node may not have learned yet that archival was enabled.
+            metadata.catch_up().await.map_err(|rejection| anyhow::anyhow!(rejection.message))?;
+        }
+        let entry = metadata.view().namespace_by_id(&self.namespace_id).cloned();
+        let entry = entry.ok_or_else(|| anyhow::anyhow!("the node has not learned of the namespace yet"))?;
+        Ok((rest, Round::new(self.archiver, self.shard, &entry).run(runs).await))
+    }
+
+    /// Updates the backoff, the metrics and the log after a round.
+    fn note(&mut self, outcome: &Outcome) {
+        let (delayed, blocked) = (outcome.delayed.error.as_str(), outcome.blocked.error.as_str());
+        let view = self.archiver.ctx.metadata.view();
+        let namespace = view.namespace_by_id(&self.namespace_id).map_or(&self.namespace_id, |entry| &entry.record.name);
+        let group = self.due_runs.group_id;
+        if !delayed.is_empty() || !blocked.is_empty() {
+            prometheus::namespace(&self.namespace_id).counter("archival_failures", &[], &[]).increment(1);
+        }
+        if !blocked.is_empty() {
+            tracing::warn!(namespace, group, error = blocked, "failed to archive a run; will retry");
+        }
+        match (self.backoff, delayed) {
+            (Some(_), "") => tracing::info!(namespace, group, "archival has resumed"),
+            (None, "") | (Some(_), _) => {}
+            (None, error) => tracing::warn!(namespace, group, error, "archival failed; will retry"),
+        }
+        let longer = self.backoff.map_or(BACKOFF_MIN, |pause| BACKOFF_MAX.min(pause * 2));
+        self.backoff = (!delayed.is_empty() && outcome.finished == 0).then_some(longer);
+    }
+}

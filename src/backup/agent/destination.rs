@@ -1,0 +1,179 @@
+//! Checks a backup destination from every member, before it is stored in the metadata.
+//!
+//! # Contract
+//! At a new destination, each member must be able to list, write and read, and must see an object that this node wrote.
+//! A member that is down is only noted, because a degraded cluster needs its backups most. So is one that has lost its
+//! access to the current destination.
+
+use std::collections::BTreeMap;
+
+use bristlecone_engine::routing::Result;
+use bristlecone_engine::routing::errors::unavailable;
+use bristlecone_machine::reply;
+use bristlecone_objects as objects;
+use bristlecone_objects::{BlobUri, Scheme};
+use bristlecone_proto::backup::{NodeReport, Probe, Target, call};
+use bristlecone_proto::entity::Rejection;
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::time::{Instant, timeout_at};
+
+use super::BackupAgent;
+use super::status::{current_key, describe_keys};
+
+const UNENCRYPTED: &str = "backups are not encrypted, and they contain all payloads and the key that signs task \
+                           tokens; start the nodes with --backup-key-file to encrypt them";
+
+/// The members' access to a destination.
+#[derive(Debug, Default)]
+pub struct Access {
+    /// The reports of the members that can use it.
+    pub able: BTreeMap<u64, NodeReport>,
+    /// The members that cannot, each with a reason that names it.
+    pub unable: BTreeMap<u64, Rejection>,
+    /// Why the other members did not respond.
+    silent: Vec<String>,
+    /// Why this node may not delete objects.
+    cannot_delete: Option<objects::Error>,
+}
+
+impl BackupAgent {
+    /// Checks `destination`, or the current one if it is empty. Returns the target, and notes for the operator.
+    /// Permission to delete is needed only if the cluster `prunes`.
+    ///
+    /// # Errors
+    /// - `INVALID_ARGUMENT`: the URI is malformed or missing.
+    /// - `FAILED_PRECONDITION`: a member cannot use the destination, the members have different keys, or the feature
+    ///   level is too low.
+    /// - `UNAVAILABLE`: the metadata has no leader, or the check timed out.
+    pub async fn check_destination(
+        &self,
+        destination: &str,
+        prunes: bool,
+        deadline: Instant,
+    ) -> Result<(Target, Vec<String>)> {
+        self.ctx.meta.catch_up().await?;
+        let view = self.ctx.meta.view();
+        let uri = match (destination, &view.backup.target) {
+            ("", Some(current)) => current.uri.clone(),
+            ("", None) => return Err(reply::invalid_argument("the cluster has no backup destination; pass --to URI")),
+            (given, _) => given.parse::<BlobUri>().map_err(|e| reply::invalid_argument(e.to_string()))?.to_string(),
+        };
+        let clone = view.cluster.restore.iter().filter(|_| view.is_isolated());
+        let ancestors: Vec<_> =
+            clone.flat_map(|it| it.earlier.iter().chain([it])).map(|it| &it.source_cluster_id).collect();
+        for ancestor in ancestors {
+            if !ancestor.is_empty() && !self.open_store(&uri)?.list_dirs(ancestor).await.map_err(unusable)?.is_empty() {
+                return Err(reply::failed_precondition(format!(
+                    "this cluster is a clone, and {uri} has the original's backups; choose another destination"
+                )));
+            }
+        }
+        let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == uri);
+        let access = match self.probe_members(&uri, deadline).await {
+            Err(_) if is_current => self.ask_members(&uri, "", deadline).await,
+            access => access?,
+        };
+        let mut notes = access.accept(is_current, prunes)?;
+        let reports = access.able;
+        let key_id = reports.values().next().map(current_key).unwrap_or_default().to_string();
+        if reports.values().any(|report| current_key(report) != key_id) {
+            return Err(reply::failed_precondition(format!(
+                "the nodes have different backup keys ({}); start all of them with the same --backup-key-file",
+                describe_keys(&reports)
+            )));
+        }
+        notes.extend(key_id.is_empty().then(|| UNENCRYPTED.to_string()));
+        Ok((Target { uri, key_id }, notes))
+    }
+
+    /// Checks that this node can use a destination, and that it is the same one that the caller wrote to.
+    pub(super) async fn probe(&self, probe: &Probe) -> Result<()> {
+        let store = self.open_store(&probe.uri)?;
+        if probe.marker.is_empty() {
+            return store.probe().await.map_err(unusable);
+        }
+        match store.get(&probe.marker).await {
+            Ok(_) => store.probe().await.map_err(unusable),
+            Err(objects::Error::NotFound(_)) => Err(reply::failed_precondition(format!(
+                "it does not see the files that another node writes to {}. Every node stores a part of each backup, so \
+                 {}",
+                probe.uri,
+                if store.uri().scheme() == Scheme::File {
+                    "the directory must be shared storage, such as NFS, at the same path on all nodes"
+                } else {
+                    "all nodes need the same endpoint and account"
+                }
+            ))),
+            Err(error) => Err(unusable(error)),
+        }
+    }
+
+    /// Checks which members can use the same destination as this node.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if this node cannot use the destination, or `UNAVAILABLE` if that does not respond.
+    pub async fn probe_members(&self, uri: &str, deadline: Instant) -> Result<Access> {
+        let store = self.open_store(uri)?;
+        let marker = format!("probe-{:032x}", self.ctx.entropy.next());
+        // The probe goes first, because some servers report a write to a missing bucket as a lack of permission.
+        let write = async {
+            store.probe().await?;
+            store.put(&marker, Bytes::from_static(b"probe")).await
+        };
+        let written = timeout_at(deadline, write).await;
+        written.map_err(|_| unavailable(&format!("{uri} did not respond in time")))?.map_err(unusable)?;
+        let access = self.ask_members(uri, &marker, deadline).await;
+        let cannot_delete = match timeout_at(deadline, store.delete(&marker)).await {
+            Ok(Ok(()) | Err(objects::Error::Unavailable(_))) | Err(_) => None,
+            Ok(Err(error)) => Some(error),
+        };
+        Ok(Access { cannot_delete, ..access })
+    }
+
+    /// Checks which members can use a destination, and see the object `marker` in it unless that is empty.
+    pub async fn ask_members(&self, uri: &str, marker: &str, deadline: Instant) -> Access {
+        let probes = self.members().into_iter().map(|node| {
+            let probe = call::Kind::Probe(Probe { uri: uri.to_string(), marker: marker.to_string() });
+            async move { (node, self.ask(node, probe, deadline).await) }
+        });
+        let mut access = Access::default();
+        for (node, outcome) in join_all(probes).await {
+            match outcome {
+                Ok(reply) => drop(access.able.insert(node, reply.report.unwrap_or_default())),
+                Err(it) if it.code == reply::code::UNAVAILABLE && node != self.ctx.me => access.silent.push(it.message),
+                Err(rejection) => drop(access.unable.insert(node, rejection)),
+            }
+        }
+        access
+    }
+}
+
+impl Access {
+    /// Returns notes for the operator, or the reason to reject the destination.
+    fn accept(&self, is_current: bool, prunes: bool) -> Result<Vec<String>> {
+        if let Some(rejection) = self.unable.values().next().filter(|_| !is_current || self.is_outnumbered()) {
+            return Err(rejection.clone());
+        }
+        if let Some(error) = self.cannot_delete.as_ref().filter(|_| prunes) {
+            return Err(reply::failed_precondition(format!(
+                "--keep needs permission to delete: {error}. Pass --force if the store only locks new objects"
+            )));
+        }
+        let silent = self.silent.iter().map(|reason| format!("the destination was not checked from {reason}"));
+        let unable = self.unable.values().map(|it| format!("other replicas upload in place of {}", it.message));
+        let kept = self.cannot_delete.iter().map(|_| {
+            "the nodes may not delete new objects from the destination, so small test objects remain there".to_string()
+        });
+        Ok(silent.chain(unable).chain(kept).collect())
+    }
+
+    /// Returns whether most members failed. The others may then be the ones that write to the wrong place.
+    pub fn is_outnumbered(&self) -> bool {
+        self.unable.len() > self.able.len()
+    }
+}
+
+fn unusable(error: objects::Error) -> Rejection {
+    reply::failed_precondition(format!("cannot use the backup destination: {error}"))
+}

@@ -1,0 +1,196 @@
+//! Each node's part in online backups: it serves the coordinator's calls (`jobs/backup`) for its own replicas.
+//!
+//! | File | Purpose |
+//! | --- | --- |
+//! | `positions.rs` | Reports and pauses the groups that this node leads |
+//! | `uploads.rs` | Stores log segments and chunks |
+//! | `retention.rs` | Keeps the log entries that are not stored yet |
+//! | `destination.rs` | Checks a destination from every member |
+//! | `flush.rs` | Has a last restore point stored when this node stops |
+//! | `status.rs` | Collects the members' reports, and derives warnings |
+//!
+//! # Contract
+//! Every call may be repeated or abandoned. Objects are encrypted with the key that the metadata names, and a node that
+//! lacks that key writes nothing.
+
+mod destination;
+mod flush;
+mod positions;
+mod retention;
+mod status;
+mod uploads;
+
+use std::sync::Arc;
+
+use bristlecone_machine::reply;
+use bristlecone_proto::backup::{Call, CoordinatorReport, NodeReport, Reply, Target, call};
+use bristlecone_proto::node::{request, response};
+use bristlecone_raft::{Group, Groups};
+use bristlecone_storage::runtime::{Clock, Entropy, Tasks};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+pub use self::status::{
+    current_as_of, damage_warnings, foreign_point_warning, overdue, restorable, verification_overdue,
+};
+use bristlecone_base::config::{BackupSettings, DynamicConfig};
+use bristlecone_base::memory::Budget;
+use bristlecone_base::node_health::Disk;
+use bristlecone_engine::metadata::{Meta, group_name};
+use bristlecone_engine::routing::errors::unavailable;
+use bristlecone_engine::routing::{LocalStore, Result};
+use bristlecone_objects::{BlobUri, Keys, Store, Stores};
+use bristlecone_transport::Peers;
+
+use self::uploads::Limits;
+use crate::Repository;
+
+/// The dependencies of a [`BackupAgent`].
+#[derive(Debug)]
+pub struct BackupContext {
+    /// This node's id.
+    pub me: u64,
+    /// The cluster metadata.
+    pub meta: Meta,
+    /// This node's replicas.
+    pub groups: Groups,
+    /// The connections to other nodes.
+    pub peers: Peers,
+    /// This node's rows.
+    pub store: LocalStore,
+    /// Opens object stores.
+    pub blobs: Stores,
+    /// The keys of `--backup-key-file`.
+    pub keys: Option<Keys>,
+    /// The memory budget, to which uploads are charged.
+    pub memory: Arc<Budget>,
+    /// Reports the free disk space.
+    pub disk: Arc<Disk>,
+    /// The dynamic configuration.
+    pub dynamic: Arc<DynamicConfig>,
+    /// The wall clock.
+    pub clock: Arc<dyn Clock>,
+    /// The source of ids.
+    pub entropy: Arc<dyn Entropy>,
+    /// Runs blocking work.
+    pub tasks: Tasks,
+}
+
+/// Serves backup calls on this node, and sends them to others.
+#[derive(Debug)]
+pub struct BackupAgent {
+    ctx: BackupContext,
+    limits: Limits,
+    /// Set while this node coordinates backups.
+    coordinator: Mutex<Option<CoordinatorReport>>,
+    flush_requests: Notify,
+}
+
+impl BackupAgent {
+    /// Creates the agent. The caller must run [`BackupAgent::keep_unshipped_entries`].
+    pub fn new(ctx: BackupContext) -> Self {
+        Self {
+            limits: Limits::new(&ctx.memory.plan),
+            ctx,
+            coordinator: Mutex::default(),
+            flush_requests: Notify::new(),
+        }
+    }
+
+    /// Returns the agent's dependencies.
+    pub fn context(&self) -> &BackupContext {
+        &self.ctx
+    }
+
+    /// Returns the current dynamic settings.
+    pub fn settings(&self) -> BackupSettings {
+        self.ctx.dynamic.global().backup
+    }
+
+    /// Sets what this node reports as the coordinator.
+    pub fn set_coordinator_report(&self, report: Option<CoordinatorReport>) {
+        *self.coordinator.lock() = report;
+    }
+
+    /// Sends a call to any member, including this node.
+    ///
+    /// # Errors
+    /// The member's rejection, or `UNAVAILABLE` if it does not respond. The message names the member.
+    pub async fn ask(&self, node: u64, call: call::Kind, deadline: Instant) -> Result<Reply> {
+        let outcome = if node == self.ctx.me {
+            let served = timeout_at(deadline, Box::pin(self.handle(call))).await;
+            served.unwrap_or_else(|_| Err(unavailable("the call timed out")))
+        } else {
+            let request = request::Kind::Backup(Box::new(Call { kind: Some(call) }));
+            match self.ctx.peers.ask(node, request, deadline).await {
+                Ok(Some(response::Kind::Backup(reply))) => Ok(*reply),
+                Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
+                Ok(_) => Err(reply::not_understood("response")),
+                Err(error) => Err(unavailable(&error.to_string())),
+            }
+        };
+        outcome.map_err(|rejection| reply::plain(rejection.code, format!("node {node}: {}", rejection.message)))
+    }
+
+    /// Opens this cluster's backups in `target`.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if this node lacks the target's key, or cannot open the store.
+    pub fn repository(&self, target: &Target) -> Result<Repository> {
+        let BackupContext { meta, keys, tasks, entropy, .. } = &self.ctx;
+        let key_id = &target.key_id;
+        let keys = keys.as_ref().and_then(|keys| keys.encrypting_with(key_id));
+        if keys.is_none() && !key_id.is_empty() {
+            return Err(reply::failed_precondition(format!("its --backup-key-file lacks the backup key {key_id}")));
+        }
+        let root = self.open_store(&target.uri)?;
+        Ok(Repository::new(&root, &meta.view().cluster.cluster_id, keys, tasks.clone(), Arc::clone(entropy)))
+    }
+
+    /// Serves a call from another node.
+    pub async fn serve(&self, call: Call) -> response::Kind {
+        let Some(kind) = call.kind else { return response::Kind::Failed(reply::not_understood("backup call")) };
+        // Box the future, which would otherwise enlarge that of every peer request.
+        match Box::pin(self.handle(kind)).await {
+            Ok(reply) => response::Kind::Backup(Box::new(reply)),
+            Err(rejection) => response::Kind::Failed(rejection),
+        }
+    }
+
+    async fn handle(&self, call: call::Kind) -> Result<Reply> {
+        let mut reply = Reply::default();
+        match call {
+            call::Kind::Survey(survey) => reply.groups = self.survey(survey.confirm).await,
+            call::Kind::CloseGates(pause) => self.close_gates(&pause)?,
+            call::Kind::OpenGates(release) => reply.groups = self.open_gates(&release).await?,
+            call::Kind::ShipLog(ship) => reply.shipped = Some(self.ship_log(ship).await?),
+            call::Kind::CopyChunk(copy) => reply.copied = Some(self.copy_chunk(copy).await?),
+            call::Kind::Probe(probe) => {
+                self.probe(&probe).await?;
+                reply.report = Some(self.report());
+            }
+            call::Kind::Flush(_) => self.serve_flush().await?,
+            call::Kind::Describe(_) => reply.report = Some(self.report()),
+        }
+        Ok(reply)
+    }
+
+    fn report(&self) -> NodeReport {
+        NodeReport {
+            key_ids: self.ctx.keys.iter().flat_map(Keys::ids).map(|id| id.to_string()).collect(),
+            unshipped_bytes: self.ctx.groups.list().iter().map(|group| self.unshipped_bytes(group)).sum(),
+            coordinator: self.coordinator.lock().clone(),
+        }
+    }
+
+    fn open_store(&self, uri: &str) -> Result<Store> {
+        let opened = uri.parse().and_then(|uri: BlobUri| self.ctx.blobs.open(&uri));
+        opened.map_err(|error| reply::failed_precondition(error.to_string()))
+    }
+
+    fn replica(&self, group_id: u64) -> Result<Group> {
+        let missing = || unavailable(&format!("it has no replica of {}", group_name(group_id)));
+        self.ctx.groups.group(group_id).ok_or_else(missing)
+    }
+}

@@ -1,0 +1,219 @@
+//! Collects the members' reports on backups, and derives the warnings of `backup status` and `cluster health`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_base::config::BackupSettings;
+use bristlecone_engine::metadata::backup::{restorable_periods, verify_interval};
+use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
+use bristlecone_proto::admin::BackupStatusResponse;
+use bristlecone_proto::backup::{Damage, Describe, NodeReport, State, call};
+use bristlecone_storage::runtime::UnixNanos;
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use super::BackupAgent;
+use crate::format_time;
+
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+const MINUTE: UnixNanos = 60_000_000_000;
+/// How long the first backup to a destination may take before it is overdue.
+const FIRST_BACKUP_GRACE: UnixNanos = 60 * MINUTE;
+/// How long a warning about the stored objects lasts, once newer restore points are not affected.
+const WARNING_TIME: UnixNanos = 24 * 60 * MINUTE;
+/// A verification may always take this long before it is overdue.
+const VERIFICATION_GRACE_MIN: UnixNanos = 60 * MINUTE;
+
+impl BackupAgent {
+    /// Returns the state of backups as this node sees it. It needs no quorum, and takes at most a second.
+    pub async fn status(&self) -> BackupStatusResponse {
+        let state = (*self.ctx.meta.view().backup).clone();
+        let nodes = if state.target.is_some() { self.reports().await } else { BTreeMap::new() };
+        let now = self.ctx.clock.wall();
+        let warnings = warnings(&state, &nodes, self.settings(), now);
+        BackupStatusResponse { state: Some(state), nodes, warnings, now: Some(timestamp(now)) }
+    }
+
+    /// Returns the id of the key with which all members would encrypt, if they all respond and have the same one.
+    pub async fn agreed_key(&self) -> Option<String> {
+        let reports = self.reports().await;
+        let key_id = reports.values().next().map(current_key).filter(|id| !id.is_empty())?;
+        let is_agreed = |node| reports.get(node).is_some_and(|report| current_key(report) == key_id);
+        self.members().iter().all(is_agreed).then(|| key_id.to_string())
+    }
+
+    /// Returns the ids of all members.
+    pub fn members(&self) -> Vec<u64> {
+        self.ctx.meta.view().present_members().map(|member| member.node_id).collect()
+    }
+
+    async fn reports(&self) -> BTreeMap<u64, NodeReport> {
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        let asked = self.members().into_iter().map(|node| async move {
+            Some((node, self.ask(node, call::Kind::Describe(Describe {}), deadline).await.ok()?.report?))
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+}
+
+/// Returns the time up to which the newest usable restore point has all writes, or `None` if there is none.
+pub fn current_as_of(state: &State, nodes: &BTreeMap<u64, NodeReport>) -> Option<UnixNanos> {
+    restorable(state, nodes).last().map(|(_, until)| *until)
+}
+
+/// Returns the first and last time of each period with usable restore points, oldest first.
+pub fn restorable(state: &State, nodes: &BTreeMap<u64, NodeReport>) -> Vec<(UnixNanos, UnixNanos)> {
+    let saved = state.progress.as_ref().and_then(|progress| progress.point.as_ref()?.time);
+    let reported = nodes.values().filter_map(|report| report.coordinator.as_ref()?.current_as_of);
+    let stored_until = reported.chain(saved).map(|time| nanos(&time)).max();
+    state.progress.as_ref().map(|progress| restorable_periods(progress, stored_until)).unwrap_or_default()
+}
+
+/// Describes the damage that affects the newest restore point, or that was found in the last day.
+pub fn damage_warnings(state: &State, now: UnixNanos) -> Vec<String> {
+    let describe = |damage: &Damage| {
+        let gap = damage.gap.as_ref()?;
+        let outlook = match gap.until {
+            Some(_) if now.saturating_sub(nanos(damage.found.as_ref()?)) > WARNING_TIME => return None,
+            Some(_) => "Later points do not need it",
+            None if state.schedule.is_some() => "The cluster is storing a new base",
+            None => "Run `bristlecone backup run`",
+        };
+        Some(format!("backup damaged: points of base {} cannot be restored: {}. {outlook}", damage.base_id, gap.reason))
+    };
+    state.progress.iter().flat_map(|progress| &progress.damage).filter_map(describe).collect()
+}
+
+/// Describes the restore point of another copy of this cluster, if one was found in the last day.
+pub fn foreign_point_warning(state: &State, now: UnixNanos) -> Option<String> {
+    let point = state.progress.as_ref()?.foreign_point.as_ref()?;
+    (now.saturating_sub(nanos(point.found.as_ref()?)) <= WARNING_TIME).then(|| {
+        format!(
+            "backup shared: restore point {} is from another copy of this cluster's disks, so a restore may get either \
+             copy's data; if both still run, give the copy another destination with `bristlecone backup schedule --to`",
+            point.id
+        )
+    })
+}
+
+/// Describes how verification is behind its schedule, if it is.
+pub fn verification_overdue(state: &State, now: UnixNanos) -> Option<String> {
+    let progress = state.progress.as_ref()?;
+    let finished = progress.verification.as_ref().and_then(|verification| verification.finished);
+    let (since, interval) = (nanos(&finished.or(progress.oldest)?), verify_interval(state));
+    (now.saturating_sub(since) > interval.saturating_add(interval.max(VERIFICATION_GRACE_MIN)))
+        .then(|| format!("backup unverified: no verification has finished since {}", format_time(since)))
+}
+
+/// Describes how the backups are behind their schedule, if they are. The newest restore point has all writes up to
+/// `current_as_of`.
+pub fn overdue(
+    state: &State,
+    current_as_of: Option<UnixNanos>,
+    settings: BackupSettings,
+    now: UnixNanos,
+) -> Option<String> {
+    let schedule = state.schedule?;
+    let Some(current_as_of) = current_as_of else {
+        let since = nanos(state.configured.as_ref()?);
+        let text = || format!("backup overdue: nothing can be restored; the schedule is from {}", format_time(since));
+        return (now.saturating_sub(since) > FIRST_BACKUP_GRACE).then(text);
+    };
+    let interval = if schedule.continuous { point_interval(settings) } else { duration_nanos(schedule.every.as_ref()) };
+    let allowed = interval.saturating_add((interval / 2).max(MINUTE));
+    let text = || format!("backup overdue: the newest restore point is from {}", format_time(current_as_of));
+    (now.saturating_sub(current_as_of) > allowed).then(text)
+}
+
+/// Returns the id of the key that a node would encrypt new backups with, or an empty string.
+pub(super) fn current_key(report: &NodeReport) -> &str {
+    report.key_ids.first().map_or("", String::as_str)
+}
+
+pub(super) fn describe_keys(reports: &BTreeMap<u64, NodeReport>) -> String {
+    let describe = |(node, report): (&u64, &NodeReport)| match current_key(report) {
+        "" => format!("node {node} has none"),
+        key_id => format!("node {node} has {key_id}"),
+    };
+    reports.iter().map(describe).collect::<Vec<_>>().join(", ")
+}
+
+fn warnings(state: &State, nodes: &BTreeMap<u64, NodeReport>, settings: BackupSettings, now: UnixNanos) -> Vec<String> {
+    let Some(target) = &state.target else { return Vec::new() };
+    let progress = state.progress.as_ref();
+    let coordinators = || nodes.values().filter_map(|report| report.coordinator.as_ref());
+    let mut warnings = Vec::from_iter(overdue(state, current_as_of(state, nodes), settings, now));
+    warnings.extend(damage_warnings(state, now));
+    warnings.extend(verification_overdue(state, now));
+    warnings.extend(foreign_point_warning(state, now));
+    for failure in coordinators().flat_map(|report| &report.failures) {
+        let since = failure.since.as_ref().map_or(now, nanos);
+        // A shorter failure, such as one during an election, has not cost a restore point yet.
+        if now.saturating_sub(since) > point_interval(settings).saturating_mul(2) {
+            let (step, reason) = (&failure.step, &failure.reason);
+            warnings.push(format!("backup failing: {step} has failed since {}: {reason}", format_time(since)));
+        }
+    }
+    if let Some(gap) = progress.and_then(|progress| progress.gap.as_ref()).filter(|gap| gap.until.is_none()) {
+        warnings.push(format!(
+            "backup gap: there are no restore points after {} until a new base is stored, because {}",
+            format_time(gap.from.as_ref().map_or(0, nanos)),
+            gap.reason
+        ));
+    }
+    if nodes.values().any(|report| current_key(report) != target.key_id) {
+        warnings.push(format!(
+            "backup keys differ: backups use {}, but {}; start all nodes with the same --backup-key-file",
+            if target.key_id.is_empty() { "no key" } else { &target.key_id },
+            describe_keys(nodes)
+        ));
+    }
+    warnings
+}
+
+fn point_interval(settings: BackupSettings) -> UnixNanos {
+    UnixNanos::try_from(settings.point_interval().as_nanos()).unwrap_or(UnixNanos::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_machine::time::duration;
+    use bristlecone_proto::backup::{Gap, PointSummary, Progress, Schedule};
+
+    use super::*;
+
+    #[test]
+    fn a_backup_is_overdue_after_its_interval_and_a_margin() {
+        let is_overdue = |continuous, point: Option<i64>, minutes: i64| {
+            let schedule = Some(Schedule { every: Some(duration(600 * MINUTE)), continuous, ..Schedule::default() });
+            let state = State { schedule, configured: Some(timestamp(0)), ..State::default() };
+            overdue(&state, point, BackupSettings::default(), minutes * MINUTE).is_some()
+        };
+        assert!(!is_overdue(true, Some(0), 1) && is_overdue(true, Some(0), 2));
+        assert!(!is_overdue(false, Some(0), 900) && is_overdue(false, Some(0), 901));
+        assert!(!is_overdue(true, None, 60) && is_overdue(true, None, 61));
+        assert_eq!(overdue(&State::default(), Some(0), BackupSettings::default(), i64::MAX), None);
+    }
+
+    #[test]
+    fn damage_is_left_out_of_the_restorable_times_and_its_warning_ends_after_a_day() {
+        let state = |from: Option<i64>, until: Option<i64>| {
+            let gap = Some(Gap { from: from.map(timestamp), until: until.map(timestamp), reason: String::new() });
+            let progress = Progress {
+                oldest: Some(timestamp(10)),
+                point: Some(PointSummary { time: Some(timestamp(90)), ..PointSummary::default() }),
+                damage: vec![Damage { gap, found: Some(timestamp(0)), ..Damage::default() }],
+                ..Progress::default()
+            };
+            State { progress: Some(progress), ..State::default() }
+        };
+        let periods = |from, until| restorable(&state(from, until), &BTreeMap::new());
+        assert_eq!(periods(Some(20), Some(50)), [(10, 20), (50, 90)]);
+        assert_eq!([periods(Some(20), None), periods(None, Some(50))], [[(10, 20)], [(50, 90)]]);
+        assert_eq!(periods(None, None), []);
+        let warnings = |until, now| damage_warnings(&state(None, until), now).len();
+        assert_eq!([warnings(Some(50), 0), warnings(Some(50), i64::MAX), warnings(None, i64::MAX)], [1, 0, 1]);
+        let is_overdue = |hours: i64| verification_overdue(&state(None, None), hours * 60 * MINUTE).is_some();
+        assert!(!is_overdue(47) && is_overdue(49));
+    }
+}

@@ -1,0 +1,240 @@
+//! Decides what the backup needs next, and takes consistent cuts by pausing all groups at once.
+//!
+//! # Contract
+//! A pause lasts for one round trip to the slowest leader (`bristlecone_raft`, `gate.rs`). None is attempted unless a
+//! survey has just found a leader for every group, quickly enough. Each miss allows a longer pause, so that a busy
+//! cluster still gets its restore points, and each failed pause doubles the backoff before the next attempt. The limit
+//! that worked is kept until the leaders respond much faster. An idle cluster is paused only to end a run or a base.
+
+use std::time::Duration;
+
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_engine::metadata::backup::is_continuous;
+use bristlecone_machine::time::duration;
+use bristlecone_proto::backup::{CloseGates, OpenGates, State, call};
+use bristlecone_storage::planted;
+use bristlecone_storage::runtime::UnixNanos;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::catalog::{Catalog, Cut};
+use super::survey::{self, Positions, Survey};
+use super::{Attempt, Session, Step};
+
+/// The backoff after a round that failed without pausing anything, and after the first failed pause.
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+/// The longest backoff after a failed pause.
+const BACKOFF_MAX: Duration = Duration::from_secs(16);
+/// How long the first attempt at a cut may pause the groups.
+const FIRST_PAUSE_LIMIT: Duration = Duration::from_millis(100);
+/// Timeout for a release, which includes the proposal in flight and a read barrier.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The results of earlier attempts at a cut.
+#[derive(Debug, Default)]
+struct Misses {
+    /// How often the limit of a pause is doubled, because a leader responded too slowly.
+    slow_surveys: u32,
+    /// The pauses that have failed since the last cut.
+    failed_pauses: u32,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Round {
+    Done,
+    Repeat,
+}
+
+impl Session<'_> {
+    pub(super) async fn take_cuts(&self) {
+        let mut misses = Misses::default();
+        loop {
+            let (began, state, failed_before) = (Instant::now(), self.state(), misses.failed_pauses);
+            let outcome = self.round(&state, &mut misses).await;
+            if outcome == Ok(Round::Repeat) {
+                continue;
+            }
+            // Between runs, the survey only decides whether the log is still worth keeping.
+            let is_needed = self.read(|catalog| catalog.is_active(&state, self.now()));
+            if !self.note(Step::Cut, if is_needed { outcome.map(drop) } else { Ok(()) }) {
+                let doublings = if misses.failed_pauses > failed_before { failed_before.min(16) } else { 0 };
+                sleep(BACKOFF_MAX.min(BACKOFF_MIN * (1 << doublings))).await;
+                continue;
+            }
+            let is_changed = |now: &State| (now.requested_run, now.schedule) != (state.requested_run, state.schedule);
+            let needs_round = |catalog: &Catalog| catalog.needs_round(&state, self.now());
+            tokio::select! {
+                biased;
+                () = sleep_until(began + self.agent.settings().point_interval()) => {}
+                () = self.until_state(is_changed) => {}
+                () = self.agent.flush_requested() => {}
+                () = self.until(needs_round) => sleep_until(began + BACKOFF_MIN).await,
+            }
+        }
+    }
+
+    async fn round(&self, state: &State, misses: &mut Misses) -> Attempt<Round> {
+        if !self.read(|catalog| catalog.has_chain() || catalog.is_active(state, self.now())) {
+            return Ok(Round::Done);
+        }
+        if !self.clocks.is_trusted() {
+            return Err("the clock of the coordinating node differs from the other members' clocks".to_string());
+        }
+        let survey = self.survey(false).await?;
+        self.plan(state, &survey)?;
+        let (run, must_cut, has_base) = self.read(|catalog| {
+            (
+                catalog.run_to_end(state, self.now()),
+                catalog.must_cut(state, self.now()),
+                catalog.newest_base().is_some(),
+            )
+        });
+        let wants_cut = must_cut || (is_continuous(state) && has_base && !self.confirm_idle(&survey).await?);
+        if !wants_cut {
+            return Ok(Round::Done);
+        }
+        let (limit_max, (node, took)) = (self.agent.settings().gate_timeout(), survey.slowest);
+        let limit = misses.pause_limit(limit_max);
+        if took > limit / 2 {
+            if limit < limit_max {
+                // Not a failure: a second survey tells a distant leader from one that is about to stall.
+                misses.slow_surveys += 1;
+                return Ok(Round::Repeat);
+            }
+            return Err(format!(
+                "node {node} took {} ms to respond, which is too slow for a pause of at most {} ms; check its load, \
+                 its network and bristlecone.backupGateTimeout",
+                took.as_millis(),
+                limit.as_millis()
+            ));
+        }
+        let meta_changes = self.meta_changes();
+        let closed = self.close_all(&survey, limit).await;
+        let (time, groups) = closed.inspect_err(|_| misses.failed_pauses = misses.failed_pauses.saturating_add(1))?;
+        misses.note_cut(took, limit);
+        self.update(|catalog| catalog.add_cut(Cut { time, groups, run, is_repeat: false }, meta_changes));
+        Ok(Round::Done)
+    }
+
+    /// Gives up a log that costs too much, and starts a new base if one is needed.
+    fn plan(&self, state: &State, survey: &Survey) -> Attempt {
+        let (now, positions) = (self.now(), survey.positions());
+        let (view, bytes_max) = (self.agent.context().meta.view(), self.agent.settings().unshipped_bytes_max);
+        self.update(|catalog| {
+            if !catalog.has_chain() {
+                return;
+            }
+            if survey.unshipped_bytes_per_node(&view) > bytes_max {
+                catalog.break_chain(
+                    state,
+                    &format!("the unstored log exceeded bristlecone.backupMaxUnshippedBytes ({bytes_max})"),
+                );
+            } else if !catalog.progress().shipped.keys().eq(positions.keys()) {
+                catalog.break_chain(state, "the shards have changed");
+            } else if !is_continuous(state) && catalog.is_log_useless(state, survey.unshipped_bytes(), now) {
+                catalog.break_chain(state, "the next backup will store a new base");
+            }
+        });
+        if self.read(|catalog| catalog.needs_base(state, now)) {
+            let id = self.repository()?.new_base_id(now);
+            self.update(|catalog| catalog.start_upload(id, &positions, now));
+        }
+        // Store the log during a long upload too, so that the replicas need not keep it.
+        if self.read(Catalog::is_uploading) {
+            self.update(|catalog| catalog.ship_up_to(&positions));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the newest cut still has every acknowledged write, and records that if so.
+    async fn confirm_idle(&self, survey: &Survey) -> Attempt<bool> {
+        let is_unchanged = |survey: &Survey| {
+            // The view is only known to be current if this node has passed the meta group's barrier itself.
+            survey.leader(META_GROUP) == Some(self.agent.context().me)
+                && self.read(|catalog| catalog.is_unchanged(&survey.positions(), self.meta_changes()))
+        };
+        if !is_unchanged(survey) {
+            return Ok(false);
+        }
+        let time = self.now();
+        let is_idle = is_unchanged(&self.survey(true).await?);
+        if is_idle {
+            self.update(|catalog| catalog.note_idle(time));
+        }
+        Ok(is_idle)
+    }
+
+    /// Returns a number that changes with every entry of the meta group, except those that only save the progress.
+    /// Otherwise each restore point would make the next one necessary.
+    fn meta_changes(&self) -> u64 {
+        let view = self.agent.context().meta.view();
+        view.index.wrapping_sub(view.backup.revision)
+    }
+
+    /// Returns a time at which all groups were paused, and their positions at that time.
+    async fn close_all(&self, survey: &Survey, limit: Duration) -> Attempt<(UnixNanos, Positions)> {
+        if planted!(PointWithoutGates) {
+            return Ok((self.now(), survey.positions()));
+        }
+        let (id, leaders) = (self.agent.context().entropy.next() as u64, survey.by_leader());
+        let wire_limit = i64::try_from(limit.as_nanos()).ok().map(duration);
+        let pauses = leaders.clone().into_iter().map(|(node, group_ids)| {
+            self.ask(
+                node,
+                call::Kind::CloseGates(CloseGates { id, group_ids, limit: wire_limit, is_last: false }),
+                limit,
+            )
+        });
+        let closed = join_all(pauses).await;
+        let time = self.now();
+        // Reopen every gate, even if another could not be closed.
+        let releases = (leaders.into_iter()).map(|(node, group_ids)| {
+            self.ask(node, call::Kind::OpenGates(OpenGates { id, group_ids }), REOPEN_TIMEOUT)
+        });
+        let reopened = join_all(releases).await;
+        let replies = closed.into_iter().chain(reopened).collect::<Attempt<Vec<_>>>()?;
+        let positions = survey::positions(replies.iter().flat_map(|reply| &reply.groups));
+        if !positions.keys().eq(survey.positions().keys()) {
+            return Err("a replica was removed during the pause".to_string());
+        }
+        Ok((time, positions))
+    }
+}
+
+impl Misses {
+    /// Records a cut within `limit`, whose survey `took` this long.
+    fn note_cut(&mut self, took: Duration, limit: Duration) {
+        self.failed_pauses = 0;
+        self.slow_surveys = self.slow_surveys.saturating_sub(u32::from(took < limit / 8));
+    }
+
+    /// Returns how long the next attempt may pause the groups.
+    fn pause_limit(&self, limit_max: Duration) -> Duration {
+        let doublings = self.slow_surveys.saturating_add(self.failed_pauses).min(16);
+        limit_max.min(FIRST_PAUSE_LIMIT * (1 << doublings))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_that_worked_is_kept_until_the_leaders_are_faster() {
+        let (mut misses, max) = (Misses { slow_surveys: 2, failed_pauses: 0 }, Duration::from_secs(1));
+        let limits = [120, 120, 1, 1, 1].map(|took_ms| {
+            misses.note_cut(Duration::from_millis(took_ms), misses.pause_limit(max));
+            misses.pause_limit(max).as_millis()
+        });
+        assert_eq!(limits, [400, 400, 200, 100, 100]);
+    }
+
+    #[test]
+    fn each_miss_doubles_the_pause_up_to_its_limit() {
+        let limit_ms = |slow_surveys, failed_pauses, max_ms| {
+            Misses { slow_surveys, failed_pauses }.pause_limit(Duration::from_millis(max_ms)).as_millis()
+        };
+        assert_eq!([limit_ms(0, 0, 1_000), limit_ms(1, 0, 1_000), limit_ms(1, 2, 1_000)], [100, 200, 800]);
+        assert_eq!([limit_ms(u32::MAX, 1, 1_000), limit_ms(0, 0, 10)], [1_000, 10]);
+    }
+}

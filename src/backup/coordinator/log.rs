@@ -1,0 +1,194 @@
+//! Has the log stored up to the cuts, and then stores each cut as a restore point.
+
+use std::time::Duration;
+
+use bristlecone_engine::metadata::group_name;
+use bristlecone_machine::time::{nanos, timestamp};
+use bristlecone_proto::Feature;
+use bristlecone_proto::backup::{BaseProgress, GroupPosition, Point, Reply, ShipLog, ShippedLog, call};
+use bristlecone_storage::planted;
+use futures::StreamExt;
+use futures::stream;
+use tokio::time::Instant;
+
+use super::catalog::{Catalog, Cut};
+use super::{Attempt, Session, Step};
+use crate::{Error, PointSelector};
+
+const CONCURRENT_GROUPS: usize = 32;
+/// How often continuous backup checks that the store still has the objects that its points build on.
+const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// Objects that fail for this long, in a store that otherwise works, count as lost.
+const UNREADABLE_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The recent checks of the chain.
+struct Checks {
+    passed: Instant,
+    /// Since when they have failed although the store works.
+    unreadable_since: Option<Instant>,
+}
+
+impl Session<'_> {
+    pub(super) async fn ship_log(&self) {
+        let has_work = |catalog: &Catalog| catalog.oldest_cut().is_some() || catalog.unshipped().next().is_some();
+        let mut checks = Checks { passed: Instant::now(), unreadable_since: None };
+        self.until(has_work).await;
+        while let Err(reason) = self.look_for_copy().await {
+            self.note_upload(Step::Log, Err(reason)).await;
+        }
+        loop {
+            self.until(has_work).await;
+            self.register_writer().await;
+            let shipped = if planted!(PointBeforeLog) { self.store_points(&mut checks).await } else { Ok(()) };
+            let shipped = shipped.and(self.ship_groups().await);
+            // A group that failed may have got far enough for some of the cuts.
+            let stored = self.store_points(&mut checks).await;
+            self.note_upload(Step::Log, shipped.and(stored)).await;
+        }
+    }
+
+    /// Gives this session its writer id. It is saved before it is used, so later coordinators know it as their own.
+    async fn register_writer(&self) {
+        if self.has_writers() && self.read(Catalog::writer) == 0 {
+            let id = (self.agent.context().entropy.next() as u64).max(1);
+            self.update(|catalog| catalog.add_writer(id, &self.state()));
+            self.until_state(|state| state.progress.as_ref().is_some_and(|it| it.writers.contains(&id))).await;
+        }
+    }
+
+    fn has_writers(&self) -> bool {
+        self.agent.context().meta.view().has_feature(Feature::BackupVerification)
+    }
+
+    /// Records it if another copy of this cluster has stored the newest point. Without writer ids, it then waits for
+    /// them, because the two logs would mix and make the points of both copies unusable.
+    async fn look_for_copy(&self) -> Attempt {
+        let Some(id) = self.find_foreign_point().await? else { return Ok(()) };
+        tracing::warn!(point = id, "another copy of this cluster has stored a restore point");
+        self.update(|catalog| catalog.note_foreign_point(id.clone(), self.now()));
+        if !self.has_writers() {
+            let reason = format!(
+                "restore point {id} in {} has writes that this cluster lacks, so the cluster was started from older \
+                 copies of its disks; choose another destination with `bristlecone backup schedule --to`",
+                self.target.uri
+            );
+            self.note(Step::Log, Err(reason));
+            // Checking again would pass once new writes have overtaken the point.
+            self.until_state(|_| self.has_writers()).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the id of the newest stored point, if it has an unknown writer or an entry that this cluster lacks.
+    async fn find_foreign_point(&self) -> Attempt<Option<String>> {
+        let repository = self.repository()?;
+        let name = match repository.find_point(&PointSelector::Latest).await {
+            Err(Error::NoMatch(_)) => return Ok(None),
+            found => found.map_err(|error| error.to_string())?,
+        };
+        let point = match repository.read_point(&name).await {
+            Ok(point) if !point.is_inconsistent => point,
+            Err(Error::Store(_) | Error::Refused(_)) => return self.check_own_access().await.map(|()| None),
+            // A recovered point may have uncommitted entries, and an unreadable one must not prevent new backups.
+            Ok(_) | Err(_) => return Ok(None),
+        };
+        // The writers of points before this cluster's newest, or of those from a wrong clock, may have been forgotten.
+        let is_unknown = self.read(|catalog| {
+            let own_newest = catalog.progress().point.as_ref().and_then(|own| own.time);
+            own_newest.is_some_and(|time| (nanos(&time)..=self.now()).contains(&name.time))
+                && point.writers.last().is_some_and(|writer| !catalog.progress().writers.contains(writer))
+        });
+        // Confirmed after the read, these positions include the points of all earlier coordinators.
+        let own = self.survey(true).await?.positions();
+        let own_index = |at: &GroupPosition| Some(own.get(&at.extent?.group_id)?.index);
+        let is_ahead = point.groups.iter().any(|at| own_index(at).is_some_and(|index| index < at.index));
+        Ok((is_unknown || is_ahead).then_some(name.id))
+    }
+
+    async fn ship_groups(&self) -> Attempt {
+        let targets: Vec<(u64, u64)> = self.read(|catalog| catalog.unshipped().collect());
+        let shipping = stream::iter(targets).map(|(group, up_to)| self.ship_group(group, up_to));
+        let outcomes: Vec<Attempt> = shipping.buffer_unordered(CONCURRENT_GROUPS).collect().await;
+        outcomes.into_iter().collect()
+    }
+
+    async fn ship_group(&self, group_id: u64, up_to: u64) -> Attempt {
+        while let Some(after) = self.read(|catalog| catalog.shipped(group_id)).filter(|after| *after < up_to) {
+            let segment = self.ship_segment(group_id, after, up_to).await?;
+            self.update(|catalog| match segment {
+                Some(segment) => catalog.add_segment(group_id, after, segment),
+                None if catalog.shipped(group_id) == Some(after) => {
+                    let reason = format!("no replica of {} has the entries that were not stored", group_name(group_id));
+                    catalog.break_chain(&self.state(), &reason);
+                }
+                None => {}
+            });
+        }
+        Ok(())
+    }
+
+    /// Has one segment stored. Returns `None` if no replica that can upload has its first entry.
+    async fn ship_segment(&self, group_id: u64, after: u64, up_to: u64) -> Attempt<Option<ShippedLog>> {
+        let (target, writer) = (Some(self.target.clone()), self.read(Catalog::writer));
+        // A leader that was filled by a snapshot lacks older entries, which another replica may still have.
+        let accept = |reply: Reply| reply.shipped.filter(|segment| !segment.is_purged);
+        self.upload(group_id, call::Kind::ShipLog(ShipLog { target, group_id, after, up_to, writer }), accept).await
+    }
+
+    /// Stores the cuts whose log is stored, oldest first.
+    async fn store_points(&self, checks: &mut Checks) -> Attempt {
+        let is_early = |cut: &Cut| planted!(PointBeforeLog) && cut.run.is_none();
+        while let Some(cut) = self.read(|it| it.oldest_cut().filter(|cut| is_early(cut) || it.is_shipped(cut)).cloned())
+        {
+            let Some(base) = self.read(|catalog| catalog.base_for(&cut).cloned()) else {
+                self.update(Catalog::drop_cut);
+                continue;
+            };
+            let point = self.point_of(&cut, base);
+            // A run reports success only if all of its objects are really there.
+            if point.ends_run || checks.passed.elapsed() >= CHECK_INTERVAL {
+                // This needs every leader, which a point that is already taken must not wait for.
+                drop(self.look_for_copy().await);
+                if let Some(fault) = self.find_fault(&point, checks).await? {
+                    self.update(|catalog| catalog.note_fault(&point.base_id, &fault, &self.state(), self.now()));
+                    return Err(fault);
+                }
+                checks.passed = Instant::now();
+            }
+            let stored = self.repository()?.put_point(&point).await.map_err(|error| error.to_string())?;
+            metrics::counter!("backup_points").increment(1);
+            self.update(|catalog| catalog.add_point(&cut, stored.id, point.base_id));
+        }
+        Ok(())
+    }
+
+    /// Returns why `point` could not be restored, if only a new base remedies that. An error is worth a retry.
+    async fn find_fault(&self, point: &Point, checks: &mut Checks) -> Attempt<Option<String>> {
+        let since = checks.unreadable_since.take().unwrap_or_else(Instant::now);
+        let Err(error) = self.repository()?.check_point(point).await else { return Ok(None) };
+        self.check_own_access().await?;
+        let is_replaced = self.read(|catalog| catalog.newest_base().is_some_and(|base| base.id != point.base_id));
+        if matches!(error, Error::Store(_)) && !is_replaced && since.elapsed() < UNREADABLE_TIME_MAX {
+            checks.unreadable_since = Some(since);
+            return Err(error.to_string());
+        }
+        // The store may have recovered just before the check of the access.
+        Ok(self.repository()?.check_point(point).await.err().map(|error| error.to_string()))
+    }
+
+    fn point_of(&self, cut: &Cut, base: BaseProgress) -> Point {
+        let levels = cut.groups.values().filter_map(|position| position.cursor).map(|cursor| cursor.feature_level);
+        Point {
+            cluster_id: self.agent.context().meta.view().cluster.cluster_id.clone(),
+            cluster: Some(self.agent.context().meta.view().description()),
+            time: Some(timestamp(cut.time)),
+            feature_level: levels.max().unwrap_or(0),
+            base_id: base.id,
+            manifest_id: base.manifest_id,
+            groups: cut.groups.values().copied().collect(),
+            is_inconsistent: false,
+            ends_run: cut.run.is_some(),
+            writers: self.read(|catalog| catalog.progress().writers.clone()),
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Coordinates online backups. `docs/operate/backup.md` has the operator's side.
+//!
+//! # Contract
+//! The meta group's leader coordinates, and each group's leader uploads its own data ([`crate::agent`]). These loops
+//! share a `Catalog`, and none of them waits for another's calls. So a slow store never lengthens a pause.
+//!
+//! | Loop | Work |
+//! | --- | --- |
+//! | `cuts.rs` | Finds the leaders, decides when a new base is needed, and takes consistent cuts |
+//! | `log.rs` | Has the log stored up to the cuts, and then stores each cut as a restore point |
+//! | `base.rs` | Has the chunks of a new base stored, and then stores its manifest |
+//! | `verify.rs` | Lists the stored points, reads them back, and prunes |
+//! | `access.rs` | Moves the work away from nodes that cannot use the store |
+//! | `upkeep.rs` | Saves the progress in the metadata, follows key changes, and publishes the status |
+//!
+//! The metadata never claims more than the store holds. A new coordinator continues from it, and repeats at most a few
+//! uploads, under new names. Cuts that were not stored yet are lost with their coordinator.
+
+mod access;
+mod base;
+mod catalog;
+mod cuts;
+mod log;
+mod survey;
+mod upkeep;
+mod verify;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::node_health::Clocks;
+use bristlecone_machine::time::{nanos, timestamp};
+use bristlecone_proto::backup::{Failure, Reply, State, Target, call};
+use bristlecone_storage::runtime::UnixNanos;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use self::access::Uploaders;
+use self::catalog::Catalog;
+use crate::Repository;
+use crate::agent::BackupAgent;
+
+/// The pause before a failed step is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Timeout for one upload, including its wait for other uploads of the same node.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The background job that takes backups.
+#[derive(Debug)]
+pub struct BackupJob {
+    agent: Arc<BackupAgent>,
+    clocks: Arc<Clocks>,
+}
+
+impl BackupJob {
+    /// Creates the job. It takes and prunes restore points only while `clocks` trusts this node's clock.
+    pub fn new(agent: Arc<BackupAgent>, clocks: Arc<Clocks>) -> Self {
+        Self { agent, clocks }
+    }
+
+    /// Returns this node's agent.
+    pub fn agent(&self) -> Arc<BackupAgent> {
+        Arc::clone(&self.agent)
+    }
+
+    /// Runs until the node stops. The job is idle unless this node leads the meta group and a destination is set.
+    pub async fn run(self) {
+        tokio::join!(Arc::clone(&self.agent).keep_unshipped_entries(), self.coordinate_while_leading());
+    }
+
+    async fn coordinate_while_leading(&self) {
+        let meta = &self.agent.context().meta;
+        let (mut view, mut leadership) = (meta.watch(), meta.group().leadership());
+        loop {
+            let is_open = view.wait_for(|view| view.backup.target.is_some()).await.is_ok()
+                && leadership.wait_for(|leadership| leadership.is_local).await.is_ok();
+            if !is_open {
+                return std::future::pending().await;
+            }
+            let led = *leadership.borrow();
+            tokio::select! {
+                biased;
+                () = async { drop(leadership.wait_for(|leadership| *leadership != led).await) } => {}
+                () = self.coordinate() => {}
+            }
+            upkeep::withdraw_status(&self.agent);
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Coordinates backups until their target changes, or the progress cannot be saved.
+    async fn coordinate(&self) {
+        let meta = &self.agent.context().meta;
+        if meta.catch_up().await.is_err() {
+            return;
+        }
+        let state = Arc::clone(&meta.view().backup);
+        let Some(target) = state.target.clone() else { return };
+        let session = Session {
+            agent: &self.agent,
+            clocks: &self.clocks,
+            target,
+            catalog: watch::Sender::new(Catalog::new(state.progress.clone().unwrap_or_default())),
+            leaders: Mutex::default(),
+            uploaders: Mutex::default(),
+            failures: Mutex::default(),
+        };
+        let is_replaced = |now: &State| now.target != state.target || now.cancelled_run != state.cancelled_run;
+        tokio::select! {
+            biased;
+            () = session.until_state(is_replaced) => {}
+            () = session.save_progress(state.revision) => {}
+            () = session.take_cuts() => {}
+            () = session.ship_log() => {}
+            () = session.upload_bases() => {}
+            () = Box::pin(session.verify_and_prune()) => {}
+            () = Box::pin(session.watch_access()) => {}
+            () = session.follow_key() => {}
+            () = session.publish_status() => {}
+        }
+    }
+}
+
+/// A period in which this node coordinates the backups to one target.
+struct Session<'a> {
+    agent: &'a BackupAgent,
+    clocks: &'a Clocks,
+    target: Target,
+    catalog: watch::Sender<Catalog>,
+    /// The node that last reported leading each group.
+    leaders: Mutex<BTreeMap<u64, u64>>,
+    uploaders: Mutex<Uploaders>,
+    failures: Mutex<BTreeMap<Step, Failure>>,
+}
+
+/// A part of the work that can fail on its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Cut,
+    Log,
+    Base,
+    Access,
+    Verify,
+    Prune,
+}
+
+/// The result of a step. The error is a message for the operator, and the remedy is always to retry.
+type Attempt<T = ()> = Result<T, String>;
+
+impl Session<'_> {
+    /// Returns the settings. Their progress may be older than the catalog's.
+    fn state(&self) -> Arc<State> {
+        Arc::clone(&self.agent.context().meta.view().backup)
+    }
+
+    fn now(&self) -> UnixNanos {
+        self.agent.context().clock.wall()
+    }
+
+    fn repository(&self) -> Attempt<Repository> {
+        let me = self.agent.context().me;
+        self.agent.repository(&self.target).map_err(|rejection| format!("node {me}: {}", rejection.message))
+    }
+
+    async fn ask(&self, node: u64, call: call::Kind, timeout: Duration) -> Attempt<Reply> {
+        self.agent.ask(node, call, Instant::now() + timeout).await.map_err(|rejection| rejection.message)
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        read(&self.catalog.borrow())
+    }
+
+    fn update(&self, update: impl FnOnce(&mut Catalog)) {
+        self.catalog.send_modify(update);
+    }
+
+    async fn until(&self, condition: impl FnMut(&Catalog) -> bool) {
+        drop(self.catalog.subscribe().wait_for(condition).await);
+    }
+
+    /// Waits for a condition on the metadata. Never returns if the node stops first.
+    async fn until_state(&self, mut condition: impl FnMut(&State) -> bool) {
+        let is_met = self.agent.context().meta.watch().wait_for(|view| condition(&view.backup)).await.is_ok();
+        if !is_met {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Records the outcome of a step for the status, and returns whether it succeeded.
+    fn note(&self, step: Step, outcome: Attempt) -> bool {
+        let (label, description) = step.names();
+        let mut failures = self.failures.lock();
+        let Err(reason) = outcome else {
+            if let Some(since) = failures.remove(&step).and_then(|failure| failure.since) {
+                tracing::info!(step = label, failed_ms = (self.now() - nanos(&since)) / 1_000_000, "backup resumed");
+            }
+            return true;
+        };
+        metrics::counter!("backup_failures", "step" => label).increment(1);
+        let failure = failures.entry(step).or_insert_with(|| {
+            tracing::warn!(step = label, reason, "backup step failed; will retry");
+            Failure { step: description.to_string(), reason: String::new(), since: Some(timestamp(self.now())) }
+        });
+        failure.reason = reason;
+        false
+    }
+
+    /// Records the outcome of an upload. After a failure, it pauses and looks for new leaders.
+    async fn note_upload(&self, step: Step, outcome: Attempt) {
+        if !self.note(step, outcome) {
+            sleep(RETRY_PAUSE).await;
+            drop(self.survey(false).await);
+        }
+    }
+}
+
+impl Step {
+    const ALL: [Self; 6] = [Self::Cut, Self::Log, Self::Base, Self::Access, Self::Verify, Self::Prune];
+
+    /// Returns the step's metric label and its description.
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Cut => ("point", "taking a restore point"),
+            Self::Log => ("log", "storing the log"),
+            Self::Base => ("base", "storing a base"),
+            Self::Access => ("access", "reaching the store from every node"),
+            Self::Verify => ("verify", "verifying"),
+            Self::Prune => ("prune", "pruning"),
+        }
+    }
+}

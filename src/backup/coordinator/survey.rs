@@ -1,0 +1,112 @@
+//! Finds the leader and position of every group, without pausing any.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name};
+use bristlecone_proto::backup::{self, GroupPosition, LedGroup, call};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::Instant;
+
+use super::{Attempt, Session};
+
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The position of each group, by group id.
+pub(super) type Positions = BTreeMap<u64, GroupPosition>;
+
+/// The reports of the leaders of all groups.
+#[derive(Debug)]
+pub(super) struct Survey {
+    /// By group id: the leader, and its report.
+    groups: BTreeMap<u64, (u64, LedGroup)>,
+    /// The last leader to respond, and how long it took.
+    pub slowest: (u64, Duration),
+}
+
+impl Session<'_> {
+    /// Asks all members, and returns as soon as every group has a leader, so that other members cannot delay it.
+    pub(super) async fn survey(&self, confirm: bool) -> Attempt<Survey> {
+        let view = self.agent.context().meta.view();
+        let wanted: Vec<u64> = view.shards().map(|shard| shard.group_id).chain([META_GROUP]).collect();
+        let ask = |node| async move {
+            (node, self.ask(node, call::Kind::Survey(backup::Survey { confirm }), SURVEY_TIMEOUT).await)
+        };
+        let mut replies: FuturesUnordered<_> = self.agent.members().into_iter().map(ask).collect();
+        let (began, mut groups) = (Instant::now(), BTreeMap::<u64, (u64, LedGroup)>::new());
+        while let Some((node, reply)) = replies.next().await {
+            for led in reply.map(|reply| reply.groups).unwrap_or_default() {
+                let id = group_of(&led);
+                if wanted.contains(&id) && groups.get(&id).is_none_or(|(_, known)| known.term < led.term) {
+                    groups.insert(id, (node, led));
+                    self.leaders.lock().insert(id, node);
+                }
+            }
+            if groups.len() == wanted.len() {
+                return Ok(Survey { groups, slowest: (node, began.elapsed()) });
+            }
+        }
+        let missing = wanted.into_iter().find(|id| !groups.contains_key(id)).unwrap_or(META_GROUP);
+        Err(format!("{} has no leader that is ready and reachable", group_name(missing)))
+    }
+
+    /// Returns the node that last reported leading a group.
+    pub(super) async fn leader(&self, group_id: u64) -> Attempt<u64> {
+        if !self.leaders.lock().contains_key(&group_id) {
+            self.survey(false).await?;
+        }
+        self.leaders.lock().get(&group_id).copied().ok_or_else(|| format!("{} has no leader", group_name(group_id)))
+    }
+}
+
+impl Survey {
+    pub fn positions(&self) -> Positions {
+        positions(self.groups.values().map(|(_, led)| led))
+    }
+
+    /// Returns the groups that each node leads.
+    pub fn by_leader(&self) -> BTreeMap<u64, Vec<u64>> {
+        let mut by_leader = BTreeMap::<u64, Vec<u64>>::new();
+        for (group, (node, _)) in &self.groups {
+            by_leader.entry(*node).or_default().push(*group);
+        }
+        by_leader
+    }
+
+    pub fn leader(&self, group_id: u64) -> Option<u64> {
+        self.groups.get(&group_id).map(|(node, _)| *node)
+    }
+
+    /// Returns the size of all entries that are not stored yet.
+    pub fn unshipped_bytes(&self) -> u64 {
+        self.groups.values().map(|(_, led)| led.unshipped_bytes).sum()
+    }
+
+    /// Returns the size of the unstored entries on the node that has the most.
+    pub fn unshipped_bytes_per_node(&self, view: &MetaView) -> u64 {
+        let mut by_node = BTreeMap::<u64, u64>::new();
+        for (group, (_, led)) in &self.groups {
+            for node in replicas(view, *group) {
+                *by_node.entry(node).or_default() += led.unshipped_bytes;
+            }
+        }
+        by_node.into_values().max().unwrap_or(0)
+    }
+}
+
+pub(super) fn positions<'a>(groups: impl Iterator<Item = &'a LedGroup>) -> Positions {
+    groups.map(|led| (group_of(led), led.position.unwrap_or_default())).collect()
+}
+
+/// Returns the nodes that should have a replica of a group.
+pub(super) fn replicas(view: &MetaView, group_id: u64) -> Vec<u64> {
+    match view.shard(group_id) {
+        Some(shard) => shard.replicas.clone(),
+        None => view.present_members().map(|member| member.node_id).collect(),
+    }
+}
+
+fn group_of(led: &LedGroup) -> u64 {
+    led.position.and_then(|position| position.extent).map_or(0, |extent| extent.group_id)
+}

@@ -1,0 +1,91 @@
+//! Saves the progress, follows a change of the key, and publishes the coordinator's status.
+
+use std::time::Duration;
+
+use bristlecone_engine::metadata::backup::{call, restorable_periods};
+use bristlecone_machine::time::{nanos, timestamp};
+use bristlecone_proto::backup::{CoordinatorReport, SaveProgress, State, Target, change};
+use bristlecone_storage::runtime::UnixNanos;
+use metrics::gauge;
+use tokio::time::{Instant, sleep};
+
+use super::catalog::Catalog;
+use super::{Attempt, Session, Step};
+use crate::agent::{BackupAgent, damage_warnings, foreign_point_warning, overdue, verification_overdue};
+
+/// The shortest interval between saves, each of which is an entry in the meta group's log.
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const STATUS_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Session<'_> {
+    /// Returns once a save fails, because the catalog may then differ from the metadata.
+    pub(super) async fn save_progress(&self, mut revision: u64) {
+        loop {
+            self.until(Catalog::is_dirty).await;
+            let mut save = SaveProgress::default();
+            self.update(|catalog| save = catalog.take_unsaved(revision));
+            if let Err(reason) = self.change(change::Kind::SaveProgress(save)).await {
+                return tracing::info!(reason, "backup progress not saved; continuing from the last save");
+            }
+            revision += 1;
+            sleep(SAVE_INTERVAL).await;
+        }
+    }
+
+    /// Switches to a new key once every member has it first in its key file. That ends the session.
+    pub(super) async fn follow_key(&self) {
+        let own_key = self.agent.context().keys.as_ref().map(|keys| keys.id().to_string());
+        // A node's keys do not change while it runs.
+        let Some(key_id) = own_key.filter(|id| *id != self.target.key_id) else { return std::future::pending().await };
+        loop {
+            if self.agent.agreed_key().await.as_ref() == Some(&key_id) {
+                let target = Target { uri: self.target.uri.clone(), key_id: key_id.clone() };
+                tracing::info!(key_id, "all nodes have a new backup key; switching to it");
+                if let Err(reason) = self.change(change::Kind::SetKey(target)).await {
+                    tracing::info!(reason, "failed to switch the backup key; will retry");
+                }
+            }
+            sleep(self.agent.settings().point_interval()).await;
+        }
+    }
+
+    pub(super) async fn publish_status(&self) {
+        loop {
+            let periods = self.read(|catalog| restorable_periods(catalog.progress(), catalog.current_as_of()));
+            let current_as_of = periods.last().map(|(_, until)| *until);
+            let failing: Vec<Step> = self.failures.lock().keys().copied().collect();
+            set_gauges(self.agent, &self.state(), current_as_of, &failing);
+            let failures = self.failures.lock().values().cloned().collect();
+            let current_as_of = current_as_of.map(timestamp);
+            self.agent.set_coordinator_report(Some(CoordinatorReport { current_as_of, failures }));
+            sleep(STATUS_INTERVAL).await;
+        }
+    }
+
+    async fn change(&self, change: change::Kind) -> Attempt {
+        let changed = self.agent.context().meta.call(call(change), Instant::now() + CHANGE_TIMEOUT).await;
+        changed.map(drop).map_err(|rejection| rejection.message)
+    }
+}
+
+/// Clears the status of a node that no longer coordinates.
+pub(super) fn withdraw_status(agent: &BackupAgent) {
+    agent.set_coordinator_report(None);
+    set_gauges(agent, &State::default(), None, &[]);
+}
+
+fn set_gauges(agent: &BackupAgent, state: &State, current_as_of: Option<UnixNanos>, failing: &[Step]) {
+    let now = agent.context().clock.wall();
+    let age_seconds = |time: Option<UnixNanos>| time.map_or(0, |time| now.saturating_sub(time).max(0)) as f64 / 1e9;
+    let verified = state.progress.as_ref().and_then(|progress| progress.verification.as_ref()?.finished);
+    gauge!("backup_point_age_seconds").set(age_seconds(current_as_of));
+    gauge!("backup_overdue").set(u8::from(overdue(state, current_as_of, agent.settings(), now).is_some()));
+    gauge!("backup_damaged").set(u8::from(!damage_warnings(state, now).is_empty()));
+    gauge!("backup_shared").set(u8::from(foreign_point_warning(state, now).is_some()));
+    gauge!("backup_verification_age_seconds").set(age_seconds(verified.as_ref().map(nanos)));
+    gauge!("backup_verification_overdue").set(u8::from(verification_overdue(state, now).is_some()));
+    for step in Step::ALL {
+        gauge!("backup_failing", "step" => step.names().0).set(u8::from(failing.contains(&step)));
+    }
+}

@@ -1,0 +1,208 @@
+//! Lists the stored restore points, reads them back, and prunes. One loop does all three, so they never overlap.
+//!
+//! # Contract
+//! | When | Checked by listing | Read back |
+//! | --- | --- | --- |
+//! | Every hour, and after pruning | The newest base | That base, if the check fails |
+//! | At the schedule's interval, and after a new base | Every base | The newest, the damaged, and one other in turn |
+//!
+//! So the cost of a verification does not grow with the retention. An outage of the store is never taken for damage.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_engine::metadata::backup::verify_interval;
+use bristlecone_machine::time::{nanos, timestamp};
+use bristlecone_proto::backup::{Gap, PointSummary, Progress, Verification};
+use prost_types::Timestamp;
+use tokio::time::{Instant, sleep};
+
+use super::catalog::{Catalog, DAMAGE_MAX};
+use super::{Attempt, Session, Step};
+use crate::{BasePoints, Error, Inventory, PointRef, PointSelector, PruneOptions};
+
+const LIST_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The oldest point is looked for once in this many point intervals.
+const OLDEST_CHECK_ROUNDS: u64 = 12;
+/// Pruning reads a base back, so it runs only this often, unless the retention is short.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
+
+/// Doubles the pause after each failure of a step, because each attempt may download a whole base.
+#[derive(Default)]
+struct Backoff {
+    failures: u32,
+    until: Option<Instant>,
+}
+
+impl Session<'_> {
+    pub(super) async fn verify_and_prune(&self) {
+        let (mut verifying, mut pruning, mut next_listing) = (Backoff::default(), Backoff::default(), Instant::now());
+        for round in 0_u64.. {
+            let tick = self.agent.settings().point_interval();
+            sleep(tick).await;
+            let progress = self.read(|catalog| catalog.progress().clone());
+            let Some(newest) = progress.point.as_ref().filter(|_| self.clocks.is_trusted()) else { continue };
+            if round % OLDEST_CHECK_ROUNDS == 0 && self.is_oldest_gone(&progress).await {
+                next_listing = Instant::now();
+            }
+            let is_due = self.is_verification_due(&progress, newest, tick);
+            let keep = self.state().schedule.and_then(|schedule| Duration::try_from(schedule.keep?).ok());
+            let is_prune_due =
+                keep.is_some_and(|keep| pruning.is_over() && self.age(progress.pruned) >= PRUNE_INTERVAL.min(keep / 2));
+            // The two take turns. Otherwise frequent bases and new coordinators would keep pruning from ever finishing.
+            let is_prunes_turn = is_prune_due
+                && progress
+                    .verification
+                    .as_ref()
+                    .is_some_and(|last| self.age(last.finished) < self.age(progress.pruned));
+            if verifying.is_over() && !is_prunes_turn && (is_due || Instant::now() >= next_listing) {
+                let is_done = self.note(Step::Verify, self.verify(&progress, newest, is_due).await);
+                verifying.record(is_done, tick);
+                next_listing = Instant::now() + if is_done { LIST_INTERVAL } else { Duration::ZERO };
+            }
+            let Some(keep) = keep else {
+                self.note(Step::Prune, Ok(()));
+                continue;
+            };
+            if is_prune_due {
+                pruning.record(self.note(Step::Prune, self.prune(keep).await), tick);
+                next_listing = Instant::now();
+            }
+        }
+    }
+
+    /// Returns whether someone else has pruned the backups.
+    async fn is_oldest_gone(&self, progress: &Progress) -> bool {
+        let (Some(oldest), Ok(repository)) = (&progress.oldest, self.repository()) else { return false };
+        matches!(repository.find_point(&PointSelector::Time(nanos(oldest))).await, Err(Error::NoMatch(_)))
+    }
+
+    fn is_verification_due(&self, progress: &Progress, newest: &PointSummary, tick: Duration) -> bool {
+        let Some(last) = &progress.verification else { return true };
+        let interval = Duration::from_nanos(verify_interval(&self.state()).unsigned_abs());
+        // A store that corrupts every base must not cause one upload after the other.
+        let after_new_base = tick.saturating_mul(3_u32.saturating_pow(progress.damage.len() as u32));
+        self.age(last.finished) >= if last.base_id == newest.base_id { interval } else { interval.min(after_new_base) }
+    }
+
+    /// Records the state of the stored points. Unless the verification `is_due`, only the newest base is checked.
+    async fn verify(&self, progress: &Progress, newest: &PointSummary, is_due: bool) -> Attempt {
+        let inventory = self.take_inventory(newest).await?;
+        let last_turn = progress.verification.as_ref().map_or("", |last| &last.older_base_id);
+        let older = || inventory.bases.keys().filter(|id| **id != newest.base_id);
+        let turn = older().find(|id| id.as_str() > last_turn).or_else(|| older().next()).cloned().unwrap_or_default();
+        let mut damaged_bases = 0;
+        for (id, base) in inventory.bases.iter().rev() {
+            let (is_newest, was_damaged) = (*id == newest.base_id, progress.damage.iter().any(|it| it.base_id == *id));
+            if damaged_bases == DAMAGE_MAX || !(is_due || (is_newest && !was_damaged)) {
+                continue;
+            }
+            let must_read = is_due && (is_newest || was_damaged || *id == turn);
+            if let Some(gap) = self.find_damage(base, must_read).await? {
+                damaged_bases += 1;
+                self.update(|catalog| catalog.note_damage(id, gap, &self.state(), self.now()));
+            } else if was_damaged && !is_newest {
+                self.update(|catalog| catalog.clear_damage(id));
+            }
+        }
+        if is_due {
+            tracing::info!(point = newest.id, damaged_bases, "backup verification finished");
+            let (finished, base_id) = (Some(timestamp(self.now())), newest.base_id.clone());
+            self.update(|catalog| catalog.note_verified(Verification { finished, base_id, older_base_id: turn }));
+        }
+        Ok(())
+    }
+
+    /// Lists the points, and records which times they cover. It is damage if `newest` is gone without a successor.
+    async fn take_inventory(&self, newest: &PointSummary) -> Attempt<Inventory> {
+        let until = newest.time.as_ref().map_or(0, nanos).max(self.now());
+        let interval = self.agent.settings().point_interval_ms.saturating_mul(1_000_000);
+        let inventory = self.repository()?.inventory(until, interval).await.map_err(|error| error.to_string())?;
+        self.update(|catalog| catalog.note_inventory(&inventory));
+        let last = inventory.bases.values().filter_map(|base| base.samples.last()).max_by_key(|point| point.time);
+        if last.is_none_or(|last| last.id < newest.id) {
+            self.check_members().await?;
+            let reason = format!("restore point {} was deleted from the store", newest.id);
+            let gap = Gap { from: last.map(|last| timestamp(last.time)), until: None, reason };
+            self.update(|catalog| catalog.note_damage(&newest.base_id, gap, &self.state(), self.now()));
+        }
+        for damage in self.read(|catalog| catalog.progress().damage.clone()) {
+            // Keep it for a while even if its points are gone, or their deletion would never raise an alert.
+            let is_gone = damage.base_id != newest.base_id && !inventory.bases.contains_key(&damage.base_id);
+            if is_gone && self.age(damage.found) >= LIST_INTERVAL {
+                self.update(|catalog| catalog.clear_damage(&damage.base_id));
+            }
+        }
+        Ok(inventory)
+    }
+
+    /// Returns the period in which the points of a base cannot be restored.
+    async fn find_damage(&self, base: &BasePoints, must_read: bool) -> Attempt<Option<Gap>> {
+        let (repository, points) = (self.repository()?, &base.samples);
+        let Some(last) = points.last() else { return Ok(None) };
+        match repository.check_stored_point(last).await {
+            Ok(()) if !must_read => return Ok(None),
+            // The operator may still have the key of an older base.
+            Err(Error::Key(_)) => return Ok(None),
+            Err(error @ Error::Store(_)) => return Err(error.to_string()),
+            Ok(()) | Err(_) => {}
+        }
+        let (limits, _charge) = self.agent.read_limits();
+        let verified = repository.read_back(points, limits).await.map_err(|error| error.to_string())?;
+        let is_intact = |point: &&PointRef| verified.restorable.contains(&point.id);
+        let Some(first_damaged) = points.iter().find(|point| !is_intact(point)) else { return Ok(None) };
+        self.check_own_access().await?;
+        if !repository.has_point(first_damaged).await.map_err(|error| error.to_string())? {
+            return Err(format!("restore point {} was pruned while it was being read", first_damaged.id));
+        }
+        let from = points.iter().take_while(is_intact).last().map(|point| point.time).or(base.previous);
+        let until = points.iter().rev().take_while(is_intact).last().map(|point| point.time).or(base.next);
+        let reason = verified.faults.first().map(Error::to_string).unwrap_or_default();
+        Ok(Some(Gap { from: from.map(timestamp), until: until.map(timestamp), reason }))
+    }
+
+    async fn prune(&self, keep: Duration) -> Attempt {
+        let (repository, now, (limits, _charge)) = (self.repository()?, self.now(), self.agent.read_limits());
+        let prune = repository.prune(PruneOptions { now, keep, dry_run: false, limits }, Arc::new(|_| {}));
+        let schedule = self.state().schedule;
+        let pruned = tokio::select! {
+            biased;
+            // An operator who corrects the retention must not have to wait for the deletion to finish.
+            () = self.until_state(|state| state.schedule != schedule) => return Ok(()),
+            pruned = prune => pruned,
+        };
+        if pruned.as_ref().is_err_and(|error| !matches!(error, Error::Store(_))) {
+            self.update(Catalog::request_verification);
+        }
+        let pruned = pruned.map_err(|error| error.to_string())?;
+        if pruned.objects > 0 {
+            tracing::info!(points = pruned.points, bases = pruned.bases, bytes = pruned.bytes, "old backups pruned");
+        }
+        if let Some(reason) = pruned.log_kept_because {
+            tracing::warn!(reason, "the stored log was not pruned");
+        }
+        self.update(|catalog| catalog.note_pruned(now));
+        Ok(())
+    }
+
+    /// A time in the future is from a wrong clock, and must not suspend the schedule.
+    fn age(&self, time: Option<Timestamp>) -> Duration {
+        time.map_or(Duration::MAX, |time| Duration::from_nanos(self.now().abs_diff(nanos(&time))))
+    }
+}
+
+impl Backoff {
+    fn is_over(&self) -> bool {
+        self.until.is_none_or(|until| Instant::now() >= until)
+    }
+
+    fn record(&mut self, is_done: bool, first_pause: Duration) {
+        let pause = RETRY_PAUSE_MAX.min(first_pause.saturating_mul(2_u32.saturating_pow(self.failures)));
+        *self = if is_done {
+            Self::default()
+        } else {
+            Self { failures: self.failures + 1, until: Some(Instant::now() + pause) }
+        };
+    }
+}

@@ -1,0 +1,48 @@
+//! Settings for online backups.
+
+use std::time::Duration;
+
+/// The shortest interval between restore points, which limits how often shards pause.
+const POINT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The range of the gate timeout. A longer pause could make clients time out.
+const GATE_TIMEOUT_MIN: Duration = Duration::from_millis(10);
+const GATE_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+
+/// The pace of backups, and what they may cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackupSettings {
+    /// Milliseconds between the restore points of continuous backup (`bristlecone.backupPointInterval`).
+    pub point_interval_ms: i64,
+    /// The most milliseconds for which a restore point may delay writes (`bristlecone.backupGateTimeout`).
+    pub gate_timeout_ms: i64,
+    /// The most log that a node keeps because it is not stored yet (`bristlecone.backupMaxUnshippedBytes`).
+    pub unshipped_bytes_max: u64,
+    /// The rate at which a node reads rows for a base, or 0 for no limit (`bristlecone.backupBaseBytesPerSecond`).
+    pub base_bytes_per_second: u64,
+    /// The rate at which backups are read back, or 0 for no limit (`bristlecone.backupVerifyBytesPerSecond`).
+    pub verify_bytes_per_second: u64,
+}
+
+impl BackupSettings {
+    /// Returns the interval between restore points.
+    pub fn point_interval(&self) -> Duration {
+        Duration::from_millis(self.point_interval_ms.unsigned_abs()).max(POINT_INTERVAL_MIN)
+    }
+
+    /// Returns how long a gate may stay closed.
+    pub fn gate_timeout(&self) -> Duration {
+        Duration::from_millis(self.gate_timeout_ms.unsigned_abs()).clamp(GATE_TIMEOUT_MIN, GATE_TIMEOUT_MAX)
+    }
+}
+
+impl Default for BackupSettings {
+    fn default() -> Self {
+        Self {
+            point_interval_ms: 5_000,
+            gate_timeout_ms: 1_000,
+            unshipped_bytes_max: 2 << 30,
+            base_bytes_per_second: 64 << 20,
+            verify_bytes_per_second: 16 << 20,
+        }
+    }
+}

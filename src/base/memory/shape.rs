@@ -1,0 +1,220 @@
+//! Checks the shape of an encoded request before it is decoded.
+//!
+//! # Contract
+//! A request's wire size says little about its cost: two bytes can decode to a command of about 1 KiB. A request that
+//! decodes here may also fail to decode later. It is nested inside other messages when it is stored or forwarded, and
+//! the decoder stops at 100 levels. This module therefore makes one pass over the bytes, guided by the API's
+//! descriptors, which:
+//! - estimates the memory of the decoded request, and rejects it above [`DECODED_BYTES_MAX`];
+//! - replaces the tail of a long chain of failure causes with a note (Temporal accepts any depth, so rejecting it would
+//!   make a worker's completion fail permanently);
+//! - rejects any other nesting deeper than `DEPTH_MAX`.
+//!
+//! Messages packed into an `Any` are checked too, because the state machine decodes them. New RPCs and fields are
+//! covered automatically.
+
+#[cfg(test)]
+mod tests;
+
+use bristlecone_machine::reply::invalid_argument;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::temporal::api::failure::v1::{Failure, ServerFailureInfo, failure::FailureInfo};
+use bristlecone_proto::temporal::api::nexus::v1::Failure as NexusFailure;
+use bytes::Bytes;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use prost::{Message, Name};
+
+use super::next_field;
+use super::schema::{Content, Field, Role, SCHEMA, Shape};
+
+/// Maximum estimated size of a decoded request. It fits more commands than the history event limit allows.
+pub const DECODED_BYTES_MAX: usize = 64 << 20;
+/// The same for a message inside opaque bytes. Those are decoded outside of any call, so no account is charged.
+const NESTED_BYTES_MAX: usize = 8 << 20;
+/// Its holder pays for its encoded size, so it may take only this much more than four times that.
+const NESTED_EXTRA_BYTES_MAX: usize = 256 << 10;
+/// Maximum length of a failure's chain of causes. The cause at this depth is replaced with a note.
+const CAUSES_MAX: usize = 64;
+/// Maximum message nesting. The decoder allows 100 levels, which leaves 20 for the events, rows and peer calls that
+/// wrap a request.
+const DEPTH_MAX: usize = 80;
+const CAUSES_DROPPED: &str = "Failure exceeds nesting limit; further causes were dropped.";
+
+type Result<T> = std::result::Result<T, Rejection>;
+
+/// A request that is safe to decode.
+#[derive(Debug)]
+pub struct Checked {
+    /// The encoded request; the original bytes unless causes were dropped.
+    pub bytes: Bytes,
+    /// Estimated heap size of the decoded request, including the encoded bytes that it points into.
+    pub decoded_bytes: usize,
+}
+
+/// Checks the encoding of a message of type `M`. Runs in linear time, and allocates only if it drops causes.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if the encoding is malformed, nests too deeply, or would take too much memory.
+pub fn check<M: Name>(bytes: Bytes) -> Result<Checked> {
+    check_named(M::PACKAGE, M::NAME, bytes, DECODED_BYTES_MAX)
+}
+
+/// Checks and decodes a message that a client has sent inside opaque bytes, such as a payload.
+///
+/// # Errors
+/// Why it is malformed, nests too deeply, or would take too much memory.
+pub fn decode_nested<M: Name + Default>(bytes: Bytes) -> std::result::Result<M, String> {
+    let bytes_max = NESTED_BYTES_MAX.min(4 * bytes.len() + NESTED_EXTRA_BYTES_MAX);
+    let checked = check_named(M::PACKAGE, M::NAME, bytes, bytes_max).map_err(|rejection| rejection.message)?;
+    M::decode(checked.bytes).map_err(|error| error.to_string())
+}
+
+fn check_named(package: &str, name: &str, bytes: Bytes, bytes_max: usize) -> Result<Checked> {
+    let mut scan = Scan { decoded_bytes: bytes.len(), bytes_max };
+    let shape = SCHEMA.named(package, name).unwrap_or(&SCHEMA.opaque);
+    match scan.message(shape, &bytes, Nesting::default()) {
+        Ok(cut) => Ok(Checked { bytes: cut.map_or(bytes, Bytes::from), decoded_bytes: scan.decoded_bytes }),
+        Err(fault) => {
+            metrics::counter!("service_requests_malformed", "reason" => fault.label()).increment(1);
+            Err(invalid_argument(format!("invalid {name}: {fault}")))
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Fault {
+    #[error("the protobuf encoding is malformed")]
+    Malformed,
+    #[error("messages are nested more than {DEPTH_MAX} levels deep")]
+    TooDeep,
+    #[error("too many elements: the decoded request would take more than {} MiB", .0 >> 20)]
+    TooLarge(usize),
+}
+
+impl Fault {
+    fn label(&self) -> &'static str {
+        match self {
+            Self::Malformed => "encoding",
+            Self::TooDeep => "depth",
+            Self::TooLarge(_) => "elements",
+        }
+    }
+}
+
+/// The replacement for a message's encoding, or `None` if it is unchanged.
+type Outcome = std::result::Result<Option<Vec<u8>>, Fault>;
+
+/// How many messages and failures enclose a message.
+#[derive(Debug, Clone, Copy, Default)]
+struct Nesting {
+    messages: usize,
+    failures: usize,
+}
+
+struct Scan {
+    decoded_bytes: usize,
+    bytes_max: usize,
+}
+
+impl Scan {
+    fn message(&mut self, shape: &Shape, bytes: &[u8], mut nesting: Nesting) -> Outcome {
+        if let Some(note) = note_in_place_of(shape, nesting) {
+            return Ok(Some(note));
+        }
+        if nesting.messages == DEPTH_MAX {
+            return Err(Fault::TooDeep);
+        }
+        nesting.messages += 1;
+        nesting.failures += usize::from(matches!(shape.role, Role::Failure | Role::NexusFailure));
+
+        let packed_type = if shape.role == Role::Any { packed_type(bytes)? } else { None };
+        let mut rewritten: Option<Vec<u8>> = None;
+        let (mut rest, mut uncopied, mut previous, mut has_any) = (bytes, bytes, 0, false);
+        while !rest.is_empty() {
+            let start = rest;
+            let (number, content) = next_field(&mut rest).ok_or(Fault::Malformed)?;
+            let Some(field) = shape.field(number) else { continue };
+            self.charge(field, content.unwrap_or_default().len(), number != previous)?;
+            previous = number;
+            let replacement = match (field.content, content, packed_type) {
+                (Content::Message(inner), Some(content), _) => {
+                    let inner = SCHEMA.shape(inner);
+                    // Reject a second occurrence of a singular `Any`. The decoder would merge the two, and could pair
+                    // a value with a type that it was not checked against.
+                    if inner.role == Role::Any && !field.repeated && std::mem::replace(&mut has_any, true) {
+                        return Err(Fault::Malformed);
+                    }
+                    self.message(inner, content, nesting)?
+                }
+                (_, Some(content), Some(packed)) if number == ANY_VALUE => self.packed(packed, content, nesting)?,
+                _ => None,
+            };
+            if let Some(replacement) = replacement {
+                let out = rewritten.get_or_insert_default();
+                out.extend_from_slice(uncopied.get(..uncopied.len() - start.len()).unwrap_or_default());
+                encode_key(number, WireType::LengthDelimited, out);
+                encode_varint(replacement.len() as u64, out);
+                out.extend(replacement);
+                uncopied = rest;
+            }
+        }
+        if let Some(out) = &mut rewritten {
+            out.extend_from_slice(uncopied);
+        }
+        Ok(rewritten)
+    }
+
+    /// Checks the value of an `Any`. A malformed value passes, so that the state machine can fail the workflow task
+    /// with the proper cause.
+    fn packed(&mut self, shape: &Shape, bytes: &[u8], nesting: Nesting) -> Outcome {
+        self.decoded_bytes += bytes.len();
+        match self.message(shape, bytes, nesting) {
+            Err(Fault::Malformed) => Ok(None),
+            outcome => outcome,
+        }
+    }
+
+    fn charge(&mut self, field: &Field, length: usize, is_first: bool) -> std::result::Result<(), Fault> {
+        let element = if is_first { field.first_bytes } else { field.next_bytes };
+        let content = match field.content {
+            Content::Text => length,
+            // A packed number takes at least one byte on the wire.
+            Content::Number if field.repeated => length * size_of::<u64>(),
+            // Byte strings point into the request.
+            Content::Number | Content::Bytes | Content::Message(_) => 0,
+        };
+        self.decoded_bytes += element + content;
+        if self.decoded_bytes > self.bytes_max { Err(Fault::TooLarge(self.bytes_max)) } else { Ok(()) }
+    }
+}
+
+const ANY_TYPE_URL: u32 = 1;
+const ANY_VALUE: u32 = 2;
+
+/// Returns the shape of the type that an encoded `Any` names, if the API defines it.
+fn packed_type(mut rest: &[u8]) -> std::result::Result<Option<&'static Shape>, Fault> {
+    let mut url = None;
+    while !rest.is_empty() {
+        if let (ANY_TYPE_URL, Some(text)) = next_field(&mut rest).ok_or(Fault::Malformed)? {
+            url = str::from_utf8(text).ok();
+        }
+    }
+    let name = url.and_then(|url| url.rsplit('/').next()?.rsplit_once('.'));
+    Ok(name.and_then(|(package, name)| SCHEMA.named(package, name)))
+}
+
+/// Returns the encoded note that replaces a failure that is too deep in a chain of causes.
+fn note_in_place_of(shape: &Shape, nesting: Nesting) -> Option<Vec<u8>> {
+    if nesting.failures < CAUSES_MAX {
+        return None;
+    }
+    let message = CAUSES_DROPPED.to_owned();
+    match shape.role {
+        Role::Failure => {
+            let failure_info = Some(FailureInfo::ServerFailureInfo(ServerFailureInfo::default()));
+            Some(Failure { message, failure_info, ..Failure::default() }.encode_to_vec())
+        }
+        Role::NexusFailure => Some(NexusFailure { message, ..NexusFailure::default() }.encode_to_vec()),
+        Role::Any | Role::Plain => None,
+    }
+}

@@ -1,0 +1,481 @@
+//! Measures clock skew between nodes, and provides the time that shards use.
+//!
+//! # Contract
+//! Every node broadcasts its wall clock twice a second. A node whose clock is more than 500 ms from the median must not
+//! lead, because its timers would fire early or late. Network delay can only make a peer's clock look slow, never fast.
+//! So the estimate of a peer's clock is the latest time that any of its recent readings implies.
+//!
+//! Shards use [`Clocks`] as their [`Clock`]. They may do so only after a majority of the members, including this node,
+//! has agreed with this node's clock since the process started ([`Clocks::is_trusted`]). A majority is needed because
+//! two nodes that disagree cannot determine which one is wrong.
+//!
+//! After that, a *step* (a sudden jump) in the wall clock is ignored until a majority confirms it. In the meantime,
+//! time advances at the rate of the monotonic clock. Following a wrong step would do lasting damage: the shard would
+//! fire every timer in the skipped period, and its persisted time never moves backwards.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bristlecone_proto::node::ClockReading;
+use bristlecone_storage::planted;
+use bristlecone_storage::runtime::Clock;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Room;
+use super::stall::{DELAY_MIN, StallDetector};
+
+/// Interval between clock broadcasts, which also serve as liveness heartbeats.
+pub const BROADCAST_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a reading stays valid.
+const READING_TTL: Duration = Duration::from_secs(4);
+/// Readings kept per peer. This is more than arrive within `READING_TTL`.
+const READINGS_MAX: usize = 16;
+/// Largest offset from the cluster's median clock at which this node may lead.
+pub const CLOCK_SKEW_NANOS_MAX: i64 = 500_000_000;
+/// The wall clock has made a step if, between two reads, it diverges from the monotonic clock by more than this.
+const STEP_NANOS_MIN: i64 = 250_000_000;
+/// How long a single-node cluster waits before it accepts a step. A new process has twice this long to find a majority
+/// that agrees with its clock.
+const STEP_CONFIRMATION_DELAY: Duration = Duration::from_secs(2);
+
+/// This node's wall clock, checked against the readings that its peers broadcast.
+#[derive(Debug)]
+pub struct Clocks {
+    clock: Arc<dyn Clock>,
+    started: Instant,
+    /// Number of members, including this node. It is 0 until the metadata has caught up.
+    members: AtomicUsize,
+    readings: Mutex<HashMap<u64, VecDeque<PeerReading>>>,
+    shard_time: Mutex<Option<ShardTime>>,
+    /// When the skew last exceeded the limit, and the skew at that time in nanoseconds.
+    last_skew: Mutex<Option<(Instant, i64)>>,
+    /// Detects whether this node is starved of CPU or disk time.
+    pub stall_detector: StallDetector,
+}
+
+/// A peer's clock reading and the time at which it arrived.
+#[derive(Debug, Clone, Copy)]
+struct PeerReading {
+    at: Instant,
+    wall: i64,
+    declines_leadership: bool,
+    late: Duration,
+    room: Room,
+}
+
+impl PeerReading {
+    /// Returns the peer's estimated current time minus `wall`, in nanoseconds.
+    fn ahead_of(&self, wall: i64) -> i64 {
+        self.wall.saturating_add(nanos(self.at.elapsed())).saturating_sub(wall)
+    }
+}
+
+/// The shards' time as of the last read.
+#[derive(Debug, Clone, Copy)]
+struct ShardTime {
+    time: i64,
+    at: Instant,
+    /// Whether a majority of the members has agreed with this clock.
+    agreed: bool,
+    /// When the wall clock diverged from this time, if it has.
+    diverged_at: Option<Instant>,
+}
+
+impl Clock for Clocks {
+    fn wall(&self) -> i64 {
+        let (wall, now) = (self.clock.wall(), Instant::now());
+        let mut shard_time = self.shard_time.lock();
+        let known = shard_time.get_or_insert(ShardTime { time: wall, at: now, agreed: false, diverged_at: None });
+        let expected = known.time.saturating_add(nanos(now - known.at));
+        known.at = now;
+        known.time = wall;
+        if !known.agreed {
+            known.agreed = self.agrees(wall, self.started);
+        } else if wall.saturating_sub(expected).abs() <= STEP_NANOS_MIN {
+            known.diverged_at = None;
+        } else if self.confirms(wall, *known.diverged_at.get_or_insert(now)) {
+            tracing::warn!(step_ms = (wall - expected) / 1_000_000, "wall clock stepped; accepting the new time");
+            known.diverged_at = None;
+        } else {
+            known.time = expected;
+        }
+        if planted!(WallClock) { wall } else { known.time }
+    }
+}
+
+impl Clocks {
+    /// Wraps the system's wall clock. The result is not trusted until a majority agrees with it.
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            clock,
+            started: Instant::now(),
+            members: AtomicUsize::new(0),
+            readings: Mutex::default(),
+            shard_time: Mutex::default(),
+            last_skew: Mutex::default(),
+            stall_detector: StallDetector::default(),
+        }
+    }
+
+    /// Records a reading that a peer broadcast.
+    pub fn record_reading(&self, node_id: u64, reading: ClockReading) {
+        let mut readings = self.readings.lock();
+        let readings = readings.entry(node_id).or_default();
+        if readings.len() == READINGS_MAX {
+            readings.pop_front();
+        }
+        let ClockReading { wall, declines_leadership, scheduling_delay_us, .. } = reading;
+        // If the peer's clock jumped back by more than network delay can explain, it was reset. Drop the readings from
+        // before the reset.
+        readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(READING_TTL));
+        let (late, room) = (Duration::from_micros(scheduling_delay_us.into()), reading.room.map_or(Room::AMPLE, Room));
+        readings.push_back(PeerReading { at: Instant::now(), wall, declines_leadership, late, room });
+    }
+
+    /// Returns the reading to broadcast.
+    pub fn reading(&self, declines_leadership: bool) -> ClockReading {
+        // Reading the clock twice a second keeps slow drift from being mistaken for a step.
+        self.wall();
+        let scheduling_delay_us = u32::try_from(self.stall_detector.peak_delay().as_micros()).unwrap_or(u32::MAX);
+        ClockReading { wall: self.clock.wall(), declines_leadership, scheduling_delay_us, ..ClockReading::default() }
+    }
+
+    /// Returns whether this node is, or recently was, starved of CPU or disk time while its peers were not.
+    pub fn is_stalled(&self) -> bool {
+        self.stall_detector.is_stalled(self.peer_delays())
+    }
+
+    /// Returns whether this node, or most of its peers, recently lacked CPU or disk time. Late messages are then no
+    /// sign of a failure.
+    pub fn is_starved(&self) -> bool {
+        let others = self.peer_delays();
+        let starved = others.iter().filter(|delay| **delay >= DELAY_MIN).count();
+        self.stall_detector.peak_delay() >= DELAY_MIN || starved > others.len() / 2
+    }
+
+    fn peer_delays(&self) -> Vec<Duration> {
+        let readings = self.readings.lock();
+        let last = readings.values().filter_map(VecDeque::back).filter(|reading| reading.at.elapsed() < READING_TTL);
+        last.map(|reading| reading.late).collect()
+    }
+
+    /// Returns whether the peer declined leadership in its latest reading.
+    pub fn declines_leadership(&self, node_id: u64) -> bool {
+        let readings = self.readings.lock();
+        readings.get(&node_id).and_then(VecDeque::back).is_some_and(|reading| reading.declines_leadership)
+    }
+
+    /// Returns the room on the peer's disk, if it has sent a recent reading.
+    pub fn room_of(&self, node_id: u64) -> Option<Room> {
+        let readings = self.readings.lock();
+        readings.get(&node_id)?.back().filter(|reading| reading.at.elapsed() < READING_TTL).map(|reading| reading.room)
+    }
+
+    /// Returns when the peer's latest reading arrived, unless it has expired and been dropped.
+    pub fn last_reading_at(&self, node_id: u64) -> Option<Instant> {
+        self.readings.lock().get(&node_id).and_then(VecDeque::back).map(|reading| reading.at)
+    }
+
+    /// Returns how far the peer's clock appears to be ahead of ours, in nanoseconds, if it has sent a recent reading.
+    pub fn offset_of(&self, node_id: u64) -> Option<i64> {
+        let readings = self.readings.lock();
+        let wall = self.clock.wall();
+        let fresh = readings.get(&node_id)?.iter().filter(|reading| reading.at.elapsed() < READING_TTL);
+        fresh.map(|reading| reading.ahead_of(wall)).max()
+    }
+
+    /// Sets the number of members that count towards a majority, including this node. Call this only once the local
+    /// metadata is current.
+    pub fn set_members(&self, members: usize) {
+        self.members.store(members, Ordering::Relaxed);
+    }
+
+    /// Returns whether shards may use this clock.
+    pub fn is_trusted(&self) -> bool {
+        self.wall();
+        let agreed = self.shard_time.lock().is_some_and(|shard_time| shard_time.agreed);
+        (agreed || planted!(WallClock)) && self.excessive_skew().is_none()
+    }
+
+    /// Returns whether the startup grace period has passed without a majority agreeing with this clock.
+    pub fn lacks_agreement(&self) -> bool {
+        self.started.elapsed() > STEP_CONFIRMATION_DELAY * 2
+            && !self.shard_time.lock().is_some_and(|shard_time| shard_time.agreed)
+    }
+
+    /// Returns whether a majority, including this node, agrees with `wall` in readings received after `since`.
+    fn agrees(&self, wall: i64, since: Instant) -> bool {
+        let readings = self.readings.lock();
+        let offsets = readings.values().filter_map(|readings| {
+            let fresh = readings.iter().filter(|reading| reading.at > since && reading.at.elapsed() < READING_TTL);
+            fresh.map(|reading| reading.ahead_of(wall)).max()
+        });
+        let agreeing = 1 + offsets.filter(|offset| offset.abs() <= CLOCK_SKEW_NANOS_MAX).count();
+        let members = self.members.load(Ordering::Relaxed);
+        members > 0 && agreeing > members / 2
+    }
+
+    /// Returns whether to accept a step to `wall` that was first seen at `since`.
+    fn confirms(&self, wall: i64, since: Instant) -> bool {
+        let alone = self.members.load(Ordering::Relaxed) == 1;
+        if alone { since.elapsed() >= STEP_CONFIRMATION_DELAY } else { self.agrees(wall, since) }
+    }
+
+    /// Like [`Clocks::excessive_skew`], but remembers the skew for four seconds, so that leadership does not flap with
+    /// the clock.
+    pub fn recent_excessive_skew(&self) -> Option<i64> {
+        let now = self.excessive_skew().map(|offset| (Instant::now(), offset));
+        let mut last_skew = self.last_skew.lock();
+        *last_skew = now.or(last_skew.filter(|(at, _)| at.elapsed() < READING_TTL));
+        last_skew.map(|(_, offset)| offset)
+    }
+
+    /// Returns how far the median clock is ahead of ours, in nanoseconds, if the skew exceeds the limit.
+    pub fn excessive_skew(&self) -> Option<i64> {
+        let is_delay = |median: &i64| {
+            // On a starved cluster all readings can be late. Every node would then seem to be ahead, and none would
+            // lead. And a process that was suspended first receives the readings that have waited for it.
+            let starved = if self.is_starved() { nanos(READING_TTL) } else { CLOCK_SKEW_NANOS_MAX };
+            (-starved.saturating_add(nanos(self.stall_detector.longest_delay()))..0).contains(median)
+        };
+        self.median_offset().filter(|median| median.abs() > CLOCK_SKEW_NANOS_MAX && !is_delay(median))
+    }
+
+    /// Returns how far the median clock is ahead of ours, in nanoseconds, or `None` if no peer has a recent reading.
+    pub fn median_offset(&self) -> Option<i64> {
+        let wall = self.clock.wall();
+        let mut offsets: Vec<i64> = {
+            let mut known = self.readings.lock();
+            known.retain(|_, readings| {
+                readings.retain(|reading| reading.at.elapsed() < READING_TTL);
+                !readings.is_empty()
+            });
+            known.values().filter_map(|readings| readings.iter().map(|reading| reading.ahead_of(wall)).max()).collect()
+        };
+        if offsets.is_empty() {
+            return None;
+        }
+        offsets.push(0);
+        offsets.sort_unstable();
+        // With an even count, use the middle value nearer to ours: two nodes cannot determine which one is wrong.
+        let middle = offsets.len() / 2;
+        let upper = offsets.get(middle).copied().unwrap_or(0);
+        let lower = if offsets.len().is_multiple_of(2) { offsets.get(middle - 1).copied().unwrap_or(0) } else { upper };
+        Some(if lower.abs() < upper.abs() { lower } else { upper })
+    }
+}
+
+fn nanos(time: Duration) -> i64 {
+    i64::try_from(time.as_nanos()).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug)]
+    struct Fixed(i64);
+
+    impl Clock for Fixed {
+        fn wall(&self) -> i64 {
+            self.0
+        }
+    }
+
+    const SECOND: i64 = 1_000_000_000;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_outlier_reports_skew() {
+        let wrong = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
+        wrong.record_reading(2, ClockReading { wall: 0, ..ClockReading::default() });
+        wrong.record_reading(3, ClockReading { wall: SECOND / 10, ..ClockReading::default() });
+        assert_eq!(wrong.excessive_skew(), Some(SECOND / 10 - 3_600 * SECOND));
+        let right = Clocks::new(Arc::new(Fixed(0)));
+        right.record_reading(1, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
+        right.record_reading(3, ClockReading { wall: SECOND / 10, ..ClockReading::default() });
+        assert_eq!(right.excessive_skew(), None);
+        // A node cannot be outvoted when it is alone or has a single peer.
+        let alone = Clocks::new(Arc::new(Fixed(0)));
+        assert_eq!(alone.excessive_skew(), None);
+        alone.record_reading(2, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
+        assert_eq!(alone.excessive_skew(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn corrected_clock_replaces_old_readings_and_skew_is_remembered() {
+        let clocks = Clocks::new(Arc::new(Fixed(0)));
+        let record = |node, wall| clocks.record_reading(node, ClockReading { wall, ..ClockReading::default() });
+        record(3, 3_600 * SECOND);
+        record(3, 0);
+        record(2, 3_600 * SECOND);
+        assert_eq!(clocks.recent_excessive_skew(), None);
+        record(3, 3_600 * SECOND);
+        assert_eq!(clocks.recent_excessive_skew(), Some(3_600 * SECOND));
+        record(3, 0);
+        assert_eq!((clocks.excessive_skew(), clocks.recent_excessive_skew()), (None, Some(3_600 * SECOND)));
+        tokio::time::advance(READING_TTL).await;
+        assert_eq!(clocks.recent_excessive_skew(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delayed_readings_do_not_count_as_skew() {
+        let clocks = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
+        for node in [2, 3] {
+            clocks.record_reading(node, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
+            clocks.record_reading(node, ClockReading { wall: 3_597 * SECOND, ..ClockReading::default() });
+        }
+        assert!(!clocks.is_trusted());
+        clocks.set_members(3);
+        assert!(!clocks.is_trusted());
+        tokio::time::advance(Duration::from_millis(1)).await;
+        for node in [2, 3] {
+            clocks.record_reading(node, ClockReading { wall: 3_600 * SECOND, ..ClockReading::default() });
+            clocks.record_reading(node, ClockReading { wall: 3_597 * SECOND, ..ClockReading::default() });
+        }
+        assert!(clocks.is_trusted());
+        assert_eq!(clocks.excessive_skew(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_that_are_starved_in_turns_are_neither_stalled_nor_skewed() {
+        let [own, peer] = [SECOND, 0].map(|wall| Clocks::new(Arc::new(Fixed(wall))));
+        let run = |clocks: &Clocks, samples, ms| {
+            (0..samples).for_each(|_| clocks.stall_detector.record_delay(Duration::from_millis(ms)));
+            (2..=3).for_each(|node| own.record_reading(node, peer.reading(false)));
+        };
+        run(&peer, 20, 60);
+        run(&peer, 40, 1);
+        run(&own, 20, 60);
+        assert_eq!((own.is_starved(), own.is_stalled(), own.excessive_skew()), (true, false, None));
+        run(&own, 140, 1);
+        assert!(own.is_starved(), "its peers still are");
+        run(&peer, 140, 1);
+        assert_eq!((own.is_starved(), own.excessive_skew()), (false, Some(-SECOND)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn readings_that_waited_for_a_suspended_process_do_not_count_as_skew() {
+        let clocks = Clocks::new(Arc::new(Fixed(10 * SECOND)));
+        clocks.stall_detector.record_delay(Duration::ZERO);
+        tokio::time::advance(Duration::from_secs(10)).await;
+        (2..=3).for_each(|node| clocks.record_reading(node, ClockReading::default()));
+        assert_eq!(clocks.excessive_skew(), None, "before the detector has run");
+        clocks.stall_detector.record_delay(Duration::from_secs(10));
+        assert_eq!(clocks.excessive_skew(), None);
+        (0..20).for_each(|_| clocks.stall_detector.record_delay(Duration::ZERO));
+        assert_eq!(clocks.excessive_skew(), Some(-10 * SECOND));
+    }
+
+    #[derive(Debug, Default)]
+    struct Settable(std::sync::atomic::AtomicI64);
+
+    impl Clock for Settable {
+        fn wall(&self) -> i64 {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+
+    fn settable() -> (Arc<Settable>, Clocks) {
+        let settable = Arc::new(Settable::default());
+        let clocks = Clocks::new(Arc::clone(&settable) as Arc<dyn Clock>);
+        (settable, clocks)
+    }
+
+    impl Settable {
+        fn set(&self, wall: i64) {
+            self.0.store(wall, Ordering::Relaxed);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shards_follow_a_step_of_the_wall_clock_only_when_others_confirm_it() {
+        let (wall, clocks) = settable();
+        clocks.set_members(3);
+        tokio::time::advance(Duration::from_nanos(1)).await;
+        clocks.record_reading(2, ClockReading { wall: 0, ..ClockReading::default() });
+        assert_eq!(clocks.wall(), 0);
+        assert!(clocks.is_trusted());
+        // Only this clock jumps an hour ahead. Shard time ignores the step, and tracks the clock once it is corrected.
+        wall.set(3_600 * SECOND);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(clocks.wall(), SECOND);
+        clocks.record_reading(2, ClockReading { wall: SECOND, ..ClockReading::default() });
+        clocks.record_reading(3, ClockReading { wall: SECOND, ..ClockReading::default() });
+        assert_eq!(clocks.wall(), SECOND);
+        assert!(!clocks.is_trusted());
+        wall.set(SECOND + SECOND / 10);
+        assert_eq!(clocks.wall(), SECOND + SECOND / 10);
+        // All clocks jump together, as they do after the whole machine is suspended.
+        wall.set(7_200 * SECOND);
+        assert_eq!(clocks.wall(), SECOND + SECOND / 10);
+        tokio::time::advance(Duration::from_millis(500)).await;
+        clocks.record_reading(2, ClockReading { wall: 7_200 * SECOND, ..ClockReading::default() });
+        clocks.record_reading(3, ClockReading { wall: 7_200 * SECOND, ..ClockReading::default() });
+        assert_eq!(clocks.wall(), 7_200 * SECOND);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_process_with_a_wrong_clock_is_not_trusted() {
+        let (wall, clocks) = settable();
+        clocks.set_members(3);
+        wall.set(1_800 * SECOND);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        // When two clocks disagree, neither is the outlier.
+        clocks.record_reading(2, ClockReading { wall: 0, ..ClockReading::default() });
+        assert_eq!(clocks.excessive_skew(), None);
+        assert!(!clocks.is_trusted() && !clocks.lacks_agreement());
+        tokio::time::advance(Duration::from_secs(5)).await;
+        assert!(clocks.lacks_agreement());
+        wall.set(6 * SECOND);
+        clocks.record_reading(3, ClockReading { wall: 6 * SECOND, ..ClockReading::default() });
+        assert!(clocks.is_trusted() && !clocks.lacks_agreement());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn isolated_node_does_not_follow_a_step() {
+        let (wall, clocks) = settable();
+        clocks.set_members(3);
+        tokio::time::advance(Duration::from_nanos(1)).await;
+        clocks.record_reading(3, ClockReading { wall: 0, ..ClockReading::default() });
+        assert_eq!(clocks.wall(), 0);
+        wall.set(1_800 * SECOND);
+        tokio::time::advance(Duration::from_secs(60)).await;
+        clocks.wall();
+        tokio::time::advance(Duration::from_secs(60)).await;
+        assert_eq!(clocks.wall(), 120 * SECOND);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn single_member_accepts_a_step_after_a_delay() {
+        let (wall, clocks) = settable();
+        clocks.set_members(1);
+        assert_eq!(clocks.wall(), 0);
+        wall.set(100 * SECOND);
+        assert_eq!(clocks.wall(), 0);
+        tokio::time::advance(STEP_CONFIRMATION_DELAY).await;
+        assert_eq!(clocks.wall(), 100 * SECOND);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_readings_do_not_count() {
+        let clocks = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
+        clocks.record_reading(2, ClockReading { wall: 0, ..ClockReading::default() });
+        clocks.record_reading(3, ClockReading { wall: 0, ..ClockReading::default() });
+        assert!(clocks.excessive_skew().is_some());
+        tokio::time::advance(READING_TTL).await;
+        assert_eq!(clocks.excessive_skew(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn peer_can_decline_and_accept_leadership() {
+        let clocks = Clocks::new(Arc::new(Fixed(SECOND)));
+        assert!(!clocks.declines_leadership(2));
+        for declines_leadership in [true, false] {
+            clocks.record_reading(2, ClockReading { wall: SECOND, declines_leadership, ..ClockReading::default() });
+            assert_eq!(clocks.declines_leadership(2), declines_leadership);
+        }
+    }
+}

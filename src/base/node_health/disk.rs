@@ -1,0 +1,168 @@
+//! Monitors free disk space, so that work stops before the disk is full.
+//!
+//! # Contract
+//! A node keeps a *reserve* of 5 % or 1 GiB, whichever is less, beyond the space that its flushes and compactions need.
+//! Work stops in stages as the [`Room`] shrinks. If something else fills the disk, the node frees most of a ballast
+//! file, and the rest if a start needs it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_storage::state::Usage;
+use bristlecone_storage::vfs::{FileType, Open, Space, Vfs};
+use parking_lot::Mutex;
+
+const FREE_BYTES_MIN: u64 = 1 << 30;
+const MIB: u64 = 1 << 20;
+/// The ballast takes a sixteenth of the disk, in whole MiB up to this size.
+const BALLAST_BYTES_MAX: u64 = 64 * MIB;
+/// The part of the ballast that is kept for a restart.
+const BALLAST_BYTES_KEPT: u64 = 4 * MIB;
+
+/// The space that a node may still use, as a percentage of its reserve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Room(pub u32);
+
+impl Room {
+    /// No work is affected. More room than this is not measured.
+    pub const AMPLE: Self = Self(400);
+    /// Below this, a namespace with more than an even share starts no new work.
+    pub const FOR_NEW_WORK_ABOVE_SHARE: Self = Self(300);
+    /// Below this, such a namespace's runs stop growing.
+    pub const FOR_RUNNING_WORK_ABOVE_SHARE: Self = Self(200);
+    /// Below this, no namespace starts new work, and the node transfers its leaderships.
+    pub const FOR_NEW_WORK: Self = Self(100);
+    /// Below this, all runs stop growing.
+    pub const FOR_RUNNING_WORK: Self = Self(50);
+    /// Below this, a replica takes no more entries if its shard can do without it.
+    pub const FOR_REPLICATION: Self = Self(25);
+    /// A node that has fallen below [`Room::FOR_NEW_WORK`] recovers here.
+    const FOR_RECOVERY: Self = Self(125);
+}
+
+/// Tracks the disk usage of the data directory and manages its ballast file.
+#[derive(Debug)]
+pub struct Disk {
+    vfs: Arc<dyn Vfs>,
+    /// The data directory, or `None` for an in-memory node.
+    dir: Option<PathBuf>,
+    last: Mutex<Measurement>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Measurement {
+    used: u64,
+    space: Space,
+    /// The free bytes that are not needed for the ballast, flushes and compactions.
+    available: u64,
+}
+
+impl Disk {
+    /// Creates a monitor for `dir`, which is `None` for an in-memory node.
+    pub fn new(vfs: Arc<dyn Vfs>, dir: Option<&Path>) -> Self {
+        let last = Measurement { used: 0, space: Space { free: 0, total: 0 }, available: u64::MAX };
+        Self { vfs, dir: dir.map(Path::to_path_buf), last: Mutex::new(last) }
+    }
+
+    /// Prepares for a start, and returns whether the disk has enough space to try one.
+    pub fn make_room_to_start(&self) -> bool {
+        let Some((dir, space)) = self.measure() else { return true };
+        // The ballast's last part goes only if this start needs it, because the next one may.
+        let is_short = |bytes| self.measure().is_some_and(|(_, space)| space.free < bytes);
+        if is_short(ballast_bytes(space)) && self.ballast(dir).is_some_and(|held| held > BALLAST_BYTES_KEPT) {
+            drop(self.shrink_ballast(dir));
+        }
+        if is_short(BALLAST_BYTES_KEPT) && self.ballast(dir).is_some_and(|held| held > 0) {
+            tracing::warn!("disk is full; deleting the ballast file");
+            drop(self.vfs.remove(&dir.join("ballast")));
+        }
+        self.measure().is_none_or(|(_, space)| space.free >= BALLAST_BYTES_KEPT / 4)
+    }
+
+    /// Measures the disk, on which the state store has this `usage`, and returns the reason to shed load, if any. A
+    /// node that is already `shedding` needs a little more room to stop. May block.
+    pub fn check(&self, usage: Usage, shedding: bool) -> Option<String> {
+        self.last.lock().used = usage.disk;
+        let (dir, space) = self.measure()?;
+        let needed = self.adjust_ballast(dir, space) + usage.unflushed + usage.compaction;
+        let available = space.free.saturating_sub(needed);
+        *self.last.lock() = Measurement { used: usage.disk, space, available };
+        (self.room() < if shedding { Room::FOR_RECOVERY } else { Room::FOR_NEW_WORK }).then(|| {
+            format!("the disk has {} MiB free, {} are needed", space.free >> 20, (free_min(space) + needed) >> 20)
+        })
+    }
+
+    /// Returns the room as of the last check.
+    pub fn room(&self) -> Room {
+        let Measurement { space, available, .. } = *self.last.lock();
+        let percent = available.saturating_mul(100) / free_min(space).max(1);
+        Room(u32::try_from(percent).unwrap_or(u32::MAX)).min(Room::AMPLE)
+    }
+
+    /// Returns the time until the next check, in which writes cannot use up the room. `is_any_short` says whether some
+    /// shard is running out of room, if only on other nodes.
+    pub fn check_interval(&self, is_any_short: bool) -> Duration {
+        let mebibytes = if is_any_short { 0 } else { self.last.lock().available / MIB };
+        Duration::from_millis(mebibytes.clamp(100, 2_000))
+    }
+
+    /// Returns the bytes used by this node and the bytes free, as of the last check.
+    pub fn usage(&self) -> (u64, u64) {
+        let last = self.last.lock();
+        (last.used, last.space.free)
+    }
+
+    /// Returns the size of the file system in bytes, as of the last check. It is 0 for an in-memory node.
+    pub fn size(&self) -> u64 {
+        self.last.lock().space.total
+    }
+
+    fn measure(&self) -> Option<(&Path, Space)> {
+        let dir = self.dir.as_deref()?;
+        Some((dir, self.vfs.space(dir).ok()?))
+    }
+
+    /// Shrinks or restores the ballast. Returns how many of the bytes that were free in `space` belong to it.
+    fn adjust_ballast(&self, dir: &Path, space: Space) -> u64 {
+        let Some(held) = self.ballast(dir) else { return 0 };
+        let (path, whole) = (dir.join("ballast"), ballast_bytes(space));
+        let resized: io::Result<()> = if held > BALLAST_BYTES_KEPT && space.free < free_min(space) / 4 {
+            self.shrink_ballast(dir)
+        } else if held < whole && space.free > free_min(space) + whole {
+            // A partly allocated file would later be mistaken for somebody else's.
+            let file = self.vfs.open(&path, if held == 0 { Open::Create } else { Open::Existing });
+            file.and_then(|file| file.allocate(whole).inspect_err(|_| drop(file.truncate(held))))
+        } else {
+            Ok(())
+        };
+        if let Err(error) = resized {
+            tracing::debug!(%error, path = %path.display(), "failed to resize the ballast file");
+        }
+        whole.saturating_sub(held)
+    }
+
+    fn shrink_ballast(&self, dir: &Path) -> io::Result<()> {
+        tracing::warn!("disk is full; shrinking the ballast file");
+        self.vfs.open(&dir.join("ballast"), Open::Existing)?.truncate(BALLAST_BYTES_KEPT)
+    }
+
+    /// Returns the size of the ballast, or `None` if another file has its name.
+    fn ballast(&self, dir: &Path) -> Option<u64> {
+        match self.vfs.file_type(&dir.join("ballast")).ok()? {
+            None => Some(0),
+            Some(FileType::File(bytes)) if bytes.is_multiple_of(MIB) && bytes <= BALLAST_BYTES_MAX => Some(bytes),
+            Some(_) => None,
+        }
+    }
+}
+
+/// Returns the size of a node's reserve, in bytes.
+pub fn free_min(space: Space) -> u64 {
+    (space.total / 20).min(FREE_BYTES_MIN)
+}
+
+fn ballast_bytes(space: Space) -> u64 {
+    (space.total / 16 / MIB * MIB).min(BALLAST_BYTES_MAX)
+}

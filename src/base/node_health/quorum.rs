@@ -1,0 +1,169 @@
+//! How many failures a Raft group can tolerate, and which groups have lost their quorum.
+//!
+//! # Contract
+//! A group needs a majority of each of its voter sets. It has two sets during a membership change, and otherwise one.
+//! An election is not a loss of quorum, because a majority is still live.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bristlecone_machine::reply;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::raft::GroupStatus;
+use tokio::sync::watch;
+
+/// A replica that lacks more entries is far behind. A busy shard commits about this many per second.
+const LAG_ENTRIES_MAX: u64 = 1_000;
+
+/// The voters of one group, split by whether they can take part in a quorum now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Redundancy {
+    /// The node ids of the live voters, in order.
+    pub live: Vec<u64>,
+    /// The node ids of the other voters, in order.
+    pub down: Vec<u64>,
+    /// How many more voters may fail, whichever they are. `None` if the quorum is lost.
+    pub failures_tolerated: Option<usize>,
+}
+
+/// The groups that have no quorum as far as this node can tell, each with a description. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct LostQuorums {
+    groups: Arc<watch::Sender<BTreeMap<u64, String>>>,
+}
+
+impl Redundancy {
+    /// Assesses a group from a replica's report. A suspended voter does not vote, so it never counts as live.
+    pub fn of_group(status: &GroupStatus, is_live: impl Fn(u64) -> bool) -> Self {
+        Self::of_voters(&voter_sets(status), |node| is_live(node) && !status.suspended.contains(&node))
+    }
+
+    /// Assesses a group that needs a majority of each of `sets`.
+    pub fn of_voters(sets: &[&[u64]], is_live: impl Fn(u64) -> bool) -> Self {
+        let voters: BTreeSet<u64> = sets.iter().flat_map(|set| set.iter().copied()).collect();
+        let (live, down): (Vec<u64>, Vec<u64>) = voters.into_iter().partition(|node| is_live(*node));
+        let spare = |set: &&[u64]| set.iter().filter(|node| live.contains(node)).count().checked_sub(set.len() / 2 + 1);
+        let failures_tolerated = sets.iter().map(spare).min().flatten();
+        Self { live, down, failures_tolerated }
+    }
+
+    /// Returns the number of voters, live or not.
+    pub fn voters(&self) -> usize {
+        self.live.len() + self.down.len()
+    }
+
+    /// Returns whether enough voters are live to elect a leader and commit.
+    pub fn has_quorum(&self) -> bool {
+        self.failures_tolerated.is_some()
+    }
+}
+
+impl LostQuorums {
+    /// Replaces the descriptions, which are keyed by group id.
+    pub fn set(&self, lost: BTreeMap<u64, String>) {
+        self.groups.send_if_modified(|known| std::mem::replace(known, lost) != *known);
+    }
+
+    /// Returns whether a group has lost its quorum.
+    pub fn contains(&self, group_id: u64) -> bool {
+        self.groups.borrow().contains_key(&group_id)
+    }
+
+    /// Describes the loss of the group with the lowest id, or returns `None` if every group has a quorum.
+    pub fn first(&self) -> Option<String> {
+        self.groups.borrow().values().next().cloned()
+    }
+
+    /// Checks a group before a call waits for it.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the group has lost its quorum. The message starts with `quorum lost`. It leaves the outcome
+    /// open, because an earlier attempt of the call may be in a log, and commit when the quorum returns.
+    pub fn check(&self, group_id: u64) -> Result<(), Rejection> {
+        match self.groups.borrow().get(&group_id) {
+            None => Ok(()),
+            Some(description) => Err(reply::plain(
+                reply::code::UNAVAILABLE,
+                format!(
+                    "{description}; start the nodes that are down, or use another node if this one is cut off. A \
+                     change that was in progress may still take effect"
+                ),
+            )),
+        }
+    }
+
+    /// Returns whether `rejection` is the error of [`LostQuorums::check`] for a group that is still without a quorum.
+    pub fn is_cause_of(&self, rejection: &Rejection) -> bool {
+        self.groups.borrow().values().any(|description| rejection.message.starts_with(description))
+    }
+
+    /// Waits until a group has lost its quorum, and returns the error of [`LostQuorums::check`].
+    pub async fn wait(&self, group_id: u64) -> Rejection {
+        let mut changes = self.groups.subscribe();
+        loop {
+            if let Err(rejection) = self.check(group_id) {
+                return rejection;
+            }
+            // Cannot fail: the sender lives in `self`.
+            let _ = changes.changed().await;
+        }
+    }
+}
+
+/// Returns whether a replica whose log ends at index `held` lacks many of the `leader`'s entries, or needs a snapshot.
+pub fn is_far_behind(leader: &GroupStatus, held: u64) -> bool {
+    leader.last_index.saturating_sub(held) > LAG_ENTRIES_MAX || held < leader.purged_index
+}
+
+/// Returns each set of voters that needs a majority. There are two during a membership change.
+pub fn voter_sets(status: &GroupStatus) -> Vec<&[u64]> {
+    if status.joint_configs.is_empty() {
+        return vec![status.voters.as_slice()];
+    }
+    status.joint_configs.iter().map(|config| config.voters.as_slice()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tolerated(sets: &[&[u64]], live: &[u64]) -> Option<usize> {
+        Redundancy::of_voters(sets, |node| live.contains(&node)).failures_tolerated
+    }
+
+    #[test]
+    fn tolerance_is_the_number_of_live_voters_beyond_a_majority() {
+        let all = [1, 2, 3, 4, 5];
+        let sizes = [1, 2, 3, 4, 5].map(|size| tolerated(&[&all[..size]], &all));
+        assert_eq!(sizes, [0, 0, 1, 1, 2].map(Some));
+        assert_eq!(tolerated(&[&all], &[1, 2, 3, 4]), Some(1));
+        assert_eq!(tolerated(&[&all], &[1, 2]), None);
+        assert_eq!(tolerated(&[&[1, 2]], &[1, 3, 4]), None, "nodes that do not vote do not count");
+        assert_eq!(tolerated(&[&[]], &all), None);
+    }
+
+    #[test]
+    fn the_weaker_half_of_a_joint_configuration_decides() {
+        assert_eq!(tolerated(&[&[1, 2], &[1, 2, 3]], &[1, 2, 3]), Some(0));
+        assert_eq!(tolerated(&[&[1, 2], &[1, 2, 3]], &[1, 3]), None);
+        assert_eq!(tolerated(&[&[1, 2, 3], &[1, 2, 3, 4]], &[1, 2, 3, 4]), Some(1));
+    }
+
+    #[test]
+    fn a_suspended_voter_is_not_live() {
+        let status = GroupStatus { voters: vec![1, 2, 3], suspended: vec![2], ..GroupStatus::default() };
+        let expected = Redundancy { live: vec![1, 3], down: vec![2], failures_tolerated: Some(0) };
+        assert_eq!(Redundancy::of_group(&status, |_| true), expected);
+    }
+
+    #[tokio::test]
+    async fn a_waiting_call_ends_only_when_its_own_group_is_lost() {
+        let lost = LostQuorums::default();
+        let mut waiting = Box::pin(lost.wait(2));
+        lost.set([(3, "quorum lost: 3".to_string())].into());
+        assert!(futures::poll!(&mut waiting).is_pending());
+        lost.set([(2, "quorum lost: 2".to_string())].into());
+        assert!(waiting.await.message.starts_with("quorum lost: 2"));
+        assert!(lost.check(3).is_ok());
+    }
+}

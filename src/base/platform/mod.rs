@@ -1,0 +1,22 @@
+//! Everything that only Linux has. On other systems a measurement is unknown, and a feature has a portable substitute.
+
+mod files;
+pub mod other_processes;
+mod process;
+
+use std::ops::Range;
+
+pub use files::{file_system, lock_holder, reserve, unnamed_file};
+pub use process::*;
+use rustix::process::Signal;
+
+/// The signals that end a process by default and that POSIX does not define, with their names.
+pub const OWN_SIGNALS: &[(Signal, &str)] = &[
+    #[cfg(target_os = "linux")]
+    (Signal::POWER, "SIGPWR"),
+    #[cfg(target_os = "linux")]
+    (Signal::STKFLT, "SIGSTKFLT"),
+];
+
+/// The numbers of the real-time signals.
+pub const REAL_TIME_SIGNALS: Range<i32> = if cfg!(target_os = "linux") { 34..65 } else { 0..0 };

@@ -1,0 +1,133 @@
+//! Connections to the server's nodes, with retries.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use bristlecone_base::tls::client::{ApiChannel, ConnectError, Connector};
+use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
+use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
+use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
+use tokio::time::Instant;
+use tonic::{Code, Response, Status};
+
+pub type Service = WorkflowServiceClient<ApiChannel>;
+
+/// HTTP/2 connections per node. With only one, the load generator would be the bottleneck.
+const CONNECTIONS: usize = 4;
+/// How long a call is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+const MESSAGE_MAX: usize = 128 << 20;
+
+/// A pool of connections to all nodes. Clones share the pool.
+#[derive(Debug, Clone)]
+pub struct Client {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    namespace: String,
+    services: Vec<Service>,
+    operator: OperatorServiceClient<ApiChannel>,
+    next: AtomicUsize,
+    retries: AtomicU64,
+}
+
+impl Client {
+    /// Creates the pool and checks that the namespace exists.
+    ///
+    /// # Errors
+    /// Fails if a target is not `HOST:PORT`, the TLS settings do not fit it, or the namespace cannot be described.
+    pub async fn connect(connector: &Connector, targets: &[String], namespace: &str) -> anyhow::Result<Self> {
+        for target in targets {
+            // An unreachable server may still be starting, so the first call retries it.
+            if let Err(ConnectError::Mismatch(problem)) = connector.check(target).await {
+                bail!("cannot connect to {target}: {problem}");
+            }
+        }
+        let mut services = Vec::new();
+        for _ in 0..CONNECTIONS {
+            for target in targets {
+                let channel = connector.channel(target, None)?;
+                services.push(Service::new(channel).max_decoding_message_size(MESSAGE_MAX));
+            }
+        }
+        let first = targets.first().context("no address was given")?;
+        let operator = OperatorServiceClient::new(connector.channel(first, None)?);
+        let inner = Inner {
+            namespace: namespace.to_string(),
+            services,
+            operator,
+            next: AtomicUsize::new(0),
+            retries: AtomicU64::new(0),
+        };
+        let client = Self { inner: Arc::new(inner) };
+        let request =
+            DescribeNamespaceRequest { namespace: namespace.to_string(), ..DescribeNamespaceRequest::default() };
+        let described = client.call(|mut service| {
+            let request = request.clone();
+            async move { service.describe_namespace(request).await }
+        });
+        described.await.with_context(|| format!("namespace {namespace} at {}", targets.join(", ")))?;
+        Ok(client)
+    }
+
+    pub fn namespace(&self) -> String {
+        self.inner.namespace.clone()
+    }
+
+    /// Returns the next connection in round-robin order.
+    pub fn service(&self) -> Service {
+        let next = self.inner.next.fetch_add(1, Ordering::Relaxed);
+        let services = &self.inner.services;
+        services.get(next % services.len().max(1)).cloned().expect("there is at least one target")
+    }
+
+    /// Returns a connection to the first node's operator service.
+    pub fn operator(&self) -> OperatorServiceClient<ApiChannel> {
+        self.inner.operator.clone()
+    }
+
+    /// Returns the number of retries so far.
+    pub fn retries(&self) -> u64 {
+        self.inner.retries.load(Ordering::Relaxed)
+    }
+
+    /// Makes a call, retrying transient errors on the next connection.
+    ///
+    /// # Errors
+    /// Returns the first non-retryable status, or the last status after a minute of retries.
+    pub async fn call<T, F>(&self, call: impl Fn(Service) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let until = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            match call(self.service()).await {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(status) if is_retryable(&status) && Instant::now() < until => {
+                    self.inner.retries.fetch_add(1, Ordering::Relaxed);
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                Err(status) => return Err(status),
+            }
+        }
+    }
+}
+
+/// Returns whether a retry may succeed.
+pub fn is_retryable(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unavailable
+            | Code::ResourceExhausted
+            | Code::DeadlineExceeded
+            | Code::Unknown
+            | Code::Aborted
+            | Code::Cancelled
+            | Code::Internal
+    )
+}

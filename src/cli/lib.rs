@@ -1,0 +1,241 @@
+//! The command line interface, with one module per command.
+//!
+//! Doc comments on clap types are the `--help` text, and `docs/reference` is generated from them.
+//!
+//! # Contract
+//! | Exit code | Meaning |
+//! | --- | --- |
+//! | 0 | Success |
+//! | 1 | The command failed. The reason is printed on standard error |
+//! | 2 | The command found problems, or completed only in part |
+//! | 3 | A running node stopped because of a fatal error |
+//! | 4 | The cluster has lost a quorum |
+
+mod archive;
+mod auth;
+mod backup;
+mod bench;
+mod cert;
+mod cluster;
+mod completion;
+mod config;
+mod connection;
+mod debug;
+mod doctor;
+mod duration;
+mod environment;
+mod help;
+mod logging;
+mod output;
+#[cfg(test)]
+mod reference;
+mod rows;
+mod serve;
+mod signals;
+mod start;
+mod start_dev;
+mod task_queue;
+mod version;
+mod visibility;
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
+
+use bristlecone_base::stdio;
+use clap::{Parser, Subcommand};
+use rustix::fs::Mode;
+use rustix::process::umask;
+
+/// The result of a command that did not return an error. Errors exit with code 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    /// Exit code 0: success.
+    Done,
+    /// Exit code 2: the command found problems, or completed only in part.
+    Unhealthy,
+    /// Exit code 3: a running node stopped because of a fatal error.
+    NodeFailed,
+    /// Exit code 4: the cluster has lost a quorum.
+    QuorumLost,
+}
+
+/// A durable-workflow server that implements Temporal's gRPC API and needs no external database.
+#[derive(Debug, Parser)]
+#[command(name = "bristlecone", version, after_help = help::MAIN)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run a cluster node.
+    ///
+    /// On its first start, a node creates a cluster with others (--bootstrap-expect and --join) or alone (--bootstrap),
+    /// or joins one (--join). With none of these flags, it waits for `bristlecone cluster join`. Later starts use
+    /// --join only to find members that have moved.
+    ///
+    /// Flags override environment variables, which override the file given with --config.
+    #[command(after_help = help::START)]
+    Start(Box<start::Args>),
+    /// Run a single-node development server.
+    ///
+    /// Accepts the flags of `temporal server start-dev`. Unknown flags are ignored with a warning.
+    #[command(after_help = help::START_DEV)]
+    StartDev(start_dev::Args),
+    /// Run `server start-dev`, an alias of `start-dev` that SDK test environments use.
+    #[command(subcommand)]
+    Server(Server),
+    /// Inspect and manage a cluster.
+    #[command(subcommand, after_help = help::CLUSTER)]
+    Cluster(cluster::Command),
+    /// Check a cluster's clocks, disks, limits, certificates, versions and settings, and write a support bundle.
+    ///
+    /// Needs the cluster's admin role, but no quorum. With --data-dir, it checks this machine instead, before a node is
+    /// started or when it does not start.
+    #[command(after_help = help::DOCTOR)]
+    Doctor(Box<doctor::Args>),
+    /// Manage API keys, and check credentials.
+    #[command(subcommand, after_help = help::AUTH)]
+    Auth(auth::Command),
+    /// Manage the concurrency limits of task queues.
+    #[command(subcommand)]
+    TaskQueue(task_queue::Command),
+    /// Verify or rebuild the visibility index.
+    #[command(subcommand, after_help = help::VISIBILITY)]
+    Visibility(visibility::Command),
+    /// Inspect, verify and export archived workflows.
+    #[command(subcommand)]
+    Archive(archive::Command),
+    /// Back up a cluster, and list, verify, prune and restore backups.
+    #[command(subcommand, after_help = help::BACKUP)]
+    Backup(backup::Command),
+    /// Create, renew and inspect TLS certificates.
+    #[command(subcommand, after_help = help::CERT)]
+    Cert(cert::Command),
+    /// Validate configuration files.
+    #[command(subcommand)]
+    Config(config::Command),
+    /// Benchmark any server that implements Temporal's API.
+    ///
+    /// The benchmark runs its own clients and workers, and verifies the results of the workflows.
+    #[command(after_help = help::BENCH)]
+    Bench(bench::command::Args),
+    /// Show diagnostic information.
+    #[command(subcommand)]
+    Debug(debug::Command),
+    /// Generate a shell completion script.
+    #[command(after_help = help::COMPLETION)]
+    Completion(completion::Args),
+    /// Print the version and the commit that it was built from.
+    Version(version::Args),
+}
+
+#[derive(Debug, Subcommand)]
+enum Server {
+    /// Run a single-node development server (same as `bristlecone start-dev`).
+    StartDev(start_dev::Args),
+}
+
+/// Parses the process's arguments, runs the command and ends the process. Returns only if no command was run.
+pub fn run() -> ExitCode {
+    let _flush = FlushOnDrop;
+    let argv = start_dev::drop_unknown(start_dev::as_test_server(as_plugin(std::env::args_os().collect())));
+    let (cli, variables) = match environment::parse::<Cli>(&argv) {
+        Ok(parsed) => parsed,
+        Err((error, variable)) => {
+            // clap also returns --help and --version as errors. Ignore a closed standard output.
+            drop(error.print());
+            if let Some(variable) = variable {
+                stdio::report(format_args!("the environment variable {variable} is invalid"));
+            }
+            return if error.use_stderr() { ExitCode::from(1) } else { ExitCode::SUCCESS };
+        }
+    };
+    let runs_node = matches!(cli.command, Command::Start(_) | Command::StartDev(_) | Command::Server(_));
+    if runs_node {
+        // Start the background writer, so that not even a fatal error blocks on standard error.
+        stdio::stderr();
+    }
+    if runs_node || matches!(cli.command, Command::Backup(_) | Command::Cluster(_) | Command::Archive(_)) {
+        // These write payloads and keys, also through RocksDB, which takes no file mode.
+        umask(umask(Mode::empty()) | Mode::RWXG | Mode::RWXO);
+    }
+    let code: u8 = match dispatch(cli.command) {
+        Ok(Outcome::Done) => 0,
+        Ok(Outcome::Unhealthy) => 2,
+        Ok(Outcome::NodeFailed) => 3,
+        Ok(Outcome::QuorumLost) => 4,
+        Err(error) => {
+            stdio::report(variables.annotate(format!("{error:#}")));
+            1
+        }
+    };
+    // Other threads may still be using RocksDB, so returning from `main` is not safe.
+    stdio::exit(code.into())
+}
+
+/// Flushes pending log lines when the command returns or panics.
+struct FlushOnDrop;
+
+impl Drop for FlushOnDrop {
+    fn drop(&mut self) {
+        stdio::flush();
+    }
+}
+
+fn dispatch(command: Command) -> anyhow::Result<Outcome> {
+    match command {
+        Command::Start(args) => start::run(*args),
+        Command::StartDev(args) | Command::Server(Server::StartDev(args)) => start_dev::run(args),
+        Command::Cluster(command) => cluster::run(command),
+        Command::Doctor(args) => doctor::run(&args),
+        Command::Auth(command) => auth::run(command),
+        Command::TaskQueue(command) => task_queue::run(command),
+        Command::Visibility(command) => visibility::run(command),
+        Command::Archive(command) => archive::run(command),
+        Command::Backup(command) => backup::run(command),
+        Command::Cert(command) => cert::run(command),
+        Command::Config(command) => config::run(command),
+        Command::Bench(args) => bench::command::run(args),
+        Command::Debug(command) => debug::run(&command),
+        Command::Completion(args) => Ok(completion::run(&args)),
+        Command::Version(args) => version::run(&args),
+    }
+}
+
+/// Runs as `bristlecone cluster` if the binary is named `temporal-cluster`. The Temporal CLI invokes a program with
+/// that name for `temporal cluster`.
+fn as_plugin(mut argv: Vec<OsString>) -> Vec<OsString> {
+    let name = argv.first().and_then(|word| Path::new(word).file_stem());
+    if name.is_some_and(|name| name == "temporal-cluster") {
+        argv.insert(1, "cluster".into());
+    }
+    argv
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn clap_definition_is_valid() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn temporal_cli_plugin_runs_the_cluster_command() {
+        let argv = as_plugin(vec!["/usr/bin/temporal-cluster".into(), "status".into()]);
+        assert!(matches!(Cli::try_parse_from(argv).expect("known").command, Command::Cluster(_)));
+        assert_eq!(as_plugin(vec!["bristlecone".into()]), ["bristlecone"]);
+    }
+
+    #[test]
+    fn server_start_dev_is_an_alias() {
+        let argv = ["bristlecone", "server", "start-dev", "--port", "7233"];
+        assert!(matches!(Cli::try_parse_from(argv).expect("known").command, Command::Server(Server::StartDev(_))));
+    }
+}

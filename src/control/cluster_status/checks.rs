@@ -1,0 +1,166 @@
+//! Finds the conditions that make a cluster unhealthy.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_engine::metadata::{group_name, voters_wanted};
+use bristlecone_proto::admin::ClusterStatusResponse;
+use bristlecone_proto::node::NodeStatus;
+
+use super::kinds::{self, Finding};
+use super::{ClusterView, Criteria, GroupView, NodeView};
+
+/// How long a node must be silent before its removal is suggested, or accepted without `--force`. A machine that is
+/// merely rebooting is back by then.
+pub const REMOVABLE_AFTER: Duration = Duration::from_secs(300);
+
+/// Returns for how long the reporting nodes are known not to have heard from `node`.
+pub fn silence<'a>(reports: impl Iterator<Item = &'a NodeStatus> + Clone, node: u64) -> Duration {
+    // An older version does not report whom it has heard from.
+    let reports = reports.filter(|report| !report.last_seen_ms.is_empty());
+    let last_seen = reports.clone().filter_map(|report| report.last_seen_ms.get(&node).copied()).min();
+    let uptime = || reports.filter_map(|report| Duration::try_from(report.uptime?).ok()).max();
+    last_seen.map(Duration::from_millis).or_else(uptime).unwrap_or_default()
+}
+
+/// Returns each condition that makes the cluster unhealthy, beginning with lost quorums.
+pub(super) fn faults(view: &ClusterView, status: &ClusterStatusResponse, criteria: Criteria) -> Vec<Finding> {
+    let lost = view.groups.iter().filter(|group| group.quorum_lost).map(|group| lost_quorum(view, group));
+    let nodes = view.current_members().filter_map(|node| node_fault(view, status, node));
+    let reported = reports(status).flat_map(|report| reported_faults(view, status, report));
+    let groups = view.groups.iter().flat_map(|group| [leadership_faults(view, group), replica_faults(view, group)]);
+    lost.chain(nodes)
+        .chain(reported)
+        .chain(under_replication(view, criteria))
+        .chain(groups.flatten())
+        .chain(stuck_moves(view))
+        .collect()
+}
+
+fn stuck_moves(view: &ClusterView) -> impl Iterator<Item = Finding> {
+    view.moves.iter().filter(|current| current.stuck).map(|current| {
+        let summary = format!("{}: no progress for {} s in {current}", group_name(current.group), current.idle_seconds);
+        kinds::MOVE_STUCK.found(summary).command("doctor")
+    })
+}
+
+fn lost_quorum(view: &ClusterView, group: &GroupView) -> Finding {
+    let (live, missing) = (group.live_voters.len(), &group.missing_voters);
+    let labels: Vec<String> = missing.iter().map(|node| view.node_label(*node)).collect();
+    let (name, voters) = (group_name(group.id), live + missing.len());
+    let summary = format!("quorum lost: {name} has {live} of {voters} voters; missing: {}", labels.join(", "));
+    let mut finding = kinds::QUORUM_LOST.found(summary);
+    let remedy = &mut finding.problem.remedy;
+    *remedy = remedy.replace("the responding node", &view.node_label(view.answered_by));
+    finding
+}
+
+fn reports(status: &ClusterStatusResponse) -> impl Iterator<Item = &NodeStatus> + Clone {
+    status.nodes.values().flat_map(|reply| &reply.node)
+}
+
+/// Returns the faults with which a node keeps serving, until it or another node is stopped.
+fn reported_faults(view: &ClusterView, status: &ClusterStatusResponse, report: &NodeStatus) -> Vec<Finding> {
+    let label = view.node_label(report.node_id);
+    // A node that does not respond is reported once, and not by each of its peers.
+    let running = report.unreachable_peers.iter().filter(|peer| status.nodes.contains_key(peer));
+    let links = running.map(|peer| format!("{label} cannot connect to {}", view.node_label(*peer)));
+    let links = links.map(|summary| kinds::LINK_DOWN.found(summary).command("doctor"));
+    let errors = report.file_problems.iter().flat_map(|files| &files.errors);
+    let errors = errors.map(|error| kinds::CANNOT_RESTART.found(format!("{label} would fail to restart: {error}")));
+    links.chain(errors).collect()
+}
+
+fn node_fault(view: &ClusterView, status: &ClusterStatusResponse, node: &NodeView) -> Option<Finding> {
+    let label = view.node_label(node.id);
+    Some(match node.health.as_str() {
+        // The lost quorum is reported for its groups.
+        "ready" | "no-quorum" => return None,
+        "repairing" => kinds::NODE_REPAIRING
+            .found(format!("{label} is repairing its state store: {} ({})", node.repair_progress, node.repair_reason)),
+        "shedding" => kinds::DISK_FULL.found(format!("{label} is shedding load: {}", node.shedding)),
+        "starting" | "unready" => kinds::NODE_UNREADY.found(format!("{label} is not ready: {}", node.unready_reason)),
+        "stopping" => kinds::NODE_STOPPING.found(format!("{label} is stopping")),
+        "wrong-cluster" => kinds::WRONG_CLUSTER.found(format!(
+            "{label}: a node of another cluster answers at {} ({})",
+            node.internal_address, node.unreachable_reason
+        )),
+        other => {
+            let reason = &node.unreachable_reason;
+            let reason = if reason.is_empty() { String::new() } else { format!(" ({reason})") };
+            let finding = kinds::NODE_UNREACHABLE.found(format!("{label} is {other}{reason}"));
+            // A removal cannot restore a quorum, so do not suggest one.
+            let is_removable = !view.quorum_lost && silence(reports(status), node.id) >= REMOVABLE_AFTER;
+            if is_removable { finding.command(format_args!("cluster remove {}", node.id)) } else { finding }
+        }
+    })
+}
+
+/// Reports too few nodes once for the cluster, and each group that has fewer replicas than those nodes could hold.
+fn under_replication(view: &ClusterView, criteria: Criteria) -> Vec<Finding> {
+    let factor = view.replication_factor;
+    let nodes = view.current_members().filter(|node| matches!(node.state.as_str(), "active" | "draining")).count();
+    let short = || view.groups.iter().filter(|group| group.under_replicated && !group.quorum_lost);
+    let mut found = Vec::new();
+    if !criteria.allow_too_few_nodes && short().any(|group| nodes < voters_wanted(group.id, factor)) {
+        let summary =
+            format!("under-replicated: the cluster has {nodes} of the {factor} nodes that it needs; add nodes");
+        found.push(kinds::TOO_FEW_NODES.found(summary));
+    }
+    for group in short() {
+        let (live, wanted) = (group.live_voters.len(), voters_wanted(group.id, factor));
+        if live < wanted.min(voters_wanted(group.id, u32::try_from(nodes).unwrap_or(factor))) {
+            let summary = format!("under-replicated: {} has {live} of {wanted} replicas", group_name(group.id));
+            found.push(kinds::UNDER_REPLICATED.found(summary));
+        }
+    }
+    found
+}
+
+fn leadership_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
+    let (name, mut found) = (group_name(group.id), Vec::new());
+    match group.leader {
+        None if !group.quorum_lost => found.push(kinds::NO_LEADER.found(format!("{name} has no leader"))),
+        Some(leader) if !group.problem.is_empty() => {
+            let finding = kinds::CANNOT_COMMIT.found(format!("{name} cannot commit: {}", group.problem));
+            found.push(finding.command(format_args!("cluster drain {leader}")));
+        }
+        _ => {}
+    }
+    // The dead voter still counts towards the majority, so the group tolerates one failure less than it seems to.
+    if !group.under_replicated && !group.quorum_lost {
+        let is_removed = |node: &&u64| view.current_members().all(|member| member.id != **node);
+        for node in group.missing_voters.iter().filter(is_removed) {
+            let summary = format!("{name} is still replacing its voter on {}", view.node_label(*node));
+            found.push(kinds::REPLACING_VOTER.found(summary));
+        }
+    }
+    found
+}
+
+fn replica_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
+    let (name, mut found) = (group_name(group.id), Vec::new());
+    let differ = |summary| kinds::REPLICAS_DIFFER.found(summary).command("cluster check");
+    if group.disputed {
+        found.push(differ(format!(
+            "{name}: the rows of the replicas differ, and no majority agrees; see docs/operate/self-repair.md"
+        )));
+    }
+    for node in &group.suspended {
+        let label = view.node_label(*node);
+        let summary = format!("{name}: {label} lost entries that it had acknowledged; replace it with a new node");
+        found.push(kinds::REPLICA_SUSPENDED.found(summary));
+    }
+    for (node, entries) in &group.far_behind {
+        let summary = format!("{name}: the replica on {} is {entries} entries behind", view.node_label(*node));
+        found.push(kinds::REPLICA_LAG.found(summary).command("doctor"));
+    }
+    // Replicas that have applied the same entries must have the same state.
+    let mut hashes: BTreeMap<u64, u64> = BTreeMap::new();
+    for replica in group.replicas.values() {
+        if *hashes.entry(replica.applied_index).or_insert(replica.state_hash) != replica.state_hash {
+            found.push(differ(format!("{name}: replicas differ at index {}", replica.applied_index)));
+        }
+    }
+    found
+}

@@ -1,0 +1,74 @@
+//! Describes the moves of replicas that are in progress.
+
+use std::fmt;
+
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_proto::admin::ClusterStatusResponse;
+use bristlecone_proto::node::MoveStatus;
+use serde::Serialize;
+
+use super::GroupView;
+
+/// A change of a shard's voters.
+#[derive(Debug, Serialize)]
+pub struct MoveView {
+    /// The shard's group id.
+    pub group: u64,
+    /// The node that gives up its replica, if any.
+    pub source: Option<u64>,
+    /// The node that gets a replica, if any.
+    pub target: Option<u64>,
+    /// `waiting`, `copying` or `catching-up`.
+    pub phase: &'static str,
+    /// While copying, the bytes of the snapshot that have been sent.
+    pub sent_bytes: u64,
+    /// While copying, the approximate size of the snapshot.
+    pub estimated_bytes: u64,
+    /// The log entries that the target lacks, once it has its snapshot.
+    pub lag: Option<u64>,
+    /// The time since the last progress.
+    pub idle_seconds: u64,
+    /// The move has made no progress for too long.
+    pub stuck: bool,
+}
+
+/// Returns the moves that the leader of the meta group reports.
+pub(super) fn in_progress(status: &ClusterStatusResponse, groups: &[GroupView]) -> Vec<MoveView> {
+    let meta = groups.iter().find(|group| group.id == META_GROUP);
+    let report = meta.and_then(|meta| status.nodes.get(&meta.leader?));
+    report.iter().flat_map(|report| &report.moves).map(MoveView::new).collect()
+}
+
+impl MoveView {
+    fn new(status: &MoveStatus) -> Self {
+        let snapshot = status.snapshot.unwrap_or_default();
+        Self {
+            group: status.group_id,
+            source: Some(status.source).filter(|node| *node != 0),
+            target: Some(status.target).filter(|node| *node != 0),
+            phase: status.snapshot.map(|_| "copying").or(status.lag.map(|_| "catching-up")).unwrap_or("waiting"),
+            sent_bytes: snapshot.sent_bytes,
+            estimated_bytes: snapshot.estimated_bytes.max(snapshot.sent_bytes),
+            lag: status.lag.filter(|_| status.snapshot.is_none()),
+            idle_seconds: status.idle_seconds,
+            stuck: status.is_stuck,
+        }
+    }
+}
+
+impl fmt::Display for MoveView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.source, self.target) {
+            (Some(source), Some(target)) => write!(f, "moving a replica from node {source} to node {target}")?,
+            (None, target) => write!(f, "adding a replica on node {}", target.unwrap_or(0))?,
+            (Some(source), None) => write!(f, "dropping the replica on node {source}")?,
+        }
+        match (self.phase, self.lag) {
+            (_, Some(lag)) => write!(f, ", {lag} entries behind"),
+            ("copying", _) => {
+                write!(f, ", copied {} of about {} MiB", self.sent_bytes >> 20, self.estimated_bytes.div_ceil(1 << 20))
+            }
+            (phase, _) => write!(f, ", {phase}"),
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Tests of the view and the problems, on made-up reports.
+
+use bristlecone_proto::node::{NodeStatus, PeerTlsStatus, RepairStatus, ServedCertificate, ShardStatus};
+use bristlecone_proto::raft::GroupStatus;
+use bristlecone_proto::raft::membership::Config;
+use bristlecone_proto::record::{Member, Restore, Shard, member::State};
+
+use super::example::three_nodes;
+use super::*;
+
+fn problems_of(status: ClusterStatusResponse) -> Vec<String> {
+    ClusterView::new(&status).problems
+}
+
+#[test]
+fn reports_a_dead_leader() {
+    let mut status = three_nodes();
+    status.nodes.remove(&1);
+    assert_eq!(
+        problems_of(status),
+        [
+            "node 1 (n1) is unreachable",
+            "under-replicated: the metadata group has 2 of 3 replicas",
+            "under-replicated: shard 2 has 2 of 3 replicas",
+            "shard 2 has no leader"
+        ]
+    );
+}
+
+#[test]
+fn a_removed_node_that_is_still_a_voter_is_a_problem() {
+    let mut status = three_nodes();
+    status.nodes.values_mut().for_each(|reply| reply.groups[1].voters.push(4));
+    assert_eq!(problems_of(status), ["shard 2 is still replacing its voter on node 4"]);
+}
+
+#[test]
+fn a_shard_that_cannot_commit_is_a_problem_and_quarantined_workflows_are_a_warning() {
+    let view = |shard: ShardStatus| {
+        let mut status = three_nodes();
+        status.nodes.get_mut(&1).expect("the leader").shards = vec![ShardStatus { group_id: 2, ..shard }];
+        ClusterView::new(&status)
+    };
+    let stuck = view(ShardStatus { problem: "its actor is stuck".into(), ..ShardStatus::default() });
+    assert_eq!(stuck.problems, ["shard 2 cannot commit: its actor is stuck"]);
+    let quarantined = view(ShardStatus { quarantined_count: 3, ..ShardStatus::default() });
+    assert!(quarantined.healthy);
+    assert_eq!(quarantined.quarantined_workflows, 3);
+}
+
+#[test]
+fn two_dead_nodes_leave_no_quorum() {
+    let mut status = three_nodes();
+    status.nodes.retain(|node, _| *node == 2);
+    let view = ClusterView::new(&status);
+    assert_eq!(
+        view.problems,
+        [
+            "quorum lost: the metadata group has 1 of 3 voters; missing: node 1 (n1), node 3 (n3)",
+            "quorum lost: shard 2 has 1 of 3 voters; missing: node 1 (n1), node 3 (n3)",
+            "node 1 (n1) is unreachable",
+            "node 3 (n3) is unreachable"
+        ]
+    );
+    assert!(view.quorum_lost);
+    assert_eq!((view.nodes[1].health.as_str(), view.nodes[1].leads), ("no-quorum", 0));
+}
+
+#[test]
+fn a_joint_configuration_needs_both_majorities() {
+    let mut status = three_nodes();
+    assert_eq!(ClusterView::new(&status).failures_tolerated, 1);
+    for group in status.nodes.values_mut().flat_map(|node| &mut node.groups) {
+        group.joint_configs = vec![Config { voters: vec![1, 2] }, Config { voters: vec![1, 2, 3] }];
+    }
+    assert_eq!(ClusterView::new(&status).failures_tolerated, 0);
+    status.nodes.remove(&2);
+    assert!(ClusterView::new(&status).quorum_lost);
+}
+
+#[test]
+fn reports_diverged_replicas() {
+    let mut status = three_nodes();
+    for (node, hash) in [(1, 7), (2, 8)] {
+        let group = status.nodes.get_mut(&node).and_then(|node| node.groups.get_mut(1)).expect("the shard");
+        (group.applied_index, group.state_hash) = (10, hash);
+    }
+    assert_eq!(problems_of(status), ["shard 2: replicas differ at index 10"]);
+}
+
+#[test]
+fn reports_shedding_unready_and_stopping_nodes() {
+    let mut status = three_nodes();
+    let node = |status: &mut ClusterStatusResponse, id| {
+        status.nodes.get(&id).and_then(|reply| reply.node.clone()).expect("the node responded")
+    };
+    let shedding = NodeStatus { shedding: "the disk is nearly full".into(), ..node(&mut status, 1) };
+    let starting = NodeStatus { ready: false, unready_reason: "it is behind".into(), ..node(&mut status, 2) };
+    let stopping = NodeStatus { ready: false, stopping: true, ..node(&mut status, 3) };
+    for (id, changed) in [(1, shedding), (2, starting), (3, stopping)] {
+        status.nodes.get_mut(&id).expect("the node responded").node = Some(changed);
+    }
+    assert_eq!(
+        problems_of(status),
+        [
+            "node 1 (n1) is shedding load: the disk is nearly full",
+            "node 2 (n2) is not ready: it is behind",
+            "node 3 (n3) is stopping"
+        ]
+    );
+}
+
+#[test]
+fn reports_replicas_that_lag_or_need_a_snapshot() {
+    let problems = |last_index, purged_index, matched: [u64; 2]| {
+        let mut status = three_nodes();
+        let leader = status.nodes.get_mut(&1).and_then(|node| node.groups.get_mut(1)).expect("the shard");
+        (leader.last_index, leader.purged_index) = (last_index, purged_index);
+        leader.matched = [2, 3].into_iter().zip(matched).collect();
+        problems_of(status)
+    };
+    assert_eq!(problems(5_000, 0, [5_000, 4_900]), Vec::<String>::new());
+    assert_eq!(problems(5_000, 0, [5_000, 100]), ["shard 2: the replica on node 3 (n3) is 4900 entries behind"]);
+    assert_eq!(problems(50, 30, [20, 50]), ["shard 2: the replica on node 2 (n2) is 30 entries behind"]);
+    // Just after an election.
+    assert_eq!(problems(10, 5, [0, 0]), Vec::<String>::new());
+}
+
+#[test]
+fn removing_a_dead_node_leaves_the_cluster_under_replicated() {
+    let mut status = three_nodes();
+    status.members.retain(|member| member.node_id != 3);
+    status.nodes.remove(&3);
+    for group in status.nodes.values_mut().flat_map(|node| &mut node.groups) {
+        group.voters = vec![1, 2];
+    }
+    status.members.push(Member { node_id: 3, state: State::Removed.into(), ..Member::default() });
+    let allowed = ClusterView::judged(&status, Criteria { allow_too_few_nodes: true });
+    assert!(allowed.healthy && allowed.under_replicated && allowed.failures_tolerated == 0);
+    assert_eq!(problems_of(status), ["under-replicated: the cluster has 2 of the 3 nodes that it needs; add nodes"]);
+}
+
+fn change_node(status: &mut ClusterStatusResponse, id: u64, change: impl FnOnce(&mut NodeStatus)) {
+    change(status.nodes.get_mut(&id).and_then(|reply| reply.node.as_mut()).expect("the node responded"));
+}
+
+fn kinds_of(status: &ClusterStatusResponse) -> Vec<String> {
+    problems(status).into_iter().map(|problem| problem.kind).collect()
+}
+
+#[test]
+fn suggests_removing_a_dead_node_only_after_minutes_and_with_a_quorum() {
+    let mut status = three_nodes();
+    assert_eq!(problems(&status), []);
+    status.nodes.remove(&3);
+    assert_eq!(kinds_of(&status), ["node-unreachable", "under-replicated"]);
+    for (last_seen_ms, is_suggested) in [
+        ([Some(2_000), Some(2_000)], false),
+        ([Some(400_000), Some(100)], false),
+        ([None, None], false),
+        ([None, Some(400_000)], true),
+    ] {
+        for (node, ms) in status.nodes.values_mut().flat_map(|reply| &mut reply.node).zip(last_seen_ms) {
+            node.last_seen_ms = ms.map(|ms| (3, ms)).into_iter().chain([(node.node_id, 0)]).collect();
+        }
+        assert_eq!(problems(&status)[0].commands == ["bristlecone cluster remove 3"], is_suggested, "{last_seen_ms:?}");
+    }
+    status.nodes.remove(&2);
+    let found = problems(&status);
+    assert_eq!(kinds_of(&status), ["quorum-lost", "node-unreachable", "node-unreachable"]);
+    assert!(found[0].severity() == Severity::Critical && found[0].remedy.contains("node 1 (n1) is cut off"));
+    assert!(found.iter().all(|problem| problem.commands.is_empty()));
+}
+
+#[test]
+fn one_dead_node_among_many_shards_is_a_short_list() {
+    let mut status = three_nodes();
+    for group_id in 3..=257 {
+        status.shards.push(Shard { group_id, ..status.shards[0].clone() });
+        for reply in status.nodes.values_mut() {
+            reply.groups.push(GroupStatus { group_id, ..reply.groups[1].clone() });
+        }
+    }
+    status.nodes.remove(&3);
+    let found = problems(&status);
+    assert_eq!(
+        (found.len(), found[1].summary.as_str()),
+        (2, "under-replicated: 257 groups have too few live replicas")
+    );
+    assert_eq!(found[1].details[0], "under-replicated: the metadata group has 2 of 3 replicas");
+    assert_eq!(found[1].details[8..], ["and 249 more"]);
+}
+
+#[test]
+fn warnings_leave_the_cluster_healthy() {
+    let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
+    let mut status = ClusterStatusResponse { time: at(100), backup_warnings: vec!["overdue".into()], ..three_nodes() };
+    let restore = Restore { point_time: at(0), ..Restore::default() };
+    status.cluster.as_mut().expect("it is set").restore = Some(restore);
+    status.members[2].state = State::Draining.into();
+    change_node(&mut status, 1, |node| {
+        (node.free_bytes, node.disk_bytes, node.is_under_memory_pressure) = (9 << 30, 100 << 30, true);
+        (node.version, node.archival_problem) = ("0.2.0".into(), "denied".into());
+    });
+    change_node(&mut status, 2, |node| {
+        node.clock_offset_us = Some(-700_000);
+        node.certificate = Some(ServedCertificate { path: "api.crt".into(), expires: at(60), expires_soon: true });
+    });
+    // Neither value is a problem.
+    change_node(&mut status, 3, |node| {
+        (node.free_bytes, node.disk_bytes, node.clock_offset_us) = (300 << 30, 4_000 << 30, Some(400_000));
+    });
+    let reply = status.nodes.get_mut(&3).expect("the node responded");
+    reply.repair = Some(RepairStatus { recent_repairs: 1, reason: "a checksum".into(), ..RepairStatus::default() });
+    reply.peer_tls = Some(PeerTlsStatus {
+        is_external: true,
+        certificate_expires: at(120),
+        certificate_expires_soon: true,
+        ..PeerTlsStatus::default()
+    });
+    let view = ClusterView::new(&status);
+    assert!(view.healthy && view.findings.iter().all(|finding| finding.severity() == Severity::Warning));
+    assert_eq!(
+        view.findings.iter().map(|finding| finding.summary.as_str()).collect::<Vec<_>>()[1..],
+        [
+            "node 1 cannot use its --archival-uri: denied",
+            "overdue",
+            "unfinished upgrade: the nodes run different versions (0.1.0, 0.2.0)",
+            "the disk of node 1 (n1) has only 9216 of 102400 MiB free",
+            "node 1 (n1) uses 0 of 0 MiB of memory, and rejects large requests",
+            "the clock of node 2 (n2) is 700 ms behind the other nodes",
+            "the certificate of node 2 (n2) in api.crt expired at 1970-01-01T00:01:00Z",
+            "repairs of node 3 (n3) in the last 24 hours: 1; check its disk (a checksum)",
+            "node 3 (n3) is drained, so it gives up the groups that it leads",
+            "the certificate of node 3 (n3) in --peer-cert expires at 1970-01-01T00:02:00Z",
+        ]
+    );
+    assert_eq!(view.findings[0].commands, ["bristlecone cluster resume"]);
+}
+
+#[test]
+fn suggests_finalizing_once_all_nodes_support_the_level() {
+    let mut status = three_nodes();
+    for (id, commands) in [(1, 1), (2, 1), (3, 2)] {
+        change_node(&mut status, id, |node| node.feature_level_max = 1);
+        assert_eq!(problems(&status)[0].commands.len(), commands);
+    }
+    status.cluster.as_mut().expect("it is set").feature_level = 1;
+    assert_eq!(problems(&status), []);
+}
+
+#[test]
+fn the_overview_has_the_role_and_lag_of_each_replica() {
+    let mut status = three_nodes();
+    let leader = &mut status.nodes.get_mut(&1).expect("the leader").groups[1];
+    (leader.last_index, leader.learners) = (5_000, vec![4]);
+    leader.matched = [(2, 100), (3, 4_990), (4, 0)].into_iter().collect();
+    status.nodes.remove(&3);
+    let overview = summarize(&ClusterView::new(&status), &status, false);
+    let replicas = overview.groups[1].replicas.iter();
+    assert_eq!(
+        replicas.map(|replica| (replica.role.as_str(), replica.lag, replica.is_far_behind)).collect::<Vec<_>>(),
+        [("leader", Some(0), false), ("follower", Some(4_900), true), ("down", Some(10), false), ("down", None, false)]
+    );
+}
+
+#[test]
+fn every_kind_is_documented_and_refers_to_existing_pages() {
+    let root = std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+    let docs = std::fs::read_to_string(root.join("docs/operate/health.md")).expect("it is in the repository");
+    for kind in kinds::ALL {
+        assert!(docs.contains(&format!("`{}`", kind.name)), "{} is not documented", kind.name);
+        let remedy = kind.found(String::new()).problem.remedy;
+        for page in remedy.split(' ').filter(|word| word.starts_with("docs/")) {
+            assert!(root.join(page.trim_end_matches('.')).exists(), "{page} does not exist");
+        }
+    }
+}

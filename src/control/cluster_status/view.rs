@@ -1,0 +1,444 @@
+//! Combines the nodes' status reports into one view of the cluster.
+//!
+//! # Contract
+//! JSON fields may be added, but are never renamed or removed.
+
+use std::collections::BTreeMap;
+
+use bristlecone_base::node_health::quorum::{Redundancy, is_far_behind};
+use bristlecone_engine::metadata::hold::HoldKind;
+use bristlecone_engine::metadata::{META_GROUP, placement, voters_wanted};
+use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
+use bristlecone_proto::node::ShardStatus;
+use bristlecone_proto::raft::GroupStatus;
+use bristlecone_proto::record::member::State;
+use bristlecone_proto::record::{Member, Shard};
+use serde::{Serialize, Serializer};
+use serde_json::json;
+
+use super::{Criteria, checks, kinds, severity_name, warnings};
+
+/// The cluster status. This is the JSON output of `cluster status`.
+#[derive(Debug, Serialize)]
+pub struct ClusterView {
+    /// The id that the cluster was given when it was created.
+    pub cluster_id: String,
+    /// The cluster's name.
+    pub name: String,
+    /// The node that collected the reports.
+    pub answered_by: u64,
+    /// How many voters each shard should have.
+    pub replication_factor: u32,
+    /// Whether `problems` is empty.
+    pub healthy: bool,
+    /// The conditions that make the cluster unhealthy, beginning with lost quorums.
+    pub problems: Vec<String>,
+    /// Those conditions and all warnings, with their remedies. The most severe come first.
+    #[serde(serialize_with = "serialize_findings")]
+    pub findings: Vec<Problem>,
+    /// Some group cannot elect a leader or commit.
+    pub quorum_lost: bool,
+    /// Some group has fewer live voters than the replication factor.
+    pub under_replicated: bool,
+    /// How many more nodes may fail, whichever they are, before a group loses its quorum. 0 if one has lost it.
+    pub failures_tolerated: usize,
+    /// Workflows, schedules and standalone activities in quarantine. They do not make the cluster unhealthy.
+    pub quarantined_workflows: u64,
+    /// The cluster runs no workflows until it is resumed. That does not make it unhealthy.
+    pub held: bool,
+    /// `None` if the cluster was not restored from a backup.
+    pub restored_from: Option<RestoreView>,
+    /// Problems with backups. They do not make the cluster unhealthy.
+    pub backup_warnings: Vec<String>,
+    /// Problems with archival. They do not make the cluster unhealthy.
+    pub archival_warnings: Vec<String>,
+    /// All members, including removed ones.
+    pub nodes: Vec<NodeView>,
+    /// The meta group, and then the shards.
+    pub groups: Vec<GroupView>,
+    /// The moves of replicas that are in progress.
+    pub moves: Vec<super::MoveView>,
+}
+
+/// The restore point that the cluster was created from.
+#[derive(Debug, Serialize)]
+pub struct RestoreView {
+    /// The cluster that was backed up.
+    pub cluster_id: String,
+    /// The id of the restore point.
+    pub point: String,
+    /// In RFC 3339.
+    pub time: String,
+    /// The cluster was restored as a copy that runs beside the original.
+    pub clone: bool,
+    /// The shards were restored to different moments.
+    pub inconsistent: bool,
+}
+
+/// One member. The fields that the node reports itself are zero or empty if it is unreachable.
+#[derive(Debug, Serialize)]
+pub struct NodeView {
+    /// The node id.
+    pub id: u64,
+    /// The name that the operator chose.
+    pub name: String,
+    /// One of `joining`, `active`, `draining`, `leaving` and `removed`.
+    pub state: String,
+    /// One of `ready`, `starting`, `unready`, `no-quorum`, `stopping`, `repairing`, `shedding`, `unreachable` and
+    /// `wrong-cluster`, or `-` for a removed member.
+    pub health: String,
+    /// Whether the node reported its status.
+    pub responded: bool,
+    /// Why the queried node cannot connect to this one. Empty if the node responded, or the reason is unknown.
+    pub unreachable_reason: String,
+    /// Why the node is not ready. Empty if it is ready or unreachable.
+    pub unready_reason: String,
+    /// Why the node is shedding load. Empty if it is not.
+    pub shedding: String,
+    /// The progress of the repair of the node's state store. Empty if there is none.
+    pub repair_progress: String,
+    /// The cause of the current or latest repair.
+    pub repair_reason: String,
+    /// The number of repairs that completed in the last 24 hours.
+    pub recent_repairs: u32,
+    /// The advertised `host:port` of the gRPC API.
+    pub api_address: String,
+    /// The advertised `host:port` for other nodes.
+    pub internal_address: String,
+    /// The running version, or the last known one.
+    pub version: String,
+    /// When the node joined, in Unix seconds.
+    pub joined: Option<i64>,
+    /// Time since the node started.
+    pub uptime_seconds: Option<i64>,
+    /// Time since the queried node last received data from this one. `None` if it has received none since it started.
+    pub last_seen_seconds: Option<i64>,
+    /// Number of groups that the node leads.
+    pub leads: usize,
+    /// Number of groups in which the node is a voter or learner.
+    pub replicas: usize,
+    /// Number of waiting polls.
+    pub polls: u64,
+    /// The size of the data directory.
+    pub data_bytes: u64,
+    /// The free space on its file system.
+    pub free_bytes: u64,
+    /// The resident size of the process.
+    pub memory_bytes: u64,
+}
+
+/// One Raft group, as its leader reports it. Without a leader, the most up-to-date replica's report is used.
+#[derive(Debug, Serialize)]
+pub struct GroupView {
+    /// The group id.
+    pub id: u64,
+    /// `meta` or `shard`.
+    pub kind: &'static str,
+    /// The first slot of the shard.
+    pub first_slot: u32,
+    /// The slot after its last one.
+    pub end_slot: u32,
+    /// The generation of its slot range.
+    pub generation: u64,
+    /// `None` during an election, or without a quorum.
+    pub leader: Option<u64>,
+    /// The leader that the shard map names, or 0.
+    pub preferred_leader: u64,
+    /// The Raft term.
+    pub term: u64,
+    /// The node ids of the voters.
+    pub voters: Vec<u64>,
+    /// The voters that responded and are not suspended.
+    pub live_voters: Vec<u64>,
+    /// The other voters.
+    pub missing_voters: Vec<u64>,
+    /// Too few voters are live to elect a leader or commit.
+    pub quorum_lost: bool,
+    /// Fewer voters are live than the replication factor.
+    pub under_replicated: bool,
+    /// How many more voters may fail. 0 if the quorum is lost.
+    pub failures_tolerated: usize,
+    /// The replicas that do not vote.
+    pub learners: Vec<u64>,
+    /// The voters that the shard will have after its move.
+    pub wanted: Vec<u64>,
+    /// Replicas that lost entries which they had acknowledged.
+    pub suspended: Vec<u64>,
+    /// The replicas' rows differ, and no majority of them agrees.
+    pub disputed: bool,
+    /// Why the leader cannot commit. Empty if it can.
+    pub problem: String,
+    /// Number of the shard's entities that are in quarantine.
+    pub quarantined_workflows: u64,
+    /// Last index of the leader's log.
+    pub last_index: u64,
+    /// The lag in entries of each responding voter that is too far behind to take part in commits soon, by node id.
+    pub far_behind: BTreeMap<u64, u64>,
+    /// The number of the leader's entries that each replica lacks, by node id, where that is known.
+    pub lag: BTreeMap<u64, u64>,
+    /// The applied index and state hash of each responding replica, by node id.
+    pub replicas: BTreeMap<u64, ReplicaView>,
+}
+
+/// The progress of one replica.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub struct ReplicaView {
+    /// The last entry that the replica has applied.
+    pub applied_index: u64,
+    /// A hash of the entries up to that one.
+    pub state_hash: u64,
+}
+
+impl ClusterView {
+    /// Creates the view with the default criteria.
+    pub fn new(status: &ClusterStatusResponse) -> Self {
+        Self::judged(status, Criteria::default())
+    }
+
+    /// Creates the view, with the problems that count under `criteria`.
+    pub fn judged(status: &ClusterStatusResponse, criteria: Criteria) -> Self {
+        let groups = groups(status);
+        let nodes = status.members.iter().map(|member| NodeView::new(member, status, &groups)).collect();
+        let cluster = status.cluster.clone().unwrap_or_default();
+        let mut view = Self {
+            cluster_id: cluster.cluster_id,
+            name: cluster.name,
+            answered_by: status.answered_by,
+            replication_factor: cluster.replication_factor,
+            healthy: true,
+            problems: Vec::new(),
+            findings: Vec::new(),
+            quorum_lost: groups.iter().any(|group| group.quorum_lost),
+            under_replicated: groups.iter().any(|group| group.under_replicated),
+            failures_tolerated: groups.iter().map(|group| group.failures_tolerated).min().unwrap_or(0),
+            quarantined_workflows: groups.iter().map(|group| group.quarantined_workflows).sum(),
+            held: status.cluster.as_ref().and_then(HoldKind::of).is_some(),
+            restored_from: cluster.restore.map(|restore| RestoreView {
+                cluster_id: restore.source_cluster_id,
+                point: restore.point_id,
+                time: restore.point_time.unwrap_or_default().to_string(),
+                clone: restore.is_clone,
+                inconsistent: restore.is_inconsistent,
+            }),
+            backup_warnings: status.backup_warnings.clone(),
+            archival_warnings: super::archival::warnings(status),
+            moves: super::moves::in_progress(status, &groups),
+            nodes,
+            groups,
+        };
+        let mut found = checks::faults(&view, status, criteria);
+        view.problems = found.iter().map(|fault| fault.problem.summary.clone()).collect();
+        view.healthy = found.is_empty();
+        found.extend(warnings::warnings(&view, status));
+        view.findings = kinds::combine(found);
+        view
+    }
+
+    /// Returns the members that have not been removed.
+    pub fn current_members(&self) -> impl Iterator<Item = &NodeView> {
+        self.nodes.iter().filter(|node| node.state != state_name(State::Removed))
+    }
+
+    /// Returns how messages refer to a node, such as `node 3 (n3)`.
+    pub fn node_label(&self, id: u64) -> String {
+        match self.nodes.iter().find(|node| node.id == id && !node.name.is_empty()) {
+            Some(node) => format!("node {id} ({})", node.name),
+            None => format!("node {id}"),
+        }
+    }
+}
+
+impl NodeView {
+    fn new(member: &Member, status: &ClusterStatusResponse, groups: &[GroupView]) -> Self {
+        let id = member.node_id;
+        let node = status.nodes.get(&id).and_then(|reply| reply.node.clone());
+        let responded = node.is_some();
+        let repair = status.nodes.get(&id).and_then(|reply| reply.repair.clone()).unwrap_or_default();
+        let failure = status.connection_failures.get(&id).filter(|_| !responded).cloned().unwrap_or_default();
+        let has_no_quorum = groups.iter().any(|group| group.id == META_GROUP && group.quorum_lost);
+        let health = match &node {
+            _ if member.state() == State::Removed => "-",
+            None if failure.is_another_cluster => "wrong-cluster",
+            None => "unreachable",
+            Some(_) if !repair.progress.is_empty() => "repairing",
+            Some(node) if node.stopping => "stopping",
+            Some(_) if has_no_quorum => "no-quorum",
+            Some(node) if !node.ready && node.has_been_ready => "unready",
+            Some(node) if !node.ready => "starting",
+            Some(node) if !node.shedding.is_empty() => "shedding",
+            Some(_) => "ready",
+        };
+        let replicas = groups.iter().filter(|group| group.voters.contains(&id) || group.learners.contains(&id));
+        let replicas = replicas.count();
+        let uptime_seconds = node.as_ref().and_then(|node| node.uptime).map(|uptime| uptime.seconds);
+        let node = node.unwrap_or_default();
+        Self {
+            id,
+            name: member.name.clone(),
+            state: state_name(member.state()).to_string(),
+            health: health.to_string(),
+            responded,
+            unreachable_reason: failure.reason,
+            unready_reason: node.unready_reason,
+            shedding: node.shedding,
+            repair_progress: repair.progress,
+            repair_reason: repair.reason,
+            recent_repairs: repair.recent_repairs,
+            api_address: member.api_address.clone(),
+            internal_address: member.internal_address.clone(),
+            version: if node.version.is_empty() { member.version.clone() } else { node.version },
+            joined: member.joined.map(|joined| joined.seconds),
+            uptime_seconds,
+            last_seen_seconds: status.last_seen_ms.get(&id).map(|ms| (ms / 1_000).cast_signed()),
+            leads: groups.iter().filter(|group| group.leader == Some(id)).count(),
+            replicas,
+            polls: node.polls,
+            data_bytes: node.data_bytes,
+            free_bytes: node.free_bytes,
+            memory_bytes: node.memory_bytes,
+        }
+    }
+}
+
+impl GroupView {
+    /// Returns how many entries the slowest voter is behind the leader. That is unknown if there is no leader or a
+    /// voter did not respond.
+    pub fn behind(&self) -> Option<u64> {
+        if self.leader.is_none() || !self.voters.iter().all(|voter| self.replicas.contains_key(voter)) {
+            return None;
+        }
+        let slowest = self.voters.iter().filter_map(|voter| Some(self.replicas.get(voter)?.applied_index)).min()?;
+        Some(self.last_index.saturating_sub(slowest))
+    }
+
+    fn new(id: u64, shard: Option<&Shard>, status: &ClusterStatusResponse) -> Self {
+        let reports: Vec<(u64, &GroupStatus)> = status
+            .nodes
+            .iter()
+            .flat_map(|(node, reply)| reply.groups.iter().map(|group| (*node, group)))
+            .filter(|(_, group)| group.group_id == id)
+            .collect();
+        // A partitioned leader may not know that it was deposed, so the highest term wins.
+        let leads = |(node, group): &&(u64, &GroupStatus)| group.leader == *node;
+        let leader = reports.iter().filter(leads).max_by_key(|(_, group)| group.term);
+        let best = leader.or_else(|| reports.iter().max_by_key(|(_, group)| (group.term, group.applied_index)));
+        let best = best.map(|(_, group)| (*group).clone()).unwrap_or_default();
+        let redundancy = redundancy(&best, shard, &reports, status);
+        // A leader without a quorum leads nothing, even if it has not noticed yet.
+        let leader = leader.filter(|_| redundancy.has_quorum());
+        let factor = status.cluster.as_ref().map_or(0, |cluster| cluster.replication_factor);
+        let led = leader.and_then(|(node, _)| shard_status(status, *node, id));
+        let replica = |(node, group): &(u64, &GroupStatus)| {
+            (*node, ReplicaView { applied_index: group.applied_index, state_hash: group.state_hash })
+        };
+        let far_behind = reports.iter().filter(|_| leader.is_some());
+        let far_behind = far_behind.filter_map(|(node, own)| Some((*node, large_lag(&best, *node, own)?))).collect();
+        let replicas = best.voters.iter().chain(&best.learners).filter(|_| leader.is_some());
+        let own_report = |node: u64| reports.iter().find(|(of, _)| *of == node).map(|(_, own)| *own);
+        let lag = replicas.filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?))).collect();
+        Self {
+            id,
+            far_behind,
+            lag,
+            kind: if id == META_GROUP { "meta" } else { "shard" },
+            first_slot: shard.map_or(best.first_slot, |shard| shard.first_slot),
+            end_slot: shard.map_or(best.end_slot, |shard| shard.end_slot),
+            generation: best.generation,
+            leader: leader.map(|(node, _)| *node),
+            preferred_leader: shard.map_or(0, |shard| shard.preferred_leader),
+            term: best.term,
+            voters: best.voters,
+            quorum_lost: !redundancy.has_quorum(),
+            under_replicated: redundancy.live.len() < voters_wanted(id, factor) && !is_development_server(status),
+            failures_tolerated: redundancy.failures_tolerated.unwrap_or(0),
+            live_voters: redundancy.live,
+            missing_voters: redundancy.down,
+            learners: best.learners,
+            wanted: shard.into_iter().flat_map(placement::planned_voters).collect(),
+            suspended: best.suspended,
+            disputed: status
+                .nodes
+                .values()
+                .flat_map(|reply| &reply.repair)
+                .any(|own| own.disputed_groups.contains(&id)),
+            problem: led.map(|led| led.problem.clone()).unwrap_or_default(),
+            quarantined_workflows: led.map_or(0, |led| led.quarantined_count),
+            last_index: best.last_index,
+            replicas: reports.iter().map(replica).collect(),
+        }
+    }
+}
+
+/// Assesses a group from its most reliable report. A voter is live if it reports a replica that is not suspended.
+fn redundancy(
+    best: &GroupStatus,
+    shard: Option<&Shard>,
+    reports: &[(u64, &GroupStatus)],
+    status: &ClusterStatusResponse,
+) -> Redundancy {
+    let is_live = |voter: u64| reports.iter().any(|(node, own)| *node == voter && !own.is_suspended());
+    if !best.voters.is_empty() {
+        return Redundancy::of_group(best, is_live);
+    }
+    // If no replica knows the voters, only the metadata can name them.
+    let members = status.members.iter().filter(|member| member.state() != State::Removed);
+    let assigned = shard.map_or_else(|| members.map(|member| member.node_id).collect(), |shard| shard.replicas.clone());
+    Redundancy::of_voters(&[&assigned], |_| false)
+}
+
+/// Returns whether the only member is a development server.
+fn is_development_server(status: &ClusterStatusResponse) -> bool {
+    let members = status.members.iter().filter(|member| member.state() != State::Removed);
+    members.count() == 1 && status.nodes.values().flat_map(|reply| &reply.node).any(|node| node.is_development)
+}
+
+/// Returns how many of the leader's entries a replica lacks, if the leader or the replica's `own` report tells.
+fn lag(leader: &GroupStatus, node: u64, own: Option<&GroupStatus>) -> Option<u64> {
+    if node == leader.leader {
+        return Some(0);
+    }
+    // A new leader does not know its followers' match indexes yet.
+    let matched = leader.matched.get(&node).copied().filter(|index| *index > 0);
+    Some(leader.last_index.saturating_sub(matched.max(own.map(|own| own.applied_index))?))
+}
+
+/// Returns a voter's lag in entries, if it is far behind.
+fn large_lag(leader: &GroupStatus, node: u64, own: &GroupStatus) -> Option<u64> {
+    let lag = lag(leader, node, Some(own))?;
+    let is_follower = node != leader.leader && leader.voters.contains(&node) && !leader.suspended.contains(&node);
+    (is_follower && is_far_behind(leader, leader.last_index - lag)).then_some(lag)
+}
+
+/// Returns a node's report on a shard that it leads.
+pub fn shard_status(status: &ClusterStatusResponse, node: u64, group_id: u64) -> Option<&ShardStatus> {
+    status.nodes.get(&node)?.shards.iter().find(|shard| shard.group_id == group_id)
+}
+
+fn groups(status: &ClusterStatusResponse) -> Vec<GroupView> {
+    let shards = status.shards.iter().map(|shard| GroupView::new(shard.group_id, Some(shard), status));
+    std::iter::once(GroupView::new(META_GROUP, None, status)).chain(shards).collect()
+}
+
+fn state_name(state: State) -> &'static str {
+    match state {
+        State::Unspecified => "unknown",
+        State::Joining => "joining",
+        State::Active => "active",
+        State::Draining => "draining",
+        State::Leaving => "leaving",
+        State::Removed => "removed",
+    }
+}
+
+fn serialize_findings<S: Serializer>(findings: &[Problem], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(findings.iter().map(|finding| {
+        json!({
+            "severity": severity_name(finding.severity()),
+            "kind": finding.kind,
+            "summary": finding.summary,
+            "details": finding.details,
+            "remedy": finding.remedy,
+            "commands": finding.commands,
+        })
+    }))
+}

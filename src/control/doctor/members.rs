@@ -1,0 +1,147 @@
+//! Gathers the measurements and details of members, for `bristlecone doctor`.
+//!
+//! # Contract
+//! Only the local copy of the metadata is used, so no quorum is needed. All members are asked at once, and one that is
+//! down, hangs or is too old does not affect the results of the others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::node_health::Clocks;
+use bristlecone_engine::routing::errors::unavailable;
+use bristlecone_engine::routing::{Result, Router};
+use bristlecone_machine::reply;
+use bristlecone_machine::time::timestamp;
+use bristlecone_proto::admin::DiagnoseResponse;
+use bristlecone_proto::diagnostics::certificate::Purpose;
+use bristlecone_proto::diagnostics::{Certificate, Collect, Details, Measure, Measurements, Peer};
+use bristlecone_proto::node::{Done, request, response};
+use bristlecone_storage::runtime::Clock;
+use bristlecone_transport::PeerError;
+use futures::future::{join, join_all};
+use tokio::time::{Instant, timeout_at};
+
+use crate::doctor::{self, Inspector};
+
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member may take to measure. It outlasts the pings, and the wait for a disk that hangs.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves the diagnostic requests of operators and peers.
+#[derive(Debug)]
+pub struct Diagnoser {
+    me: u64,
+    router: Router,
+    inspector: Arc<Inspector>,
+    clocks: Arc<Clocks>,
+    /// The system's wall clock, even if the cluster distrusts it.
+    clock: Arc<dyn Clock>,
+}
+
+/// Why a member sent no result.
+enum Missing {
+    Silent,
+    Unsupported,
+}
+
+impl Diagnoser {
+    /// Creates the service of node `me`.
+    pub fn new(me: u64, router: Router, inspector: Arc<Inspector>, clocks: Arc<Clocks>, clock: Arc<dyn Clock>) -> Self {
+        Self { me, router, inspector, clocks, clock }
+    }
+
+    /// Returns the measurements of each member that responds in time.
+    pub async fn measure_all(&self, deadline: Instant) -> DiagnoseResponse {
+        let deadline = deadline.min(Instant::now() + MEASURE_TIMEOUT);
+        let asked = self.members().into_iter().map(|node| async move { (node, self.measure(node, deadline).await) });
+        let mut response = DiagnoseResponse::default();
+        for (node, outcome) in join_all(asked).await {
+            match outcome {
+                Ok(measurements) => drop(response.nodes.insert(node, measurements)),
+                Err(Missing::Silent) => response.silent.push(node),
+                Err(Missing::Unsupported) => response.unsupported.push(node),
+            }
+        }
+        response
+    }
+
+    /// Returns a member's metrics and recent warnings.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` for a node that is no member, `UNIMPLEMENTED` if its version is too old, or else `UNAVAILABLE`.
+    pub async fn details_of(&self, node: u64, deadline: Instant) -> Result<Details> {
+        if node == self.me {
+            return Ok(self.local_details().await);
+        }
+        if !self.members().contains(&node) {
+            return Err(reply::not_found(format!("the cluster has no node {node}")));
+        }
+        match self.ask(node, request::Kind::Collect(Collect {}), deadline).await {
+            Ok(response::Kind::Details(details)) => Ok(details),
+            Err(Missing::Unsupported) => {
+                Err(reply::plain(reply::code::UNIMPLEMENTED, format!("the version of node {node} has no diagnostics")))
+            }
+            Ok(_) | Err(Missing::Silent) => Err(unavailable(&format!("node {node} does not respond"))),
+        }
+    }
+
+    /// Measures this node, and its connections to the others.
+    pub(crate) async fn local_measurements(&self) -> Measurements {
+        let peers = self.members().into_iter().filter(|node| *node != self.me).map(|node| self.peer(node));
+        let (mut measured, peers) = join(self.inspector.measure(), join_all(peers)).await;
+        measured.certificates.extend(self.node_certificates());
+        Measurements { now: Some(timestamp(self.clock.wall())), peers, ..measured }
+    }
+
+    pub(crate) async fn local_details(&self) -> Details {
+        self.inspector.collect().await
+    }
+
+    fn members(&self) -> Vec<u64> {
+        self.router.meta().present_members().map(|member| member.node_id).collect()
+    }
+
+    async fn measure(&self, node: u64, deadline: Instant) -> std::result::Result<Measurements, Missing> {
+        if node == self.me {
+            return timeout_at(deadline, self.local_measurements()).await.map_err(|_| Missing::Silent);
+        }
+        match self.ask(node, request::Kind::Measure(Measure {}), deadline).await? {
+            response::Kind::Measurements(measurements) => Ok(*measurements),
+            _ => Err(Missing::Silent),
+        }
+    }
+
+    async fn ask(
+        &self,
+        node: u64,
+        kind: request::Kind,
+        deadline: Instant,
+    ) -> std::result::Result<response::Kind, Missing> {
+        match self.router.peers().ask(node, kind, deadline).await {
+            Ok(Some(response)) => Ok(response),
+            // A refused handshake causes the same error as an unknown request, but it also fails a ping.
+            Err(PeerError::Refused(_)) if self.ping(node).await.is_some() => Err(Missing::Unsupported),
+            Ok(None) | Err(_) => Err(Missing::Silent),
+        }
+    }
+
+    async fn peer(&self, node_id: u64) -> Peer {
+        let round_trip_us = self.ping(node_id).await.map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+        Peer { node_id, round_trip_us, clock_ahead_us: self.clocks.offset_of(node_id).map(|nanos| nanos / 1_000) }
+    }
+
+    async fn ping(&self, node: u64) -> Option<Duration> {
+        let started = Instant::now();
+        self.router.peers().ask(node, request::Kind::Ping(Done {}), started + PING_TIMEOUT).await.ok()?;
+        Some(started.elapsed())
+    }
+
+    fn node_certificates(&self) -> Vec<Certificate> {
+        let Some(credentials) = self.router.peers().tls_credentials() else { return Vec::new() };
+        let (chain, authorities) = credentials.certificates();
+        let renews_itself = credentials.required_name.is_none();
+        let chain = doctor::certificates(Purpose::Node, &chain).into_iter();
+        let chain = chain.map(|certificate| Certificate { renews_itself, ..certificate });
+        chain.chain(doctor::certificates(Purpose::NodeCa, &authorities)).collect()
+    }
+}

@@ -1,0 +1,302 @@
+//! Operations on nodes and Raft groups: status reports, comparison of replicas, leadership transfer and retirement.
+
+mod comparison;
+mod level_lock;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_archive::locations::ArchiveLocations;
+use bristlecone_base::live_charts::Statistics;
+use bristlecone_base::memory::Budget;
+use bristlecone_base::node_health::{Clocks, Disk, Health};
+use bristlecone_base::tls::ServerTls;
+use bristlecone_engine::matching::Queues;
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_engine::routing::errors::{peer_failure, unavailable};
+use bristlecone_engine::routing::{Result, Router};
+use bristlecone_engine::shard::Quotas;
+use bristlecone_machine::reply;
+use bristlecone_machine::time::duration;
+use bristlecone_proto::admin::ConnectionFailure;
+use bristlecone_proto::node::{
+    Done, MoveStatus, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response,
+    shard_control,
+};
+use bristlecone_proto::raft::GroupStatus;
+use bristlecone_raft::{Group, Groups};
+use futures::future::OptionFuture;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub use comparison::Comparison;
+pub use level_lock::LocalLevels;
+
+/// How long a leadership transfer waits for the shard to commit its last batch.
+const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same on a stalled node, whose shards serve no requests until they are transferred.
+const STALLED_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The identity and addresses of this node.
+#[derive(Debug, Clone)]
+pub struct NodeInfo {
+    /// The id that the cluster assigned to this node.
+    pub node_id: u64,
+    /// The name that the operator chose.
+    pub name: String,
+    /// The version of the running binary.
+    pub version: String,
+    /// The feature levels of the process and of its data directory.
+    pub levels: Arc<dyn LocalLevels>,
+    /// The advertised `host:port` of the gRPC API.
+    pub api_address: String,
+    /// The advertised `host:port` for other nodes.
+    pub internal_address: String,
+    /// Whether the node is a development server, which is meant to run alone.
+    pub is_development: bool,
+    /// When the node started.
+    pub started: Instant,
+}
+
+/// The sources of the measurements in this node's status.
+#[derive(Debug, Clone)]
+pub struct Sensors {
+    /// The usage of the data directory's disk.
+    pub disk: Arc<Disk>,
+    /// The offset from the other nodes' clocks.
+    pub clocks: Arc<Clocks>,
+    /// The memory budget, or `None` if its limit does not apply to the size of the process.
+    pub memory: Option<Arc<Budget>>,
+    /// The certificates of the API port, if it has TLS.
+    pub tls: Option<ServerTls>,
+    /// The usage of each namespace.
+    pub quotas: Arc<Quotas>,
+    /// The recent activity.
+    pub statistics: Arc<Statistics>,
+}
+
+/// Inspects and controls this node and its peers, for the admin service and the node's background tasks.
+#[derive(Debug)]
+pub struct ClusterControl {
+    info: NodeInfo,
+    router: Router,
+    groups: Groups,
+    queues: Queues,
+    health: Arc<Health>,
+    sensors: Sensors,
+    archives: Arc<ArchiveLocations>,
+    moves: Mutex<Vec<MoveStatus>>,
+}
+
+impl ClusterControl {
+    /// Creates the control interface of the node that `info` describes.
+    pub fn new(
+        info: NodeInfo,
+        router: Router,
+        groups: Groups,
+        queues: Queues,
+        health: Arc<Health>,
+        sensors: Sensors,
+        archives: Arc<ArchiveLocations>,
+    ) -> Self {
+        Self { info, router, groups, queues, health, sensors, archives, moves: Mutex::default() }
+    }
+
+    /// Sets the moves that this node's status reports.
+    pub fn set_moves(&self, moves: Vec<MoveStatus>) {
+        *self.moves.lock() = moves;
+    }
+
+    /// Returns the identity and addresses of this node.
+    pub fn node(&self) -> &NodeInfo {
+        &self.info
+    }
+
+    /// Returns the places to which the cluster may archive.
+    pub fn archives(&self) -> &Arc<ArchiveLocations> {
+        &self.archives
+    }
+
+    /// Returns the status of any member, or `None` if it does not respond within `time`.
+    pub async fn status_of(&self, node_id: u64, time: Duration) -> Option<StatusReply> {
+        self.ask_status(node_id, StatusRequest::default(), time).await
+    }
+
+    /// Like [`ClusterControl::status_of`], with the additions that `request` asks for.
+    pub async fn ask_status(&self, node_id: u64, request: StatusRequest, time: Duration) -> Option<StatusReply> {
+        if node_id == self.info.node_id {
+            return Some(self.serve_status(request));
+        }
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Status(request)) };
+        match self.router.peers().call(node_id, request, time).await.ok()?.kind {
+            Some(response::Kind::Status(status)) => Some(status),
+            _ => None,
+        }
+    }
+
+    /// Returns the time since data last arrived from a member, or `None` if none has. It is zero for this node.
+    pub fn last_seen(&self, node_id: u64) -> Option<Duration> {
+        if node_id == self.info.node_id {
+            return Some(Duration::ZERO);
+        }
+        self.router.peers().last_heard(node_id).map(|at| at.elapsed())
+    }
+
+    /// Returns why this node cannot connect to a member, or `None` if its latest attempt succeeded.
+    pub fn connection_failure(&self, node_id: u64) -> Option<ConnectionFailure> {
+        self.router.peers().connection_failure(node_id)
+    }
+
+    /// Returns the status of this node, with the additions that `request` asks for.
+    pub fn serve_status(&self, request: StatusRequest) -> StatusReply {
+        let samples = request.samples_from.map(|cursor| self.sensors.statistics.samples_from(cursor));
+        StatusReply { samples, ..self.local_status() }
+    }
+
+    /// Returns the usage of each namespace.
+    pub fn quotas(&self) -> &Quotas {
+        &self.sensors.quotas
+    }
+
+    /// Returns the status of this node and its replicas.
+    pub fn local_status(&self) -> StatusReply {
+        let (info, Sensors { disk, clocks, memory, tls, .. }) = (&self.info, &self.sensors);
+        let (data_bytes, free_bytes) = disk.usage();
+        let unready_reason = self.health.unready_reason();
+        let view = self.router.meta();
+        let members = || view.present_members().map(|member| member.node_id);
+        let last_seen_ms = |node| Some((node, u64::try_from(self.last_seen(node)?.as_millis()).ok()?));
+        let node = NodeStatus {
+            node_id: info.node_id,
+            name: info.name.clone(),
+            version: info.version.clone(),
+            feature_level_min: info.levels.supported().min,
+            feature_level_max: info.levels.supported().max,
+            feature_level_locked: info.levels.locked(),
+            uptime: Some(duration(i64::try_from(info.started.elapsed().as_nanos()).unwrap_or(i64::MAX))),
+            data_bytes,
+            free_bytes,
+            memory_bytes: bristlecone_base::platform::resident_bytes(),
+            ready: unready_reason.is_none(),
+            unready_reason: unready_reason.unwrap_or_default(),
+            has_been_ready: self.health.has_been_ready(),
+            is_development: info.is_development,
+            stopping: self.health.is_stopping(),
+            shedding: self.health.shedding(),
+            polls: self.queues.polls().len() as u64,
+            api_address: info.api_address.clone(),
+            internal_address: info.internal_address.clone(),
+            archival_problem: self.archives.problem(),
+            disk_bytes: disk.size(),
+            memory_limit_bytes: memory.as_ref().map_or(0, |memory| memory.plan.limit as u64),
+            is_under_memory_pressure: memory.as_ref().is_some_and(|memory| memory.is_under_pressure()),
+            clock_offset_us: clocks.median_offset().map(|ahead| ahead / -1_000),
+            certificate: tls.as_ref().and_then(ServerTls::served_certificate),
+            unreachable_peers: members().filter(|node| self.router.peers().cannot_dial(*node)).collect(),
+            last_seen_ms: members().filter_map(last_seen_ms).collect(),
+            file_problems: Some(self.health.file_problems()),
+        };
+        let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
+        let shards = self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
+        StatusReply {
+            node: Some(node),
+            groups,
+            shards,
+            repair: Some(self.health.repair.status()),
+            peer_tls: self.router.peers().tls_status(),
+            samples: None,
+            moves: self.moves.lock().clone(),
+        }
+    }
+
+    /// Returns a replica's status. Raft remembers the last leader until a new one is elected, which never happens
+    /// without a quorum. So a group that has lost its quorum is reported without a leader.
+    fn group_status(&self, group: &Group) -> GroupStatus {
+        let mut status = group.status();
+        if self.router.metadata().lost_quorums().contains(group.id()) {
+            status.leader = 0;
+            if status.role == "leader" {
+                status.role = "former leader".to_string();
+            }
+        }
+        status
+    }
+
+    /// Transfers the leadership of a group to its replica on node `to`, whichever node leads it now.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the leader is unknown or unreachable, or an error of
+    /// [`ClusterControl::transfer_local_leader`] on the leader.
+    pub async fn transfer_leader(&self, group_id: u64, to: u64, deadline: Instant) -> Result<()> {
+        self.router.metadata().lost_quorums().check(group_id)?;
+        // Ask the target, because this node may have no replica.
+        let report = self.status_of(to, deadline.saturating_duration_since(Instant::now())).await;
+        let report = report.ok_or_else(|| unavailable(&format!("node {to} does not respond")))?;
+        let replica = report.groups.iter().find(|replica| replica.group_id == group_id);
+        let leader = replica.map(|replica| replica.leader).filter(|leader| *leader != 0);
+        let Some(leader) = leader else { return Err(unavailable(&format!("group {group_id} has no leader; retry"))) };
+        if leader == self.info.node_id {
+            return self.transfer_local_leader(group_id, to).await;
+        }
+        let control = ShardControl { group_id, kind: Some(shard_control::Kind::TransferTo(to)) };
+        match self.router.peers().ask(leader, request::Kind::ShardControl(control), deadline).await {
+            Ok(Some(response::Kind::Done(_))) => Ok(()),
+            Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
+            Ok(_) => {
+                Err(unavailable(&format!("node {leader} did not confirm the transfer of group {group_id}; retry")))
+            }
+            Err(error) => Err(peer_failure(&error)),
+        }
+    }
+
+    /// Transfers the leadership of a group that this node leads, without failing any request. The shard pauses, the
+    /// target catches up, and then the target is elected.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if this node has no replica of the group, `FAILED_PRECONDITION` if it does not lead the group or
+    /// the target is not a voter, or `UNAVAILABLE` if the target does not catch up or is not elected.
+    pub async fn transfer_local_leader(&self, group_id: u64, to: u64) -> Result<()> {
+        let me = self.info.node_id;
+        let Some(group) = self.groups.group(group_id) else {
+            return Err(reply::not_found(format!("node {me} has no replica of group {group_id}")));
+        };
+        // The reconciler also moves leadership to match the shard map, so it may complete this transfer first.
+        let is_done = || group.leadership().borrow().leader == Some(to);
+        if is_done() {
+            return Ok(());
+        }
+        if !group.leadership().borrow().is_local {
+            return Err(reply::failed_precondition(format!("node {me} does not lead group {group_id}")));
+        }
+        if to == me {
+            return Ok(());
+        }
+        if !group.status().voters.contains(&to) {
+            return Err(reply::failed_precondition(format!("node {to} is not a voter of group {group_id}")));
+        }
+        let transfer = async {
+            // Keep serving until the target is reachable.
+            group.wait_following(to).await?;
+            let shard = (group_id != META_GROUP).then(|| self.router.local_shards().get(group_id)).flatten();
+            // If the shard hangs, transfer its leadership anyway.
+            let wait = if self.sensors.clocks.is_stalled() { STALLED_BATCH_TIMEOUT } else { LAST_BATCH_TIMEOUT };
+            let _paused = OptionFuture::from(shard.as_ref().map(|shard| shard.pause(wait))).await;
+            group.transfer_leader(to).await
+        };
+        match transfer.await {
+            Err(error) if !is_done() => Err(unavailable(&format!("group {group_id}: {error}"))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Starts a graceful shutdown of this node because it is being removed, and waits until it reaches `phase`.
+    pub async fn retire_local(&self, phase: StopPhase) {
+        self.health.retire(phase).await;
+    }
+
+    /// Asks another node to shut down because it is being removed, and waits until it has drained or `deadline` passes.
+    pub async fn retire_peer(&self, node_id: u64, deadline: Instant) {
+        // Ignore errors, because the node may exit before it sends the response.
+        drop(self.router.peers().ask(node_id, request::Kind::Retire(Done {}), deadline).await);
+    }
+}

@@ -1,0 +1,14 @@
+//! The workflow engine: replicated metadata, the shards that run entities, task matching, and the routing of calls.
+//!
+//! # Layers
+//! Each module imports only from those before it: [`nexus`], [`metadata`], [`loader`], [`visibility`], [`matching`],
+//! [`shard`], [`routing`]. Where a lower one has to call a higher one, it defines a trait for that one to implement:
+//! [`matching::LocalShards`] and [`shard::ClusterClient`].
+
+pub mod loader;
+pub mod matching;
+pub mod metadata;
+pub mod nexus;
+pub mod routing;
+pub mod shard;
+pub mod visibility;

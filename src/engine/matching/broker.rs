@@ -1,0 +1,747 @@
+//! Matches waiting polls with offered tasks, for the task queues that this node brokers.
+//!
+//! # Contract
+//! The brokers are in-memory state and perform no I/O. For each match, the caller sends a claim to the shard that owns
+//! the task, and then reports the outcome back.
+//!
+//! Within a queue and deployment version, the most urgent task goes to the poll that has waited longest. A match
+//! removes both the task and the poll from the queue. Once the outcome is known, [`Brokers::settle`] puts back
+//! whichever of them was not consumed.
+
+mod capacity;
+mod describe;
+mod hints;
+mod limits;
+mod memory;
+mod poll_queue;
+mod pool;
+#[cfg(test)]
+mod tests;
+mod withdraw;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::memory::CacheShare;
+use bristlecone_base::rate_limit::RateLimiter;
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::entity::Poll;
+use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::node::{LevelBacklog, Offer, OfferedTask, PollRegister, QueueKey, Throttle, Ticket};
+use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
+use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueueConfig};
+use bristlecone_storage::runtime::UnixNanos;
+use capacity::Capacity;
+use indexmap::IndexMap;
+use tokio::time::Instant;
+
+use super::OFFERED_PER_QUEUE_MAX;
+use super::fair::{Next, WEIGHT_MIN};
+use super::limiter::Limiter;
+use super::metrics::{count_throttled, count_unpolled_tasks, is_private};
+use super::scaling::Meter;
+use crate::metadata::QueueConfigs;
+pub(super) use describe::LEVEL_DEFAULT;
+use hints::Withdrawal;
+use limits::Limiters;
+use poll_queue::Waiting;
+use pool::Pool;
+
+/// Maximum tasks that a pool holds for each shard with a backlog. This equals the shard's offer limit, so that no
+/// offer is dropped. A shard offers more only as earlier tasks are dispatched, so a dropped offer would delay later
+/// tasks until the next periodic reoffer.
+const TASKS_PER_SHARD: usize = OFFERED_PER_QUEUE_MAX;
+/// Lower and upper bound on the number of shards for which a queue holds tasks.
+const SHARDS_MIN: usize = 2;
+const SHARDS_MAX: usize = 32;
+/// Most per-key rate limiters in one queue. Beyond this, all of them are reset.
+const KEY_RATES_MAX: usize = 10_000;
+/// Most pollers that a queue remembers for `DescribeTaskQueue`.
+const POLLERS_MAX: usize = 200;
+/// A sticky queue that has not been polled for this long is considered to have lost its worker.
+pub const STICKY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the nodes may take to register their polls with a queue's new broker.
+const REGISTRATION_TIME: Duration = Duration::from_secs(2);
+/// How long inactive pollers are still listed and idle queues are kept.
+const IDLE_RETENTION: Duration = Duration::from_secs(300);
+/// Most queues that one call of [`Brokers::expire_some`] visits.
+const EXPIRE_BATCH: usize = 1_024;
+/// How long a shard's offers and backlog report are kept if it does not repeat them.
+const REPORT_RETENTION: Duration = super::REFRESH_INTERVAL.saturating_mul(3);
+/// How many claims of one task may end without a decision. After that, the broker drops the task until its shard offers
+/// it again.
+const CLAIMS_MAX: u32 = 8;
+/// Timers that are at most this far apart are merged.
+const TIMER_TOLERANCE: Duration = Duration::from_millis(1);
+/// A queue that was polled within this time is likely to be polled again soon.
+const RECENT_POLL_WINDOW: Duration = Duration::from_secs(20);
+/// A queue that has not been polled for this long counts its new tasks in `no_poller_tasks`, as in Temporal.
+const NO_POLLER_TIME: Duration = Duration::from_secs(120);
+
+/// The brokers of all task queues that are assigned to this node.
+#[derive(Debug, Default)]
+pub struct Brokers {
+    /// Indexed, so that [`Brokers::expire_some`] can continue where it stopped.
+    queues: IndexMap<QueueKey, Queue>,
+    /// Timers that the caller must start, with their delays. A timer fires when a rate-limited task may be dispatched,
+    /// or when a withdrawal is due.
+    timers: Vec<(QueueKey, Duration)>,
+    /// Polls to end with an empty response, as (node id, poll id).
+    withdrawn: Vec<(u64, u64)>,
+    undecided: Vec<Undecided>,
+    /// The task queue configurations that operators have set.
+    configs: QueueConfigs,
+    limiters: Limiters,
+    /// When the assignment of queues to nodes last changed.
+    since: Option<Instant>,
+    capacity: Capacity,
+    share: CacheShare,
+    followup: Option<Followup>,
+    /// Number of unsettled matches, by the node of their poll.
+    unsettled: HashMap<u64, usize>,
+    /// Whether this node is stopping, and so makes no more matches.
+    closed: bool,
+}
+
+/// An action that the caller must take after a registration.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Followup {
+    /// The broker has no capacity for the queue: fail the poll.
+    Reject { queue: QueueKey, node: u64, poll_id: u64 },
+    /// Offers for the queue may have been dropped: ask all shards for them.
+    RequestOffers(QueueKey),
+}
+
+#[derive(Debug)]
+struct Queue {
+    /// The waiting polls and tasks, by deployment version.
+    pools: BTreeMap<String, Box<Pool>>,
+    /// Polls with a claim in flight. If such a poll is registered again, the registration is ignored.
+    claimed_polls: HashSet<(u64, u64)>,
+    /// Tasks with a claim in flight. If such a task is offered again, the new offer is kept here until the claim is
+    /// settled.
+    claimed_tasks: HashMap<TaskOrder, Option<Offered>>,
+    /// The latest poll of each worker identity and version, with its time.
+    pollers: HashMap<(String, String), (UnixNanos, Poll)>,
+    /// Each shard's last reported backlog, minus the tasks that were dispatched since.
+    backlogs: HashMap<u64, Backlog>,
+    /// The configuration that operators have set.
+    config: Option<Arc<TaskQueueConfig>>,
+    /// The rate limit in the latest poll, in tasks per second.
+    requested_rate: Option<f64>,
+    /// Limits the dispatch rate to the configured limit, or else to the one that a worker requested.
+    rate: Option<RateLimiter>,
+    /// Limits the dispatch rate of each fairness key.
+    key_rates: HashMap<String, RateLimiter>,
+    /// Add and dispatch rates.
+    throughput: BTreeMap<LevelKey, Box<Throughput>>,
+    /// When a rate limit last delayed a task.
+    limited: Option<Instant>,
+    /// When [`Brokers::wake`] will be called next.
+    timer: Option<Instant>,
+    withdrawal: Option<Withdrawal>,
+    /// The monotonic and wall-clock time of the last poll, for converting one to the other.
+    clock: (Instant, UnixNanos),
+    used: Instant,
+    last_poll: Instant,
+    /// Whether any worker has polled the queue since this node began to broker it, even one that is no longer listed.
+    polled: bool,
+    /// Whether the queue belongs to a single worker.
+    is_private: bool,
+    /// Whether the sticky queue's worker has shut down and stopped polling.
+    abandoned: bool,
+    /// Whether the worker has announced its shutdown. It may still poll for a while.
+    leaving: bool,
+    /// Whether shards may have offered tasks that this broker has dropped.
+    lacks_offers: bool,
+    /// Its estimated size in bytes, unless it may have grown since that was measured.
+    weight: Option<usize>,
+}
+
+/// The key version and the priority that statistics are kept by.
+type LevelKey = (String, u32);
+
+#[derive(Debug)]
+struct Throughput {
+    added: Meter,
+    dispatched: Meter,
+}
+
+#[derive(Debug)]
+struct Backlog {
+    levels: BTreeMap<LevelKey, LevelBacklog>,
+    reported_at: Instant,
+}
+
+#[derive(Debug, Clone)]
+struct Offered {
+    node: u64,
+    group_id: u64,
+    task: OfferedTask,
+    /// Number of claims so far that ended without a decision.
+    claims: u32,
+}
+
+/// A task whose claim ended without a decision, because its shard's node did not respond or is no longer the leader.
+#[derive(Debug)]
+pub struct Undecided {
+    queue: QueueKey,
+    order: TaskOrder,
+}
+
+/// The sort key of a task: priority, then age, then the fields that make it unique.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct TaskOrder {
+    priority: u32,
+    scheduled: UnixNanos,
+    run_id: String,
+    event: i64,
+    query: u64,
+    attempt: i32,
+    stamp: i32,
+}
+
+/// A task paired with a poll. The caller must claim it at the task's shard.
+#[derive(Debug)]
+pub struct Match {
+    pub queue: QueueKey,
+    pub poll: Poll,
+    pub task: OfferedTask,
+    /// The node that offered the task.
+    pub node: u64,
+    pub group_id: u64,
+    /// The backlog size to report to the worker; see `hints.rs`.
+    pub backlog_count: i64,
+    /// The suggested change in the worker's number of pollers; 0 for no suggestion.
+    pub poller_delta: i32,
+    /// The permit that the task takes, if the queue has a concurrency limit.
+    pub ticket: Option<Ticket>,
+    /// Number of earlier claims that ended without a decision.
+    claims: u32,
+    since: Instant,
+    until: Instant,
+}
+
+impl Brokers {
+    /// Registers a poll and returns the new matches. Idempotent. Call [`Brokers::take_followup`] afterwards.
+    pub fn register(&mut self, register: PollRegister, now: Instant, wall: UnixNanos) -> Vec<Match> {
+        let (Some(key), Some(poll)) = (register.queue, register.poll) else { return Vec::new() };
+        let until = now + Duration::from_millis(register.left_ms);
+        self.reserve(memory::poll_bytes(&key, &poll), now);
+        self.evict_for(&key, now);
+        let Some(queue) = self.queue(&key, now) else {
+            self.followup = Some(Followup::Reject { queue: key, node: poll.node_id, poll_id: poll.poll_id });
+            return Vec::new();
+        };
+        queue.note_poll(&poll, now, wall);
+        let id = (poll.node_id, poll.poll_id);
+        if !queue.claimed_polls.contains(&id) && !queue.pool(pool::of_poll(&poll), now).polls.contains(id) {
+            // The latest poll sets the requested rate limit, and clears it if it has none.
+            queue.requested_rate = poll.tasks_per_second_max;
+            queue.set_rate(now);
+            queue.pool(pool::of_poll(&poll), now).polls.push_back(Waiting { poll, since: now, until });
+        }
+        self.followup = std::mem::take(&mut queue.lacks_offers).then(|| Followup::RequestOffers(key.clone()));
+        self.matches(&key, now)
+    }
+
+    /// Takes the action that the last registration requires, if any.
+    pub fn take_followup(&mut self) -> Option<Followup> {
+        self.followup.take()
+    }
+
+    /// Applies the operators' queue configurations, and returns the matches that the new limits allow.
+    pub fn configure(&mut self, configs: &QueueConfigs, now: Instant) -> Vec<Match> {
+        if Arc::ptr_eq(&self.configs, configs) {
+            return Vec::new();
+        }
+        self.configs = Arc::clone(configs);
+        let mut changed = Vec::new();
+        for (key, queue) in &mut self.queues {
+            let config = config_of(configs, key);
+            if queue.config != config {
+                queue.configure(config, now);
+                changed.push(key.clone());
+            }
+        }
+        changed.iter().flat_map(|key| self.matches(key, now)).collect()
+    }
+
+    /// Records a membership change. Queues may have moved here whose workers have not registered yet.
+    pub fn note_reassignment(&mut self, now: Instant) {
+        self.since = Some(now);
+    }
+
+    /// Takes the timers to start. The caller passes each queue to [`Brokers::wake`] after its delay.
+    pub fn take_timers(&mut self) -> Vec<(QueueKey, Duration)> {
+        std::mem::take(&mut self.timers)
+    }
+
+    /// Takes the polls to end with an empty response, as (node id, poll id).
+    pub fn take_withdrawn(&mut self) -> Vec<(u64, u64)> {
+        std::mem::take(&mut self.withdrawn)
+    }
+
+    /// Takes the tasks with undecided claims. The caller passes each to [`Brokers::retry`] after a pause.
+    pub fn take_undecided(&mut self) -> Vec<Undecided> {
+        std::mem::take(&mut self.undecided)
+    }
+
+    /// Makes a task with an undecided claim available again. Its next claim goes to the node that offered it last.
+    pub fn retry(&mut self, undecided: Undecided, now: Instant) -> Vec<Match> {
+        let Undecided { queue: key, order } = undecided;
+        let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
+        queue.weight = None;
+        if let Some(offered) = queue.claimed_tasks.remove(&order).flatten() {
+            queue.keep(order, offered, now);
+        }
+        self.matches(&key, now)
+    }
+
+    /// Handles a queue's timer: a rate limit may now allow more matches, or a withdrawal may be due.
+    pub fn wake(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
+        let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
+        queue.timer = queue.timer.filter(|at| *at > now);
+        self.matches(key, now)
+    }
+
+    fn matches(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
+        let Some(queue) = self.queues.get_mut(key).filter(|_| !self.closed) else { return Vec::new() };
+        let is_limited = self.limiters.is_limited(key);
+        let (matches, pause) = match self.limiters.get_mut(key) {
+            None if is_limited => return Vec::new(),
+            limiter => queue.matches(key, limiter, now),
+        };
+        for matched in &matches {
+            *self.unsettled.entry(matched.poll.node_id).or_default() += 1;
+        }
+        let withdrawal_pause = queue.withdraw_polls(&mut self.withdrawn, now);
+        self.timers.extend(pause.into_iter().chain(withdrawal_pause).map(|pause| (key.clone(), pause)));
+        matches
+    }
+
+    /// Removes polls that have ended on `node`.
+    pub fn cancel(&mut self, key: &QueueKey, node: u64, poll_ids: &[u64]) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.pools.values_mut().for_each(|pool| pool.polls.remove(node, poll_ids));
+            // A poll with a claim in flight must not be requeued if the claim fails.
+            queue.claimed_polls.retain(|(at, id)| *at != node || !poll_ids.contains(id));
+            // A departing worker is gone once its last poll is canceled.
+            queue.abandoned |= queue.leaving && !queue.has_polls() && queue.claimed_polls.is_empty();
+        }
+    }
+
+    /// Removes a worker from the pollers of one queue only. Another worker in the same process has the same identity,
+    /// and may still poll the activity queue of the same name.
+    pub fn forget_poller(&mut self, key: &QueueKey, identity: &str) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.pollers.retain(|(known, _), _| known != identity);
+        }
+    }
+
+    /// Adds a shard's offer. Returns the new matches, and any offered sticky tasks whose worker is gone.
+    pub fn offer(&mut self, node: u64, mut offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
+        let Some(key) = offer.queue.take() else { return (Vec::new(), Vec::new()) };
+        if is_repeated(&offer) && self.would_displace_others(&key, now) {
+            self.capacity.drop_offer(now);
+            return (Vec::new(), Vec::new());
+        }
+        let has_all_polls = self.since.is_none_or(|since| now.duration_since(since) > REGISTRATION_TIME);
+        self.reserve(memory::offer_bytes(&key, &offer), now);
+        let Some(queue) = self.queue(&key, now) else {
+            self.capacity.drop_offer(now);
+            return (Vec::new(), Vec::new());
+        };
+        queue.used = now;
+        queue.is_private |= offer.tasks.iter().any(|task| task.sticky);
+        let added = queue.note_backlog(&offer, now);
+        if !queue.is_private && (!queue.polled || now.duration_since(queue.last_poll) > NO_POLLER_TIME) {
+            count_unpolled_tasks(&key, added);
+        }
+        let is_abandoned = !queue.has_polls()
+            && queue.claimed_polls.is_empty()
+            && (queue.abandoned || now.duration_since(queue.last_poll) > STICKY_IDLE_TIMEOUT);
+        let mut orphans = Vec::new();
+        for task in offer.tasks {
+            if task.sticky && (is_abandoned || (task.is_poll_overdue && has_all_polls && !queue.polled)) {
+                orphans.push(task);
+                continue;
+            }
+            let order = TaskOrder::of(&task);
+            let offered = Offered { node, group_id: offer.group_id, task, claims: 0 };
+            match queue.claimed_tasks.get_mut(&order) {
+                Some(reoffered) => *reoffered = Some(offered),
+                None => queue.keep(order, offered, now),
+            }
+        }
+        (self.matches(&key, now), orphans)
+    }
+
+    /// Applies the outcome of a match's claim, and returns the new matches.
+    pub fn settle(&mut self, matched: Match, outcome: Outcome, now: Instant) -> Vec<Match> {
+        let Match { queue: key, poll, task, node, group_id, backlog_count, claims, since, until, .. } = matched;
+        self.unsettled.entry(poll.node_id).and_modify(|count| *count = count.saturating_sub(1));
+        let Some(queue) = self.queue(&key, now) else { return Vec::new() };
+        // The worker receives the backlog hint only now. If the commit was slow, that is long after the match.
+        queue.note_hint(task.sticky, backlog_count, now);
+        let (order, level) = (TaskOrder::of(&task), (task.key_version.clone(), task.priority));
+        let waits = queue.claimed_polls.remove(&(poll.node_id, poll.poll_id));
+        let reoffered = queue.claimed_tasks.remove(&order).flatten();
+        let claims = claims + 1;
+        if outcome != Outcome::Started {
+            let of_key = queue.key_rates.get_mut(&task.fairness_key);
+            queue.rate.iter_mut().chain(of_key).for_each(|limiter| limiter.refund());
+        }
+        match (outcome, reoffered) {
+            // The task was offered again during the claim, so keep the new offer. This is safe even if the claim
+            // started the task, because there are only two cases:
+            // - The start was undone because its poll had ended, and the new offer overtook the claim's response. The
+            //   task really is waiting again.
+            // - The offer was sent before the start. The next claim then finds that it is stale.
+            (Outcome::Started | Outcome::Retry | Outcome::Misrouted, Some(reoffered)) => {
+                queue.keep(order, reoffered, now);
+            }
+            (Outcome::Retry, None) if claims < CLAIMS_MAX => {
+                tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
+                // Until the retry, offers of this task are handled as if the claim were still in flight.
+                queue.claimed_tasks.insert(order.clone(), Some(Offered { node, group_id, task, claims }));
+                self.undecided.push(Undecided { queue: key.clone(), order });
+            }
+            _ => {}
+        }
+        let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
+        // Subtract the task from the backlog here, because a shard whose backlog is empty sends no further report.
+        if matches!(outcome, Outcome::Started | Outcome::Stale)
+            && let Some(backlog) = queue.backlogs.get_mut(&group_id).and_then(|report| report.levels.get_mut(&level))
+        {
+            backlog.count = backlog.count.saturating_sub(1);
+        }
+        match outcome {
+            Outcome::Started => queue.throughput(level, now).dispatched.add(1, now),
+            _ if !waits => {}
+            // This poll has waited longest, so it goes back to the front.
+            Outcome::Stale
+            | Outcome::Misrouted
+            | Outcome::NoPollers
+            | Outcome::NoPermit
+            | Outcome::Unspecified
+            | Outcome::Retry => {
+                queue.pool(pool::of_poll(&poll), now).polls.push_front(Waiting { poll, since, until });
+            }
+        }
+        self.matches(&key, now)
+    }
+
+    /// Records that a sticky queue's worker has shut down. Removes and returns its tasks, as (node, group, task).
+    pub fn abandon(&mut self, key: &QueueKey, now: Instant) -> Vec<(u64, u64, OfferedTask)> {
+        let Some(queue) = self.queue(key, now) else { return Vec::new() };
+        queue.abandoned = true;
+        queue.leaving = true;
+        let tasks = queue.pools.values_mut().flat_map(|pool| pool.tasks.take());
+        tasks.map(|offered| (offered.node, offered.group_id, offered.task)).collect()
+    }
+
+    /// Removes expired polls, stale backlog reports and idle queues, from a batch of the first `left` queues. Returns
+    /// how many are left. Start with `usize::MAX`, and let other work use the brokers between the calls.
+    pub fn expire_some(&mut self, left: usize, now: Instant) -> usize {
+        let end = left.min(self.queues.len());
+        let start = end.saturating_sub(EXPIRE_BATCH);
+        // Backwards, because a removal moves the last queue into the gap.
+        for index in (start..end).rev() {
+            let Some((key, queue)) = self.queues.get_index_mut(index) else { continue };
+            queue.backlogs.retain(|_, backlog| now.duration_since(backlog.reported_at) < REPORT_RETENTION);
+            queue.expire_pools(now);
+            queue.weight = Some(queue.bytes(key));
+            let idle = !queue.has_polls() && !queue.has_tasks() && queue.claimed_tasks.is_empty();
+            if idle && now.duration_since(queue.used) >= IDLE_RETENTION {
+                let key = key.clone();
+                self.remove(&key);
+            }
+        }
+        if start == 0 {
+            self.trim(now);
+            metrics::gauge!("task_queues").set(self.queues.len() as f64);
+        }
+        start
+    }
+
+    #[cfg(test)]
+    fn expire(&mut self, now: Instant) {
+        let mut left = usize::MAX;
+        while left > 0 {
+            left = self.expire_some(left, now);
+        }
+    }
+}
+
+/// Returns whether an offer reports a backlog to which no task was added, as the periodic ones do. An offer of
+/// sticky tasks never counts, because only the broker can find out that their worker is gone.
+fn is_repeated(offer: &Offer) -> bool {
+    let pinned = offer.version_backlogs.iter().filter_map(|level| level.backlog.as_ref());
+    offer.backlog.values().chain(pinned).map(|level| level.added).max() == Some(0)
+        && !offer.tasks.iter().any(|task| task.sticky)
+}
+
+impl Queue {
+    fn new(now: Instant) -> Self {
+        Self {
+            pools: BTreeMap::new(),
+            claimed_polls: HashSet::new(),
+            claimed_tasks: HashMap::new(),
+            pollers: HashMap::new(),
+            backlogs: HashMap::new(),
+            config: None,
+            requested_rate: None,
+            rate: None,
+            key_rates: HashMap::new(),
+            throughput: BTreeMap::new(),
+            limited: None,
+            timer: None,
+            withdrawal: None,
+            clock: (now, 0),
+            used: now,
+            last_poll: now,
+            polled: false,
+            is_private: false,
+            abandoned: false,
+            leaving: false,
+            lacks_offers: false,
+            weight: None,
+        }
+    }
+
+    fn note_poll(&mut self, poll: &Poll, now: Instant, wall: UnixNanos) {
+        self.used = now;
+        self.clock = (now, wall);
+        self.last_poll = now;
+        self.polled = true;
+        self.is_private = is_private(poll);
+        self.abandoned = false;
+        self.pool(pool::of_poll(poll), now).last_poll = Some(now);
+        let poller = (poll.identity.clone(), poll.worker_version.clone());
+        if self.pollers.len() >= POLLERS_MAX && !self.pollers.contains_key(&poller) {
+            self.forget_oldest_poller();
+        }
+        self.pollers.insert(poller, (wall, poll.clone()));
+    }
+
+    /// Forgets the poller that polled longest ago. The last one of a version that is still in use goes last, because it
+    /// keeps that version from being deleted.
+    fn forget_oldest_poller(&mut self) {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for (_, version) in self.pollers.keys().filter(|(_, version)| !version.is_empty()) {
+            *counts.entry(version).or_default() += 1;
+        }
+        let is_last = |version: &str| counts.get(version) == Some(&1) && self.pools.contains_key(version);
+        let oldest = self.pollers.iter().min_by_key(|((_, version), (at, _))| (is_last(version), *at));
+        if let Some(oldest) = oldest.map(|(poller, _)| poller.clone()) {
+            self.pollers.remove(&oldest);
+        }
+    }
+
+    /// Records the backlog that a shard reports with an offer, and counts and returns the number of added tasks.
+    fn note_backlog(&mut self, offer: &Offer, now: Instant) -> u64 {
+        let unpinned = offer.backlog.iter().map(|(priority, backlog)| ((String::new(), *priority), *backlog));
+        let pinned = offer.version_backlogs.iter();
+        let pinned = pinned.map(|of| ((of.key_version.clone(), of.priority), of.backlog.unwrap_or_default()));
+        let levels: BTreeMap<LevelKey, LevelBacklog> = unpinned.chain(pinned).collect();
+        for (level, backlog) in &levels {
+            self.throughput(level.clone(), now).added.add(backlog.added, now);
+        }
+        let added = levels.values().map(|backlog| u64::from(backlog.added)).sum();
+        let empty = Backlog { levels: BTreeMap::new(), reported_at: now };
+        let backlog = self.backlogs.entry(offer.group_id).or_insert(empty);
+        backlog.reported_at = now;
+        // A query is offered on its own, without a backlog report.
+        if levels.is_empty() {
+            let key_version = offer.tasks.first().map(|task| task.key_version.clone()).unwrap_or_default();
+            self.throughput((key_version, 0), now).added.add(1, now);
+        } else {
+            backlog.levels = levels;
+        }
+        added
+    }
+
+    /// Returns the meters of a level. Queries (priority 0) are counted under the default priority.
+    fn throughput(&mut self, (key_version, priority): LevelKey, now: Instant) -> &mut Throughput {
+        self.throughput
+            .entry((key_version, if priority == 0 { LEVEL_DEFAULT } else { priority }))
+            .or_insert_with(|| Box::new(Throughput { added: Meter::new(now), dispatched: Meter::new(now) }))
+    }
+
+    fn configure(&mut self, config: Option<Arc<TaskQueueConfig>>, now: Instant) {
+        self.config = config;
+        self.key_rates.clear();
+        // A new limit starts with its full burst.
+        self.rate = None;
+        self.set_rate(now);
+    }
+
+    /// Returns the rate limit and its source. An operator's limit takes precedence over a worker's.
+    fn effective_rate(&self) -> (Option<f64>, RateLimitSource) {
+        let set = self.config.as_ref().and_then(|config| rate_of(config.queue_rate_limit.as_ref()));
+        match (set, self.requested_rate) {
+            (Some(set), _) => (Some(set), RateLimitSource::Api),
+            (None, Some(asked)) => (Some(asked), RateLimitSource::Worker),
+            (None, None) => (None, RateLimitSource::System),
+        }
+    }
+
+    fn set_rate(&mut self, now: Instant) {
+        match (self.effective_rate().0, &mut self.rate) {
+            (Some(per_second), Some(rate)) => rate.set_rate(per_second, now),
+            (Some(per_second), None) => self.rate = Some(RateLimiter::new(per_second, now)),
+            (None, _) => self.rate = None,
+        }
+    }
+
+    /// Removes and returns a version's most urgent task whose fairness key is within its rate and concurrency limits.
+    fn next(&mut self, version: &str, limiter: Option<&Limiter>, now: Instant) -> Next<TaskOrder, Offered> {
+        let Some(pool) = self.pools.get_mut(version) else { return Next::Empty };
+        let config = self.config.clone().unwrap_or_default();
+        let per_key = rate_of(config.fairness_keys_rate_limit_default.as_ref());
+        let set = |key: &str| config.fairness_weight_overrides.get(key).copied();
+        let weight = |key: &str, offered: &Offered| match set(key).unwrap_or(offered.task.fairness_weight) {
+            weight if weight > 0.0 => f64::from(weight).max(WEIGHT_MIN),
+            _ => 1.0,
+        };
+        let rates = &mut self.key_rates;
+        let has_room = |key: &str| limiter.is_none_or(|limiter| limiter.has_room_for(key));
+        let next = pool.tasks.next(has_room, weight, |key, offered| {
+            let per_second = per_key? * weight(key, offered);
+            let rate = rates.entry(key.to_owned()).or_insert_with(|| RateLimiter::new(per_second, now));
+            // Tasks with the same key may have different weights.
+            rate.set_rate(per_second, now);
+            rate.delay(now)
+        });
+        if let Next::Task(_, offered) = &next
+            && let Some(rate) = rates.get_mut(&offered.task.fairness_key)
+            && let Err(pause) = rate.take(now)
+        {
+            tracing::debug!(?pause, "fairness key exceeded its rate limit");
+        }
+        if rates.len() > KEY_RATES_MAX {
+            rates.clear();
+        }
+        next
+    }
+
+    /// Pairs polls with tasks. If the next task is rate limited and no existing timer fires in time for it, also
+    /// returns the delay for a new timer.
+    fn matches(
+        &mut self,
+        key: &QueueKey,
+        mut limiter: Option<&mut Limiter>,
+        now: Instant,
+    ) -> (Vec<Match>, Option<Duration>) {
+        let (mut matches, mut blocked, mut pauses) = (Vec::new(), Vec::new(), Vec::new());
+        while limiter.as_deref().is_none_or(|limiter| limiter.queue_throttle() == Throttle::None)
+            && let Some(version) = self.next_version(&blocked)
+        {
+            let Some(waiting) = self.pool(&version, now).polls.pop() else { break };
+            if waiting.until <= now {
+                continue;
+            }
+            let next = match self.rate.as_mut().and_then(|rate| rate.delay(now)) {
+                Some(pause) => Next::Throttled(pause),
+                None => self.next(&version, limiter.as_deref(), now),
+            };
+            if let Next::Throttled(pause) = &next {
+                self.limited = Some(now);
+                count_throttled(key);
+                pauses.push(*pause);
+            }
+            let Next::Task(order, offered) = next else {
+                self.pool(&version, now).polls.push_front(waiting);
+                blocked.push(version);
+                continue;
+            };
+            if let Some(limiter) = limiter.as_deref().filter(|limiter| !limiter.trusts(offered.group_id)) {
+                // The shard offers its tasks again when it responds to the recount.
+                let pool = self.pool(&version, now);
+                pool.tasks.retain(|offered| limiter.trusts(offered.group_id));
+                pool.polls.push_front(waiting);
+                continue;
+            }
+            let ticket =
+                limiter.as_deref_mut().map(|limiter| limiter.issue(offered.group_id, &offered.task.fairness_key));
+            if let Some(rate) = &mut self.rate
+                && let Err(pause) = rate.take(now)
+            {
+                tracing::debug!(?pause, queue = key.name, "task queue exceeded its rate limit");
+            }
+            self.claimed_polls.insert((waiting.poll.node_id, waiting.poll.poll_id));
+            self.claimed_tasks.insert(order, None);
+            let (backlog_count, poller_delta) = self.advise(&offered.task, limiter.as_deref(), waiting.since, now);
+            matches.push(Match {
+                queue: key.clone(),
+                poll: waiting.poll,
+                task: offered.task,
+                node: offered.node,
+                group_id: offered.group_id,
+                backlog_count,
+                poller_delta,
+                ticket,
+                claims: offered.claims,
+                since: waiting.since,
+                until: waiting.until,
+            });
+        }
+        (matches, pauses.into_iter().min().and_then(|pause| self.set_timer(pause, now)))
+    }
+
+    /// Returns `pause` if a new timer is needed, or `None` if an existing timer fires by then.
+    fn set_timer(&mut self, pause: Duration, now: Instant) -> Option<Duration> {
+        let at = now + pause;
+        if self.timer.is_some_and(|known| known <= at + TIMER_TOLERANCE) {
+            return None;
+        }
+        self.timer = Some(at);
+        Some(pause)
+    }
+
+    fn keep(&mut self, order: TaskOrder, offered: Offered, now: Instant) {
+        // A later offer replaces an earlier one, because it is more likely to come from the current leader.
+        self.drop_other_offers(&order, &offered.task);
+        let tasks_max = TASKS_PER_SHARD * self.backlogs.len().clamp(SHARDS_MIN, SHARDS_MAX);
+        let (priority, fairness_key) = (offered.task.priority, offered.task.fairness_key.clone());
+        let pool = self.pool(pool::of_task(&offered.task), now);
+        pool.offered_at = now;
+        pool.tasks.insert(priority, &fairness_key, order, offered);
+        if pool.tasks.len() > tasks_max {
+            pool.tasks.pop_last();
+        }
+    }
+
+    /// Returns the non-empty backlog of each shard and level, as last reported.
+    fn reported(&self) -> impl Iterator<Item = (&LevelKey, &LevelBacklog)> {
+        self.backlogs.values().flat_map(|backlog| &backlog.levels).filter(|(_, level)| level.count > 0)
+    }
+}
+
+fn config_of(configs: &QueueConfigs, key: &QueueKey) -> Option<Arc<TaskQueueConfig>> {
+    if configs.is_empty() {
+        return None;
+    }
+    configs.get(&(key.namespace_id.clone(), key.kind, key.name.clone())).cloned()
+}
+
+/// Returns the configured rate per second, if any.
+fn rate_of(limit: Option<&RateLimitConfig>) -> Option<f64> {
+    limit.and_then(|limit| limit.rate_limit.as_ref()).map(|rate| f64::from(rate.requests_per_second))
+}
+
+impl TaskOrder {
+    fn of(task: &OfferedTask) -> Self {
+        Self {
+            priority: task.priority,
+            scheduled: task.scheduled_time.as_ref().map_or(0, nanos),
+            run_id: task.run_id.clone(),
+            event: task.scheduled_event_id,
+            query: task.query_id,
+            attempt: task.attempt,
+            stamp: task.stamp,
+        }
+    }
+}

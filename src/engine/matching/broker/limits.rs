@@ -1,0 +1,164 @@
+//! The brokers' limiters, one for each limited queue that is assigned to this node. See `matching::limiter`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::node::{CountPermits, LimitStatus, PermitReport, QueueKey, Throttle};
+use bristlecone_proto::record::Ballot;
+use bristlecone_storage::runtime::UnixNanos;
+use tokio::time::Instant;
+
+use super::{Brokers, Match};
+use crate::matching::limiter::{COUNT_BYTES, LimitedQueue, Limiter};
+use crate::metadata::concurrency::ConcurrencyLimits;
+
+/// The concurrency limits of all queues, and the limiters of this node's queues.
+#[derive(Debug, Default)]
+pub(super) struct Limiters {
+    limits: ConcurrencyLimits,
+    by_queue: BTreeMap<LimitedQueue, Limiter>,
+    /// The highest term of any dropped limiter. A ballot must not be used twice.
+    term: u64,
+}
+
+/// The result of [`Brokers::maintain_limiters`].
+#[derive(Debug, Default)]
+pub struct LimiterWork {
+    /// The matches that changed limits allow.
+    pub matches: Vec<Match>,
+    /// The requests to send to all members.
+    pub requests: Vec<CountPermits>,
+    /// When the next request is due.
+    pub request_at: Option<Instant>,
+    /// The queues whose limit was removed. Shards must offer them again, because a limiter may drop offers.
+    pub released: Vec<QueueKey>,
+}
+
+impl Limiters {
+    /// Returns whether a queue has a limit.
+    pub fn is_limited(&self, key: &QueueKey) -> bool {
+        self.limits.of_queue(key).is_some()
+    }
+
+    /// Returns a queue's limiter. A limited queue has none unless this node considers itself the broker.
+    pub fn get_mut(&mut self, key: &QueueKey) -> Option<&mut Limiter> {
+        self.limits.of_queue(key)?;
+        self.by_queue.get_mut(&LimitedQueue::of(key))
+    }
+
+    /// Returns the estimated memory use of all limiters, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.by_queue.values().map(Limiter::bytes).sum()
+    }
+
+    /// Returns the estimated memory use of a queue's limiter in bytes, or 0 if it has none.
+    pub fn bytes_of(&self, key: &QueueKey) -> usize {
+        self.limits.of_queue(key).and_then(|_| self.by_queue.get(&LimitedQueue::of(key))).map_or(0, Limiter::bytes)
+    }
+}
+
+impl Brokers {
+    /// Applies `limits`, and keeps limiters for exactly the queues in `mine`. A new limiter covers the shards `groups`,
+    /// and has at least the given ballot.
+    pub fn maintain_limiters(
+        &mut self,
+        limits: &ConcurrencyLimits,
+        mine: Vec<LimitedQueue>,
+        groups: &[u64],
+        ballot: Ballot,
+        now: Instant,
+    ) -> LimiterWork {
+        let (mut work, mut changed) = (LimiterWork::default(), Vec::new());
+        self.limiters.limits = limits.clone();
+        let mut before = std::mem::take(&mut self.limiters.by_queue);
+        self.limiters.term = before.values().map(Limiter::term).fold(self.limiters.term, u64::max);
+        let ballot = Ballot { term: ballot.term.max(self.limiters.term.saturating_add(1)), ..ballot };
+        for queue in mine {
+            let Some(limit) = limits.get(&queue.namespace_id, &queue.name) else { continue };
+            let known = before.remove(&queue);
+            if known.as_ref().is_some_and(|limiter| limiter.limit().version != limit.version) {
+                changed.push(queue.key());
+            }
+            let kept = known.and_then(|mut limiter| limiter.update(limit, groups).then_some(limiter));
+            let mut limiter = kept.unwrap_or_else(|| Limiter::new(Arc::clone(limit), ballot, groups, now));
+            work.requests.extend(limiter.take_request(&queue, now));
+            work.request_at = work.request_at.into_iter().chain(limiter.next_request()).min();
+            self.limiters.by_queue.insert(queue, limiter);
+        }
+        work.released = before.keys().map(LimitedQueue::key).filter(|key| !self.limiters.is_limited(key)).collect();
+        work.matches = changed.iter().chain(&work.released).flat_map(|key| self.matches(key, now)).collect();
+        work
+    }
+
+    /// Applies a shard's report. Returns the new matches, and whether the limiter has a count request to send.
+    pub fn on_permit_report(&mut self, mut report: PermitReport, now: Instant) -> (Vec<Match>, bool) {
+        let key = report.queue.take().unwrap_or_default();
+        // A key is counted for its shard and for the queue.
+        self.share.grow(2 * report.running.len() * COUNT_BYTES);
+        let Some(limiter) = self.limiters.get_mut(&key) else { return (Vec::new(), false) };
+        let before = limiter.next_request();
+        limiter.on_report(report, now);
+        let has_new_request = limiter.next_request().is_some_and(|at| before != Some(at));
+        (self.matches(&key, now), has_new_request)
+    }
+
+    /// Applies the outcome of the claim that carried a match's ticket. Returns whether that requires a recount.
+    pub fn settle_ticket(&mut self, matched: &Match, outcome: Outcome) -> bool {
+        let Some((limiter, ticket)) = self.limiters.get_mut(&matched.queue).zip(matched.ticket) else { return false };
+        match outcome {
+            // The shard's report replaces the ticket with a count.
+            Outcome::Started => {}
+            Outcome::Stale | Outcome::Misrouted => limiter.refund(&ticket),
+            Outcome::Retry | Outcome::Unspecified | Outcome::NoPermit | Outcome::NoPollers => {
+                limiter.recount(matched.group_id);
+            }
+        }
+        !limiter.trusts(matched.group_id)
+    }
+
+    /// Returns the queues that have a limiter.
+    pub fn limited_queues(&self) -> Vec<QueueKey> {
+        self.limiters.by_queue.keys().map(LimitedQueue::key).collect()
+    }
+
+    /// Describes a limited queue with the fairness keys in `named`, followed by up to `more` others: those at their
+    /// limit first, then the busiest.
+    pub fn describe_limit(
+        &self,
+        key: &QueueKey,
+        named: &[String],
+        more: usize,
+        now: Instant,
+        wall: UnixNanos,
+    ) -> LimitStatus {
+        let backlog = self.describe_version(key, None, now, wall).stats.unwrap_or_default().approximate_backlog_count;
+        let mut status = LimitStatus { waiting: backlog.unsigned_abs(), ..LimitStatus::default() };
+        let Some(limiter) = self.limiters.by_queue.get(&LimitedQueue::of(key)) else {
+            status.set_throttle(Throttle::Counting);
+            return status;
+        };
+        let mut waiting: BTreeMap<&str, usize> = limiter.keys().map(|name| (name, 0)).collect();
+        let pools = self.queues.get(key).into_iter().flat_map(|queue| queue.pools.values());
+        for (name, tasks) in pools.flat_map(|pool| pool.tasks.keys()) {
+            *waiting.entry(name).or_default() += tasks;
+        }
+        status.running = limiter.used().into();
+        status.set_throttle(limiter.queue_throttle());
+        status.uncounted_shards = limiter.uncounted_shards();
+        status.keys_at_limit = waiting.keys().filter(|name| !limiter.has_room_for(name)).count() as u64;
+        let describe = |name: &str| limiter.describe_key(name, waiting.get(name).copied().unwrap_or(0));
+        status.keys = named.iter().map(|name| describe(name)).collect();
+        if more > 0 {
+            let others = waiting.keys().filter(|name| !named.iter().any(|known| known == *name));
+            let mut others: Vec<_> = others.map(|name| describe(name)).collect();
+            others.sort_by_key(|key| Reverse((key.throttle() == Throttle::Key, key.waiting, key.running)));
+            status.keys.extend(others.into_iter().take(more));
+        }
+        status
+    }
+}
+
+#[cfg(test)]
+mod tests;

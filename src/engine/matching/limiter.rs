@@ -1,0 +1,310 @@
+//! Enforces the concurrency limit of one task queue at its broker.
+//!
+//! # Contract
+//! The truth is in the shards: one permit row per running attempt. A broker's *limiter* is an upper bound on those
+//! rows. It adds the counts that each shard last reported to the *tickets* that no report has accounted for yet. A
+//! shard starts an attempt only for a ticket, and the limiter issues one only while its bound is below the limit.
+//!
+//! Two nodes may both consider themselves the broker, so a limiter has a *ballot*, and issues nothing until **every**
+//! shard has committed that ballot and reported its counts. A shard never returns to a lower ballot, so by then no
+//! earlier broker can start anything. Clocks only suggest ballots; safety does not depend on them.
+//!
+//! | Event | Consequence |
+//! | --- | --- |
+//! | A claim's outcome is unknown | Its ticket keeps counting. A *recount* of the shard includes it or voids it |
+//! | A report is lost | The next one reveals the gap, and causes a recount. Shards report at least every ten seconds |
+//! | A shard has a new leader | It says so, and refuses tickets until a recount |
+//! | A shard is silent | It keeps its permits, and gets no more tickets once one has failed. The other shards go on |
+//! | A shard reports a higher ballot | The limiter starts over with a still higher one, after a pause |
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_proto::node::{CountPermits, KeyStatus, PermitReport, QueueKey, TaskKind, Throttle, Ticket};
+use bristlecone_proto::record::{Ballot, ConcurrencyLimit, LimitOwner};
+use bristlecone_storage::planted;
+use tokio::time::Instant;
+
+/// Most running attempts on a limited queue, whatever its limits. It bounds the size of limiters and reports.
+pub const RUNNING_MAX: u32 = 100_000;
+/// Bounds on the pause between two count requests to a shard, each of which costs a log entry. It doubles while the
+/// shard does not respond. It begins short, because a shard ignores requests until it has learned of a new limit.
+const COUNT_PAUSE_MIN: Duration = Duration::from_millis(50);
+const COUNT_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// How long a replaced owner waits before it competes again. Two brokers thus take turns, and both make progress.
+const TAKEOVER_PAUSE: Duration = Duration::from_secs(1);
+/// Size of a count or a ticket, with a fairness key of maximum length.
+pub(super) const COUNT_BYTES: usize = 160;
+
+/// Identifies an activity task queue that has or had a concurrency limit.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LimitedQueue {
+    /// The id of the queue's namespace.
+    pub namespace_id: String,
+    /// The queue's name.
+    pub name: String,
+}
+
+/// A broker's upper bound on the running attempts of one queue.
+#[derive(Debug)]
+pub(crate) struct Limiter {
+    limit: Arc<ConcurrencyLimit>,
+    ballot: Ballot,
+    shards: BTreeMap<u64, Shard>,
+    next_ticket: u64,
+    /// The tickets that no report has accounted for, each with its shard and its fairness key.
+    tickets: BTreeMap<u64, (u64, String)>,
+    used: Used,
+}
+
+#[derive(Debug)]
+struct Shard {
+    /// The floor and the sequence number of the last report that was applied.
+    stream: Option<(u64, u64)>,
+    /// The reported counts, by fairness key. None is 0.
+    running: BTreeMap<String, u32>,
+    /// Set during a recount: the lowest floor that ends it.
+    awaits_floor: Option<u64>,
+    /// The earliest time for the next count request, and the pause that will follow it.
+    ask_at: Instant,
+    pause: Duration,
+}
+
+/// The sums of all reported counts and open tickets.
+#[derive(Debug, Default)]
+struct Used {
+    total: u32,
+    /// No entry is 0.
+    by_key: BTreeMap<String, u32>,
+}
+
+impl LimitedQueue {
+    /// Creates the id of the activity queue `name`.
+    pub fn new(namespace_id: &str, name: &str) -> Self {
+        Self { namespace_id: namespace_id.to_owned(), name: name.to_owned() }
+    }
+
+    /// Returns the id of an activity queue.
+    pub fn of(key: &QueueKey) -> Self {
+        Self::new(&key.namespace_id, &key.name)
+    }
+
+    /// Returns the key that matching uses for the queue.
+    pub fn key(&self) -> QueueKey {
+        QueueKey { namespace_id: self.namespace_id.clone(), name: self.name.clone(), kind: TaskKind::Activity.into() }
+    }
+}
+
+/// Returns the sort key of a ballot.
+pub fn rank(ballot: Option<Ballot>) -> (u64, u64) {
+    ballot.map_or((0, 0), |ballot| (ballot.term, ballot.node_id))
+}
+
+impl Limiter {
+    /// Creates a limiter that asks the shards `groups` for their counts from `ask_at` on. `ballot` must be unused.
+    pub fn new(limit: Arc<ConcurrencyLimit>, ballot: Ballot, groups: &[u64], ask_at: Instant) -> Self {
+        let shard = |id: &u64| {
+            (
+                *id,
+                Shard { stream: None, running: BTreeMap::new(), awaits_floor: Some(0), ask_at, pause: COUNT_PAUSE_MIN },
+            )
+        };
+        let shards = groups.iter().map(shard).collect();
+        Self { limit, ballot, shards, next_ticket: 0, tickets: BTreeMap::new(), used: Used::default() }
+    }
+
+    pub fn limit(&self) -> &Arc<ConcurrencyLimit> {
+        &self.limit
+    }
+
+    pub fn term(&self) -> u64 {
+        self.ballot.term
+    }
+
+    /// Applies a changed limit. Returns `false` if a new limiter is needed, because the limit was removed in between or
+    /// the shards have changed.
+    pub fn update(&mut self, limit: &Arc<ConcurrencyLimit>, groups: &[u64]) -> bool {
+        let continues = limit.generation == self.limit.generation && self.shards.keys().eq(groups);
+        if continues {
+            self.limit = Arc::clone(limit);
+        }
+        continues
+    }
+
+    /// Returns the number of permits in use.
+    pub fn used(&self) -> u32 {
+        self.used.total
+    }
+
+    /// Returns the estimated memory use in bytes.
+    pub fn bytes(&self) -> usize {
+        let reported: usize = self.shards.values().map(|shard| shard.running.len()).sum();
+        let counts = reported + self.used.by_key.len() + self.tickets.len();
+        size_of::<Self>() + self.shards.len() * size_of::<(u64, Shard)>() + counts * COUNT_BYTES
+    }
+
+    /// Returns why no task of the queue may start.
+    pub fn queue_throttle(&self) -> Throttle {
+        let is_counted = |shard: &Shard| shard.stream.is_some() || planted!(SilentShardUncounted);
+        if self.shards.is_empty() || !self.shards.values().all(is_counted) {
+            Throttle::Counting
+        } else if self.used.total >= self.limit.queue_max.unwrap_or(RUNNING_MAX) {
+            Throttle::Queue
+        } else {
+            Throttle::None
+        }
+    }
+
+    /// Returns whether a fairness key is below its own limit.
+    pub fn has_room_for(&self, key: &str) -> bool {
+        self.max_of(key).is_none_or(|max| self.used.of(key) < max)
+    }
+
+    /// Returns whether tickets may be issued for a shard's tasks. Otherwise a shard that does not respond would collect
+    /// all free permits.
+    pub fn trusts(&self, group_id: u64) -> bool {
+        self.shards.get(&group_id).is_some_and(|shard| shard.awaits_floor.is_none())
+    }
+
+    /// Takes a permit. The caller has checked [`Limiter::queue_throttle`], [`Limiter::has_room_for`] and
+    /// [`Limiter::trusts`].
+    pub fn issue(&mut self, group_id: u64, key: &str) -> Ticket {
+        let number = self.next_ticket;
+        self.next_ticket += 1;
+        self.tickets.insert(number, (group_id, key.to_owned()));
+        self.used.replace(key, 0, 1);
+        Ticket { ballot: Some(self.ballot), number, version: self.limit.version }
+    }
+
+    /// Frees the permit of a ticket that certainly started nothing.
+    pub fn refund(&mut self, ticket: &Ticket) {
+        if ticket.ballot == Some(self.ballot) {
+            self.close_ticket(ticket.number);
+        }
+    }
+
+    /// Begins a recount of a shard, unless one is in progress. That one covers all tickets, because none is issued for
+    /// the shard in the meantime.
+    pub fn recount(&mut self, group_id: u64) {
+        if let Some(shard) = self.shards.get_mut(&group_id).filter(|shard| shard.awaits_floor.is_none()) {
+            shard.awaits_floor = Some(self.next_ticket + 1);
+            metrics::counter!("concurrency_limit_recounts").increment(1);
+        }
+    }
+
+    /// Returns the count request that is due, if any.
+    pub fn take_request(&mut self, queue: &LimitedQueue, now: Instant) -> Option<CountPermits> {
+        let mut group_ids = Vec::new();
+        for (id, shard) in self.shards.iter_mut().filter(|(_, it)| it.awaits_floor.is_some() && it.ask_at <= now) {
+            (shard.ask_at, shard.pause) = (now + shard.pause, COUNT_PAUSE_MAX.min(2 * shard.pause));
+            group_ids.push(*id);
+        }
+        if group_ids.is_empty() {
+            return None;
+        }
+        // Each request has its own floor, which identifies the stream of reports that it begins.
+        self.next_ticket += 1;
+        let owner =
+            LimitOwner { generation: self.limit.generation, ballot: Some(self.ballot), floor: self.next_ticket };
+        Some(CountPermits { queue: Some(queue.key()), owner: Some(owner), group_ids })
+    }
+
+    /// Returns when [`Limiter::take_request`] has the next request.
+    pub fn next_request(&self) -> Option<Instant> {
+        self.shards.values().filter(|shard| shard.awaits_floor.is_some()).map(|shard| shard.ask_at).min()
+    }
+
+    /// Applies a shard's report. Reports may be lost, repeated or out of order.
+    pub fn on_report(&mut self, report: PermitReport, now: Instant) {
+        let Some(owner) = report.owner.filter(|owner| owner.generation == self.limit.generation) else { return };
+        if rank(owner.ballot) > rank(Some(self.ballot)) {
+            let ballot = Ballot { term: rank(owner.ballot).0.saturating_add(1), ..self.ballot };
+            let groups: Vec<u64> = self.shards.keys().copied().collect();
+            *self = Self::new(Arc::clone(&self.limit), ballot, &groups, now + TAKEOVER_PAUSE);
+            return;
+        }
+        let group_id = report.group_id;
+        let Some(shard) = self.shards.get(&group_id).filter(|_| owner.ballot == Some(self.ballot)) else { return };
+        let (floor, sequence) = shard.stream.unwrap_or_default();
+        if owner.floor > floor && report.sequence == 1 {
+            self.begin_stream(group_id, owner.floor, now);
+            self.apply(owner.floor, report);
+        } else if (owner.floor, report.sequence) == (floor, sequence + 1) {
+            self.apply(floor, report);
+        } else if owner.floor >= floor && (report.sequence == 0 || (owner.floor, report.sequence) > (floor, sequence)) {
+            self.recount(group_id);
+        }
+    }
+
+    /// Returns the shards whose counts are awaited.
+    pub fn uncounted_shards(&self) -> Vec<u64> {
+        self.shards.keys().copied().filter(|id| !self.trusts(*id)).collect()
+    }
+
+    /// Returns the fairness keys that use a permit or have a limit of their own. A key may be returned twice.
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.used.by_key.keys().chain(self.limit.key_max.keys()).map(String::as_str)
+    }
+
+    /// Describes a fairness key for which the broker holds `waiting` tasks.
+    pub fn describe_key(&self, key: &str, waiting: usize) -> KeyStatus {
+        let throttle = if self.has_room_for(key) { self.queue_throttle() } else { Throttle::Key };
+        let (running, waiting) = (self.used.of(key).into(), waiting as u64);
+        KeyStatus { fairness_key: key.to_owned(), running, waiting, max: self.max_of(key), throttle: throttle.into() }
+    }
+
+    fn max_of(&self, key: &str) -> Option<u32> {
+        self.limit.key_max.get(key).copied().or(self.limit.key_default_max)
+    }
+
+    /// Drops what a full report replaces: the shard's counts, and its tickets below `floor`.
+    fn begin_stream(&mut self, group_id: u64, floor: u64, now: Instant) {
+        let Some(shard) = self.shards.get_mut(&group_id) else { return };
+        for (key, count) in std::mem::take(&mut shard.running) {
+            self.used.replace(&key, count, 0);
+        }
+        if shard.awaits_floor.take_if(|awaited| *awaited <= floor).is_some() {
+            (shard.ask_at, shard.pause) = (now + COUNT_PAUSE_MIN, COUNT_PAUSE_MIN);
+        }
+        let void = self.tickets.range(..floor).filter(|(_, (of, _))| *of == group_id);
+        for number in void.map(|(number, _)| *number).collect::<Vec<_>>() {
+            self.close_ticket(number);
+        }
+    }
+
+    fn apply(&mut self, floor: u64, report: PermitReport) {
+        let Some(shard) = self.shards.get_mut(&report.group_id) else { return };
+        shard.stream = Some((floor, report.sequence));
+        for (key, count) in report.running {
+            self.used.replace(&key, shard.running.remove(&key).unwrap_or(0), count);
+            if count > 0 {
+                shard.running.insert(key, count);
+            }
+        }
+        for number in report.tickets {
+            self.close_ticket(number);
+        }
+    }
+
+    fn close_ticket(&mut self, number: u64) {
+        if let Some((_, key)) = self.tickets.remove(&number) {
+            self.used.replace(&key, 1, 0);
+        }
+    }
+}
+
+impl Used {
+    fn of(&self, key: &str) -> u32 {
+        self.by_key.get(key).copied().unwrap_or(0)
+    }
+
+    /// Replaces one addend of the sums, `old`, with `new`.
+    fn replace(&mut self, key: &str, old: u32, new: u32) {
+        self.total = self.total.saturating_sub(old).saturating_add(new);
+        match self.of(key).saturating_sub(old).saturating_add(new) {
+            0 => self.by_key.remove(key),
+            sum => self.by_key.insert(key.to_owned(), sum),
+        };
+    }
+}

@@ -1,0 +1,128 @@
+//! Runs the limiters of the limited queues that this node brokers: sends their count requests, passes on the shards'
+//! reports, and publishes their metrics. The protocol is described in `limiter.rs`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::prometheus::{Namespace, SampledGauges};
+use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::node::{DescribeLimits, LimitStatus, LimitStatuses, PermitReport, Subscribe, Throttle, notice};
+use bristlecone_proto::record::Ballot;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use super::broker::Match;
+use super::{LimitedQueue, Queues};
+use crate::metadata::MetaView;
+
+/// How often the gauges are updated while any queue has a limit.
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Queues {
+    /// Keeps a limiter for each limited queue that this node brokers. Runs until the node stops.
+    pub async fn run_limits(self, mut meta: watch::Receiver<Arc<MetaView>>) {
+        let (mut gauges, mut publish_at) = (SampledGauges::default(), Instant::now());
+        loop {
+            let view = meta.borrow_and_update().clone();
+            let request_at = self.maintain_limiters(&view);
+            if publish_at <= Instant::now() {
+                self.publish_limits(&view, &mut gauges);
+                publish_at = Instant::now() + METRICS_INTERVAL;
+            }
+            let is_idle = view.concurrency_limits().is_empty() && gauges.is_empty();
+            tokio::select! {
+                biased;
+                Ok(()) = meta.changed() => {}
+                () = self.inner.limiter_work.notified() => {}
+                () = sleep_until(request_at.map_or(publish_at, |at| at.min(publish_at))), if !is_idle => {}
+            }
+        }
+    }
+
+    /// Sends a report from a shard on this node to the broker on `node`.
+    pub fn report_permits(&self, node: u64, report: PermitReport) {
+        self.send_notice(node, notice::Kind::PermitReport(report));
+    }
+
+    /// Describes limited queues that this node brokers.
+    pub fn describe_limits(&self, request: &DescribeLimits) -> LimitStatuses {
+        let (now, wall) = (Instant::now(), self.inner.clock.wall());
+        let describe = |queue| {
+            let brokers = self.inner.brokers.lock();
+            let status = brokers.describe_limit(queue, &request.fairness_keys, request.keys_max as usize, now, wall);
+            LimitStatus { broker: self.inner.me, ..status }
+        };
+        LimitStatuses { statuses: request.queues.iter().map(describe).collect() }
+    }
+
+    pub(super) fn handle_permit_report(&self, report: PermitReport) {
+        let (matches, is_recounting) = self.inner.brokers.lock().on_permit_report(report, Instant::now());
+        if is_recounting {
+            self.inner.limiter_work.notify_one();
+        }
+        self.claim_all(matches);
+    }
+
+    /// Applies the outcome of the claim that carried a match's ticket, if it has one.
+    pub(super) fn settle_ticket(&self, matched: &Match, outcome: Outcome) {
+        if matched.ticket.is_some() && self.inner.brokers.lock().settle_ticket(matched, outcome) {
+            self.inner.limiter_work.notify_one();
+        }
+    }
+
+    /// Updates the limiters, and sends their count requests. Returns when the next request is due.
+    fn maintain_limiters(&self, view: &MetaView) -> Option<Instant> {
+        let ballot = Ballot { term: self.inner.clock.wall().unsigned_abs(), node_id: self.inner.me };
+        let mut mine = Vec::new();
+        // A held cluster sends nothing.
+        for (namespace_id, name, _) in view.concurrency_limits().iter().filter(|_| !view.is_held()) {
+            let queue = LimitedQueue::new(namespace_id, name);
+            if self.broker_of(&queue.key()) == self.inner.me {
+                mine.push(queue);
+            }
+        }
+        let groups: Vec<u64> = view.shards().map(|shard| shard.group_id).collect();
+        let work = self.inner.brokers.lock().maintain_limiters(
+            view.concurrency_limits(),
+            mine,
+            &groups,
+            ballot,
+            Instant::now(),
+        );
+        self.claim_all(work.matches);
+        let subscriptions =
+            work.released.into_iter().map(|key| notice::Kind::Subscribe(Subscribe { queue: Some(key) }));
+        let members = self.inner.members.read().live.clone();
+        for kind in work.requests.into_iter().map(notice::Kind::CountPermits).chain(subscriptions) {
+            for node in &members {
+                self.send_notice(*node, kind.clone());
+            }
+        }
+        work.request_at
+    }
+
+    /// Sets the gauges of this node's limiters.
+    fn publish_limits(&self, view: &MetaView, gauges: &mut SampledGauges) {
+        let queues = self.inner.brokers.lock().limited_queues();
+        let request = DescribeLimits { queues, ..DescribeLimits::default() };
+        for (queue, status) in request.queues.iter().zip(self.describe_limits(&request).statuses) {
+            let Some(namespace) = view.namespace_by_id(&queue.namespace_id) else { continue };
+            let max = view.concurrency_limits().of_queue(queue).and_then(|limit| limit.queue_max);
+            add_gauges(gauges, &namespace.metrics, &queue.name, &status, max.unwrap_or(0));
+        }
+        gauges.publish();
+    }
+}
+
+fn add_gauges(gauges: &mut SampledGauges, namespace: &Namespace, queue: &str, status: &LimitStatus, max: u32) {
+    for (name, value) in [
+        ("concurrency_limit_max", max.into()),
+        ("concurrency_limit_running", status.running),
+        ("concurrency_limit_waiting", status.waiting),
+        ("concurrency_limit_reached", (status.throttle() == Throttle::Queue).into()),
+        ("concurrency_limit_keys_reached", status.keys_at_limit),
+        ("concurrency_limit_uncounted_shards", status.uncounted_shards.len() as u64),
+    ] {
+        gauges.add(namespace, name, [&[], &[("task_queue", queue)]], value as f64);
+    }
+}

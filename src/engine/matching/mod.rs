@@ -1,0 +1,720 @@
+//! Task queues. Brokers match waiting polls with the tasks that shards offer. A poll waits on the node that its worker
+//! called, which need not be the queue's broker.
+//!
+//! # Contract
+//! Nothing here is persisted. A queue's broker is the live member that ranks first by rendezvous hashing. It is safe
+//! for two nodes to broker the same queue, because a match only leads to a claim. The shard that owns the task decides
+//! whether the claim succeeds. For a queue with a concurrency limit, shards accept only one broker (`limiter.rs`).
+//!
+//! Polls are re-registered and tasks are offered again whenever the live members change, and every ten seconds. This
+//! recovers from any lost message.
+//!
+//! A `Deliver` without a task is a withdrawal: the broker ends the poll with an empty response (`broker/hints.rs`).
+
+mod broker;
+mod fair;
+mod give_back;
+mod limiter;
+mod limits;
+mod local_shards;
+mod metrics;
+mod nexus;
+mod polls;
+mod rendezvous;
+mod scaling;
+mod stop;
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::Feature;
+use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::node::{
+    Claim, ClaimResult, Deliver, DescribeQueue, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription,
+    QueueKey, QueuesEvicted, Request, Subscribe, deliver, notice, request, response,
+};
+use bristlecone_storage::planted;
+use bristlecone_storage::runtime::{Clock, Tasks};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::Instant;
+
+pub use self::metrics::QueueSeries;
+pub use broker::STICKY_IDLE_TIMEOUT;
+pub use give_back::Undo;
+#[cfg(test)]
+pub(crate) use limiter::Limiter;
+pub use limiter::{LimitedQueue, RUNNING_MAX, rank};
+pub use local_shards::LocalShards;
+pub use nexus::{NexusTask, PendingNexusTask};
+pub use polls::{Delivered, Parked};
+
+use bristlecone_base::in_flight::{InFlight, Operation};
+use bristlecone_base::memory::CacheShare;
+use bristlecone_transport::{Change, Peers};
+
+use crate::metadata::MetaView;
+
+/// How often polls are re-registered and backlogs are offered again.
+pub const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// Polls are re-registered in batches of this size, with [`REGISTER_PAUSE`] between batches.
+const REGISTER_BATCH: usize = 1_024;
+const REGISTER_PAUSE: Duration = Duration::from_millis(25);
+/// Pause before an undecided claim is retried.
+const CLAIM_PAUSE: Duration = Duration::from_millis(250);
+/// How long a broker waits for the outcome of a claim.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum number of undos that a node retries concurrently. Beyond this limit, an undo is sent once to the node that
+/// delivered the task, and is not retried.
+const UNDOS_MAX: usize = 10_000;
+/// Most tasks of one queue that a shard offers at once, unless the queue has dozens of priorities.
+pub const OFFERED_PER_QUEUE_MAX: usize = 16 * 512;
+
+/// A node's handle to the task queues. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Queues {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    me: u64,
+    members: RwLock<stop::Members>,
+    /// Whether this node has withdrawn its polls. Read-locked while a poll is registered, so that no registration
+    /// follows the withdrawal.
+    withdrawn: RwLock<bool>,
+    /// Claims that shards on this node are deciding, and started tasks whose events are being read.
+    starts: InFlight,
+    /// Task starts that are being undone because their poll on this node has ended.
+    undos: InFlight,
+    undo_sender: OnceLock<mpsc::Sender<Undo>>,
+    peers: Peers,
+    shards: Arc<dyn LocalShards>,
+    tasks: Tasks,
+    clock: Arc<dyn Clock>,
+    polls: polls::Polls,
+    nexus: nexus::NexusTasks,
+    brokers: Mutex<broker::Brokers>,
+    /// Wakes [`Queues::run_limits`] when a limiter needs a recount, or the brokers have changed.
+    limiter_work: Notify,
+    /// Recently delivered workflow tasks and queries, by destination node.
+    delivered: Mutex<HashMap<u64, give_back::Unconfirmed>>,
+    /// Receives the ids of namespaces that have tasks for the server's internal workers.
+    internal_work: OnceLock<mpsc::Sender<String>>,
+}
+
+impl Queues {
+    /// Creates the task queues of node `me`, whose brokers stay within `memory`. The caller spawns [`Queues::run`].
+    pub fn new(
+        me: u64,
+        peers: Peers,
+        shards: Arc<dyn LocalShards>,
+        tasks: Tasks,
+        clock: Arc<dyn Clock>,
+        memory: CacheShare,
+    ) -> Self {
+        let polls = polls::Polls::new(clock.wall().unsigned_abs());
+        let inner = Inner {
+            me,
+            nexus: nexus::NexusTasks::new(clock.wall().unsigned_abs()),
+            members: RwLock::new(stop::Members::alone(me)),
+            withdrawn: RwLock::new(false),
+            starts: InFlight::default(),
+            undos: InFlight::default(),
+            undo_sender: OnceLock::new(),
+            peers,
+            shards,
+            tasks,
+            clock,
+            polls,
+            brokers: Mutex::new(broker::Brokers::new(memory)),
+            limiter_work: Notify::new(),
+            delivered: Mutex::default(),
+            internal_work: OnceLock::new(),
+        };
+        Self { inner: Arc::new(inner) }
+    }
+
+    /// Returns a channel of the ids of namespaces that have tasks for the server's internal workers. Call it once.
+    pub fn internal_work(&self) -> mpsc::Receiver<String> {
+        const NAMESPACES_MAX: usize = 256;
+        let (sender, receiver) = mpsc::channel(NAMESPACES_MAX);
+        drop(self.inner.internal_work.set(sender));
+        receiver
+    }
+
+    /// Returns a channel of the task starts that no poll on this node received. For each one, the receiver must ask the
+    /// shard's current leader to undo the start, and must hold its `operation` until that is done. Call this once.
+    pub fn undos(&self) -> mpsc::Receiver<Undo> {
+        let (sender, receiver) = mpsc::channel(UNDOS_MAX);
+        drop(self.inner.undo_sender.set(sender));
+        receiver
+    }
+
+    /// Refreshes registrations and offers, and applies queue configuration changes. Runs until the node stops.
+    pub async fn run(self, mut meta: watch::Receiver<Arc<MetaView>>) {
+        let mut every = tokio::time::interval(REFRESH_INTERVAL);
+        let mut connections = self.inner.peers.changes();
+        meta.mark_changed();
+        loop {
+            tokio::select! {
+                _ = every.tick() => {}
+                // Offers and registrations may have been lost with a connection, or dropped while there was none.
+                Some(change) = connections.recv() => {
+                    match change {
+                        Change::Connected => {}
+                        Change::Lost(node) => {
+                            let can_ask = meta.borrow().has_feature(Feature::DeliveryChecks);
+                            self.check_unconfirmed(node, can_ask);
+                        }
+                        Change::Unsent(notices) => {
+                            self.undo_unsent(notices);
+                            continue;
+                        }
+                    }
+                    self.register_all();
+                    self.reoffer();
+                    continue;
+                }
+                Ok(()) = meta.changed() => {
+                    let configs = Arc::clone(meta.borrow_and_update().queue_configs());
+                    let matches = self.inner.brokers.lock().configure(&configs, Instant::now());
+                    self.claim_all(matches);
+                    continue;
+                }
+            }
+            self.expire().await;
+            self.register_all();
+            self.reoffer();
+        }
+    }
+
+    /// Expires the brokers' queues in batches, because every poll and offer waits for the same lock.
+    async fn expire(&self) {
+        let mut left = usize::MAX;
+        loop {
+            left = self.inner.brokers.lock().expire_some(left, Instant::now());
+            if left == 0 {
+                return;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Sets the members that currently respond, and moves polls to their new brokers.
+    pub fn set_members(&self, mut members: Vec<u64>) {
+        if !members.contains(&self.inner.me) {
+            members.push(self.inner.me);
+        }
+        members.sort_unstable();
+        {
+            let mut known = self.inner.members.write();
+            if planted!(BrokerKept) && known.live.len() > 1 {
+                return;
+            }
+            known.live = members;
+        }
+        self.choose_brokers();
+    }
+
+    /// Returns the polls that wait on this node.
+    pub fn polls(&self) -> &polls::Polls {
+        &self.inner.polls
+    }
+
+    /// Parks a poll on this node and registers it with the queue's broker.
+    pub fn park(&self, queue: QueueKey, mut poll: bristlecone_proto::entity::Poll, until: Instant) -> Parked {
+        poll.node_id = self.inner.me;
+        let until = self.limit_wait(until);
+        let parked = self.inner.polls.park(self.clone(), queue, poll, until);
+        if parked.waits() {
+            self.register(parked.registration());
+        }
+        parked
+    }
+
+    /// Ends the polls on this node that `matches` selects, with an empty response.
+    pub fn end_polls(&self, matches: impl Fn(&QueueKey, &bristlecone_proto::entity::Poll) -> bool) {
+        for (queue, poll_id) in self.inner.polls.end(matches) {
+            self.cancel(&queue, poll_id);
+        }
+    }
+
+    /// Records that a worker instance has shut down. Its polls of `queue` that arrive later get an empty response.
+    pub fn worker_gone(&self, queue: &QueueKey, instance: &str) {
+        self.inner.polls.worker_gone(queue, instance);
+    }
+
+    /// Sends an offer from a shard on this node to the queue's broker.
+    pub fn offer(&self, offer: Offer) {
+        let Some(queue) = &offer.queue else { return };
+        self.send_notice(self.broker_of(queue), notice::Kind::Offer(offer));
+    }
+
+    /// Notifies all brokers that a local shard has evicted queues of these namespaces. Each broker then requests new
+    /// offers for its queues that have waiting polls.
+    pub fn announce_evicted(&self, namespace_ids: &[String]) {
+        let members = self.inner.members.read().live.clone();
+        for node in members {
+            self.send_notice(
+                node,
+                notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }),
+            );
+        }
+    }
+
+    /// Sends a task that a local shard has started to node `to`, where its poll waits. If the task cannot be sent, its
+    /// start is undone.
+    pub fn deliver(&self, to: u64, delivery: Box<Deliver>) {
+        if to == self.inner.me {
+            self.handle_delivery(self.inner.me, delivery);
+        } else {
+            let back = polls::give_back(&delivery);
+            // Node `to` may have crashed, because brokers keep matching the polls of a crashed node for a while.
+            if self.inner.peers.is_silent(to) {
+                return self.undelivered(back);
+            }
+            let poll_id = delivery.poll_id;
+            let is_activity = matches!(delivery.task, Some(deliver::Task::Activity(_)));
+            match self.inner.peers.notify(to, notice(notice::Kind::Deliver(delivery))) {
+                Ok(()) if is_activity => {}
+                Ok(()) => self.track_unconfirmed(to, poll_id, back),
+                Err(error) => {
+                    tracing::debug!(peer = to, %error, "failed to deliver a started task; undoing its start");
+                    self.undelivered(back);
+                }
+            }
+        }
+    }
+
+    /// Undoes the starts of tasks that were never sent, which is safe even for activities. The other unsent notices are
+    /// ignored here, because they are sent again later.
+    fn undo_unsent(&self, notices: Vec<Notice>) {
+        for notice in notices {
+            if let Some(notice::Kind::Deliver(delivery)) = notice.kind
+                && delivery.task.is_some()
+            {
+                self.undelivered(polls::give_back(&delivery));
+            }
+        }
+    }
+
+    /// Sends a notice to a node, which may be this one. The periodic refresh or a timeout recovers from a lost notice.
+    fn send_notice(&self, node: u64, kind: notice::Kind) {
+        if node == self.inner.me {
+            self.notice(node, kind);
+        } else {
+            drop(self.inner.peers.notify(node, notice(kind)));
+        }
+    }
+
+    /// Handles a task queue notice from node `from`.
+    pub fn notice(&self, from: u64, kind: notice::Kind) {
+        match kind {
+            notice::Kind::PollRegister(register) => self.handle_registration(register),
+            notice::Kind::PollCancel(cancel) => self.handle_cancel(from, cancel),
+            notice::Kind::Offer(offer) => self.handle_offer(from, offer),
+            notice::Kind::OfferWithdrawn(offer) => self.inner.brokers.lock().withdraw_offer(&offer),
+            notice::Kind::Deliver(delivery) => self.handle_delivery(from, delivery),
+            notice::Kind::Undelivered(undelivered) => self.undelivered(undelivered),
+            notice::Kind::ClaimResult(result) => self.inner.shards.claim_result(result),
+            notice::Kind::PollRejected(rejected) => self.inner.polls.reject(&rejected.poll_ids),
+            notice::Kind::Subscribe(subscribe) => self.reoffer_queue(&subscribe.queue.unwrap_or_default()),
+            notice::Kind::QueuesEvicted(evicted) => {
+                let polled = self.inner.brokers.lock().note_evicted(&evicted.namespace_ids, Instant::now());
+                for queue in polled {
+                    self.send_notice(from, notice::Kind::Subscribe(Subscribe { queue: Some(queue) }));
+                }
+            }
+            notice::Kind::CountPermits(request) => self.inner.shards.count_permits(&request),
+            notice::Kind::PermitReport(report) => self.handle_permit_report(report),
+            notice::Kind::WorkerHeartbeats(_)
+            | notice::Kind::Clock(_)
+            | notice::Kind::Usage(_)
+            | notice::Kind::Runs(_) => {}
+        }
+    }
+
+    /// Returns the pollers and backlog of a queue that this node brokers.
+    pub fn describe(&self, request: DescribeQueue) -> QueueDescription {
+        const NANOS_PER_MS: u64 = 1_000_000;
+        let (queue, wall) = (request.queue.unwrap_or_default(), self.inner.clock.wall());
+        let brokers = self.inner.brokers.lock();
+        let mut described = brokers.describe_version(&queue, request.version.as_ref(), Instant::now(), wall);
+        if request.poller_history_ms > 0 {
+            let oldest = wall.saturating_sub_unsigned(request.poller_history_ms.saturating_mul(NANOS_PER_MS));
+            described.pollers.retain(|poller| poller.last_access_time.as_ref().is_some_and(|at| nanos(at) >= oldest));
+        }
+        described
+    }
+
+    /// Returns the node that brokers a queue.
+    pub fn broker_of(&self, queue: &QueueKey) -> u64 {
+        rendezvous::first(queue, &self.inner.members.read().brokers).unwrap_or(self.inner.me)
+    }
+
+    /// Records that a sticky queue's worker has shut down, which moves its tasks to the normal queue immediately.
+    pub fn abandon(&self, queue: &QueueKey) {
+        let orphans = self.inner.brokers.lock().abandon(queue, Instant::now());
+        for (node, group_id, task) in orphans {
+            self.report(node, group_id, queue, task, Outcome::NoPollers);
+        }
+    }
+
+    /// Removes a worker from the pollers of a queue that this node brokers.
+    pub fn forget_poller(&self, queue: &QueueKey, identity: &str) {
+        self.inner.brokers.lock().forget_poller(queue, identity);
+    }
+
+    /// Re-registers all polls. Large numbers are spread over time, so that they do not flood the broker connections.
+    fn register_all(&self) {
+        let mut ids = self.inner.polls.ids();
+        let rest = ids.split_off(ids.len().min(REGISTER_BATCH));
+        self.register_again(&ids);
+        if rest.is_empty() {
+            return;
+        }
+        let queues = self.clone();
+        self.inner.tasks.spawn(async move {
+            for ids in rest.chunks(REGISTER_BATCH) {
+                tokio::time::sleep(REGISTER_PAUSE).await;
+                queues.register_again(ids);
+            }
+        });
+    }
+
+    fn register_again(&self, ids: &[u64]) {
+        for registration in self.inner.polls.registrations(ids) {
+            self.register(registration);
+        }
+    }
+
+    fn register(&self, registration: PollRegister) {
+        let Some(queue) = &registration.queue else { return };
+        let withdrawn = self.inner.withdrawn.read();
+        if !*withdrawn {
+            self.send_notice(self.broker_of(queue), notice::Kind::PollRegister(registration));
+        }
+    }
+
+    /// Notifies the broker that a poll on this node has ended.
+    fn cancel(&self, queue: &QueueKey, poll_id: u64) {
+        let cancel = PollCancel { queue: Some(queue.clone()), poll_ids: vec![poll_id] };
+        self.send_notice(self.broker_of(queue), notice::Kind::PollCancel(cancel));
+    }
+
+    fn handle_registration(&self, register: PollRegister) {
+        let mut brokers = self.inner.brokers.lock();
+        // Ignore a registration that arrives after its worker's shutdown, or the worker would be listed as a poller
+        // again. `forget_poller` takes the same lock, so it cannot run between this check and the registration.
+        if let (Some(queue), Some(poll)) = (&register.queue, &register.poll)
+            && self.inner.polls.is_gone(queue, &poll.worker_instance_key)
+        {
+            return;
+        }
+        let matches = brokers.register(register, Instant::now(), self.inner.clock.wall());
+        let followup = brokers.take_followup();
+        drop(brokers);
+        self.claim_all(matches);
+        match followup {
+            Some(broker::Followup::Reject { queue, node, poll_id }) => {
+                self.send_notice(
+                    node,
+                    notice::Kind::PollRejected(PollCancel { queue: Some(queue), poll_ids: vec![poll_id] }),
+                );
+            }
+            Some(broker::Followup::RequestOffers(queue)) => {
+                let members = self.inner.members.read().live.clone();
+                for node in members {
+                    self.send_notice(node, notice::Kind::Subscribe(Subscribe { queue: Some(queue.clone()) }));
+                }
+            }
+            None => {}
+        }
+    }
+
+    fn handle_cancel(&self, node: u64, cancel: PollCancel) {
+        if let Some(queue) = &cancel.queue {
+            self.inner.brokers.lock().cancel(queue, node, &cancel.poll_ids);
+        }
+    }
+
+    fn handle_offer(&self, from: u64, offer: Offer) {
+        let Some(queue) = offer.queue.clone() else { return };
+        let group_id = offer.group_id;
+        if queue.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE
+            && !offer.tasks.is_empty()
+            && let Some(internal_work) = self.inner.internal_work.get()
+        {
+            // If the channel is full, the next offer triggers another notification.
+            drop(internal_work.try_send(queue.namespace_id.clone()));
+        }
+        let (matches, orphans) = self.inner.brokers.lock().offer(from, offer, Instant::now());
+        self.claim_all(matches);
+        for task in orphans {
+            self.report(from, group_id, &queue, task, Outcome::NoPollers);
+        }
+    }
+
+    fn handle_delivery(&self, from: u64, delivery: Box<Deliver>) {
+        if delivery.task.is_none() {
+            // A delivery that can be undone did start a task, of a kind that this version does not know.
+            if delivery.undo.is_some() {
+                self.give_back(from, polls::give_back(&delivery));
+            }
+            return self.inner.polls.return_empty(delivery.poll_id);
+        }
+        let Err(delivery) = self.inner.polls.deliver(from, delivery) else { return };
+        tracing::debug!(poll = delivery.poll_id, "poll ended before its task arrived; undoing the start");
+        self.give_back(from, polls::give_back(&delivery));
+    }
+
+    fn claim_all(&self, matches: Vec<broker::Match>) {
+        let (timers, withdrawn) = {
+            let mut brokers = self.inner.brokers.lock();
+            (brokers.take_timers(), brokers.take_withdrawn())
+        };
+        for (node, poll_id) in withdrawn {
+            ::metrics::counter!("task_queue_polls_withdrawn").increment(1);
+            self.send_notice(node, notice::Kind::Deliver(Box::new(Deliver { poll_id, ..Deliver::default() })));
+        }
+        for (queue, pause) in timers {
+            let queues = self.clone();
+            self.inner.tasks.spawn(async move {
+                tokio::time::sleep(pause).await;
+                let matches = queues.inner.brokers.lock().wake(&queue, Instant::now());
+                queues.claim_all(matches);
+            });
+        }
+        for matched in matches {
+            let queues = self.clone();
+            self.inner.tasks.spawn(async move { queues.claim(matched).await });
+        }
+    }
+
+    /// Retries an undecided claim after a pause.
+    fn claim_later(&self, undecided: broker::Undecided) {
+        let queues = self.clone();
+        self.inner.tasks.spawn(async move {
+            tokio::time::sleep(CLAIM_PAUSE).await;
+            let matches = queues.inner.brokers.lock().retry(undecided, Instant::now());
+            queues.claim_all(matches);
+        });
+    }
+
+    /// Asks the task's shard to start it for the matched poll, and settles the match with the outcome.
+    async fn claim(self, matched: broker::Match) {
+        let claim = Claim {
+            queue: Some(matched.queue.clone()),
+            group_id: matched.group_id,
+            task: Some(matched.task.clone()),
+            poll: Some(matched.poll.clone()),
+            backlog_count_hint: matched.backlog_count,
+            poller_delta: matched.poller_delta,
+            ticket: None,
+        };
+        let timer = metrics::ClaimTimer::start(&claim);
+        // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
+        let mut outcome = self.ask(matched.node, Claim { ticket: matched.ticket, ..claim.clone() }).await;
+        self.settle_ticket(&matched, outcome);
+        if outcome == Outcome::Unspecified {
+            // The task may have started for this poll, in which case no other poll can get it. Repeat the claim at the
+            // shard's current leader until the outcome is known.
+            let give_up = Instant::now() + CLAIM_TIMEOUT;
+            while matches!(outcome, Outcome::Unspecified | Outcome::Retry) && Instant::now() < give_up {
+                tokio::time::sleep(CLAIM_PAUSE).await;
+                outcome = self.ask(self.leader_of(matched.group_id).unwrap_or(matched.node), claim.clone()).await;
+            }
+            if matches!(outcome, Outcome::Unspecified | Outcome::Retry) {
+                outcome = Outcome::Retry;
+            }
+        }
+        if let Some(timer) = timer {
+            timer.returned(outcome);
+        }
+        if outcome == Outcome::NoPermit {
+            outcome = Outcome::Retry;
+        }
+        let (matches, undecided) = {
+            let mut brokers = self.inner.brokers.lock();
+            (brokers.settle(matched, outcome, Instant::now()), brokers.take_undecided())
+        };
+        for undecided in undecided {
+            self.claim_later(undecided);
+        }
+        self.claim_all(matches);
+    }
+
+    /// Returns the leader of a shard, if this node has a replica that knows it.
+    fn leader_of(&self, group_id: u64) -> Option<u64> {
+        self.inner.shards.group(group_id).and_then(|group| group.leadership().borrow().leader)
+    }
+
+    /// Submits a claim to a shard on this node and returns the outcome.
+    pub async fn decide(&self, claim: Claim) -> Outcome {
+        // Register the start before the quorum check, so that either a stopping node waits for this claim, or the
+        // check sees that the node is stopping.
+        let _deciding = self.begin_start();
+        if let Some(outcome) = self.decide_nexus_claim(&claim) {
+            return outcome;
+        }
+        if self.is_losing_quorum(claim.group_id) {
+            return Outcome::Retry;
+        }
+        let timer = metrics::ClaimTimer::start(&claim);
+        let Some(outcome) = self.inner.shards.submit_claim(claim) else { return Outcome::Retry };
+        let outcome = outcome.await.unwrap_or(Outcome::Retry);
+        if let Some(timer) = timer {
+            timer.served();
+        }
+        outcome
+    }
+
+    /// Marks a task as being started or prepared for delivery. A stopping node waits until the result is dropped.
+    pub fn begin_start(&self) -> Operation {
+        self.inner.starts.begin()
+    }
+
+    /// Sends a claim to a shard's leader. Returns `Unspecified` if it is unknown whether the task was started.
+    async fn ask(&self, node: u64, claim: Claim) -> Outcome {
+        if node == self.inner.me {
+            return self.decide(claim).await;
+        }
+        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Claim(claim)) };
+        match self.inner.peers.call(node, request, CLAIM_TIMEOUT).await.map(|response| response.kind) {
+            Ok(Some(response::Kind::Claimed(result))) => result.outcome(),
+            Err(error) if error.outcome_unknown() => Outcome::Unspecified,
+            _ => Outcome::Retry,
+        }
+    }
+
+    fn report(&self, node: u64, group_id: u64, queue: &QueueKey, task: OfferedTask, outcome: Outcome) {
+        let result = ClaimResult {
+            queue: Some(queue.clone()),
+            task: Some(task),
+            group_id,
+            outcome: outcome.into(),
+            ..ClaimResult::default()
+        };
+        self.send_notice(node, notice::Kind::ClaimResult(result));
+    }
+}
+
+fn notice(kind: notice::Kind) -> Notice {
+    Notice { kind: Some(kind) }
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::entity::Poll;
+    use bristlecone_storage::runtime::SystemClock;
+    use bristlecone_transport::{Identity, Policy, TcpNetwork};
+
+    use super::*;
+
+    #[derive(Debug)]
+    struct Alone;
+
+    impl Policy for Alone {
+        fn identity(&self) -> Identity {
+            Identity { cluster_id: "c".into(), node_id: 1, incarnation: 1, boot: 1 }
+        }
+
+        fn is_removed(&self, _: u64) -> bool {
+            false
+        }
+
+        fn expected_here(&self, _: u64, _: &str) {}
+    }
+
+    pub(super) fn queues() -> (Queues, QueueKey) {
+        let tasks = Tasks::single_threaded();
+        let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
+        let key = QueueKey { namespace_id: "n".into(), name: "q".into(), kind: 1 };
+        (
+            Queues::new(
+                1,
+                peers,
+                Arc::new(local_shards::NoShards),
+                tasks,
+                Arc::new(SystemClock),
+                CacheShare::default(),
+            ),
+            key,
+        )
+    }
+
+    #[tokio::test]
+    async fn a_registration_that_arrives_after_its_workers_shutdown_does_not_list_the_worker() {
+        let (queues, key) = queues();
+        queues.worker_gone(&key, "gone");
+        queues.forget_poller(&key, "gone");
+        for (poll_id, name) in [(1, "gone"), (2, "alive")] {
+            let poll = Poll {
+                node_id: 2,
+                poll_id,
+                identity: name.into(),
+                worker_instance_key: name.into(),
+                ..Poll::default()
+            };
+            let register = PollRegister { queue: Some(key.clone()), poll: Some(poll), left_ms: 60_000 };
+            queues.notice(2, notice::Kind::PollRegister(register));
+        }
+        let request = DescribeQueue { queue: Some(key), ..DescribeQueue::default() };
+        let listed: Vec<String> = queues.describe(request).pollers.into_iter().map(|poller| poller.identity).collect();
+        assert_eq!(listed, ["alive"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_delivery_without_a_task_ends_its_poll() {
+        let (queues, key) = queues();
+        let begun = Instant::now();
+        let parked = queues.park(key, Poll::default(), begun + REFRESH_INTERVAL);
+        let withdrawal = Deliver { poll_id: queues.polls().ids()[0], ..Deliver::default() };
+        queues.notice(2, notice::Kind::Deliver(Box::new(withdrawal)));
+        assert!(matches!(parked.wait().await, Ok(None)));
+        assert_eq!(begun.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_poll_that_arrives_after_the_withdrawal_is_not_registered_and_ends_after_a_pause() {
+        let (queues, key) = queues();
+        queues.withdraw().await;
+        let began = Instant::now();
+        let poll = Poll { identity: "late".into(), ..Poll::default() };
+        let parked = queues.park(key.clone(), poll, began + REFRESH_INTERVAL);
+        let request = DescribeQueue { queue: Some(key.clone()), ..DescribeQueue::default() };
+        assert!(queues.describe(request).pollers.is_empty());
+        assert!(parked.wait().await.expect("not an error").is_none());
+        assert!((Duration::from_millis(100)..Duration::from_secs(1)).contains(&began.elapsed()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_check_undoes_only_the_deliveries_that_certainly_reached_no_poll() {
+        let (queues, key) = queues();
+        let mut undos = queues.undos();
+        let [served, waiting] =
+            [(); 2].map(|()| queues.park(key.clone(), Poll::default(), Instant::now() + REFRESH_INTERVAL));
+        let ids = queues.polls().ids();
+        let sent =
+            |poll_id| Deliver { poll_id, query_id: poll_id, undo: Some(Default::default()), ..Deliver::default() };
+        let task = Some(deliver::Task::Workflow(Box::default()));
+        queues.notice(2, notice::Kind::Deliver(Box::new(Deliver { task, ..sent(ids[0]) })));
+        let of_earlier_process = ids[0] - 1;
+        queues.serve_delivery_check(2, [of_earlier_process, ids[0], ids[1]].map(sent).into());
+        assert_eq!(undos.try_recv().expect("an undo").undelivered.query_id, ids[1]);
+        assert!(undos.is_empty() && !waiting.waits());
+        assert!(matches!(served.wait().await, Ok(Some(_))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_poll_that_the_broker_rejects_fails() {
+        let (queues, key) = queues();
+        let parked = queues.park(key.clone(), Poll::default(), Instant::now() + REFRESH_INTERVAL);
+        queues.notice(2, notice::Kind::PollRejected(PollCancel { queue: Some(key), poll_ids: queues.polls().ids() }));
+        assert!(parked.wait().await.is_err());
+    }
+}

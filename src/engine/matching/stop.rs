@@ -1,0 +1,219 @@
+//! Task queues during a graceful stop, on the stopping node and on its peers.
+//!
+//! # Contract
+//! When [`Queues::withdraw`] returns, every task that was started for a poll on this node has arrived here, and no
+//! other will be started. A match involves two nodes, the broker and the shard's leader, so `withdraw` sends two
+//! requests to all live members:
+//!
+//! 1. `withdraw_polls`: each member, as a broker, drops this node's polls and waits for the claims in flight.
+//! 2. `flush_deliveries`: each member, as a shard leader, finishes its deliveries and confirms that they have arrived.
+//!
+//! A shard starts no tasks while a stop is about to leave it without a quorum. The log entry for such a start might
+//! commit only after the stopped node restarts, long after the poll has ended. For the same reason, a stopping node
+//! waits until other members have finished undoing task starts.
+
+use std::time::Duration;
+
+use bristlecone_base::in_flight::wait_until;
+use bristlecone_base::node_health::quorum::{Redundancy, is_far_behind};
+use bristlecone_proto::node::{Done, StopPhase, request};
+use bristlecone_proto::raft::GroupStatus;
+use bristlecone_storage::planted;
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use super::{CLAIM_TIMEOUT, Queues};
+
+/// How long a poll waits if it arrives after the withdrawal. SDKs poll again immediately after an empty response, so
+/// responding without a delay would make them spin until they see the GOAWAY.
+const LATE_POLL_TIME: Duration = Duration::from_millis(200);
+/// How long a stopping member still counts as departing after it was last seen. During this time, a leader may append
+/// entries that cannot commit without that member.
+const DEPARTURE_TIME: Duration = Duration::from_secs(3);
+
+/// The cluster members, as far as they matter to task queues.
+#[derive(Debug)]
+pub(super) struct Members {
+    /// The members that respond, in ascending order. Always includes this node.
+    pub live: Vec<u64>,
+    /// The live members that have not withdrawn.
+    pub brokers: Vec<u64>,
+    /// The last time that a live member was seen in the withdrawn state, or `None` if that was not recent.
+    departure: Option<Instant>,
+}
+
+impl Members {
+    pub fn alone(me: u64) -> Self {
+        Self { live: vec![me], brokers: vec![me], departure: None }
+    }
+}
+
+impl Queues {
+    /// Withdraws this node's polls from all brokers, and moves the queues that it brokers to other members. The polls
+    /// keep waiting for deliveries until [`Queues::end_all_polls`]. The caller bounds the wait.
+    pub async fn withdraw(&self) {
+        *self.inner.withdrawn.write() = true;
+        self.inner.brokers.lock().close();
+        self.choose_brokers();
+        let own_claims = wait_until(|| !self.inner.brokers.lock().has_claims(|_| true));
+        tokio::join!(own_claims, self.call_peers(request::Kind::WithdrawPolls(Done {})), self.inner.starts.barrier());
+        tokio::join!(self.call_peers(request::Kind::FlushDeliveries(Done {})), self.inner.starts.barrier());
+    }
+
+    /// Ends every waiting poll with an empty response. Brokers are not notified, so the node must have withdrawn.
+    pub fn end_all_polls(&self) {
+        self.inner.polls.end(|_, _| true);
+    }
+
+    /// Waits until the tasks that this node started have arrived at their polls' nodes, and its pending undos have
+    /// completed. The caller bounds the wait.
+    pub async fn flush(&self) {
+        self.inner.starts.barrier().await;
+        // This request is queued behind this node's deliveries. If the withdrawal was too slow to complete, it also
+        // flushes the deliveries that other members still have in flight.
+        self.call_peers(request::Kind::FlushDeliveries(Done {})).await;
+        self.inner.undos.barrier().await;
+    }
+
+    /// Serves `withdraw_polls` for a stopping node.
+    pub async fn serve_withdrawal(&self, node: u64) {
+        // The node's own announcement may have been lost.
+        self.note_stop_phase(node, self.inner.peers.stop_phase(node).max(StopPhase::Withdrawing));
+        self.inner.brokers.lock().withdraw(node);
+        wait_until(|| !self.inner.brokers.lock().has_claims(|of| of == node)).await;
+        self.inner.starts.barrier().await;
+    }
+
+    /// Serves `flush_deliveries` for a stopping node.
+    pub async fn serve_flush(&self, node: u64, deadline: Instant) {
+        self.inner.starts.barrier().await;
+        // Deliveries travel on this node's outbound connections, but the response to this request does not. Send a ping
+        // on those connections to confirm that the deliveries have arrived.
+        let to_caller = self.inner.peers.ask(node, request::Kind::Ping(Done {}), deadline);
+        let (pinged, ()) = tokio::join!(to_caller, self.call_peers(request::Kind::Ping(Done {})));
+        if pinged.is_ok() && !planted!(DeliveriesNotChecked) {
+            self.inner.delivered.lock().remove(&node);
+        }
+        // Wait for pending undos, because they may need the stopping node's vote to commit. If the deliveries above
+        // cause further undos, the stopping node's next flush waits for those.
+        self.inner.undos.barrier().await;
+    }
+
+    /// Records the stop phase that another node announced. Its queues move as soon as it withdraws.
+    pub fn note_stop_phase(&self, node: u64, phase: StopPhase) {
+        if self.inner.peers.set_stop_phase(node, phase) {
+            self.choose_brokers();
+        }
+    }
+
+    /// Returns whether a member is about to exit or has just exited.
+    pub fn is_member_departing(&self) -> bool {
+        self.inner.members.read().departure.is_some()
+    }
+
+    /// Recomputes which members broker queues. If that changes, polls and offers go to their new brokers.
+    pub(super) fn choose_brokers(&self) {
+        let withdrawn = *self.inner.withdrawn.read();
+        let stays = |node: &u64| match *node == self.inner.me {
+            true => !withdrawn,
+            false => self.inner.peers.stop_phase(*node) < StopPhase::Withdrawing,
+        };
+        let changed = {
+            let mut members = self.inner.members.write();
+            let brokers: Vec<u64> = members.live.iter().copied().filter(stays).collect();
+            members.departure = match brokers.len() < members.live.len() {
+                true => Some(Instant::now()),
+                false => members.departure.filter(|seen| seen.elapsed() < DEPARTURE_TIME),
+            };
+            let changed = members.brokers != brokers;
+            members.brokers = brokers;
+            changed
+        };
+        if changed {
+            self.inner.brokers.lock().note_reassignment(Instant::now());
+            self.inner.limiter_work.notify_one();
+            self.register_all();
+            self.reoffer();
+        }
+    }
+
+    /// Returns whether a graceful stop is about to leave a shard without a quorum.
+    pub(super) fn is_losing_quorum(&self, group_id: u64) -> bool {
+        if !self.is_member_departing() {
+            return false;
+        }
+        let status = self.inner.shards.group(group_id).map(|group| group.status()).unwrap_or_default();
+        !has_quorum_among(&status, self.inner.me, &self.inner.members.read().brokers)
+    }
+
+    /// Returns the deadline for a new poll, which is shortened once this node has withdrawn.
+    pub(super) fn limit_wait(&self, until: Instant) -> Instant {
+        if *self.inner.withdrawn.read() { until.min(Instant::now() + LATE_POLL_TIME) } else { until }
+    }
+
+    async fn call_peers(&self, kind: request::Kind) {
+        let deadline = Instant::now() + CLAIM_TIMEOUT * 2;
+        let live = self.inner.members.read().live.clone();
+        let others = live.into_iter().filter(|node| *node != self.inner.me).map(|node| {
+            let response = self.inner.peers.ask(node, kind.clone(), deadline);
+            async move {
+                // A crashed or hung member delays the stop only until it is detected as silent.
+                tokio::select! {
+                    biased;
+                    _ = response => {}
+                    () = wait_until(|| self.inner.peers.is_silent(node)) => {}
+                }
+            }
+        });
+        join_all(others).await;
+    }
+}
+
+/// Returns whether a group can commit promptly with only the `staying` nodes. `status` is that of its `leader`. A
+/// replica that is far behind acknowledges no new entry until it has caught up.
+fn has_quorum_among(status: &GroupStatus, leader: u64, staying: &[u64]) -> bool {
+    let follows = |voter| status.matched.get(&voter).is_some_and(|held| !is_far_behind(status, *held));
+    Redundancy::of_group(status, |voter| staying.contains(&voter) && (voter == leader || follows(voter))).has_quorum()
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::raft::membership::Config;
+
+    use super::*;
+
+    /// Returns the status of leader 1, whose followers 2 and 3 have all of its entries.
+    fn in_sync() -> GroupStatus {
+        GroupStatus {
+            voters: vec![1, 2, 3],
+            last_index: 5_000,
+            matched: [(2, 5_000), (3, 5_000)].into(),
+            ..GroupStatus::default()
+        }
+    }
+
+    #[test]
+    fn a_replica_that_is_far_behind_does_not_count_towards_the_quorum() {
+        for (purged_index, held, counts) in
+            [(4_990, 4_990, true), (4_990, 4_989, false), (0, 4_000, true), (0, 3_999, false)]
+        {
+            let status = GroupStatus { purged_index, matched: [(2, 5_000), (3, held)].into(), ..in_sync() };
+            assert_eq!(has_quorum_among(&status, 1, &[1, 3]), counts, "purged to {purged_index}, holds {held}");
+            assert!(has_quorum_among(&status, 1, &[1, 2]));
+        }
+        assert!(!has_quorum_among(&in_sync(), 1, &[1]));
+    }
+
+    #[test]
+    fn a_quarantined_replica_does_not_count_towards_the_quorum() {
+        assert!(!has_quorum_among(&GroupStatus { suspended: vec![3], ..in_sync() }, 1, &[1, 3]));
+    }
+
+    #[test]
+    fn a_membership_change_needs_a_quorum_of_both_configurations() {
+        let joint_configs = [vec![1, 2], vec![1, 2, 3]].map(|voters| Config { voters }).into();
+        let status = GroupStatus { joint_configs, ..in_sync() };
+        assert!(has_quorum_among(&status, 1, &[1, 2]));
+        assert!(!has_quorum_among(&status, 1, &[1, 3]));
+    }
+}

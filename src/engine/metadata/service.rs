@@ -1,0 +1,452 @@
+//! Routes metadata changes to the meta group's leader, which decides them sequentially.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::Context;
+use bristlecone_base::node_health::quorum::LostQuorums;
+use bristlecone_machine::reply;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::node::{Done, MetaCall, MetaReply, meta_call, request, response};
+use bristlecone_raft::{Decision, Epoch, Group, GroupId, Observer, ProposeError};
+use bristlecone_storage::runtime::Clock;
+use bristlecone_storage::state::{Batch, BatchBuilder, StateStore};
+use bristlecone_transport::{PeerError, Peers};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout_at};
+
+use super::decide::decide;
+use super::deletions::Deletions;
+use super::view::MetaView;
+
+/// The meta group's id in every cluster.
+pub const META_GROUP: GroupId = 1;
+/// Maximum number of changes that can wait in the leader's mailbox.
+const WAITING_MAX: usize = 1_024;
+/// How long a change waits for the other members to apply it.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a read barrier. It is longer than an election.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const UNREADABLE: &str = "failed to read the metadata, which is corrupt or was written by a newer version";
+
+/// Observes a node's Raft groups: keeps the metadata view current, and forwards fatal errors.
+#[derive(Debug)]
+pub struct MetaObserver {
+    store: Arc<dyn StateStore>,
+    view: watch::Sender<Arc<MetaView>>,
+    /// Set once an entry was not understood. No later view is published, because it would skip that entry.
+    has_failed: AtomicBool,
+    fatal: mpsc::UnboundedSender<String>,
+}
+
+impl MetaObserver {
+    /// Loads the view from `store`. If the process must stop, the reason is sent to `fatal`.
+    ///
+    /// # Errors
+    /// Fails if the metadata rows cannot be read or decoded.
+    pub fn new(store: Arc<dyn StateStore>, fatal: mpsc::UnboundedSender<String>) -> anyhow::Result<Self> {
+        let view = MetaView::load(&*store, 0).context(UNREADABLE)?;
+        Ok(Self { store, view: watch::Sender::new(Arc::new(view)), has_failed: AtomicBool::new(false), fatal })
+    }
+
+    /// Returns a receiver of the current view and its updates.
+    pub fn watch(&self) -> watch::Receiver<Arc<MetaView>> {
+        self.view.subscribe()
+    }
+
+    fn publish(&self, view: anyhow::Result<MetaView>) {
+        match view {
+            Ok(_) if self.has_failed.load(Ordering::Relaxed) => {}
+            Ok(view) => drop(self.view.send_replace(Arc::new(view))),
+            Err(error) => {
+                self.has_failed.store(true, Ordering::Relaxed);
+                self.fatal(Some(META_GROUP), &format!("{UNREADABLE}: {error:#}"));
+            }
+        }
+    }
+}
+
+impl Observer for MetaObserver {
+    fn applied(&self, group: GroupId, index: u64, mutations: &Batch) {
+        if group == META_GROUP {
+            let view = self.view.borrow().clone();
+            self.publish(view.after(index, mutations));
+        }
+    }
+
+    fn installed(&self, group: GroupId, index: u64) {
+        if group == META_GROUP {
+            self.publish(MetaView::load(&*self.store, index));
+        }
+    }
+
+    fn fatal(&self, group: Option<GroupId>, reason: &str) {
+        tracing::error!(?group, reason, "fatal error; the node must stop");
+        // The receiver is gone if the node is already stopping.
+        drop(self.fatal.send(reason.to_string()));
+    }
+}
+
+/// The metadata service of a node. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Meta {
+    me: u64,
+    view: watch::Receiver<Arc<MetaView>>,
+    group: Group,
+    peers: Peers,
+    mailbox: mpsc::Sender<Change>,
+    barriers: Arc<Barriers>,
+    lost_quorums: LostQuorums,
+    deletions: Deletions,
+}
+
+/// Lets concurrent callers share read barriers, so that a node has at most one in flight.
+#[derive(Debug, Default)]
+struct Barriers {
+    started: AtomicU64,
+    /// The number of the last barrier that succeeded. Locked while a barrier is in flight.
+    passed: Mutex<u64>,
+}
+
+#[derive(Debug)]
+struct Change {
+    call: meta_call::Kind,
+    respond: oneshot::Sender<Result<MetaReply, ChangeError>>,
+}
+
+/// Why a change did not return a reply.
+#[derive(Debug)]
+enum ChangeError {
+    NotLeader,
+    Unknown,
+    Rejected(Rejection),
+}
+
+/// Decides changes while this node leads the meta group.
+#[derive(Debug)]
+pub struct MetaActor {
+    group: Group,
+    view: watch::Receiver<Arc<MetaView>>,
+    clock: Arc<dyn Clock>,
+    mailbox: mpsc::Receiver<Change>,
+    deletions: Deletions,
+}
+
+impl Meta {
+    /// Creates the service for node `me`, and the actor that the caller must run.
+    pub fn new(
+        me: u64,
+        group: Group,
+        view: watch::Receiver<Arc<MetaView>>,
+        peers: Peers,
+        clock: Arc<dyn Clock>,
+    ) -> (Self, MetaActor) {
+        let (sender, mailbox) = mpsc::channel(WAITING_MAX);
+        let deletions = Deletions::new(view.clone());
+        let actor =
+            MetaActor { group: group.clone(), view: view.clone(), clock, mailbox, deletions: deletions.clone() };
+        let (barriers, lost_quorums) = (Arc::default(), LostQuorums::default());
+        (Self { me, view, group, peers, mailbox: sender, barriers, lost_quorums, deletions }, actor)
+    }
+
+    /// Returns this node's current view, which may be stale; see [`Meta::catch_up`].
+    pub fn view(&self) -> Arc<MetaView> {
+        self.view.borrow().clone()
+    }
+
+    /// Returns a receiver of the current view and its updates.
+    pub fn watch(&self) -> watch::Receiver<Arc<MetaView>> {
+        self.view.clone()
+    }
+
+    /// Returns the handle with which a call can wait for the deletion of a namespace.
+    pub fn deletions(&self) -> &Deletions {
+        &self.deletions
+    }
+
+    /// Returns the groups, shards included, that have lost their quorum.
+    pub fn lost_quorums(&self) -> &LostQuorums {
+        &self.lost_quorums
+    }
+
+    /// Returns this node's replica of the meta group.
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
+    /// Commits a change, then waits up to two seconds for this node and all live members to apply it.
+    ///
+    /// # Errors
+    /// Returns the leader's rejection, or `UNAVAILABLE` if the quorum is lost, no leader was found in time, or the
+    /// outcome is unknown.
+    pub async fn call(&self, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Rejection> {
+        let reply = self.unless_quorum_lost(self.call_leader(call, deadline)).await??;
+        self.await_propagation(reply.index, deadline).await;
+        Ok(reply)
+    }
+
+    /// Read barrier: waits until [`Meta::view`] shows every change that was acknowledged, on any node, before this
+    /// call. Takes at most two seconds.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE`: the meta group has no reachable leader, or this node's replica is too far behind.
+    pub async fn catch_up(&self) -> Result<(), Rejection> {
+        let deadline = Instant::now() + BARRIER_TIMEOUT;
+        // A barrier that is already in flight may have started before the change that the caller needs to see. So only
+        // a barrier that starts after this point counts.
+        let too_old = self.barriers.started.load(Ordering::Acquire);
+        let barrier = async {
+            let _span = bristlecone_base::traces::child("metadata read barrier");
+            let mut passed = self.barriers.passed.lock().await;
+            while *passed <= too_old {
+                let number = self.barriers.started.fetch_add(1, Ordering::AcqRel) + 1;
+                match self.call_leader(meta_call::Kind::ReadBarrier(Done {}), deadline).await {
+                    Ok(reply) if self.await_index(reply.index, BARRIER_TIMEOUT).await => *passed = number,
+                    _ => tokio::time::sleep(RETRY_PAUSE).await,
+                }
+            }
+        };
+        // Box the barrier. It rarely runs, but would otherwise enlarge the future of every request.
+        let passed = timeout_at(deadline, Box::pin(self.unless_quorum_lost(barrier))).await.unwrap_or_else(|_| {
+            Err(unavailable("this node cannot confirm that its copy of the cluster's metadata is current; retry"))
+        });
+        passed.inspect_err(|_| metrics::counter!("metadata_barrier_failures").increment(1))
+    }
+
+    /// Runs `work`, but abandons it as soon as the meta group has lost its quorum.
+    async fn unless_quorum_lost<T>(&self, work: impl Future<Output = T>) -> Result<T, Rejection> {
+        let rejection = tokio::select! {
+            biased;
+            rejection = self.lost_quorums.wait(META_GROUP) => rejection,
+            outcome = work => return Ok(outcome),
+        };
+        // Background tasks retry at once, and must not spin.
+        tokio::time::sleep(RETRY_PAUSE).await;
+        Err(rejection)
+    }
+
+    async fn call_leader(&self, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, Rejection> {
+        loop {
+            let leader = self.group.leadership().borrow().leader;
+            let reply = match leader {
+                Some(node) if node == self.me => {
+                    // Apply the deadline here too. A leader without a quorum can take a long time to step down, and it
+                    // decides nothing in the meantime.
+                    let decided = timeout_at(deadline, self.call_local(call.clone())).await;
+                    decided.unwrap_or(Err(ChangeError::Unknown))
+                }
+                Some(node) => self.call_remote(node, call.clone(), deadline).await,
+                None => Err(ChangeError::NotLeader),
+            };
+            match reply {
+                Ok(reply) => return Ok(reply),
+                Err(ChangeError::Rejected(rejection)) => return Err(rejection),
+                Err(ChangeError::Unknown) => {
+                    return Err(unavailable("the outcome of the cluster metadata change is unknown"));
+                }
+                Err(ChangeError::NotLeader) if Instant::now() + RETRY_PAUSE < deadline => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                Err(ChangeError::NotLeader) => return Err(unavailable("the cluster's metadata has no leader")),
+            }
+        }
+    }
+
+    /// Decides a change that another node forwarded, and returns the response for that node.
+    pub async fn serve(&self, call: meta_call::Kind) -> response::Kind {
+        match self.call_local(call).await {
+            Ok(reply) => response::Kind::Meta(reply),
+            Err(ChangeError::Rejected(rejection)) => {
+                response::Kind::Meta(MetaReply { rejected: Some(rejection), ..MetaReply::default() })
+            }
+            Err(ChangeError::NotLeader) => response::Kind::NotLeader(bristlecone_proto::node::NotLeader {
+                node_id: self.group.leadership().borrow().leader.unwrap_or(0),
+            }),
+            Err(ChangeError::Unknown) => response::Kind::Failed(unavailable("the outcome is unknown")),
+        }
+    }
+
+    /// Waits up to `wait` for this node to apply the meta group's entry `index`. Returns whether it did.
+    pub async fn await_index(&self, index: u64, wait: Duration) -> bool {
+        self.group.wait_applied(index, wait).await.is_ok()
+    }
+
+    async fn call_local(&self, call: meta_call::Kind) -> Result<MetaReply, ChangeError> {
+        let (respond, reply) = oneshot::channel();
+        self.mailbox.try_send(Change { call, respond }).map_err(|_| ChangeError::NotLeader)?;
+        reply.await.unwrap_or(Err(ChangeError::Unknown))
+    }
+
+    async fn call_remote(&self, node: u64, call: meta_call::Kind, deadline: Instant) -> Result<MetaReply, ChangeError> {
+        match self.peers.ask(node, request::Kind::Meta(MetaCall { kind: Some(call) }), deadline).await {
+            Ok(Some(response::Kind::Meta(MetaReply { rejected: Some(rejection), .. }))) => {
+                Err(ChangeError::Rejected(rejection))
+            }
+            Ok(Some(response::Kind::Meta(reply))) => Ok(reply),
+            Ok(Some(response::Kind::NotLeader(_))) => Err(ChangeError::NotLeader),
+            Ok(_) => Err(ChangeError::Unknown),
+            Err(error) if PeerError::outcome_unknown(&error) => Err(ChangeError::Unknown),
+            Err(_) => Err(ChangeError::NotLeader),
+        }
+    }
+
+    /// Waits until the live members have applied entry `index`, for at most [`PROPAGATION_TIMEOUT`].
+    async fn await_propagation(&self, index: u64, deadline: Instant) {
+        let wait = PROPAGATION_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+        let until = Instant::now() + wait;
+        let members: Vec<u64> = self.view().present_members().map(|m| m.node_id).filter(|n| *n != self.me).collect();
+        let others = members.into_iter().map(|node| self.await_remote_index(node, index, until));
+        futures::future::join(self.await_index(index, wait), futures::future::join_all(others)).await;
+    }
+
+    /// Waits until a member has applied entry `index` or has gone silent. Failed calls are retried, because messages
+    /// from a node that just started can arrive before it accepts calls.
+    async fn await_remote_index(&self, node: u64, index: u64, until: Instant) {
+        loop {
+            let Err(error) = self.peers.ask(node, request::Kind::AwaitMetaIndex(index), until).await else { return };
+            if !self.peers.heard_lately(node) || Instant::now() + RETRY_PAUSE > until {
+                tracing::debug!(peer = node, %error, "failed to confirm that a member applied a metadata change");
+                return;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+impl MetaActor {
+    /// Decides changes and signals namespace deletions. Runs until the group stops.
+    pub async fn run(self) {
+        let deletions = self.deletions.clone();
+        tokio::select! {
+            biased;
+            () = deletions.announce() => {}
+            () = self.decide_changes() => {}
+        }
+    }
+
+    async fn decide_changes(mut self) {
+        let mut leadership = self.group.leadership();
+        loop {
+            let leads = leadership.borrow_and_update().is_local;
+            if leads && let Ok(epoch) = self.group.begin().await {
+                self.lead(epoch).await;
+            }
+            // Reject changes while this node is not the leader.
+            tokio::select! {
+                changed = leadership.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                }
+                change = self.mailbox.recv() => match change {
+                    Some(change) => drop(change.respond.send(Err(ChangeError::NotLeader))),
+                    None => return,
+                },
+                // If the epoch ended but this node still leads, begin a new one.
+                () = tokio::time::sleep(RETRY_PAUSE), if leads => {}
+            }
+        }
+    }
+
+    /// Decides changes sequentially until a proposal fails or leadership is lost.
+    async fn lead(&mut self, epoch: Epoch) {
+        let mut leadership = self.group.leadership();
+        let mut number = 0;
+        let mut time = epoch.time;
+        let mut index = epoch.index;
+        loop {
+            let change = tokio::select! {
+                change = self.mailbox.recv() => change,
+                changed = leadership.changed() => {
+                    if changed.is_err() || !leadership.borrow().is_local {
+                        return;
+                    }
+                    continue;
+                }
+            };
+            let Some(Change { call, respond }) = change else { return };
+            // A caller that has timed out does not expect its change to be applied later.
+            if respond.is_closed() {
+                continue;
+            }
+            // The view must include the previous change before the next one is decided.
+            let mut view = self.view.clone();
+            if number > 0 && view.wait_for(|view| view.index >= index).await.is_err() {
+                return;
+            }
+            let view = view.borrow().clone();
+            time = time.max(self.clock.wall());
+            let (rows, mut reply) =
+                match decide(&view, call, time).and_then(|decided| self.check_storage_limits(decided)) {
+                    Ok(decided) => decided,
+                    Err(rejection) => {
+                        // Confirm leadership first, because a deposed leader could reject based on a stale view.
+                        let confirmed = self.group.confirm(&epoch).await.is_ok();
+                        let error = if confirmed { ChangeError::Rejected(rejection) } else { ChangeError::NotLeader };
+                        drop(respond.send(Err(error)));
+                        continue;
+                    }
+                };
+            if rows.is_empty() {
+                // A no-op also depends on the view, so confirm leadership here too.
+                let confirmed = self.group.confirm(&epoch).await.is_ok();
+                // A node that has applied this index has every change that was committed before this reply.
+                reply.index = self.group.applied();
+                drop(respond.send(if confirmed { Ok(reply) } else { Err(ChangeError::NotLeader) }));
+                continue;
+            }
+            number += 1;
+            // The entry that raises the level already carries the new one.
+            let feature_level = reply.cluster.as_ref().unwrap_or(&view.cluster).feature_level;
+            match self.propose(&epoch, number, time, feature_level, rows).await {
+                Ok(at) => {
+                    index = at;
+                    reply.index = at;
+                    drop(respond.send(Ok(reply)));
+                }
+                Err(ProposeError::NotLeader { .. }) => {
+                    drop(respond.send(Err(ChangeError::NotLeader)));
+                    return;
+                }
+                Err(ProposeError::TooLarge { .. } | ProposeError::Rejected | ProposeError::Unknown) => {
+                    drop(respond.send(Err(ChangeError::Unknown)));
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Rejects a change that exceeds a storage limit, because proposing it would end the epoch.
+    fn check_storage_limits(
+        &self,
+        (rows, reply): (BatchBuilder, MetaReply),
+    ) -> Result<(BatchBuilder, MetaReply), Rejection> {
+        let (bytes, max) = (rows.bytes_len(), self.group.mutation_bytes_max());
+        let problem = match rows.malformed() {
+            Some(malformed) => malformed.to_string(),
+            None if bytes > max => format!("{bytes} bytes: the limit is {max}"),
+            None => return Ok((rows, reply)),
+        };
+        Err(reply::invalid_argument(format!("The change exceeds a storage limit ({problem}).")))
+    }
+
+    async fn propose(
+        &self,
+        epoch: &Epoch,
+        number: u64,
+        time: i64,
+        feature_level: u32,
+        rows: BatchBuilder,
+    ) -> Result<u64, ProposeError> {
+        let mutations = rows.finish().map_err(|_| ProposeError::Rejected)?;
+        let decision = Decision { number, time, meta_index: 0, feature_level, mutations };
+        self.group.propose(epoch, decision).await.map(|applied| applied.index)
+    }
+}
+
+fn unavailable(message: &str) -> Rejection {
+    reply::plain(reply::code::UNAVAILABLE, message)
+}

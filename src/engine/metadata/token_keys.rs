@@ -1,0 +1,65 @@
+//! Decides the rotation of the key that signs tokens.
+//!
+//! # Contract
+//! A rotation has two steps, because every node must accept the new key before any signs with it. The old key is
+//! accepted until it expires, so running activities can still report.
+
+use bristlecone_base::token::Tokens;
+use bristlecone_machine::reply::{self, code};
+use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
+use bristlecone_proto::Feature;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::node::ChangeTokenKey;
+use bristlecone_proto::record::{Cluster, OtherTokenKey};
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::BatchBuilder;
+use bristlecone_storage::state::keys::{Key, META_SLOT};
+
+use super::view::MetaView;
+
+/// The most old keys. An invalid token is checked against each.
+const OLD_KEYS_MAX: usize = 16;
+
+/// Gives `tokens` the keys of `cluster` that are valid at `now`.
+pub fn apply(tokens: &Tokens, cluster: &Cluster, now: UnixNanos) {
+    let others =
+        cluster.other_token_keys.iter().filter(|other| other.expires.as_ref().is_none_or(|at| nanos(at) > now));
+    tokens.set_keys(&cluster.token_key, others.map(|other| &other.key[..]));
+}
+
+/// Takes one step of a rotation. Idempotent.
+pub(super) fn change(
+    view: &MetaView,
+    rows: &mut BatchBuilder,
+    ChangeTokenKey { key, keep }: ChangeTokenKey,
+    now: UnixNanos,
+) -> Result<(), Rejection> {
+    view.require(Feature::LeastPrivilege, "rotating the token key")?;
+    let mut cluster = view.cluster.clone();
+    let known = cluster.other_token_keys.iter().find(|other| other.key == key).map(|other| other.expires);
+    if key == cluster.token_key || known.flatten().is_some() {
+        return Ok(());
+    }
+    // This also drops the key of an unfinished rotation, which may have been in a backup since.
+    let others = &mut cluster.other_token_keys;
+    others.retain(|other| other.expires.as_ref().is_some_and(|at| nanos(at) > now));
+    match keep {
+        None => others.push(OtherTokenKey { key, expires: None }),
+        Some(_) if known.is_none() => return Err(reply::plain(code::ABORTED, "another rotation has begun; retry")),
+        Some(keep) => {
+            let end = now.saturating_add(duration_nanos(Some(&keep)));
+            others.push(OtherTokenKey { key: std::mem::replace(&mut cluster.token_key, key), expires: None });
+            for other in others.iter_mut() {
+                other.expires = Some(timestamp(other.expires.as_ref().map_or(end, |at| nanos(at).min(end))));
+            }
+            others.retain(|_| end > now);
+            if others.len() > OLD_KEYS_MAX {
+                let text =
+                    format!("{OLD_KEYS_MAX} old keys are still valid; wait until one expires, or pass --keep 0s");
+                return Err(reply::failed_precondition(text));
+            }
+        }
+    }
+    rows.put_row(META_SLOT, &Key::Cluster, &cluster);
+    Ok(())
+}

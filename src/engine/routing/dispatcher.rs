@@ -1,0 +1,475 @@
+//! Hands tasks to workers. It holds each poll until a task arrives, attaches history to the task, and signs its token.
+
+mod commands;
+mod limits;
+mod nexus;
+mod queries;
+mod undo;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::config::DynamicConfig;
+use bristlecone_base::memory;
+use bristlecone_base::token::Tokens;
+use bristlecone_base::traces::{self, attribute};
+use bristlecone_machine::context::NamespaceLookup;
+use bristlecone_machine::reply;
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::{
+    ActivityStarted, CompleteWorkflowTask, EntityId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted,
+    WorkflowTaskToken,
+};
+use bristlecone_proto::node::{
+    DescribeQueue, EventPage, QueryDelivery, QueueDescription, QueueKey, TaskKind, VersionFilter, WorkflowDelivery,
+    deliver, request, response,
+};
+use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, WorkflowExecution};
+use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
+use bristlecone_proto::temporal::api::taskqueue::v1::{PollerScalingDecision, TaskQueue};
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest,
+    RespondWorkflowTaskCompletedResponse, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
+};
+use bristlecone_storage::runtime::{Entropy, Tasks};
+use bytes::Bytes;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::errors::{corrupt_history, overloaded, peer_failure, unavailable};
+use super::metrics::Request;
+use super::{HistoryClient, Result, Router, new_id};
+use crate::matching::{Delivered, QueueSeries, Queues};
+
+/// Maximum number of events that are read for the first history page of a workflow task.
+const PAGE_EVENTS: u32 = 256;
+/// Allowance for the tokens, names and buffer that a poll response adds to the delivered task.
+const RESPONSE_EXTRA_BYTES: usize = 16 << 10;
+
+/// Serves the calls that give tasks to workers. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct TaskDispatcher {
+    router: Router,
+    history: HistoryClient,
+    queues: Queues,
+    tokens: Arc<Tokens>,
+    dynamic: Arc<DynamicConfig>,
+    entropy: Arc<dyn Entropy>,
+    tasks: Tasks,
+}
+
+impl TaskDispatcher {
+    /// Creates a dispatcher that parks polls in `queues` and seals task tokens with `tokens`.
+    pub fn new(
+        router: Router,
+        history: HistoryClient,
+        queues: Queues,
+        tokens: Arc<Tokens>,
+        dynamic: Arc<DynamicConfig>,
+        entropy: Arc<dyn Entropy>,
+        tasks: Tasks,
+    ) -> Self {
+        Self { router, history, queues, tokens, dynamic, entropy, tasks }
+    }
+
+    /// Waits for a workflow or query task. Returns `None` if none arrives before the deadline. Dropping the future
+    /// cancels the poll.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if this node has too many polls or no memory for the task, or `DATA_LOSS` if the history of
+    /// a query task is corrupt.
+    pub async fn poll_workflow_task(
+        &self,
+        namespace: &record::Namespace,
+        poll: Poll,
+        deadline: Instant,
+    ) -> Result<Option<PollWorkflowTaskQueueResponse>> {
+        let Some(delivered) = self.poll(namespace, TaskKind::Workflow, poll, deadline).await? else { return Ok(None) };
+        let task = match delivered.task {
+            deliver::Task::Workflow(delivery) => match self.workflow_task(namespace, *delivery) {
+                // The workflow's history is corrupt, and the workflow is being quarantined. Return an empty response
+                // instead of the error, so that the worker polls again for the tasks of other workflows.
+                Err(rejection) if rejection.code == reply::code::DATA_LOSS => return Ok(None),
+                task => task?,
+            },
+            deliver::Task::Query(delivery) => self.query_task(namespace, delivery)?,
+            deliver::Task::Activity(_) | deliver::Task::Nexus(_) => return Ok(None),
+        };
+        Ok(Some(PollWorkflowTaskQueueResponse {
+            backlog_count_hint: delivered.backlog_count_hint,
+            poller_scaling_decision: scaling(delivered.poller_delta),
+            ..task
+        }))
+    }
+
+    /// Waits for an activity task. Returns `None` if none arrives before the deadline.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if this node has too many polls or no memory for the task.
+    pub async fn poll_activity_task(
+        &self,
+        namespace: &record::Namespace,
+        poll: Poll,
+        deadline: Instant,
+    ) -> Result<Option<PollActivityTaskQueueResponse>> {
+        let Some(delivered) = self.poll(namespace, TaskKind::Activity, poll, deadline).await? else { return Ok(None) };
+        match delivered.task {
+            deliver::Task::Activity(started) => Ok(Some(PollActivityTaskQueueResponse {
+                poller_scaling_decision: scaling(delivered.poller_delta),
+                ..self.activity_task(*started)
+            })),
+            deliver::Task::Workflow(_) | deliver::Task::Query(_) | deliver::Task::Nexus(_) => Ok(None),
+        }
+    }
+
+    /// Returns a task queue's pollers and backlog, as reported by its broker.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if the broker is unreachable, `RESOURCE_EXHAUSTED` if it is overloaded, or `DEADLINE_EXCEEDED`.
+    pub async fn describe_queue(
+        &self,
+        namespace_id: &str,
+        name: &str,
+        kind: TaskKind,
+        deadline: Instant,
+    ) -> Result<QueueDescription> {
+        let queue = QueueKey { namespace_id: namespace_id.to_string(), name: name.to_string(), kind: kind.into() };
+        self.ask_broker(queue, None, deadline).await
+    }
+
+    /// Returns the pollers of one deployment version on a task queue, and that version's share of the queue's
+    /// statistics. `version` is `name:build`, or empty for unversioned workers.
+    ///
+    /// # Errors
+    /// As for [`TaskDispatcher::describe_queue`].
+    pub async fn describe_queue_version(
+        &self,
+        queue: QueueKey,
+        version: &str,
+        deadline: Instant,
+    ) -> Result<QueueDescription> {
+        let route = self.router.meta().queue_route(&queue.namespace_id, queue.kind(), &queue.name);
+        let filter = VersionFilter { version: version.to_owned(), unpinned_percentage: route.percentage_of(version) };
+        self.ask_broker(queue, Some(filter), deadline).await
+    }
+
+    pub(super) async fn ask_broker(
+        &self,
+        queue: QueueKey,
+        version: Option<VersionFilter>,
+        deadline: Instant,
+    ) -> Result<QueueDescription> {
+        let broker = self.queues.broker_of(&queue);
+        let poller_history_ms = self.router.meta().namespace_by_id(&queue.namespace_id).map_or(0, |namespace| {
+            self.dynamic.for_namespace(&namespace.record.name).frontend.poller_history_ms.unsigned_abs()
+        });
+        let describe = DescribeQueue { queue: Some(queue), version, poller_history_ms };
+        if broker == self.router.node_id() {
+            return Ok(self.queues.describe(describe));
+        }
+        let describe = request::Kind::DescribeQueue(describe);
+        match self.router.peers().ask(broker, describe, deadline).await {
+            Ok(Some(response::Kind::Queue(description))) => Ok(description),
+            Ok(_) => Err(unavailable(&format!("node {broker}, the task queue's broker, did not describe it; retry"))),
+            Err(error) => Err(peer_failure(&error)),
+        }
+    }
+
+    /// Returns whether any member is shutting down and has begun to withdraw from matching.
+    pub fn is_member_departing(&self) -> bool {
+        self.queues.is_member_departing()
+    }
+
+    async fn poll(
+        &self,
+        namespace: &record::Namespace,
+        kind: TaskKind,
+        mut poll: Poll,
+        deadline: Instant,
+    ) -> Result<Option<Delivered>> {
+        poll.request_id = new_id(&*self.entropy);
+        let name = poll.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default();
+        poll.trace = traces::with_current(|span| {
+            span.set_text(attribute::TASK_QUEUE, &name);
+            span.as_parent().to_message()
+        });
+        let queue = QueueKey { namespace_id: namespace.id.clone(), name, kind: kind.into() };
+        let request = Request::poll(&namespace.id, kind);
+        let series = request.as_ref().and_then(|request| QueueSeries::of_poll(&request.namespace, kind, &poll));
+        let delivered = self.queues.park(queue, poll, deadline).wait().await;
+        let delivered = delivered.map_err(|error| overloaded(&error.to_string()));
+        if let Some((request, series)) = request.zip(series) {
+            request.served(delivered.as_ref().err());
+            request.returned(delivered.as_ref().err());
+            if let Ok(delivered) = &delivered {
+                series.record_poll(delivered.as_ref().map(|delivered| &delivered.task), request.began.elapsed());
+            }
+        }
+        let Some(delivered) = delivered? else { return Ok(None) };
+        // Charge the memory now, while the task can still be returned to its queue.
+        if let Err(exhausted) = memory::hold(delivered.task.encoded_len() + RESPONSE_EXTRA_BYTES) {
+            self.queues.decline(delivered);
+            return Err(exhausted.into());
+        }
+        Ok(Some(delivered))
+    }
+
+    /// Completes a workflow task. The response includes the next workflow task and eager activities, if there are any.
+    ///
+    /// # Errors
+    /// Fails as [`Router::call`] does. If the worker's commands are invalid, the task is failed and the cause returned.
+    pub async fn complete_workflow_task(
+        &self,
+        entity: &EntityId,
+        token: WorkflowTaskToken,
+        request: RespondWorkflowTaskCompletedRequest,
+        deadline: Instant,
+    ) -> Result<RespondWorkflowTaskCompletedResponse> {
+        let complete = CompleteWorkflowTask { token: Some(token), request: Some(request.into()) };
+        let completed = self.router.call(entity, complete, deadline).await?;
+        if let Some(failed) = completed.failed {
+            return Err(failed);
+        }
+        let workflow_task = match completed.next {
+            Some(started) => {
+                let mut task =
+                    self.workflow_task_with_events(entity, started, completed.next_batches, deadline).await?;
+                task.queries = completed.next_queries;
+                Some(task)
+            }
+            None => None,
+        };
+        let mut activity_tasks = Vec::with_capacity(completed.eager_activities.len());
+        for started in completed.eager_activities {
+            let started = self.with_scheduled(entity, started, deadline).await?;
+            activity_tasks.push(self.activity_task(started));
+        }
+        Ok(RespondWorkflowTaskCompletedResponse {
+            workflow_task,
+            activity_tasks,
+            reset_history_event_id: completed.reset_history_event_id,
+        })
+    }
+
+    /// Reads an eager activity's scheduled event from the history if the entity's reply does not include it. That
+    /// happens when the request was a retry.
+    async fn with_scheduled(
+        &self,
+        entity: &EntityId,
+        started: ActivityStarted,
+        deadline: Instant,
+    ) -> Result<ActivityStarted> {
+        let Some(token) = started.token.as_ref().filter(|_| started.scheduled.is_none()) else { return Ok(started) };
+        let scheduled = match self.history.read_event(entity, &token.run_id, token.scheduled_event_id, deadline).await?
+        {
+            Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) => Some(scheduled),
+            _ => None,
+        };
+        Ok(ActivityStarted { scheduled, ..started })
+    }
+
+    /// Starts a workflow. If the response includes an eager workflow task, its token is sealed.
+    ///
+    /// # Errors
+    /// Fails as [`Router::call`] does.
+    pub async fn start_workflow(
+        &self,
+        entity: &EntityId,
+        request: StartWorkflowExecutionRequest,
+        deadline: Instant,
+    ) -> Result<StartWorkflowExecutionResponse> {
+        let mut response = self.router.call(entity, request, deadline).await?;
+        // The state machine fills in the token, but does not have the key to seal it.
+        if let Some(task) = &mut response.eager_workflow_task {
+            let token = WorkflowTaskToken::decode(task.task_token.clone()).map_err(|error| corrupt_history(&error))?;
+            task.task_token = self.tokens.seal(&token);
+        }
+        Ok(*response)
+    }
+
+    /// Builds a task that is returned with a completion. Reads its events unless the shard has sent them as `batches`.
+    async fn workflow_task_with_events(
+        &self,
+        entity: &EntityId,
+        started: WorkflowTaskStarted,
+        batches: Vec<Bytes>,
+        deadline: Instant,
+    ) -> Result<PollWorkflowTaskQueueResponse> {
+        let run_id = started.token.as_ref().map(|token| token.run_id.clone()).unwrap_or_default();
+        let (first, end) = (started.first_event_id, started.next_event_id);
+        let events = if batches.is_empty() {
+            self.history.read_events(entity, &run_id, first, end, PAGE_EVENTS, false, deadline).await?
+        } else {
+            EventPage { batches, next_event_id: 0 }
+        };
+        let delivery =
+            WorkflowDelivery { started: Some(started.into()), events: Some(events), ..WorkflowDelivery::default() };
+        self.assemble(entity, delivery)
+    }
+
+    fn workflow_task(
+        &self,
+        namespace: &record::Namespace,
+        delivery: WorkflowDelivery,
+    ) -> Result<PollWorkflowTaskQueueResponse> {
+        let token = delivery.started.as_ref().and_then(|started| started.token.as_ref());
+        let entity = EntityId {
+            namespace_id: namespace.id.clone(),
+            encoded_id: token.map(|token| token.workflow_id.clone()).unwrap_or_default(),
+            namespace: namespace.name.clone(),
+        };
+        self.assemble(&entity, delivery)
+    }
+
+    fn assemble(&self, entity: &EntityId, delivery: WorkflowDelivery) -> Result<PollWorkflowTaskQueueResponse> {
+        let started = delivery.started.unwrap_or_default();
+        let token = started.token.unwrap_or_default();
+        let events_max = self.dynamic.for_namespace(&entity.namespace).frontend.workflow_task_page_max;
+        let page = (delivery.events.unwrap_or_default(), events_max);
+        let events = (started.first_event_id, started.next_event_id);
+        let (history, next_page_token) = self
+            .first_page(entity, &token.run_id, events, page, started.virtual_events)
+            .inspect_err(|rejection| self.quarantine(entity, &rejection.message))?;
+        Ok(PollWorkflowTaskQueueResponse {
+            task_token: self.tokens.seal(&token),
+            workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: token.run_id }),
+            workflow_type: started.workflow_type,
+            previous_started_event_id: started.previous_started_event_id,
+            started_event_id: started.started_event_id,
+            attempt: started.attempt,
+            history: Some(history),
+            next_page_token,
+            workflow_execution_task_queue: Some(normal_queue(started.task_queue)),
+            scheduled_time: started.scheduled_time,
+            started_time: started.started_time,
+            queries: delivery.queries,
+            messages: started.messages,
+            ..PollWorkflowTaskQueueResponse::default()
+        })
+    }
+
+    /// Asks a workflow's shard to quarantine it, because its task cannot be built. If this request is lost, it is sent
+    /// again when the task's next attempt fails in the same way.
+    fn quarantine(&self, entity: &EntityId, reason: &str) {
+        const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+        let (router, entity) = (self.router.clone(), entity.clone());
+        let request = Quarantine { reason: reason.to_string() };
+        self.tasks.spawn(async move { drop(router.call(&entity, request, Instant::now() + CALL_TIMEOUT).await) });
+    }
+
+    fn query_task(
+        &self,
+        namespace: &record::Namespace,
+        delivery: QueryDelivery,
+    ) -> Result<PollWorkflowTaskQueueResponse> {
+        let token = delivery.token.unwrap_or_default();
+        let entity = EntityId {
+            namespace_id: namespace.id.clone(),
+            encoded_id: token.workflow_id.clone(),
+            namespace: namespace.name.clone(),
+        };
+        let page = (
+            delivery.events.unwrap_or_default(),
+            self.dynamic.for_namespace(&namespace.name).frontend.query_task_page_max,
+        );
+        let (history, next_page_token) =
+            self.first_page(&entity, &delivery.run_id, (1, delivery.next_event_id), page, Vec::new())?;
+        Ok(PollWorkflowTaskQueueResponse {
+            task_token: self.tokens.seal(&token),
+            workflow_execution: Some(WorkflowExecution { workflow_id: token.workflow_id, run_id: delivery.run_id }),
+            workflow_type: delivery.workflow_type,
+            previous_started_event_id: delivery.previous_started_event_id,
+            attempt: 1,
+            history: Some(history),
+            next_page_token,
+            query: delivery.query,
+            workflow_execution_task_queue: Some(normal_queue(delivery.task_queue)),
+            ..PollWorkflowTaskQueueResponse::default()
+        })
+    }
+
+    /// Builds the first history page of a task. Whole batches are added until the page has at least `events_max`
+    /// events. If no events remain, the virtual events (those not persisted yet) are appended. Otherwise the token for
+    /// the next page is returned with the page.
+    fn first_page(
+        &self,
+        entity: &EntityId,
+        run_id: &str,
+        (first, end): (i64, i64),
+        (mut page, events_max): (EventPage, u32),
+        virtual_events: Vec<HistoryEvent>,
+    ) -> Result<(History, Bytes)> {
+        let mut events = Vec::new();
+        for batch in page.batches {
+            let batch = History::decode(batch).map_err(|error| corrupt_history(&error))?;
+            let is_full = events.len() >= events_max.max(1) as usize;
+            if let Some(next) = batch.events.first().filter(|next| is_full && next.event_id < end) {
+                page.next_event_id = next.event_id;
+                break;
+            }
+            events.extend(batch.events.into_iter().filter(|event| first <= event.event_id && event.event_id < end));
+        }
+        if page.next_event_id == 0 {
+            events.extend(virtual_events);
+            return Ok((History { events }, Bytes::new()));
+        }
+        let token = HistoryPageToken {
+            run_id: run_id.to_string(),
+            next_event_id: page.next_event_id,
+            end_event_id: end,
+            running: false,
+            namespace_id: entity.namespace_id.clone(),
+            workflow_id: entity.encoded_id.clone(),
+            virtual_events,
+            archived_close_time: None,
+        };
+        Ok((History { events }, self.tokens.seal(&token)))
+    }
+
+    fn activity_task(&self, started: ActivityStarted) -> PollActivityTaskQueueResponse {
+        let token = started.token.unwrap_or_default();
+        let scheduled = started.scheduled.unwrap_or_default();
+        // A standalone activity has no workflow, but some SDKs read the workflow execution's fields regardless.
+        let (workflow_execution, activity_run_id) = match EntityKind::of(&token.workflow_id) {
+            EntityKind::Activity => (WorkflowExecution::default(), token.run_id.clone()),
+            EntityKind::Workflow | EntityKind::Schedule | EntityKind::NexusOperation => {
+                let run = WorkflowExecution { workflow_id: token.workflow_id.clone(), run_id: token.run_id.clone() };
+                (run, String::new())
+            }
+        };
+        PollActivityTaskQueueResponse {
+            task_token: self.tokens.seal(&token),
+            workflow_namespace: started.workflow_namespace,
+            workflow_type: started.workflow_type,
+            workflow_execution: Some(workflow_execution),
+            activity_run_id,
+            activity_type: scheduled.activity_type.or(Some(ActivityType { name: token.activity_type })),
+            activity_id: token.activity_id,
+            header: scheduled.header,
+            input: scheduled.input,
+            heartbeat_details: started.heartbeat_details,
+            scheduled_time: started.scheduled_time,
+            current_attempt_scheduled_time: started.current_attempt_scheduled_time,
+            started_time: started.started_time,
+            attempt: started.attempt,
+            schedule_to_close_timeout: started.schedule_to_close_timeout,
+            start_to_close_timeout: started.start_to_close_timeout,
+            heartbeat_timeout: started.heartbeat_timeout,
+            retry_policy: started.retry_policy,
+            priority: started.priority,
+            ..PollActivityTaskQueueResponse::default()
+        }
+    }
+}
+
+/// Converts the broker's advice on the worker's number of pollers.
+fn scaling(poller_delta: i32) -> Option<PollerScalingDecision> {
+    (poller_delta != 0).then_some(PollerScalingDecision { poll_request_delta_suggestion: poller_delta })
+}
+
+fn normal_queue(name: String) -> TaskQueue {
+    TaskQueue { name, kind: TaskQueueKind::Normal.into(), ..TaskQueue::default() }
+}

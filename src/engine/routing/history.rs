@@ -1,0 +1,176 @@
+//! Reads workflow histories from the leader of their shard.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::memory::{self, Budget};
+use bristlecone_machine::reply::code;
+use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
+use bristlecone_proto::node::{AwaitHistory, EventPage, HistoryRead, request, response};
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_storage::state::keys::slot_of;
+use bristlecone_transport::PeerError;
+use prost::Message;
+use tokio::time::{Instant, timeout_at};
+
+use super::errors::{corrupt_history, peer_failure, unavailable};
+use super::requests::typed_reply;
+use super::router::Ask;
+use super::{LocalStore, Result, Router};
+use crate::shard::history::{EventRange, ReadError, find_event};
+
+/// How long a request for the end of a history may run past its caller's deadline.
+const DEADLINE_GRACE: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Reads and follows workflow histories. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct HistoryClient {
+    router: Router,
+    store: LocalStore,
+    memory: Arc<Budget>,
+}
+
+impl HistoryClient {
+    /// Creates a client that reads the shards led by this node from `store`.
+    pub fn new(router: Router, store: LocalStore, memory: Arc<Budget>) -> Self {
+        Self { router, store, memory }
+    }
+
+    /// Returns the node's memory budget.
+    pub(super) fn memory(&self) -> &Budget {
+        &self.memory
+    }
+
+    /// Returns where a run's history ends. With `wait_after`, this is a long poll: it returns once `next_event_id`
+    /// exceeds that value, the run closes, or the deadline passes.
+    ///
+    /// # Errors
+    /// Fails as [`Router::call`] does, with `NOT_FOUND` if the run does not exist.
+    pub async fn history_end(
+        &self,
+        entity: &EntityId,
+        head: HistoryHead,
+        wait_after: Option<i64>,
+        deadline: Instant,
+    ) -> Result<HistoryEnd> {
+        let wait = AwaitHistory {
+            entity: Some(entity.clone()),
+            head: Some(head),
+            wait_after_event_id: wait_after.unwrap_or(0),
+            group_id: 0,
+            generation: 0,
+        };
+        let immediate = AwaitHistory { wait_after_event_id: 0, ..wait.clone() };
+        let limit = if wait_after.is_some() { deadline } else { deadline.max(Instant::now() + DEADLINE_GRACE) };
+        let ask = |request, deadline| self.router.ask(entity, Ask::AwaitHistory(request), deadline);
+        let reply = match timeout_at(limit, ask(wait, deadline + DEADLINE_GRACE)).await {
+            Ok(reply) => reply?,
+            Err(_) => ask(immediate, Instant::now() + DEADLINE_GRACE).await?,
+        };
+        typed_reply::<HistoryHead>(reply)
+    }
+
+    /// Reads whole batches that contain events in `first..end`, up to `max_events` or 2 MiB. Batches are oldest first,
+    /// or newest first with `reverse`. The page's `next_event_id` is the next `first` (with `reverse`, the next `end`),
+    /// or 0 on the last page.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if the run was deleted, `RESOURCE_EXHAUSTED` if there is no memory for the page, and `UNAVAILABLE`
+    /// or `DEADLINE_EXCEEDED` if the leader does not serve the read in time.
+    #[expect(clippy::too_many_arguments, reason = "one argument for each field of the request")]
+    pub async fn read_events(
+        &self,
+        entity: &EntityId,
+        run_id: &str,
+        first: i64,
+        end: i64,
+        max_events: u32,
+        reverse: bool,
+        deadline: Instant,
+    ) -> Result<EventPage> {
+        let read = HistoryRead {
+            entity: Some(entity.clone()),
+            run_id: run_id.to_string(),
+            first_event_id: first,
+            end_event_id: end,
+            max_events,
+            reverse,
+            group_id: 0,
+            generation: 0,
+        };
+        let (me, peers) = (self.router.node_id(), self.router.peers());
+        loop {
+            let view = self.router.meta();
+            let shard = view.shard_of(slot_of(&entity.namespace_id, &entity.encoded_id));
+            let response = match shard.and_then(|shard| self.router.leader_of(shard)) {
+                Some(node) if node == me => self.read_local(&read).await.ok().map(response::Kind::History),
+                Some(node) => match peers.ask(node, request::Kind::History(read.clone()), deadline).await {
+                    Err(error @ PeerError::TimedOut { sent: true }) => return Err(peer_failure(&error)),
+                    response => response.ok().flatten(),
+                },
+                None => None,
+            };
+            match response {
+                Some(response::Kind::History(page)) => {
+                    memory::hold(page.encoded_len())?;
+                    return Ok(page);
+                }
+                Some(response::Kind::Failed(rejection)) if rejection.code == code::RESOURCE_EXHAUSTED => {
+                    return Err(rejection);
+                }
+                // The node that was asked may be a former leader that lacks the events. Retry until this node learns
+                // which node leads now.
+                _ => {}
+            }
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                let group_id = shard.map_or(0, |shard| shard.group_id);
+                return Err(unavailable(&format!("node {me} cannot read the history from shard {group_id}; retry")));
+            }
+            // Stop retrying if the run was deleted.
+            let run = WorkflowExecution { workflow_id: entity.encoded_id.clone(), run_id: run_id.to_string() };
+            let head = HistoryHead { execution: Some(run), ..HistoryHead::default() };
+            if let Err(rejection) = self.history_end(entity, head, None, deadline).await
+                && rejection.code == code::NOT_FOUND
+            {
+                return Err(rejection);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns the attributes of one event, or `None` if the history does not contain it.
+    pub(super) async fn read_event(
+        &self,
+        entity: &EntityId,
+        run_id: &str,
+        event_id: i64,
+        deadline: Instant,
+    ) -> Result<Option<Attributes>> {
+        let page = self.read_events(entity, run_id, event_id, event_id + 1, 1, false, deadline).await?;
+        find_event(page, event_id).map_err(|error| corrupt_history(&error))
+    }
+
+    /// Reads a page from this node's store.
+    ///
+    /// # Errors
+    /// The store failed, or the history is corrupt.
+    pub async fn read_local(&self, read: &HistoryRead) -> Result<EventPage> {
+        let entity = read.entity.clone().unwrap_or_default();
+        let range = EventRange {
+            run_id: read.run_id.clone(),
+            first: read.first_event_id,
+            end: read.end_event_id,
+            max_events: i64::from(read.max_events.max(1)),
+            reverse: read.reverse,
+        };
+        let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
+        let _permit = self.memory.history_read().await;
+        // The run id may come from a page token, which anyone with a backup can sign.
+        self.store.event_reader().read_of(Some(entity), slot, range).await.map_err(|error| match error {
+            ReadError::Store(error) => self.store.read_failed(&error),
+            ReadError::Behind => unavailable(&error.to_string()),
+        })
+    }
+}

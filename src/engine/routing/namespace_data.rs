@@ -1,0 +1,175 @@
+//! Cluster-wide steps of namespace deletion: fencing the shards, and finding the data that is left.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use bristlecone_machine::reply::code;
+use bristlecone_proto::entity::{EntityId, Fence};
+use bristlecone_proto::node::{ListRemains, Remains, remains, request, response};
+use bristlecone_proto::record::Shard;
+use bristlecone_storage::state::keys::{self, Key, Slot};
+use bristlecone_storage::state::{Direction, Error, StateStore};
+use tokio::time::Instant;
+
+use super::errors::{unavailable, unexpected_response};
+use super::{LocalStore, Result, Router};
+use crate::loader;
+
+/// How long a fence waits for its shard. This is long enough for a failover.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(8);
+const FENCE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Fences and inspects the data that a namespace has on all shards.
+#[derive(Debug)]
+pub struct NamespaceData {
+    router: Router,
+    store: LocalStore,
+}
+
+impl NamespaceData {
+    /// Creates a client that reads the shards led by this node from `store`.
+    pub fn new(router: Router, store: LocalStore) -> Self {
+        Self { router, store }
+    }
+
+    /// Fences every shard. After this returns, no shard will ever again use metadata from before this call; see
+    /// `shard::freshness`. The memory of the requests is charged to `namespace_id`.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if a shard is unreachable, or its leader cannot catch up with the metadata.
+    pub async fn fence_shards(&self, namespace_id: &str, deadline: Instant) -> Result<()> {
+        let (view, deadline) = (self.router.meta(), deadline.min(Instant::now() + FENCE_TIMEOUT));
+        let fences = view.shards().map(|shard| self.fence_shard(shard, namespace_id, deadline));
+        futures::future::try_join_all(fences).await.map(drop)
+    }
+
+    async fn fence_shard(&self, shard: &Shard, namespace_id: &str, deadline: Instant) -> Result<()> {
+        let workflow_id = placeholder_id(Slot::try_from(shard.first_slot).unwrap_or_default(), namespace_id);
+        let entity =
+            EntityId { namespace_id: namespace_id.to_string(), encoded_id: workflow_id, namespace: String::new() };
+        loop {
+            let Err(rejection) = self.router.call(&entity, Fence {}, deadline).await else {
+                return Ok(());
+            };
+            if rejection.code != code::UNAVAILABLE || Instant::now() + FENCE_RETRY_PAUSE >= deadline {
+                let (group, reason) = (shard.group_id, rejection.message);
+                return Err(unavailable(&format!("shard {group} has not confirmed the change: {reason}")));
+            }
+            tokio::time::sleep(FENCE_RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns the data that the shards still store for a namespace. Each shard lists up to `limit` runs. A shard that
+    /// has no runs left lists up to `limit` entities instead.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE` if a shard has no leader or cannot read its store, or `DEADLINE_EXCEEDED`.
+    pub async fn remains(&self, namespace_id: &str, limit: u32, deadline: Instant) -> Result<Remains> {
+        let groups: Vec<u64> = self.router.meta().shards().map(|shard| shard.group_id).collect();
+        let requests = groups.into_iter().map(|group_id| {
+            self.remains_of_shard(ListRemains { group_id, namespace_id: namespace_id.to_string(), limit }, deadline)
+        });
+        let mut all = Remains::default();
+        for of_shard in futures::future::try_join_all(requests).await? {
+            all.items.extend(of_shard.items);
+            all.row_count += of_shard.row_count;
+            all.has_outbox_rows |= of_shard.has_outbox_rows;
+        }
+        Ok(all)
+    }
+
+    async fn remains_of_shard(&self, list: ListRemains, deadline: Instant) -> Result<Remains> {
+        let (group_id, serve) = (list.group_id, |list| self.serve_remains(list));
+        match self.router.ask_leader(group_id, list, request::Kind::ListRemains, serve, deadline).await? {
+            response::Kind::Remains(remains) => Ok(remains),
+            _ => Err(unexpected_response(group_id)),
+        }
+    }
+
+    /// Scans a shard that this node leads.
+    pub async fn serve_remains(&self, list: ListRemains) -> response::Kind {
+        let not_leader = self.router.not_leader(list.group_id);
+        let Some(shard) = self.router.local_shards().get(list.group_id) else { return not_leader };
+        if shard.group.read_barrier().await.is_err() {
+            return not_leader;
+        }
+        let Some(extent) = shard.group.extent() else { return not_leader };
+        let slots = Slot::try_from(extent.first_slot).unwrap_or(0)..Slot::try_from(extent.end_slot).unwrap_or(0);
+        // A leader that does not know about the deletion could still start runs after this scan.
+        if let Err(rejection) = self.router.metadata().catch_up().await {
+            return response::Kind::Failed(rejection);
+        }
+        match self.store.read(move |store| scan_remains(store, slots, &list)).await {
+            Ok(remains) => response::Kind::Remains(remains),
+            Err(error) => response::Kind::Failed(self.store.read_failed(&error)),
+        }
+    }
+}
+
+/// Collects the data that `slots` still hold for a namespace.
+fn scan_remains(
+    store: &dyn StateStore,
+    slots: std::ops::Range<Slot>,
+    list: &ListRemains,
+) -> std::result::Result<Remains, Error> {
+    let mut found = Remains::default();
+    let limit = usize::try_from(list.limit).unwrap_or(usize::MAX);
+    let mut entities = BTreeSet::new();
+    for slot in slots {
+        let mut run_ids = Vec::new();
+        store.scan(&keys::visibility(slot, &list.namespace_id), Direction::Forward, &mut |key, _| {
+            if let Ok((_, Key::Visibility { run, .. })) = Key::parse(key) {
+                run_ids.push(run.to_string());
+            }
+            if found.items.len() + run_ids.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        for run_id in run_ids {
+            let workflow_id =
+                loader::indexed_workflow_id(store, slot, &list.namespace_id, &run_id)?.unwrap_or_default();
+            found.items.push(remains::Item { encoded_id: workflow_id, run_id });
+        }
+        let mut counters = false;
+        store.scan(&keys::run_counts(slot, &list.namespace_id), Direction::Forward, &mut |_, _| {
+            counters = true;
+            ControlFlow::Break(())
+        })?;
+        if counters && entities.len() < limit {
+            // The slot still has counters. Purging any entity in the slot deletes them, so list a placeholder entity.
+            found.row_count += 1;
+            entities.insert(placeholder_id(slot, &list.namespace_id));
+        }
+        let stored = [
+            keys::entities_of_namespace(slot, &list.namespace_id),
+            keys::outbox_of_namespace(slot, &list.namespace_id),
+        ];
+        for range in stored {
+            store.scan(&range, Direction::Forward, &mut |key, _| {
+                found.row_count += 1;
+                let key = Key::parse(key);
+                found.has_outbox_rows |= matches!(key, Ok((_, Key::Outbox { .. })));
+                if let Ok((_, Key::Entity { workflow, .. } | Key::Outbox { workflow, .. })) = key
+                    && entities.len() < limit
+                {
+                    entities.insert(workflow.to_string());
+                }
+                ControlFlow::Continue(())
+            })?;
+        }
+        // Stop once the page is full of runs. Entities are only listed when no runs are left.
+        if found.items.len() >= limit {
+            break;
+        }
+    }
+    if found.items.is_empty() {
+        found.items.extend(entities.into_iter().map(|encoded_id| remains::Item { encoded_id, run_id: String::new() }));
+    }
+    Ok(found)
+}
+
+/// Returns a workflow id that hashes to `slot`. Shards order their inputs by entity, so an input that concerns a whole
+/// slot or shard is addressed to this id. The entity does not have to exist.
+fn placeholder_id(slot: Slot, namespace_id: &str) -> String {
+    let mut ids = (0_u64..).map(|number| number.to_string());
+    ids.find(|id| keys::slot_of(namespace_id, id) == slot).unwrap_or_default()
+}

@@ -1,0 +1,470 @@
+//! Routes a request to the leader of the shard that owns its entity.
+//!
+//! # Contract
+//! A request that was certainly not executed is retried until the caller's deadline or the leaderless timeout expires.
+//! A request whose outcome is unknown is retried only if it is idempotent: a read, or an input that has a request id, a
+//! task token or an outbox origin. A request to a shard that has lost its quorum fails without waiting for a leader.
+//! The frontend retries long polls beyond these limits.
+//!
+//! A shard's error has the same code and text whether this node leads the shard or forwarded the request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::traces::{self, Span, attribute};
+use bristlecone_machine::entity::load::runs_needed;
+use bristlecone_machine::input::Properties;
+use bristlecone_machine::reply;
+use bristlecone_proto::entity::{EntityId, Input, Origin, Rejection, Reply, input, reply::Kind as ReplyKind};
+use bristlecone_proto::node::{AwaitHistory, EntityCall, NotLeader, StopPhase, request, response};
+use bristlecone_proto::record;
+use bristlecone_storage::planted;
+use bristlecone_storage::state::keys::slot_of;
+use bristlecone_transport::{PeerError, Peers};
+use tokio::time::{Instant, timeout_at};
+
+use super::errors::{deadline_exceeded, overloaded, peer_failure, shard_failure, unavailable};
+use super::requests::{EntityRequest, typed_reply};
+use super::{Result, metrics};
+use crate::metadata::{Meta, MetaView};
+use crate::shard::{CallError, Shard, Shards};
+
+/// How long a call waits for a shard to elect a leader. This is longer than an election takes, because some clients
+/// never retry. It is well under ten seconds, because no client retries a call that has already lasted ten seconds.
+pub(super) const LEADERLESS_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of consecutive redirects to another leader that a call follows without pausing.
+const HOPS_MAX: u32 = 2;
+/// Pause before an entity request is retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(15);
+/// Pause before a request to a whole shard is retried.
+const SHARD_RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Finds the leader of a shard and sends requests to it, locally or over the network. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Router {
+    inner: Arc<Inner>,
+    /// Identifies the batch job on whose behalf calls are made; 0 for none.
+    batch_job: u64,
+}
+
+#[derive(Debug)]
+struct Inner {
+    me: u64,
+    started: Instant,
+    meta: Meta,
+    shards: Shards,
+    peers: Peers,
+}
+
+/// A request to an entity.
+#[derive(Debug, Clone)]
+pub enum Ask {
+    /// An input for its state machine.
+    Input(Box<Input>),
+    /// A wait for new events.
+    AwaitHistory(AwaitHistory),
+}
+
+impl Ask {
+    /// Adds the ids of the entity and of the run that the request names to the span of its call.
+    fn describe(&self, entity: &EntityId, span: &Span) {
+        span.set_text(attribute::NAMESPACE, &entity.namespace);
+        span.set_text(attribute::id_of(entity.kind()), entity.business_id());
+        let run_id = match self {
+            Self::Input(input) => runs_needed(input, None).pop(),
+            Self::AwaitHistory(wait) => {
+                wait.head.as_ref().and_then(|head| Some(head.execution.as_ref()?.run_id.clone()))
+            }
+        };
+        span.set_text(attribute::RUN_ID, &run_id.unwrap_or_default());
+    }
+
+    /// Returns whether the request can safely be executed twice.
+    fn is_idempotent(&self) -> bool {
+        let Self::Input(input) = self else { return true };
+        Properties::of(input).is_idempotent
+    }
+}
+
+/// Planted bug: makes a retry look like a new request.
+fn change_request_id(ask: &mut Ask) {
+    let Ask::Input(input) = ask else { return };
+    match &mut input.kind {
+        Some(input::Kind::Start(start)) => start.request_id.push('+'),
+        Some(input::Kind::Signal(signal)) => signal.request_id.push('+'),
+        _ => {}
+    }
+}
+
+/// The result of one attempt.
+enum Attempt {
+    Done(Box<Reply>),
+    /// Not executed. Retry, on the given node if there is one.
+    NotExecuted(Option<u64>),
+    /// May have been executed.
+    Unknown(Rejection),
+    /// Failed, and must not be retried here.
+    Failed(Rejection),
+}
+
+impl Router {
+    /// Creates the router of node `me`. `shards` are the node's own replicas.
+    pub fn new(me: u64, meta: Meta, shards: Shards, peers: Peers) -> Self {
+        Self { inner: Arc::new(Inner { me, started: Instant::now(), meta, shards, peers }), batch_job: 0 }
+    }
+
+    /// Returns a router whose calls change each workflow at most once for this batch job. A repeated operation is
+    /// rejected with `ALREADY_EXISTS`.
+    pub fn for_batch_job(&self, job_run_id: &str) -> Self {
+        Self { inner: Arc::clone(&self.inner), batch_job: xxhash_rust::xxh3::xxh3_64(job_run_id.as_bytes()).max(1) }
+    }
+
+    /// Sends `request` to an entity and returns its reply.
+    ///
+    /// # Errors
+    /// Returns the entity's rejection, or one of these:
+    /// - `UNAVAILABLE`: the shard has no quorum or no reachable leader, or the outcome is unknown.
+    /// - `RESOURCE_EXHAUSTED`: the shard or this node is overloaded.
+    /// - `DEADLINE_EXCEEDED`: the deadline passed. The request may still take effect.
+    /// - `FAILED_PRECONDITION`: the entity is quarantined.
+    pub fn call<R: EntityRequest>(
+        &self,
+        entity: &EntityId,
+        request: R,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<R::Reply>> {
+        // Convert the request outside the future, which would otherwise reserve space for the unboxed request.
+        let ask = self.wrap(request.into_input());
+        async move { typed_reply::<R>(self.ask(entity, ask, deadline).await?) }
+    }
+
+    /// Like [`Router::call`], for an input whose type is only known at run time and whose reply is not needed.
+    pub(super) async fn send(&self, entity: &EntityId, input: input::Kind, deadline: Instant) -> Result<()> {
+        match self.ask(entity, self.wrap(input), deadline).await?.kind {
+            Some(ReplyKind::Rejected(rejection)) => Err(rejection),
+            _ => Ok(()),
+        }
+    }
+
+    fn wrap(&self, input: input::Kind) -> Ask {
+        let origin = match self.batch_job {
+            0 => {
+                super::principal::current().map(|principal| Origin { principal: Some(principal), ..Origin::default() })
+            }
+            batch_job => Some(Origin { batch_job, ..Origin::default() }),
+        };
+        Ask::Input(Box::new(Input { kind: Some(input), origin }))
+    }
+
+    /// Routes a request to its entity, with retries.
+    ///
+    /// # Errors
+    /// Fails only if the entity did not reply. A rejection by the entity is returned as a reply.
+    pub(super) async fn ask(&self, entity: &EntityId, ask: Ask, deadline: Instant) -> Result<Reply> {
+        let request = metrics::Request::to_entity(&entity.namespace_id, &ask);
+        let outcome = self.ask_with_retries(entity, ask, deadline).await;
+        if let Some(request) = request {
+            request.returned(outcome.as_ref().map_or_else(Some, metrics::rejection_in));
+        }
+        outcome
+    }
+
+    async fn ask_with_retries(&self, entity: &EntityId, mut ask: Ask, deadline: Instant) -> Result<Reply> {
+        traces::with_current(|span| ask.describe(entity, span));
+        let mut give_up = None;
+        let mut hint = None;
+        let mut hops = 0;
+        loop {
+            let view = self.meta();
+            let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
+            let Some(shard) = view.shard_of(slot) else {
+                let me = self.inner.me;
+                return Err(unavailable(&format!("node {me} has not received the shard map yet; retry")));
+            };
+            self.inner.meta.lost_quorums().check(shard.group_id)?;
+            let node = hint.take().or_else(|| self.leader_of(shard));
+            let asked = Instant::now();
+            let attempt = match node {
+                Some(node) => self.attempt(node, shard, entity, ask.clone(), deadline).await,
+                None => Attempt::NotExecuted(None),
+            };
+            let now = Instant::now();
+            // Give up once `LEADERLESS_MAX` has passed since the first failed attempt. If this attempt itself took
+            // that long, as a long poll does, the timeout starts again from now.
+            let begun = give_up.filter(|_| now.duration_since(asked) < LEADERLESS_MAX);
+            let give_up = *give_up.insert(begun.unwrap_or_else(|| deadline.min(now + LEADERLESS_MAX)));
+            match attempt {
+                Attempt::Done(reply) => return Ok(*reply),
+                Attempt::Failed(rejection) => return Err(rejection),
+                Attempt::Unknown(rejection) => {
+                    if !ask.is_idempotent() || now + RETRY_PAUSE >= give_up {
+                        return Err(rejection);
+                    }
+                    if planted!(RetriedAsNew) {
+                        change_request_id(&mut ask);
+                    }
+                }
+                Attempt::NotExecuted(next) => {
+                    let (me, group_id) = (self.inner.me, shard.group_id);
+                    if self.is_cut_off_from(shard) {
+                        let message =
+                            format!("node {me} cannot reach a quorum of shard {group_id}; retry on another node");
+                        return Err(unavailable(&message));
+                    }
+                    if now + RETRY_PAUSE >= give_up {
+                        return Err(self.no_leader(group_id));
+                    }
+                    // Hops are limited because two nodes may each believe that the other leads.
+                    if next.is_some() && next != node && hops < HOPS_MAX {
+                        hops += 1;
+                        hint = next;
+                        continue;
+                    }
+                    hops = 0;
+                }
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Sends a read of a whole shard to its leader, with retries. If this node leads, `serve` handles the message.
+    /// Otherwise `wrap` turns it into a peer request.
+    ///
+    /// # Errors
+    /// Returns the leader's error, `UNAVAILABLE` if no leader responds within two seconds, or `DEADLINE_EXCEEDED`.
+    pub(super) async fn ask_leader<M: Clone, F: Future<Output = response::Kind>>(
+        &self,
+        group_id: u64,
+        message: M,
+        wrap: fn(M) -> request::Kind,
+        serve: impl Fn(M) -> F,
+        deadline: Instant,
+    ) -> Result<response::Kind> {
+        let give_up = deadline.min(Instant::now() + LEADERLESS_MAX);
+        let mut hint = None;
+        loop {
+            self.inner.meta.lost_quorums().check(group_id)?;
+            let view = self.meta();
+            let leader = hint.take().or_else(|| view.shard(group_id).and_then(|shard| self.leader_of(shard)));
+            let response = match leader {
+                Some(node) if node == self.inner.me => Some(serve(message.clone()).await),
+                Some(node) => self.inner.peers.ask(node, wrap(message.clone()), deadline).await.ok().flatten(),
+                None => None,
+            };
+            match response {
+                None | Some(response::Kind::Failed(_)) if Instant::now() >= deadline => return Err(deadline_exceeded()),
+                Some(response::Kind::Failed(rejection)) => return Err(rejection),
+                Some(response::Kind::NotLeader(not)) => hint = Some(not.node_id).filter(|node| *node != 0),
+                None => {}
+                Some(response) => return Ok(response),
+            }
+            if Instant::now() + SHARD_RETRY_PAUSE >= give_up {
+                return Err(self.no_leader(group_id));
+            }
+            tokio::time::sleep(SHARD_RETRY_PAUSE).await;
+        }
+    }
+
+    fn no_leader(&self, group_id: u64) -> Rejection {
+        if let Err(lost) = self.inner.meta.lost_quorums().check(group_id) {
+            return lost;
+        }
+        unavailable(&format!("shard {group_id} has no leader that node {} can reach; retry", self.inner.me))
+    }
+
+    /// Builds the response that redirects a caller to the shard's leader, if this node knows it.
+    pub(super) fn not_leader(&self, group_id: u64) -> response::Kind {
+        let local = self.inner.shards.get(group_id);
+        let leader = local.and_then(|local| local.group.leadership().borrow().leader);
+        // A node that failed to confirm its leadership must not redirect the caller to itself.
+        let leader = leader.filter(|leader| *leader != self.inner.me);
+        response::Kind::NotLeader(NotLeader { node_id: leader.unwrap_or(0) })
+    }
+
+    /// Returns this node's id.
+    pub fn node_id(&self) -> u64 {
+        self.inner.me
+    }
+
+    /// Returns this node's copy of the metadata, without I/O.
+    pub fn meta(&self) -> Arc<MetaView> {
+        self.inner.meta.view()
+    }
+
+    /// Returns the metadata service.
+    pub fn metadata(&self) -> &Meta {
+        &self.inner.meta
+    }
+
+    /// Returns the shards on this node.
+    pub fn local_shards(&self) -> &Shards {
+        &self.inner.shards
+    }
+
+    /// Returns the connections to other nodes.
+    pub fn peers(&self) -> &Peers {
+        &self.inner.peers
+    }
+
+    /// Returns whether this node cannot reach a quorum of the shard, so that waiting for an election is pointless.
+    /// Always returns false just after startup, because the peers have not had time to make contact yet.
+    fn is_cut_off_from(&self, shard: &record::Shard) -> bool {
+        let is_reachable = |node: &&u64| **node == self.inner.me || !self.inner.peers.is_silent(**node);
+        let reachable = shard.replicas.iter().filter(is_reachable).count();
+        2 * reachable < shard.replicas.len() && self.inner.started.elapsed() > LEADERLESS_MAX
+    }
+
+    /// Returns this node's best guess at the leader of a shard.
+    pub(super) fn leader_of(&self, shard: &record::Shard) -> Option<u64> {
+        let local = self.inner.shards.get(shard.group_id);
+        // A replica that is being added knows no leader at first, and one that was dropped hears of no new leader.
+        let local = local.filter(|local| shard.replicas.contains(&self.inner.me) && local.group.extent().is_some());
+        let known = local.map(|local| local.group.leadership().borrow().leader);
+        match known {
+            Some(leader) => leader,
+            // Without a local replica, try the preferred leader. If it is down, any replica can redirect us.
+            None => {
+                let peers = &self.inner.peers;
+                // Avoid a node that is about to exit, because the call's outcome would be unknown.
+                let is_up = |node: &u64| peers.heard_lately(*node) && peers.stop_phase(*node) < StopPhase::Withdrawing;
+                let preferred = Some(shard.preferred_leader).filter(|node| *node != 0);
+                let other = || shard.replicas.iter().copied().find(is_up);
+                preferred.filter(is_up).or_else(other).or(preferred)
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        node: u64,
+        shard: &record::Shard,
+        entity: &EntityId,
+        ask: Ask,
+        deadline: Instant,
+    ) -> Attempt {
+        if node == self.inner.me {
+            return match self.inner.shards.get(shard.group_id) {
+                Some(local) => match ask_shard(&local, entity, ask, deadline).await {
+                    Some(outcome) => local_outcome(outcome),
+                    None => Attempt::Failed(deadline_exceeded()),
+                },
+                None => Attempt::NotExecuted(None),
+            };
+        }
+        let message = match ask {
+            Ask::Input(input) => {
+                let call = EntityCall {
+                    entity: Some(entity.clone()),
+                    input: Some(*input),
+                    group_id: shard.group_id,
+                    generation: shard.generation,
+                };
+                request::Kind::Entity(call.into())
+            }
+            Ask::AwaitHistory(head) => request::Kind::AwaitHistory(AwaitHistory {
+                group_id: shard.group_id,
+                generation: shard.generation,
+                ..head
+            }),
+        };
+        match self.inner.peers.ask(node, message, deadline).await {
+            Ok(None | Some(response::Kind::Reply(Reply { kind: None }))) => {
+                Attempt::Unknown(reply::not_understood("response of the shard's leader"))
+            }
+            Ok(Some(response::Kind::Reply(reply))) => Attempt::Done(Box::new(reply)),
+            Ok(Some(response::Kind::NotLeader(not))) => {
+                Attempt::NotExecuted(Some(not.node_id).filter(|hint| *hint != 0))
+            }
+            Ok(Some(response::Kind::WrongShard(_))) => Attempt::NotExecuted(None),
+            Ok(Some(response::Kind::Failed(rejection))) => {
+                if rejection.code == reply::code::UNAVAILABLE {
+                    Attempt::Unknown(rejection)
+                } else {
+                    Attempt::Failed(rejection)
+                }
+            }
+            Ok(_) => {
+                let message = format!("node {node} sent an unexpected response for shard {}", shard.group_id);
+                Attempt::Failed(reply::plain(reply::code::INTERNAL, message))
+            }
+            // An immediate retry would only add to the load.
+            Err(error @ (PeerError::Busy(_) | PeerError::TimedOut { sent: true } | PeerError::TooLarge { .. })) => {
+                Attempt::Failed(peer_failure(&error))
+            }
+            // The leader is reachable, but this node was too busy to send the call in time.
+            Err(error @ PeerError::TimedOut { sent: false }) if !self.inner.peers.is_silent(node) => {
+                Attempt::Failed(overloaded(&error.to_string()))
+            }
+            Err(error) if error.outcome_unknown() => {
+                tracing::debug!(peer = node, %error, "forwarded call failed; its outcome is unknown");
+                Attempt::Unknown(shard_failure(&CallError::Unknown))
+            }
+            Err(_) => Attempt::NotExecuted(None),
+        }
+    }
+
+    /// Serves a request that another node forwarded because it believes that this node leads the shard.
+    pub async fn serve_entity(&self, group_id: u64, entity: &EntityId, ask: Ask, deadline: Instant) -> response::Kind {
+        let Some(local) = self.inner.shards.get(group_id) else {
+            return response::Kind::WrongShard(Default::default());
+        };
+        let Some(outcome) = ask_shard(&local, entity, ask, deadline).await else {
+            return response::Kind::Failed(deadline_exceeded());
+        };
+        match outcome {
+            Ok(reply) => response::Kind::Reply(reply),
+            Err(CallError::NotLeader { hint }) => response::Kind::NotLeader(NotLeader { node_id: hint.unwrap_or(0) }),
+            Err(CallError::WrongShard) => response::Kind::WrongShard(Default::default()),
+            Err(error) => response::Kind::Failed(shard_failure(&error)),
+        }
+    }
+}
+
+/// Calls a local shard. Returns `None` once the deadline passes, just as a forwarded call would time out.
+async fn ask_shard(
+    shard: &Shard,
+    entity: &EntityId,
+    ask: Ask,
+    deadline: Instant,
+) -> Option<std::result::Result<Reply, CallError>> {
+    let request = metrics::Request::to_entity(&entity.namespace_id, &ask);
+    let call = async {
+        match ask {
+            Ask::Input(input) => match *input {
+                Input { kind: Some(input::Kind::Query(query)), .. } => {
+                    shard.query(entity.clone(), query, deadline).await
+                }
+                input => shard.call(entity.clone(), input, Some(deadline)).await,
+            },
+            Ask::AwaitHistory(head) => shard.await_history(head, deadline).await,
+        }
+    };
+    let outcome = timeout_at(deadline, call).await.ok();
+    // The actor also returns `Busy` when it drops a message whose deadline has passed.
+    let outcome = outcome.filter(|outcome| !matches!(outcome, Err(CallError::Busy)) || Instant::now() < deadline);
+    match (&request, &outcome) {
+        // A redirect is not counted, because the leader counts the request.
+        (None, _) | (_, Some(Err(CallError::NotLeader { .. } | CallError::WrongShard))) => {}
+        (Some(request), Some(Ok(reply))) => request.served(metrics::rejection_in(reply)),
+        (Some(request), Some(Err(error))) => request.served(Some(&shard_failure(error))),
+        (Some(request), None) => request.served(Some(&deadline_exceeded())),
+    }
+    outcome
+}
+
+fn local_outcome(outcome: std::result::Result<Reply, CallError>) -> Attempt {
+    match outcome {
+        Ok(reply) => Attempt::Done(Box::new(reply)),
+        Err(CallError::NotLeader { hint }) => Attempt::NotExecuted(hint),
+        Err(CallError::WrongShard) => Attempt::NotExecuted(None),
+        Err(error @ CallError::Unknown) => Attempt::Unknown(shard_failure(&error)),
+        Err(
+            error @ (CallError::Busy
+            | CallError::OverBudget(_)
+            | CallError::StateTooLarge { .. }
+            | CallError::NoRoom(_)
+            | CallError::Quarantined(_)
+            | CallError::StaleMetadata),
+        ) => Attempt::Failed(shard_failure(&error)),
+    }
+}

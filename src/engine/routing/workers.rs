@@ -1,0 +1,195 @@
+//! Tracks worker heartbeats and shutdowns. Each node keeps the heartbeats that it receives, in memory.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bristlecone_base::memory::{self, Account, Charge, Priority, Tenant, weigh};
+use bristlecone_machine::reply;
+use bristlecone_proto::node::{ListWorkersRequest, QueueKey, Request, TaskKind, WorkerShutdown, request, response};
+use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
+use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
+use bristlecone_proto::temporal::api::workflowservice::v1::ShutdownWorkerRequest;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{Result, Router};
+use crate::matching::Queues;
+
+/// Maximum memory for one heartbeat, in bytes. A heartbeat from an SDK takes a few thousand bytes.
+const HEARTBEAT_BYTES_MAX: usize = 256 << 10;
+/// Minimum interval between sweeps for expired heartbeats.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a heartbeat is kept.
+const HEARTBEAT_TTL: Duration = Duration::from_secs(300);
+/// Timeout of requests to other nodes.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Stores this node's worker heartbeats within a memory account, and collects those of the other nodes.
+#[derive(Debug)]
+pub struct WorkerRegistry {
+    router: Router,
+    queues: Queues,
+    account: Account,
+    known: Mutex<Heartbeats>,
+}
+
+#[derive(Debug, Default)]
+struct Heartbeats {
+    /// Keyed by namespace id and worker instance key.
+    workers: HashMap<(String, String), (Instant, Box<WorkerHeartbeat>, Charge)>,
+    /// When expired heartbeats were last removed. A worker gets a new key each time it starts, so the entries of old
+    /// workers are never overwritten and have to be swept.
+    swept_at: Option<Instant>,
+}
+
+impl WorkerRegistry {
+    /// Creates an empty registry that charges its heartbeats to `account`.
+    pub fn new(router: Router, queues: Queues, account: Account) -> Self {
+        Self { router, queues, account, known: Mutex::default() }
+    }
+
+    /// Stores heartbeats on this node.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if a heartbeat is too large or the namespace has used up its share of memory. The
+    /// heartbeats before the failing one are kept.
+    pub fn record_heartbeats(&self, namespace_id: &str, heartbeats: Vec<WorkerHeartbeat>) -> Result<()> {
+        let now = Instant::now();
+        let Heartbeats { workers, swept_at } = &mut *self.known.lock();
+        if swept_at.is_none_or(|at| now.duration_since(at) >= SWEEP_INTERVAL) {
+            workers.retain(|_, (at, ..)| now.duration_since(*at) < HEARTBEAT_TTL);
+            *swept_at = Some(now);
+        }
+        for heartbeat in heartbeats {
+            let bytes = weigh(&heartbeat) + namespace_id.len() + heartbeat.worker_instance_key.len();
+            if bytes > HEARTBEAT_BYTES_MAX {
+                let text =
+                    format!("a worker heartbeat takes {bytes} bytes of memory; the limit is {HEARTBEAT_BYTES_MAX}");
+                return Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, text));
+            }
+            let key = (namespace_id.to_string(), heartbeat.worker_instance_key.clone());
+            if let Some((at, known, charge)) = workers.get_mut(&key) {
+                charge.try_resize(bytes, Priority::Normal)?;
+                (*at, **known) = (now, heartbeat);
+            } else {
+                let charge = self.account.try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?;
+                workers.insert(key, (now, Box::new(heartbeat), charge));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns copies of a namespace's heartbeats on this node, charged to the current call.
+    fn local_heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
+        memory::hold(self.account.held(Tenant::of(namespace_id)).0)?;
+        let now = Instant::now();
+        let known = self.known.lock();
+        let live = known
+            .workers
+            .iter()
+            .filter(|((namespace, _), (at, ..))| namespace == namespace_id && now.duration_since(*at) < HEARTBEAT_TTL);
+        Ok(live.map(|(_, (_, heartbeat, _))| (**heartbeat).clone()).collect())
+    }
+
+    /// Returns the latest heartbeat of each worker in a namespace that has not shut down. Skips unreachable nodes.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if a node has no memory for the list.
+    pub async fn heartbeats(&self, namespace_id: &str) -> Result<Vec<WorkerHeartbeat>> {
+        let others = self.other_members().into_iter().map(|node| {
+            let list = ListWorkersRequest { namespace_id: namespace_id.to_string() };
+            let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::ListWorkers(list)) };
+            self.router.peers().call(node, request, PEER_TIMEOUT)
+        });
+        let mut latest: HashMap<String, WorkerHeartbeat> = HashMap::new();
+        let mut responses: FuturesUnordered<_> = others.collect();
+        let mut all = self.local_heartbeats(namespace_id)?;
+        while let Some(answer) = responses.next().await {
+            match answer.ok().and_then(|answer| answer.kind) {
+                Some(response::Kind::Workers(list)) => {
+                    memory::hold(weigh(&list))?;
+                    all.extend(list.heartbeats);
+                }
+                Some(response::Kind::Failed(rejection)) if rejection.code == reply::code::RESOURCE_EXHAUSTED => {
+                    return Err(rejection);
+                }
+                _ => {}
+            }
+        }
+        for heartbeat in all {
+            let time = |h: &WorkerHeartbeat| h.heartbeat_time.as_ref().map_or(0, bristlecone_machine::time::nanos);
+            let known = latest.get(&heartbeat.worker_instance_key);
+            if known.is_none_or(|known| time(known) <= time(&heartbeat)) {
+                latest.insert(heartbeat.worker_instance_key.clone(), heartbeat);
+            }
+        }
+        Ok(latest.into_values().filter(|heartbeat| heartbeat.status() != WorkerStatus::Shutdown).collect())
+    }
+
+    /// Ends a worker's polls of one task queue on every node, and closes its sticky queue. The worker's polls of other
+    /// queues continue, because a worker also sends this request when it replaces its client and keeps running.
+    pub async fn shutdown_worker(&self, namespace_id: &str, request: ShutdownWorkerRequest) {
+        let mut kinds = [TaskKind::Workflow, TaskKind::Activity, TaskKind::Nexus].map(i32::from).to_vec();
+        // `TaskKind` uses the API's enum values. An empty list means all types.
+        kinds.retain(|kind| request.task_queue_types.is_empty() || request.task_queue_types.contains(kind));
+        let shut = WorkerShutdown {
+            namespace_id: namespace_id.to_string(),
+            sticky_queue: request.sticky_task_queue,
+            worker_instance_key: request.worker_instance_key,
+            task_queue: request.task_queue,
+            identity: request.identity,
+            kinds,
+        };
+        let others = self.other_members().into_iter().map(|node| {
+            let request =
+                Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::WorkerShutdown(shut.clone())) };
+            self.router.peers().call(node, request, PEER_TIMEOUT)
+        });
+        let others = futures::future::join_all(others);
+        self.serve_worker_shutdown(&shut);
+        // On a node that does not respond, the polls simply expire.
+        drop(others.await);
+    }
+
+    /// Applies a worker's shutdown to the polls and queues on this node.
+    pub fn serve_worker_shutdown(&self, shut: &WorkerShutdown) {
+        let instance = &shut.worker_instance_key;
+        let queue =
+            |name: &str, kind: i32| QueueKey { namespace_id: shut.namespace_id.clone(), name: name.to_owned(), kind };
+        let sticky = queue(&shut.sticky_queue, TaskKind::Workflow.into());
+        let mut queues: Vec<QueueKey> = shut.kinds.iter().map(|kind| queue(&shut.task_queue, *kind)).collect();
+        queues.push(sticky.clone());
+        queues.retain(|queue| !queue.name.is_empty());
+        // Without an instance key, the worker cannot be distinguished from its replacement.
+        if !instance.is_empty() {
+            for queue in &queues {
+                self.queues.worker_gone(queue, instance);
+                self.queues.forget_poller(queue, &shut.identity);
+            }
+        }
+        self.queues.end_polls(|queue, poll| {
+            let own = !instance.is_empty() && poll.worker_instance_key == *instance;
+            // A sticky queue belongs to a single worker, so all polls of it can be ended.
+            queues.contains(queue) && (own || *queue == sticky)
+        });
+        if !sticky.name.is_empty() {
+            self.queues.abandon(&sticky);
+        }
+    }
+
+    /// Responds to another node's request for the heartbeats that this node holds for a namespace.
+    pub fn serve_list_workers(&self, namespace_id: &str) -> response::Kind {
+        match self.local_heartbeats(namespace_id) {
+            Ok(heartbeats) => response::Kind::Workers(bristlecone_proto::node::WorkerList { heartbeats }),
+            Err(rejection) => response::Kind::Failed(rejection),
+        }
+    }
+
+    /// Returns the ids of all members except this node.
+    fn other_members(&self) -> Vec<u64> {
+        let me = self.router.node_id();
+        self.router.meta().present_members().map(|member| member.node_id).filter(|node| *node != me).collect()
+    }
+}

@@ -1,0 +1,150 @@
+//! Commits the pending batch, then sends the replies, offers and messages that waited for it.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+
+use bristlecone_storage::runtime::Clock;
+use tokio::time::{Instant, sleep_until};
+
+use super::Actor;
+use crate::shard::delivery::finish_claim;
+use crate::shard::group_commit::can_wait;
+use crate::shard::pending::{Effects, PostCommit};
+use crate::shard::status::EpochEndReason;
+use crate::shard::traced::Commit;
+use crate::shard::{CallError, outbox};
+
+/// During a commit, the actor stops taking from the mailbox once this many messages are ready.
+const READY_MAX: usize = 4_096;
+
+impl Actor {
+    /// Lets a small batch wait for more messages, if `group_commit.rs` allows it. Soft starts are delivered meanwhile.
+    pub(super) async fn wait_for_more_messages(&mut self) {
+        let until = self.group_commit.pause_until(|| self.ctx.cpu_pressure(), Instant::now());
+        if let Some(until) = until.filter(|_| can_wait(&self.ready)) {
+            self.meters.commits_delayed.increment(1);
+            let mut pause = pin!(sleep_until(until));
+            while can_wait(&self.ready) && self.load_once(pause.as_mut()).await.is_none() {}
+        }
+    }
+
+    /// Commits the pending batch and performs its effects. While the commit is in flight, the actor keeps loading
+    /// entities and delivering soft starts, but decides nothing that writes.
+    pub(super) async fn commit(&mut self) -> Result<(), EpochEndReason> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let (rows, meta_index, effects) = self.pending.take();
+        let began_at = self.ctx.clocks.wall();
+        self.group_commit.began(effects.touched.len(), Instant::now());
+        let traced = effects.requests().any(|trace| trace.is_some()).then(|| (Instant::now(), rows.bytes_len()));
+        let proposed_at = (!rows.is_empty()).then(Instant::now);
+        let commit = self.proposer.commit(rows, meta_index, self.time.last());
+        let outcome = self.load_during(commit).await;
+        if let Some((began, bytes)) = traced {
+            trace_commit(&effects, began, bytes, &outcome);
+        }
+        if let Err(reason) = outcome {
+            effects.fail(&CallError::Unknown);
+            return Err(reason);
+        }
+        self.proposer.confirmed(began_at);
+        self.starts_before_batch.clear();
+        if let Some(proposed_at) = proposed_at {
+            self.ctx.statistics.record_commit(proposed_at.elapsed());
+        }
+        self.perform(effects);
+        Ok(())
+    }
+
+    /// Awaits `future` while admitting messages and handling background results.
+    async fn load_during<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        loop {
+            if let Some(done) = self.load_once(future.as_mut()).await {
+                return done;
+            }
+        }
+    }
+
+    /// Returns the output of `future`, or `None` if messages or a background result came first.
+    async fn load_once<T>(&mut self, future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+        tokio::select! {
+            biased;
+            done = future => return Some(done),
+            event = self.background.next_event() => {
+                // A commit must finish, so a failed read does not end the epoch here. The node will exit anyway: the
+                // failure has either poisoned the store or been reported as corruption.
+                if let Some(event) = event
+                    && let Err(reason) = self.take_event(event)
+                {
+                    tracing::warn!(%reason, "background read failed during a commit");
+                }
+            }
+            () = self.mailbox.arrived(), if self.ready.len() < READY_MAX => self.take_messages(),
+        }
+        self.start_fetching();
+        None
+    }
+
+    fn perform(&mut self, Effects { actions, touched, delivered, due_changes, calls, metrics, runs }: Effects) {
+        metrics.publish();
+        self.ctx.statistics.record_runs(runs);
+        self.due_runs.applied(due_changes);
+        if !calls.is_empty() {
+            let now = self.now();
+            self.due_calls.applied(calls, now);
+        }
+        for key in touched {
+            if let Some(cached) = self.entities.loaded(&key) {
+                cached.applied();
+            }
+        }
+        for action in actions {
+            match action {
+                // The caller may have stopped waiting.
+                PostCommit::Reply { respond, reply } => drop(respond.send(Ok(*reply))),
+                PostCommit::CancelActivities { namespace_id, queue, attempts } => {
+                    let cluster = Arc::clone(&self.ctx.cluster);
+                    self.ctx
+                        .tasks
+                        .spawn(async move { cluster.cancel_activities(&namespace_id, &queue, &attempts).await });
+                }
+                PostCommit::OfferQuery(id) => self.offer_query(id),
+                PostCommit::Requeue(message) => self.ready.push_back(*message),
+                PostCommit::CountQuarantined => self.quarantine_counter.request(&self.background, self.slots.clone()),
+                PostCommit::Claim { claim, outcome, delivery } => {
+                    finish_claim(&self.ctx, &self.mailbox, self.proposer.group().id(), *claim, outcome, delivery);
+                }
+            }
+        }
+        for (sender, sequence, target) in delivered {
+            self.ctx.tasks.spawn(outbox::forget(Arc::clone(&self.ctx), sender, sequence, target));
+        }
+        self.dispatch();
+    }
+
+    /// Sends pending task offers and outbox messages. Call this only when the batch has no unapplied rows.
+    pub(super) fn dispatch(&mut self) {
+        if self.is_held {
+            return;
+        }
+        self.report_permits();
+        self.dispatch_backlog();
+        self.continue_recovery();
+        let now = self.now();
+        for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {
+            let from = self.proposer.sender(Arc::clone(&self.ctx), self.mailbox.clone());
+            self.ctx.tasks.spawn(outbox::deliver(from, sender.to_id(), sequence, send));
+        }
+    }
+}
+
+/// Notes a batch's commit in the record of each traced request that waited for it.
+fn trace_commit(effects: &Effects, began: Instant, bytes: usize, outcome: &Result<Option<u64>, EpochEndReason>) {
+    let (requests, index) = (effects.requests().count(), outcome.as_ref().ok().copied().flatten());
+    let commit = Commit { began, ended: Instant::now(), bytes, requests, index, is_failed: outcome.is_err() };
+    for trace in effects.requests().flatten() {
+        trace.set_commit(commit);
+    }
+}

@@ -1,0 +1,123 @@
+//! Applies concurrency limits to claims, and stores their owners. The rules are in `shard::permits`.
+
+use bristlecone_machine::Row;
+use bristlecone_proto::entity::{Input, input};
+use bristlecone_proto::node::CountPermits;
+use bristlecone_proto::record::Permit;
+
+use super::Actor;
+use crate::matching::LimitedQueue;
+use crate::shard::EntityKey;
+use crate::shard::mailbox::Claim;
+use crate::shard::permits::{Permits, owner_key};
+
+impl Actor {
+    /// Returns whether concurrency limits allow a claim to proceed. If its ticket is valid, adds a permit to `input`.
+    pub(super) fn admit_claim(&mut self, key: &EntityKey, claim: &Claim, input: &mut Input) -> bool {
+        let Some(input::Kind::StartActivity(start)) = &mut input.kind else { return true };
+        let limit = self.ctx.meta.borrow().concurrency_limits().of_queue(&claim.queue).cloned();
+        let is_valid = match (&limit, &claim.ticket) {
+            (None, None) => return true,
+            (Some(limit), Some(ticket)) => self.permits.permits(&LimitedQueue::of(&claim.queue), limit, ticket),
+            // Either the claim is a repetition, or the broker's metadata differs from this node's.
+            (Some(_), None) | (None, Some(_)) => false,
+        };
+        start.permit = is_valid
+            .then(|| Permit { task_queue: claim.queue.name.clone(), fairness_key: claim.task.fairness_key.clone() });
+        if is_valid {
+            return true;
+        }
+        // Without a ticket, the claim can still be told that the task is gone or has started for its poll.
+        let run = self.entities.loaded(key).and_then(|cached| cached.entity.runs.get(&start.run_id));
+        let activity = run.filter(|run| run.is_running()).and_then(|run| run.activities.get(&start.scheduled_event_id));
+        let is_waiting = activity.is_some_and(|activity| activity.started_time.is_none());
+        if is_waiting {
+            metrics::counter!("concurrency_limit_claims_refused").increment(1);
+        }
+        !is_waiting
+    }
+
+    /// Uses up the ticket of an admitted claim. Call this only after its step, because a claim that waits for a barrier
+    /// is admitted a second time, and the broker must count the ticket until then.
+    pub(super) fn redeem_ticket(&mut self, claim: &Claim, input: &Input) {
+        if let (Some(ticket), Some(input::Kind::StartActivity(start))) = (&claim.ticket, &input.kind)
+            && start.permit.is_some()
+        {
+            self.permits.redeem(LimitedQueue::of(&claim.queue), ticket);
+        }
+    }
+
+    /// Handles brokers' requests to count running attempts. A request that is ignored here is sent again.
+    pub(super) fn count_permits(&mut self, requests: Vec<CountPermits>) {
+        for CountPermits { queue, owner, .. } in self.permits.postpone_if_unread(requests) {
+            let (Some(key), Some(owner)) = (queue, owner) else { continue };
+            let view = self.ctx.meta.borrow().clone();
+            let is_current =
+                view.concurrency_limits().of_queue(&key).is_some_and(|it| it.generation == owner.generation);
+            if !is_current || self.is_batch_full() {
+                continue;
+            }
+            let queue = LimitedQueue::of(&key);
+            let is_first = self.permits.owner(&queue).is_none_or(|known| known.generation != owner.generation);
+            if !self.permits.accept(&queue, owner) {
+                continue;
+            }
+            self.proposer.raise_feature_level(view.cluster.feature_level);
+            self.pending.rows().put_row(self.slots.start, &owner_key(&queue), &owner);
+            // A later leader that did not know of the limit would ignore it, and delete the owner.
+            if is_first {
+                self.pending.fence(view.index.max(self.ctx.metadata.group().applied()));
+            }
+            // The broker drops a shard's tasks while it waits for the shard's counts.
+            self.backlog.set_limits(view.concurrency_limits());
+            self.backlog.reoffer_queue(&key);
+            self.backlog.on_poll(&key);
+        }
+    }
+
+    /// Deletes the owners of removed limits, and schedules a report for each of the others.
+    pub(super) fn refresh_permits(&mut self) {
+        let limits = self.ctx.meta.borrow().concurrency_limits().clone();
+        self.backlog.set_limits(&limits);
+        for queue in self.permits.obsolete(&limits) {
+            if !self.is_batch_full() {
+                self.pending.rows().delete_row(self.slots.start, &owner_key(&queue));
+                self.permits.disown(&queue);
+            }
+        }
+        self.permits.announce(|queue| self.ctx.queues.broker_of(queue));
+    }
+
+    /// Updates the memory charge, and sends the pending reports. Call this only when the batch has no unapplied rows.
+    pub(super) fn report_permits(&mut self) {
+        self.permits_charge.resize(self.permits.bytes());
+        for (node, report) in self.permits.take_reports(self.proposer.group().id()) {
+            self.ctx.queues.report_permits(node, report);
+        }
+    }
+
+    /// Frees the permits of an entity that can no longer end its attempts, because it is quarantined or erased.
+    pub(super) fn free_permits(&mut self, key: &EntityKey) {
+        let rows = if self.permits.is_unread() {
+            // This is rare, and the deletions belong in the same batch, so read the entity's slot here.
+            let stored = Permits::read(&*self.ctx.store, &[key.slot()]);
+            stored.inspect_err(|error| self.ctx.read_failures.report(error)).unwrap_or_default().deletions(key)
+        } else {
+            self.permits.deletions(key)
+        };
+        let limits = self.proposer.limits();
+        let Some(cached) = self.entities.loaded(key) else { return };
+        if let Err(error) = limits.append(key.slot(), &cached.entity, &rows, self.pending.rows()) {
+            return tracing::error!(%error, workflow = key.workflow_id(), "failed to free a workflow's permits");
+        }
+        for row in rows {
+            if let Row::Permit { run_id, scheduled_event_id, .. } = row {
+                self.permits.on_row(key, &run_id, scheduled_event_id, None);
+            }
+        }
+    }
+
+    fn is_batch_full(&self) -> bool {
+        self.pending.bytes() >= self.proposer.limits().full
+    }
+}

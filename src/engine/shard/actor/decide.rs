@@ -1,0 +1,517 @@
+//! Decides one message: loads missing runs, runs the state machine, and updates the components to match.
+
+mod claim;
+mod growth;
+mod guard;
+mod query;
+mod readers;
+mod soft;
+
+use std::time::Duration;
+
+use bristlecone_machine as machine;
+use bristlecone_machine::input::{Class, Properties};
+use bristlecone_machine::{Entity, Row, SoftStartedTask, StepContext, reply};
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
+use bristlecone_proto::entity::{EntityId, Input, Reply, input};
+use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
+use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_storage::planted;
+use bristlecone_storage::runtime::{Clock, UnixNanos};
+use tokio::time::Instant;
+
+use super::Actor;
+use crate::loader::WrittenHistory;
+use crate::metadata::NamespaceEntry;
+use crate::shard::cache::Turn;
+use crate::shard::delivery::PAGE_EVENTS;
+use crate::shard::due_calls::{Destination, NewCall};
+use crate::shard::due_runs::DueChange;
+use crate::shard::erase::Target;
+use crate::shard::freshness::Lookup;
+use crate::shard::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage, is_wake, reject};
+use crate::shard::metrics::{BatchMetrics, Transition};
+use crate::shard::queries::{HistoryWaiter, WaitingQuery};
+use crate::shard::traced::RequestTrace;
+use crate::shard::{CallError, EntityKey, memory, updates};
+
+/// Delay before retrying a failed wake.
+const WAKE_RETRY_NANOS: i64 = 1_000_000_000;
+/// The delay if it failed for lack of room, which affects all runs of a namespace at once.
+const WAKE_RETRY_NANOS_NO_ROOM: i64 = 10_000_000_000;
+
+/// The effects of a step that matter to waiting callers.
+#[derive(Debug, Default)]
+pub(super) struct StepOutcome {
+    history_grew: bool,
+    /// A workflow task or the run itself closed.
+    task_closed: bool,
+}
+
+/// Which steps may take effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StepMode {
+    /// Any step. It becomes part of the pending batch.
+    Batch,
+    /// Only a soft start, which leaves the pending batch unchanged. Any other step is discarded.
+    SoftStartOnly,
+}
+
+impl Actor {
+    /// Decides one ready message.
+    pub(super) fn decide(&mut self, message: ShardMessage) {
+        let key = EntityKey::of(&message.entity);
+        // The entity may have been evicted or blocked since the message became ready.
+        let Some(cached) = self.entities.unblocked(&key) else { return self.admit(message) };
+        self.passed_barrier = std::mem::replace(&mut cached.turn, Turn::Idle) == Turn::ReadyAfterBarrier;
+        if let Some(deadline) = message.deadline
+            && deadline <= Instant::now()
+        {
+            return reject(message, CallError::Busy);
+        }
+        if valid_until(&message.body).is_some_and(|until| until < self.ctx.clocks.wall()) {
+            return reject(message, CallError::Busy);
+        }
+        if self.fetch_missing_runs(&key, &message) {
+            return self.admit(message);
+        }
+        if matches!(&message.body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Fence(_)))) {
+            return self.fence(&key, message);
+        }
+        let Some(message) = self.pass_hold(&key, message) else { return };
+        self.passed_barrier |= planted!(StaleShardFinal);
+        if !self.passed_barrier && !self.namespace_accepts(&message) {
+            return self.await_barrier(&key, message);
+        }
+        let Some(ShardMessage { entity, body, deadline }) = self.screen(&key, message) else { return };
+        let trace = body.trace().cloned().inspect(RequestTrace::begin_step);
+        match body {
+            Body::Input { input, respond } => self.decide_input(&key, entity, *input, respond, deadline),
+            Body::Query { request, respond } => {
+                let query = WaitingQuery {
+                    id: self.queries.new_id(),
+                    run_id: String::new(),
+                    request,
+                    respond,
+                    deadline: deadline.unwrap_or_else(Instant::now),
+                    with_task: false,
+                };
+                self.route_query(&key, &entity, query);
+            }
+            Body::AnswerQuery { query_id, answer, respond } => self.answer_query(query_id, *answer, respond),
+            Body::QueryEvent { query_id, event } => match event {
+                QueryEvent::Undelivered if self.queries.give_back(query_id) => self.offer_query(query_id),
+                QueryEvent::StickyUnclaimed if self.queries.leave_sticky(query_id) => self.offer_off_sticky(query_id),
+                QueryEvent::NotPolled => self.queries.not_polled(query_id, &self.ctx.meta.borrow()),
+                QueryEvent::Undelivered | QueryEvent::StickyUnclaimed => {}
+            },
+            Body::AwaitHistory { head, respond } => {
+                let waiter = HistoryWaiter { head, respond, deadline: deadline.unwrap_or_else(Instant::now) };
+                self.read_history_end(&key, &entity, waiter);
+            }
+            body @ Body::Reindex { .. } => self.admit(ShardMessage { entity, body, deadline }),
+        }
+        if let Some(trace) = trace {
+            trace.end_step();
+        }
+    }
+
+    /// Returns whether the message's namespace exists and accepts it, according to this node's metadata.
+    fn namespace_accepts(&self, message: &ShardMessage) -> bool {
+        let meta = self.ctx.meta.borrow();
+        meta.namespace_by_id(&message.entity.namespace_id).is_some_and(|namespace| match &message.body {
+            Body::Input { input, .. } => accepts(namespace, &message.entity, input),
+            _ => !is_renamed(namespace, &message.entity),
+        })
+    }
+
+    /// Requests any runs that the message needs and that are not in memory. Returns whether the message must wait.
+    fn fetch_missing_runs(&mut self, key: &EntityKey, message: &ShardMessage) -> bool {
+        let Some(cached) = self.entities.loaded(key) else { return true };
+        let record = cached.entity.record.as_ref();
+        let needed = match &message.body {
+            Body::Input { input, .. } => machine::entity::load::runs_needed(input, record),
+            Body::Query { request, .. } => named_run(request.execution.as_ref()),
+            Body::AwaitHistory { head, .. } => named_run(head.head.as_ref().and_then(|head| head.execution.as_ref())),
+            Body::AnswerQuery { .. } | Body::QueryEvent { .. } | Body::Reindex { .. } => Vec::new(),
+        };
+        let missing: Vec<String> = needed
+            .iter()
+            .filter(|run| {
+                !run.is_empty() && !cached.entity.runs.contains_key(*run) && !cached.unknown_runs.contains(*run)
+            })
+            .cloned()
+            .collect();
+        if missing.is_empty() {
+            return false;
+        }
+        cached.forget_runs_except(&needed);
+        self.fetcher.request_runs(key.clone(), message.entity.clone(), missing);
+        self.entities.block(key);
+        true
+    }
+
+    fn decide_input(
+        &mut self,
+        key: &EntityKey,
+        entity: EntityId,
+        mut input: Input,
+        respond: ReplyTo,
+        deadline: Option<Instant>,
+    ) {
+        if let ReplyTo::Claim(claim) = respond {
+            return self.decide_claim(key, entity, *claim, input);
+        }
+        let woken_at = matches!(input.kind, Some(input::Kind::Wake(_))).then(Instant::now);
+        if woken_at.is_some() {
+            self.wakes.finished();
+        }
+        if planted!(DedupOff) {
+            let fresh = format!("{:032x}", self.ctx.entropy.next());
+            match &mut input.kind {
+                Some(input::Kind::Start(start)) => start.request_id = fresh,
+                Some(input::Kind::Signal(signal)) => signal.request_id = fresh,
+                _ => {}
+            }
+        }
+        let caller = deadline.map_or(0, |deadline| millis(deadline.saturating_duration_since(Instant::now())));
+        let stepped = self.step(key, &entity, &input, caller);
+        if let Some(woken_at) = woken_at {
+            self.meters.wakes.record(woken_at.elapsed(), stepped.is_err());
+        }
+        let (mut reply, outcome) = match stepped {
+            Ok(done) => done,
+            Err(error) => {
+                let message = ShardMessage { entity, body: Body::Input { input: Box::new(input), respond }, deadline };
+                return self.input_failed(key, message, error);
+            }
+        };
+        self.settle_queries(key, &entity, &mut input, &reply, &outcome);
+        if let Some(input::Kind::OutboxReply(answer)) = &input.kind {
+            self.outbox.resend(key, answer.sequence);
+        }
+        if let Some(ReplyKind::WorkflowTaskCompleted(completed)) = &mut reply.kind
+            && completed.next.is_some()
+        {
+            completed.next_queries = self.attach_queries(key, &completed.run_id);
+            if let (Some(next), Some(cached)) = (&completed.next, self.entities.loaded(key)) {
+                // The caller reads the events itself if they need more than one page.
+                let page = cached.recent.page(&completed.run_id, next.first_event_id, next.next_event_id, PAGE_EVENTS);
+                completed.next_batches = page.filter(|(_, rest)| *rest == 0).unwrap_or_default().0;
+            }
+        }
+        if let Some(input::Kind::UndoWorkflowTaskStart(undo)) = &input.kind {
+            // An undo can arrive twice, and the task may have been started for another poll in between.
+            let run = self.entities.loaded(key).and_then(|cached| cached.entity.runs.get(&undo.run_id));
+            if run.is_none_or(|run| run.soft_start.is_none()) {
+                self.backlog.give_back(&undo.run_id, undo.scheduled_event_id);
+            }
+        }
+        let ReplyTo::Caller(respond) = respond else { return };
+        let config = &self.ctx.dynamic;
+        if let Some(respond) =
+            self.update_waits.wait(&mut self.entities, config, key, (&input, &reply), respond, deadline)
+        {
+            self.pending.reply(respond, reply);
+        }
+    }
+
+    /// Handles an input whose step was discarded.
+    fn input_failed(&mut self, key: &EntityKey, message: ShardMessage, error: CallError) {
+        match error {
+            CallError::StaleMetadata => {
+                // The wake was counted as finished, but it is queued again.
+                if is_wake(&message.body) {
+                    self.wakes.queued();
+                }
+                self.await_barrier(key, message);
+            }
+            // A deletion must succeed even if the state machine cannot perform it.
+            CallError::Quarantined(_) if Target::of_deletion(&message.body).is_some() => self.erase(key, message),
+            CallError::Quarantined(_) => reject(message, error),
+            _ => self.retry_later(key, message, error),
+        }
+    }
+
+    /// Rejects a message with a transient error. Schedules a retry for wakes and outbox replies, which have no caller.
+    pub(super) fn retry_later(&mut self, key: &EntityKey, message: ShardMessage, error: CallError) {
+        if let Body::Input { input, .. } = &message.body {
+            match &input.kind {
+                Some(input::Kind::Wake(_)) => {
+                    let is_full = matches!(error, CallError::NoRoom(_));
+                    let retry_at = self.now() + if is_full { WAKE_RETRY_NANOS_NO_ROOM } else { WAKE_RETRY_NANOS };
+                    self.deadlines.retry_at(key, retry_at);
+                }
+                Some(input::Kind::OutboxReply(answer)) => self.outbox.resend(key, answer.sequence),
+                _ => {}
+            }
+        }
+        reject(message, error);
+    }
+
+    /// Runs one step of the state machine and adds its rows to the batch.
+    pub(super) fn step(
+        &mut self,
+        key: &EntityKey,
+        id: &EntityId,
+        input: &Input,
+        caller_timeout_ms: u64,
+    ) -> Result<(Reply, StepOutcome), CallError> {
+        self.step_in(StepMode::Batch, key, id, input, caller_timeout_ms)
+    }
+
+    /// Like [`Actor::step`], but fails with `Busy` and changes nothing if `mode` does not allow the step.
+    fn step_in(
+        &mut self,
+        mode: StepMode,
+        key: &EntityKey,
+        id: &EntityId,
+        input: &Input,
+        caller_timeout_ms: u64,
+    ) -> Result<(Reply, StepOutcome), CallError> {
+        let now = self.now();
+        let meta = self.ctx.meta.borrow().clone();
+        let namespace = meta.namespace_by_id(&id.namespace_id);
+        let Some(namespace) = namespace.filter(|entry| accepts(entry, id, input)) else {
+            if !self.passed_barrier {
+                return Err(CallError::StaleMetadata);
+            }
+            return Ok((reply::rejected(reply::namespace_not_found(&id.namespace)), StepOutcome::default()));
+        };
+        let lookup = Lookup::new(&meta);
+        let settings = self.ctx.dynamic.for_namespace(&namespace.record.name);
+        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        let context = StepContext {
+            now: machine::time::RealTime(now),
+            seed: self.ctx.entropy.next(),
+            limits: &settings.core,
+            namespace: &namespace.for_machine,
+            namespaces: &lookup,
+            caller_timeout_ms,
+            schedule_starts_max: memory::schedule_starts_max(&self.ctx.memory, &cached.entity, input),
+            feature_level: self.proposer.raise_feature_level(meta.cluster.feature_level),
+            request_id_version: meta.cluster.restore.as_ref().map_or(0, |restore| restore.request_id_version),
+        };
+        // Rows store only the namespace id, and deleting a namespace changes its name.
+        if cached.entity.id.namespace != namespace.record.name {
+            cached.entity.id.namespace.clone_from(&namespace.record.name);
+        }
+        let was_quarantined = match cached.quarantine_reason() {
+            Some(reason) if Properties::of(input).class != Class::EndsQuarantine => {
+                return Err(CallError::Quarantined(reason.to_string()));
+            }
+            reason => reason.is_some(),
+        };
+        let mut step = self.guarded_step(key, input, &context)?;
+        if mode == StepMode::SoftStartOnly && !soft::is_soft_start(&step) {
+            return Err(CallError::Busy);
+        }
+        self.ctx.open_circuits.mark_blocked(&id.namespace_id, &mut step.reply);
+        self.ready.charge(step.work);
+        if lookup.missed() && !self.passed_barrier {
+            return Err(CallError::StaleMetadata);
+        }
+        if let Some(cached) = self.entities.loaded(key)
+            && let Err(exhausted) = memory::check_pinning(&self.ctx.memory, &cached.entity, input, &step)
+        {
+            return Ok((reply::rejected(exhausted.into()), StepOutcome::default()));
+        }
+        let before = self.pending.bytes();
+        let (step, written) = self.append_step(key, input, step, namespace, settings.quotas)?;
+        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        let was_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
+        if mode == StepMode::SoftStartOnly {
+            self.starts_before_batch.remove(key);
+        } else if step.next.as_ref().is_some_and(|next| soft_start(next) != soft_start(&cached.entity)) {
+            self.starts_before_batch.entry(key.clone()).or_insert_with(|| SoftStartedTask::of(&cached.entity));
+        }
+        self.size_warnings.check(&cached.entity, &step, &settings.warn);
+        let transition =
+            Transition { namespace: &namespace.metrics, before: &cached.entity, input, step: &step, now: context.now };
+        match mode {
+            StepMode::Batch => self.pending.record_metrics(&transition),
+            StepMode::SoftStartOnly => BatchMetrics::publish_step(&transition),
+        }
+        if let Some(next) = step.next.as_ref().filter(|_| settings.protocol.cancel_commands && !self.is_held) {
+            self.pending.cancel_activities(&cached.entity, next);
+        }
+        for (key, task) in step.offers {
+            self.backlog.on_speculative(&id.namespace_id, &key, task);
+        }
+        let writes = !step.rows.is_empty();
+        let mut outcome = self.track_rows(key, id, step.rows, written);
+        if writes && let Some(cached) = self.entities.loaded(key) {
+            cached.in_flight = true;
+            cached.failures = 0;
+            cached.faults.erasure = None;
+            self.pending.touch(key);
+        }
+        if let Some(next) = step.next
+            && let Some(cached) = self.entities.loaded(key)
+        {
+            let continues = planted!(ReceiptsLost) && is_another_run(&cached.entity, &next);
+            // Drop the previous state first, so that `settle` does not have to copy shared data.
+            cached.entity = next;
+            cached.entity.settle();
+            if continues {
+                cached.entity.receipts = Default::default();
+            }
+            outcome.task_closed |=
+                was_speculative && cached.entity.current().is_none_or(|run| run.pending_task().is_none());
+            let soft = machine::deadline(&cached.entity).soft;
+            self.deadlines.set_soft(key, soft);
+            if let Some(clock) = &self.ctx.test_clock {
+                clock.track(key, machine::waits(&cached.entity));
+            }
+            if planted!(SkipMovesShardTime)
+                && let Some(run) = cached.entity.current()
+            {
+                self.time.read(self.ctx.clocks.wall().saturating_add(run.time_offset()));
+            }
+        }
+        if was_quarantined && self.entities.loaded(key).is_some_and(|cached| cached.quarantine_reason().is_none()) {
+            self.quarantine_ended(key);
+        }
+        self.cache_budget.reweigh(&mut self.entities, key, 0, self.pending.bytes() - before);
+        if outcome.history_grew {
+            self.wake_readers(key);
+        }
+        if !step.update_changes.is_empty()
+            && let Some(cached) = self.entities.loaded(key)
+        {
+            updates::settle(cached, &mut self.pending, &mut self.ready, id, step.update_changes);
+        }
+        tracing::trace!(workflow = key.workflow_id(), bytes = self.pending.bytes() - before, "step");
+        Ok((step.reply, outcome))
+    }
+
+    /// Updates the in-memory components to match rows that were just added to the batch.
+    fn track_rows(
+        &mut self,
+        key: &EntityKey,
+        id: &EntityId,
+        rows: Vec<Row>,
+        written: Vec<WrittenHistory>,
+    ) -> StepOutcome {
+        let mut outcome = StepOutcome::default();
+        let slot = key.slot();
+        for row in rows {
+            if let Row::Send { sequence, send } = &row {
+                self.outbox.charge(&self.ctx.memory, key, *sequence, send.as_deref());
+            }
+            match &row {
+                Row::Task { key, task } => self.backlog.on_row(&id.namespace_id, key, task.clone()),
+                Row::Permit { run_id, scheduled_event_id, permit } => {
+                    self.permits.on_row(key, run_id, *scheduled_event_id, permit.clone());
+                }
+                Row::Deadline { due, armed } => self.deadlines.on_row(slot, key, *due, *armed),
+                Row::Send { sequence, send: Some(send) } => self.outbox.added(key, *sequence, (**send).clone()),
+                Row::Send { sequence, send: None } => {
+                    if let Some(target) = self.outbox.removed(key, *sequence) {
+                        self.pending.delivered(id.clone(), *sequence, target);
+                    }
+                }
+                Row::Visibility { now: Some(now), .. } if now.close_time.is_some() => self.sweeper.count_closed(1),
+                Row::Call { key, is_due: true } => {
+                    let destination = Destination::new(&id.namespace_id, &key.destination);
+                    self.pending.call_added(NewCall { destination, slot, due: key.due });
+                }
+                &Row::ArchiveDue { due, is_due, .. } => {
+                    self.pending.due_changed(DueChange { namespace_id: id.namespace_id.clone(), slot, due, is_due });
+                }
+                // Wake the long polls in these two cases as well. A long poll can wait for the state of a standalone
+                // activity, and it must find out when its run is purged.
+                Row::Head { head: Some(head), .. } if head.standalone.is_some() => outcome.history_grew = true,
+                Row::PurgeRun { run_id } => {
+                    outcome.history_grew = true;
+                    // The store still has its rows until the batch is applied.
+                    if let Some(cached) = self.entities.loaded(key) {
+                        cached.unknown_runs.insert(run_id.clone());
+                    }
+                }
+                Row::History { events, .. } => {
+                    outcome.history_grew = true;
+                    outcome.task_closed |= events.iter().any(|event| closes_task(event.attributes.as_ref()));
+                }
+                _ => {}
+            }
+        }
+        for history in written {
+            self.entities.push_recent(key, history);
+        }
+        outcome
+    }
+}
+
+fn named_run(execution: Option<&bristlecone_proto::temporal::api::common::v1::WorkflowExecution>) -> Vec<String> {
+    execution.map(|execution| execution.run_id.clone()).into_iter().collect()
+}
+
+fn closes_task(attributes: Option<&Attributes>) -> bool {
+    matches!(
+        attributes,
+        Some(
+            Attributes::WorkflowTaskCompletedEventAttributes(_)
+                | Attributes::WorkflowTaskFailedEventAttributes(_)
+                | Attributes::WorkflowTaskTimedOutEventAttributes(_)
+                | Attributes::WorkflowTaskScheduledEventAttributes(_)
+                | Attributes::WorkflowExecutionCompletedEventAttributes(_)
+                | Attributes::WorkflowExecutionFailedEventAttributes(_)
+                | Attributes::WorkflowExecutionTimedOutEventAttributes(_)
+                | Attributes::WorkflowExecutionCanceledEventAttributes(_)
+                | Attributes::WorkflowExecutionTerminatedEventAttributes(_)
+                | Attributes::WorkflowExecutionContinuedAsNewEventAttributes(_)
+        )
+    )
+}
+
+/// Returns when a message from another entity expires. After that, its receipt may have been deleted, so it could be
+/// applied twice. The calls of clients and batch jobs do not expire.
+fn valid_until(body: &Body) -> Option<UnixNanos> {
+    let Body::Input { input, .. } = body else { return None };
+    input.origin.as_ref().map(|origin| origin.valid_until).filter(|until| *until != 0)
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn soft_start(entity: &Entity) -> Option<&machine::SoftStart> {
+    entity.current()?.soft_start.as_ref()
+}
+
+fn is_another_run(before: &Entity, now: &Entity) -> bool {
+    let run = |entity: &Entity| entity.record.as_ref().map(|record| record.current_run_id.clone());
+    run(before) != run(now)
+}
+
+/// Returns whether the namespace accepts the input.
+///
+/// A permanently deleted namespace starts no new runs. A namespace that is deprecated, or deleted but still restorable,
+/// rejects starts by schedules but still starts child workflows. Starts by clients in such a namespace are not checked
+/// here, because the frontend rejects them.
+fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
+    // Reject an outdated namespace name. A frontend with stale metadata may have resolved the name to the namespace
+    // that used to have it. Internal messages are exempt, because they keep the name under which they were written.
+    let is_internal = || {
+        input.internal_origin().is_some()
+            || matches!(input.kind, Some(input::Kind::DropReceipt(_) | input::Kind::PersistTaskStart(_)))
+    };
+    if is_renamed(namespace, id) && !is_internal() {
+        return false;
+    }
+    match namespace.record.state() {
+        NamespaceState::Deleted if namespace.record.former.is_none() => Properties::of(input).class != Class::StartsRun,
+        NamespaceState::Deleted | NamespaceState::Deprecated => {
+            !matches!(input.kind, Some(input::Kind::ScheduledStart(_)))
+        }
+        _ => true,
+    }
+}
+
+/// Returns whether a message uses a name that its namespace has lost or is about to lose, through deletion or
+/// undeletion. A deletion fences the shard first and renames the namespace afterwards, so the leader may know of the
+/// deletion but not yet of the rename.
+fn is_renamed(namespace: &NamespaceEntry, id: &EntityId) -> bool {
+    !id.namespace.is_empty() && (id.namespace != namespace.record.name || namespace.awaits_rename())
+}

@@ -1,0 +1,118 @@
+//! Handles claims: starts a task that a broker matched with a poll, and prepares its delivery.
+
+use bristlecone_machine::entity::row::{TaskKey, TaskKind};
+use bristlecone_machine::time::nanos;
+use bristlecone_machine::versioning;
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
+use bristlecone_proto::entity::{EntityId, Input, WorkflowTaskStarted};
+use bristlecone_proto::node::WorkflowDelivery;
+use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_proto::{node, record};
+
+use crate::shard::actor::Actor;
+use crate::shard::delivery::Delivery;
+use crate::shard::mailbox::{Body, Claim, ReplyTo, ShardMessage};
+use crate::shard::pending::PostCommit;
+use crate::shard::{CallError, EntityKey};
+
+impl Actor {
+    /// Starts the claimed task. The outcome and the delivery wait for the batch to commit.
+    pub(super) fn decide_claim(&mut self, key: &EntityKey, entity: EntityId, claim: Claim, mut input: Input) {
+        if claim.task.query_id != 0 {
+            return self.claim_query(key, claim);
+        }
+        if self.is_held {
+            // An earlier epoch made the offer. This one offers the task again when the hold ends.
+            let outcome = Outcome::Stale;
+            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+        }
+        self.backlog.on_poll(&claim.queue);
+        if !self.admit_claim(key, &claim, &mut input) {
+            let outcome = Outcome::NoPermit;
+            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+        }
+        let reply = match self.step(key, &entity, &input, 0) {
+            Ok((reply, _)) => reply,
+            Err(CallError::StaleMetadata) => {
+                let body = Body::Input { input: Box::new(input), respond: ReplyTo::Claim(Box::new(claim)) };
+                return self.await_barrier(key, ShardMessage { entity, body, deadline: None });
+            }
+            Err(_) => {
+                let outcome = Outcome::Retry;
+                return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+            }
+        };
+        self.redeem_ticket(&claim, &input);
+        let (outcome, delivery) = match reply.kind {
+            Some(ReplyKind::WorkflowTaskStarted(started)) => {
+                (Outcome::Started, Some(self.take_workflow_task(key, &entity, &claim, started)))
+            }
+            Some(ReplyKind::ActivityStarted(started)) => (Outcome::Started, Some(Delivery::Activity(started))),
+            Some(ReplyKind::Rejected(rejection)) if versioning::is_misrouted(&rejection) => {
+                metrics::counter!("task_claims_misrouted").increment(1);
+                self.backlog.on_misrouted_claim(&entity.namespace_id, &claim.task_key());
+                (Outcome::Misrouted, None)
+            }
+            _ => {
+                let (attempt, stamp) = (claim.task.attempt, claim.task.stamp);
+                self.backlog.on_stale_claim(&entity.namespace_id, &claim.task_key(), attempt, stamp);
+                (Outcome::Stale, None)
+            }
+        };
+        let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
+        self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
+    }
+
+    /// Takes a started workflow task off its queue, and builds its delivery without the events.
+    pub(super) fn take_workflow_task(
+        &mut self,
+        key: &EntityKey,
+        entity: &EntityId,
+        claim: &Claim,
+        started: Box<WorkflowTaskStarted>,
+    ) -> Delivery {
+        self.backlog.take(&entity.namespace_id, claim.task_key(), || {
+            let run = self.entities.loaded(key)?.entity.runs.get(&claim.task.run_id)?;
+            (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(entity))
+        });
+        let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
+        Delivery::Workflow(Box::new(WorkflowDelivery { started: Some(started), events: None, queries }))
+    }
+
+    fn claim_query(&mut self, key: &EntityKey, claim: Claim) {
+        let id = claim.task.query_id;
+        let target = self.queries.target_version(id, &self.ctx.meta.borrow());
+        if !claim.task.sticky && target.is_some_and(|target| target != claim.poll.worker_version) {
+            self.pending.defer(PostCommit::OfferQuery(id));
+            let outcome = Outcome::Misrouted;
+            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+        }
+        let delivery = self.queries.claim(id, self.ctx.me).map(|task| Delivery::Query(Box::new(task)));
+        let outcome = if delivery.is_some() { Outcome::Started } else { Outcome::Stale };
+        let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
+        self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
+    }
+}
+
+impl Claim {
+    /// Reconstructs the claimed task's row.
+    fn task_row(&self, entity: &EntityId) -> record::Task {
+        let node::OfferedTask { attempt, stamp, scheduled_time, fairness_weight, sticky, .. } = self.task;
+        let (workflow_id, fairness_key) = (entity.encoded_id.clone(), self.task.fairness_key.clone());
+        record::Task { workflow_id, attempt, stamp, scheduled_time, fairness_key, fairness_weight, sticky }
+    }
+
+    /// Returns the key of the claimed task's row.
+    pub fn task_key(&self) -> TaskKey {
+        let kind = if self.queue.kind() == node::TaskKind::Activity { TaskKind::Activity } else { TaskKind::Workflow };
+        TaskKey {
+            kind,
+            queue: self.queue.name.clone(),
+            version: self.task.key_version.clone(),
+            priority: u8::try_from(self.task.priority).unwrap_or(u8::MAX),
+            scheduled: self.task.scheduled_time.as_ref().map_or(0, nanos),
+            run_id: self.task.run_id.clone(),
+            scheduled_event_id: self.task.scheduled_event_id,
+        }
+    }
+}

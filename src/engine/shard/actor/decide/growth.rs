@@ -1,0 +1,57 @@
+//! Classifies steps by what they add to the disks, for `shard::quotas`.
+
+use bristlecone_machine::input::{Class, Properties};
+use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
+use bristlecone_machine::{Row, Step, Usage};
+use bristlecone_proto::entity::Input;
+use bristlecone_proto::entity::input::Kind;
+use prost::Message;
+
+use crate::shard::quotas::Work;
+
+/// A step of up to this many bytes is small. Larger ones fill the disks even if they only overwrite rows.
+const SMALL_BYTES: usize = 8 << 10;
+/// The largest step in which a batch job records its progress.
+const JOB_STEP_BYTES_MAX: usize = 128 << 10;
+
+/// Returns the change that a step makes to its namespace's counters.
+pub fn change(step: &Step) -> Usage {
+    let change = step.rows.iter().find_map(|row| if let Row::Usage(change) = row { Some(*change) } else { None });
+    change.unwrap_or_default()
+}
+
+/// Returns the kind of work that a step of `bytes` is, or `None` if it is always accepted.
+pub fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work> {
+    let (kind, is_small) = (input.kind.as_ref()?, bytes <= SMALL_BYTES);
+    let deletes = step.rows.iter().any(|row| matches!(row, Row::PurgeRun { .. }));
+    let closes_quietly = change.open_runs < 0 && change.stored_bytes <= SMALL_BYTES as i64;
+    if closes_quietly || (change.stored_bytes <= 0 && (is_small || deletes)) {
+        return None;
+    }
+    let creates = step.rows.iter().any(|row| matches!(row, Row::Visibility { before: None, .. }));
+    let is_from_workflow = input.internal_origin().is_some_and(|origin| origin.sender.is_some());
+    let properties = Properties::of(input);
+    match kind {
+        // Batch jobs are a way to delete.
+        Kind::Start(_) if is_batch_job(step) => Some(Work::BatchJob),
+        Kind::HeartbeatActivity(_) | Kind::CompleteActivity(_) | Kind::CompleteWorkflowTask(_)
+            if bytes <= JOB_STEP_BYTES_MAX && is_batch_job(step) =>
+        {
+            None
+        }
+        Kind::Terminate(_) | Kind::TerminateStandalone(_) | Kind::TerminateNexus(_) => {
+            (input.encoded_len() > SMALL_BYTES).then_some(Work::New)
+        }
+        // These are retried. A wake can start runs for ever, by a retry policy or a cron schedule.
+        Kind::Wake(_) | Kind::NexusCallResult(_) | Kind::StartChild(_) => Some(Work::Running),
+        _ if !properties.can_be_rejected() => is_from_workflow.then_some(Work::Running),
+        _ if creates && properties.class == Class::StartsRun => Some(Work::New),
+        Kind::Signal(_) | Kind::SignalWithStart(_) if !is_small && !is_from_workflow => Some(Work::New),
+        _ => Some(Work::Running),
+    }
+}
+
+fn is_batch_job(step: &Step) -> bool {
+    let queue = step.next.as_ref().and_then(|next| next.current()?.started.task_queue.as_ref());
+    queue.is_some_and(|queue| queue.name == INTERNAL_TASK_QUEUE)
+}

@@ -1,0 +1,140 @@
+//! Isolates a step that panics, breaks an invariant or exceeds a storage limit, so that it affects only its entity.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use bristlecone_base::config::QuotaSettings;
+use bristlecone_machine as machine;
+use bristlecone_machine::input::{Class, Properties};
+use bristlecone_machine::{Entity, Run, Step, StepContext, reply};
+use bristlecone_proto::entity::Input;
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_storage::runtime::panic_message;
+
+use super::growth;
+use crate::loader::WrittenHistory;
+use crate::metadata::NamespaceEntry;
+use crate::shard::actor::Actor;
+use crate::shard::erase::Target;
+use crate::shard::limits::Unwritable;
+use crate::shard::memory::check_growth;
+use crate::shard::{CallError, EntityKey};
+
+/// Failed steps, with no successful write in between, after which an entity is quarantined.
+const FAILURES_MAX: u32 = 2;
+/// Invariants are checked on one in this many steps, because the check is linear in the size of the entity.
+const CHECK_ONE_IN: usize = 64;
+/// A large entity is checked less often, so that the average step checks at most this many rows.
+const CHECKED_ROWS_PER_STEP: usize = 2;
+/// With debug assertions, every step of an entity with at most this many rows is checked.
+const ALWAYS_CHECKED_ROWS: usize = 256;
+
+impl Actor {
+    /// Runs the state machine on a cached entity.
+    ///
+    /// # Errors
+    /// If the step panics or breaks an invariant, returns `Busy` the first time and `Quarantined` after that.
+    pub(super) fn guarded_step(
+        &mut self,
+        key: &EntityKey,
+        input: &Input,
+        context: &StepContext<'_>,
+    ) -> Result<Step, CallError> {
+        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        // An operator must be able to release or delete an entity whose invariants are broken.
+        let is_exempt = Properties::of(input).class == Class::EndsQuarantine;
+        let is_checked = !is_exempt && (cached.failures > 0 || is_sampled(&cached.entity, context.seed));
+        let attempt = || {
+            let step = machine::step(&cached.entity, input, context);
+            match step.next.as_ref().filter(|_| is_checked).map(machine::check) {
+                Some(Err(violation)) => Err(format!("a step broke an invariant: {}", violation.0)),
+                Some(Ok(())) | None => Ok(step),
+            }
+        };
+        let reason = match catch_unwind(AssertUnwindSafe(attempt)) {
+            Ok(Ok(step)) => return Ok(step),
+            Ok(Err(violation)) => violation,
+            Err(panic) => format!("a step panicked: {}", panic_message(&*panic)),
+        };
+        tracing::error!(namespace_id = key.namespace_id(), workflow = key.workflow_id(), reason, "step failed");
+        metrics::counter!("shard_steps_failed").increment(1);
+        cached.failures += 1;
+        if cached.failures < FAILURES_MAX && Target::of_input(input).is_none() {
+            return Err(CallError::Busy);
+        }
+        Err(self.quarantine(key, &reason))
+    }
+
+    /// Appends the step's rows to the batch. If they exceed a storage limit, replaces the step with a rejection.
+    ///
+    /// # Errors
+    /// - `Quarantined`: the rows do not fit, and the input cannot be rejected.
+    /// - `StateTooLarge`: the step was dropped because of the memory budget.
+    /// - `NoRoom`: the step was dropped because of a quota or a full disk.
+    pub(super) fn append_step(
+        &mut self,
+        key: &EntityKey,
+        input: &Input,
+        step: Step,
+        namespace: &NamespaceEntry,
+        quotas: QuotaSettings,
+    ) -> Result<(Step, Vec<WrittenHistory>), CallError> {
+        if step.rows.is_empty() {
+            return Ok((step, Vec::new()));
+        }
+        let limits = self.proposer.limits();
+        let Some(cached) = self.entities.loaded(key) else { return Err(CallError::Busy) };
+        let batch = self.pending.rows();
+        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
+            Ok(written) => {
+                // Drop the step only if its sender will retry, as clients and outboxes do. Inputs that the shard
+                // generates itself are never dropped, and they carry no payloads.
+                let is_retried = input.origin.is_some() || Properties::of(input).can_be_rejected();
+                if let Err(error) = check_growth(&self.ctx.memory, cached, &step, batch.bytes_len() - start)
+                    && is_retried
+                {
+                    batch.roll_back(savepoint);
+                    metrics::counter!("shard_steps_over_limit").increment(1);
+                    return Err(error);
+                }
+                let change = growth::change(&step);
+                if let Some(work) = growth::work(input, &step, change, batch.bytes_len() - start)
+                    && let Err(error) = self.quotas.check(key.namespace_id(), quotas, work, change)
+                {
+                    batch.roll_back(savepoint);
+                    namespace.metrics.counter("quota_rejections", &[("quota", error.label())], &[]).increment(1);
+                    return Err(CallError::NoRoom(error));
+                }
+                if !change.is_zero() {
+                    self.quotas.add(key.namespace_id(), quotas, change);
+                }
+                return Ok((step, written));
+            }
+            Err(error) => error,
+        };
+        metrics::counter!("shard_steps_over_limit").increment(1);
+        if cached.entity.record.is_some() && !Properties::of(input).can_be_rejected() {
+            return Err(self.quarantine(key, &format!("a step exceeds a storage limit: {error}")));
+        }
+        tracing::warn!(namespace_id = key.namespace_id(), %error, "input rejected: its step exceeds a storage limit");
+        let rejection = reply::invalid_argument(match (&input.kind, &error) {
+            (Some(Kind::Reset(_)), Unwritable::TooLarge { .. }) => {
+                "The history up to the reset point is too large to be copied.".to_string()
+            }
+            _ => format!("The request exceeds a storage limit ({error})."),
+        });
+        let mut step = machine::reject(&cached.entity, input, rejection);
+        if limits.append(key.slot(), &cached.entity, &step.rows, self.pending.rows()).is_err() {
+            // Not even the receipt for the rejection fits. Write nothing; any redelivery is rejected in the same way.
+            (step.next, step.rows) = (None, Vec::new());
+        }
+        Ok((step, Vec::new()))
+    }
+}
+
+fn is_sampled(entity: &Entity, seed: u128) -> bool {
+    let rows_of = |run: &Run| run.due.len().max(run.activities.len()) + run.children.len() + run.signal_requests.len();
+    let rows = entity.runs.values().map(|run| rows_of(run)).sum::<usize>() + entity.sends.len();
+    let one_in = CHECK_ONE_IN.max(rows / CHECKED_ROWS_PER_STEP);
+    seed.is_multiple_of(one_in as u128) || (cfg!(debug_assertions) && rows <= ALWAYS_CHECKED_ROWS)
+}

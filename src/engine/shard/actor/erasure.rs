@@ -1,0 +1,131 @@
+//! Plans and applies erasures, which delete a run or an entity without the state machine. See `shard::erase`.
+
+use std::collections::BTreeSet;
+
+use bristlecone_machine::{Entity, reply};
+use bristlecone_storage::state::{BatchBuilder, Error};
+
+use super::Actor;
+use crate::shard::background::Event;
+use crate::shard::cache::Turn;
+use crate::shard::due_runs::DueChange;
+use crate::shard::erase::{self, ErasurePlan, Target};
+use crate::shard::limits::Unwritable;
+use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, reject};
+use crate::shard::pending::PostCommit;
+use crate::shard::status::EpochEndReason;
+use crate::shard::{CallError, EntityKey};
+
+impl Actor {
+    /// Erases a message's target. The message passes through here twice: to start the planning, then to apply the plan.
+    pub(super) fn erase(&mut self, key: &EntityKey, message: ShardMessage) {
+        let now = self.now();
+        let target = Target::of_deletion(&message.body).or_else(|| Target::of_purge(&message.body));
+        let (Some(target), Some(cached)) = (target, self.entities.loaded(key)) else {
+            return reject(message, CallError::Busy);
+        };
+
+        if cached.in_flight {
+            return self.pending.defer(PostCommit::Requeue(Box::new(message)));
+        }
+        if let Some(erasure) = cached.faults.erasure.take().filter(|erasure| erasure.target == target) {
+            return self.apply_erasure(key, *erasure, message);
+        }
+        // Unless the entity is quarantined, only a closed run is deleted this way.
+        let is_quarantined = cached.quarantine_reason().is_some();
+        let (key, id) = (key.clone(), message.entity.clone());
+        if let Some(waiting) = self.entities.block(&key) {
+            waiting.push_back(message);
+        }
+        self.background.read_rows(move |store| {
+            let erasure = erase::plan(&*store.view(), key.slot(), &id, target, is_quarantined, now);
+            Event::ErasurePlan(key, erasure.map(Box::new))
+        });
+    }
+
+    /// Stores an erasure plan and unblocks its entity.
+    pub(super) fn erasure_planned(
+        &mut self,
+        key: &EntityKey,
+        erasure: Result<Box<ErasurePlan>, Error>,
+    ) -> Result<(), EpochEndReason> {
+        let Some(waiting) = self.entities.unblock(key) else { return Ok(()) };
+        let erasure = erasure.map_err(|error| self.read_failed(&error))?;
+        if let Some(cached) = self.entities.loaded(key) {
+            cached.faults.erasure = Some(erasure);
+            cached.turn = Turn::Ready;
+        }
+        self.ready.extend(waiting);
+        Ok(())
+    }
+
+    fn apply_erasure(&mut self, key: &EntityKey, erasure: ErasurePlan, message: ShardMessage) {
+        let ErasurePlan { target, rows, run_ids, tasks, dues, sends, usage, left } = erasure;
+        let answer = match target {
+            Target::Run(run_id) if run_ids.is_empty() => {
+                reply::rejected(reply::workflow_not_found(key.workflow_id(), &run_id))
+            }
+            _ => {
+                if let Err(error) = self.append_erasure(rows) {
+                    return reject(
+                        message,
+                        CallError::Quarantined(format!("the deletion exceeds a storage limit: {error}")),
+                    );
+                }
+                let (namespace_id, workflow) = (key.namespace_id(), key.workflow_id());
+                tracing::warn!(
+                    namespace_id,
+                    workflow,
+                    ?run_ids,
+                    lost_messages = sends.len(),
+                    "erased workflow data without decoding it"
+                );
+                self.quotas.add(namespace_id, Default::default(), usage);
+                for task in &tasks {
+                    self.backlog.on_row(namespace_id, task, None);
+                }
+                for due in dues {
+                    let namespace_id = namespace_id.to_owned();
+                    self.pending.due_changed(DueChange { namespace_id, slot: key.slot(), due, is_due: false });
+                }
+                for sequence in sends {
+                    self.outbox.removed(key, sequence);
+                    self.outbox.charge(&self.ctx.memory, key, sequence, None);
+                }
+                self.forget_erased(key, run_ids, left);
+                reply::done()
+            }
+        };
+        if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
+            self.pending.reply(respond, answer);
+        }
+    }
+
+    fn append_erasure(&mut self, rows: BatchBuilder) -> Result<(), Unwritable> {
+        let rows = rows.finish().map_err(Unwritable::Key)?;
+        let (limits, batch) = (self.proposer.limits(), self.pending.rows());
+        let (savepoint, start) = (batch.savepoint(), batch.bytes_len());
+        batch.append(&rows);
+        limits.check(batch, start).inspect_err(|_| batch.roll_back(savepoint))
+    }
+
+    /// Updates the cached entity to match the erasure.
+    fn forget_erased(&mut self, key: &EntityKey, run_ids: BTreeSet<String>, left: Option<Entity>) {
+        let Some(cached) = self.entities.loaded(key) else { return };
+        cached.in_flight = true;
+        cached.failures = 0;
+        self.pending.touch(key);
+        for run_id in run_ids {
+            cached.entity.runs.remove(&run_id);
+            cached.faults.corrupt_runs.remove(&run_id);
+            // The store still has its rows until the batch is applied.
+            cached.unknown_runs.insert(run_id);
+        }
+        if let Some(left) = left {
+            cached.entity = left;
+            cached.faults.corrupt = None;
+            self.free_permits(key);
+            self.quarantine_ended(key);
+        }
+    }
+}

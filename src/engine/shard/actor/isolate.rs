@@ -1,0 +1,153 @@
+//! Moves entities into and out of quarantine, and screens their messages. The rules are in `shard::quarantine`.
+
+use bristlecone_machine as machine;
+use bristlecone_machine::entity::row::TaskKey;
+use bristlecone_machine::{Row, reply};
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::node::claim_result::Outcome;
+
+use super::Actor;
+use crate::shard::erase::Target;
+use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, explicit_run, is_wake, reject};
+use crate::shard::pending::PostCommit;
+use crate::shard::{CallError, EntityKey, quarantine};
+
+impl Actor {
+    /// Handles a message that must not reach the state machine because its entity is quarantined or its run is corrupt.
+    /// Any other message is returned to the caller, to be decided normally.
+    pub(super) fn screen(&mut self, key: &EntityKey, message: ShardMessage) -> Option<ShardMessage> {
+        let Some(cached) = self.entities.loaded(key) else { return Some(message) };
+        if let Some(reason) = cached.quarantine_reason().map(str::to_string) {
+            // Corruption that was only just found has no row in the quarantine index yet.
+            if !cached.faults.is_indexed() {
+                self.quarantine(key, &reason);
+            }
+            return self.screen_quarantined(key, message, reason);
+        }
+        if let Body::Input { input, .. } = &message.body
+            && let Some(Kind::Quarantine(request)) = &input.kind
+        {
+            let error = cached.entity.record.is_some().then(|| self.quarantine(key, &request.reason));
+            reject(message, error.unwrap_or(CallError::Busy));
+            return None;
+        }
+        if cached.faults.corrupt_runs.is_empty() {
+            return Some(message);
+        }
+        let Some(reason) =
+            explicit_run(&message.body).and_then(|run_id| cached.faults.corrupt_runs.get(&run_id).cloned())
+        else {
+            return Some(message);
+        };
+        match &message.body {
+            // A corrupt run cannot show that it is archived, so only an explicit deletion removes it.
+            body if Target::of_purge(body).is_some() && self.is_archived_first(&message.entity) => {}
+            body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, message),
+            // Internal messages treat a corrupt closed run as if it were deleted.
+            Body::Input { input, respond }
+                if input.internal_origin().is_some_and(|origin| origin.batch_job == 0)
+                    || !matches!(respond, ReplyTo::Caller(_)) =>
+            {
+                return Some(message);
+            }
+            _ => reject(message, CallError::Quarantined(reason)),
+        }
+        None
+    }
+
+    /// Returns whether the entity's runs must be archived before retention purges them.
+    fn is_archived_first(&self, id: &EntityId) -> bool {
+        let meta = self.ctx.meta.borrow();
+        let archives = meta.namespace_by_id(&id.namespace_id).is_some_and(|entry| entry.for_machine.archives.any());
+        archives && id.kind() == EntityKind::Workflow
+    }
+
+    fn screen_quarantined(&mut self, key: &EntityKey, message: ShardMessage, reason: String) -> Option<ShardMessage> {
+        let cached = self.entities.loaded(key)?;
+        let is_corrupt = cached.faults.corrupt.is_some();
+        if let Some(target) = Target::of_deletion(&message.body) {
+            // Prefer the state machine, because it notifies parents and children.
+            let machine_finds_it =
+                cached.entity.current().is_some() || cached.entity.schedule.is_some() || target.names_a_run();
+            let names_corrupt_run =
+                explicit_run(&message.body).is_some_and(|run| cached.faults.corrupt_runs.contains_key(&run));
+            if machine_finds_it && !is_corrupt && !names_corrupt_run && cached.faults.erasure.is_none() {
+                return Some(message);
+            }
+            self.erase(key, message);
+            return None;
+        }
+        match message.body {
+            Body::Input { respond: ReplyTo::Claim(claim), .. } if claim.task.query_id == 0 => {
+                self.remove_tasks(key, vec![claim.task_key()]);
+                self.pending.defer(PostCommit::Claim { claim, outcome: Outcome::Stale, delivery: None });
+            }
+            Body::Input { input, respond: ReplyTo::Caller(respond) }
+                if is_corrupt && matches!(input.kind, Some(Kind::Release(_))) =>
+            {
+                let text = format!("the workflow cannot be released, only deleted: {reason}");
+                self.pending.reply(respond, reply::rejected(reply::failed_precondition(text)));
+            }
+            Body::Input { ref input, .. } if matches!(input.kind, Some(Kind::Release(_))) => return Some(message),
+            Body::Input { respond: ReplyTo::Claim(_), .. }
+            | Body::AnswerQuery { .. }
+            | Body::QueryEvent { .. }
+            | Body::Reindex { .. } => return Some(message),
+            _ => {
+                if is_wake(&message.body) {
+                    self.wakes.finished();
+                }
+                reject(message, CallError::Quarantined(reason));
+            }
+        }
+        None
+    }
+
+    /// Quarantines an entity that is in memory. Returns the error for its callers.
+    pub(super) fn quarantine(&mut self, key: &EntityKey, reason: &str) -> CallError {
+        let reason = quarantine::truncate_reason(reason);
+        let error = CallError::Quarantined(reason.to_string());
+        let limits = self.proposer.limits();
+        let Some(cached) = self.entities.loaded(key).filter(|cached| !cached.faults.is_indexed()) else { return error };
+        cached.enter_quarantine(key, reason, limits, self.pending.rows());
+        let tasks = machine::waiting_tasks(&cached.entity).into_iter().map(|(task, _)| task).collect();
+        self.remove_tasks(key, tasks);
+        self.free_permits(key);
+        self.cache_budget.reweigh(&mut self.entities, key, 0, 0);
+        self.deadlines.set_soft(key, None);
+        self.pending.touch(key);
+        if let Some(clock) = &self.ctx.test_clock {
+            clock.track(key, machine::Waits::default());
+        }
+        self.pending.defer(PostCommit::CountQuarantined);
+        error
+    }
+
+    /// Ends the quarantine of an entity that the batch releases or deletes, and resumes its timers and messages.
+    pub(super) fn quarantine_ended(&mut self, key: &EntityKey) {
+        let now = self.now();
+        let Some(cached) = self.entities.loaded(key) else { return };
+        cached.leave_quarantine(key, self.pending.rows());
+        self.pending.defer(PostCommit::CountQuarantined);
+        self.deadlines.retry_at(key, now);
+        self.outbox.resend_all(key);
+        for (sequence, send) in cached.entity.sends.iter() {
+            self.outbox.added(key, *sequence, send.clone());
+        }
+    }
+
+    /// Deletes task rows, which would otherwise permanently occupy their queue's offer window.
+    fn remove_tasks(&mut self, key: &EntityKey, tasks: Vec<TaskKey>) {
+        let limits = self.proposer.limits();
+        let Some(cached) = self.entities.loaded(key) else { return };
+        let rows: Vec<Row> = tasks.iter().map(|task| Row::Task { key: task.clone(), task: None }).collect();
+        // If they do not fit into this batch, each is deleted when it is claimed.
+        if limits.append(key.slot(), &cached.entity, &rows, self.pending.rows()).is_ok() {
+            for task in &tasks {
+                self.backlog.on_row(key.namespace_id(), task, None);
+            }
+        }
+    }
+}

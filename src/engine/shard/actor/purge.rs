@@ -1,0 +1,56 @@
+//! Runs the pages of retention sweeps (`shard::retention`): confirms the metadata, reads a page, and purges its runs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::memory::Tenant;
+use bristlecone_storage::planted;
+use bristlecone_storage::runtime::Clock;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::Actor;
+use crate::shard::background::Event;
+use crate::shard::mailbox::Responder;
+use crate::shard::retention::Swept;
+
+impl Actor {
+    /// Begins the next page if it is due.
+    pub(super) fn sweep_if_due(&mut self) {
+        if self.is_held || !self.sweeper.take_due(Instant::now()) {
+            return;
+        }
+        // The retention may have been extended and a purge is irreversible, so refresh the metadata first.
+        if planted!(StaleRetention) {
+            self.sweep();
+        } else {
+            self.background.after_barrier(Event::SweepBarrier);
+        }
+    }
+
+    /// Reads the next page, with the current metadata.
+    pub(super) fn sweep(&mut self) {
+        // A test that skips a month must still find the workflows that closed before.
+        let now = if self.ctx.test_clock.is_some() { self.ctx.clocks.wall() } else { self.now() };
+        let meta = self.ctx.meta.borrow().clone();
+        self.sweeper.start(&self.background, meta, self.slots.clone(), now);
+    }
+
+    /// Admits the purges of a page, and reports when all of them have ended.
+    pub(super) fn purge(&mut self, swept: Swept, took: Duration) {
+        let mut replies = Vec::new();
+        for expired in self.sweeper.page_read(swept, took) {
+            let ((sender, reply), budget) = (oneshot::channel(), Arc::clone(&self.ctx.memory));
+            let charge = budget.requests.charge(Tenant::NONE, 0);
+            self.admit(expired.into_purge(Responder::new(sender, charge, budget, None)));
+            replies.push(reply);
+        }
+        self.background.spawn(async move {
+            for reply in replies {
+                // The next sweep finds a run again if its purge was rejected.
+                drop(reply.await);
+            }
+            Event::Purged
+        });
+    }
+}

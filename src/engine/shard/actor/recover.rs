@@ -1,0 +1,169 @@
+//! Rebuilds the actor's in-memory state from the store when an epoch begins.
+//!
+//! # Contract
+//! The actor reads nothing before it serves requests, so a failover takes the same time with any backlog. Entities are
+//! loaded on demand, and no step depends on the mirrors of deadline, task, outbox and permit rows. Reader tasks fill
+//! those in the background, and each mirror's module says how it merges their results with newer changes.
+
+use std::sync::Arc;
+
+use bristlecone_base::memory::{CacheShare, Tenant};
+use bristlecone_proto::entity::{Wake, input};
+use bristlecone_raft::{Epoch, Group};
+use bristlecone_storage::state::keys::Slot;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use super::Actor;
+use crate::shard::background::{Background, Event};
+use crate::shard::backlog::{Backlog, TaskPage};
+use crate::shard::cache::EntityCache;
+use crate::shard::clock::ShardTime;
+use crate::shard::deadlines::Deadlines;
+use crate::shard::due_calls::DueCalls;
+use crate::shard::due_runs::DueRuns;
+use crate::shard::mailbox::{Mailbox, ShardMessage};
+use crate::shard::memory::CacheBudget;
+use crate::shard::outbox::{Outbox, OutboxPage};
+use crate::shard::permits::Permits;
+use crate::shard::proposer::Proposer;
+use crate::shard::queries::Queries;
+use crate::shard::reoffer::ReofferRequests;
+use crate::shard::retention::Sweeper;
+use crate::shard::status::Monitor;
+use crate::shard::wakes::WakeThrottle;
+use crate::shard::{EntityKey, ShardContext, quotas};
+
+/// The state that outlives epochs and connects each actor to the shard's handle.
+#[derive(Clone)]
+pub struct Channels {
+    /// Incoming messages.
+    pub mailbox: Mailbox,
+    /// Incoming re-offer requests.
+    pub reoffer: Arc<ReofferRequests>,
+    /// True while the actor must stop for a leadership transfer.
+    pub stop: watch::Receiver<bool>,
+    /// Receives the actor's progress.
+    pub monitor: Arc<Monitor>,
+}
+
+impl Actor {
+    /// Creates the actor of a new epoch, and starts reading the stored rows. Returns `None` if the group has no slot
+    /// range.
+    pub fn recover(ctx: Arc<ShardContext>, group: Group, epoch: Epoch, channels: Channels) -> Option<Self> {
+        let extent = group.extent()?;
+        let slots = Slot::try_from(extent.first_slot).ok()?..Slot::try_from(extent.end_slot).ok()?;
+        let mut time = ShardTime::new(epoch.time);
+        let now = time.read(ctx.time());
+        let backlog = Backlog::unread(slots.clone(), CacheShare::new(&ctx.memory.backlogs, group.id()));
+        let mut deadlines = Deadlines::new(CacheShare::new(&ctx.memory.deadlines, group.id()));
+        let scan = deadlines.first_scan(slots.clone(), now);
+        let outbox = Outbox::unread(slots.clone());
+        let Channels { mailbox, reoffer, stop, monitor } = channels;
+        let is_held = ctx.meta.borrow().is_held();
+        let permits_charge = ctx.memory.backlogs.charge(Tenant::numbered(group.id()), 0);
+        let mut actor = Self {
+            mailbox,
+            reoffer,
+            stop,
+            monitor,
+            due_calls: Arc::new(DueCalls::new(slots.clone(), now)),
+            due_runs: Arc::new(DueRuns::new(group.id(), slots.clone(), now)),
+            slots,
+            time,
+            background: Background::new(Arc::clone(&ctx)),
+            queries: Queries::new(ctx.entropy.next() as u64),
+            entities: EntityCache::new(ctx.entities_max),
+            cache_budget: CacheBudget::new(Arc::clone(&ctx.memory), group.id()),
+            fetcher: Default::default(),
+            ready: Default::default(),
+            pending: Default::default(),
+            group_commit: Default::default(),
+            quotas: ctx.quotas.lead(group.id(), epoch.id().term),
+            proposer: Proposer::new(group, epoch),
+            inherited_starts: Default::default(),
+            starts_before_batch: Default::default(),
+            deadlines,
+            wakes: WakeThrottle::after_failover(),
+            backlog,
+            permits: Permits::unread(),
+            permits_charge,
+            outbox,
+            update_waits: Default::default(),
+            sweeper: Sweeper::after_failover(Arc::clone(&ctx.dynamic)),
+            reindexes: Default::default(),
+            quarantine_counter: Default::default(),
+            size_warnings: Default::default(),
+            meters: super::Meters::new(),
+            meta_changes: ctx.meta.clone(),
+            is_held,
+            began: Instant::now(),
+            expire_at: Instant::now(),
+            passed_barrier: false,
+            ctx,
+        };
+        actor.quarantine_counter.request(&actor.background, actor.slots.clone());
+        actor.background.read_rows(move |store| Event::Deadlines(scan.read(store)));
+        let slots: Vec<Slot> = actor.slots.clone().collect();
+        actor.background.read_rows(move |store| Event::Permits(Permits::read(store, &slots).map(Box::new)));
+        // The test clock may know of steps that the last epoch did not commit, and a wake corrects that.
+        for key in actor.ctx.test_clock.as_ref().map(|clock| clock.tracked()).unwrap_or_default() {
+            actor.wake_now(&key);
+        }
+        Some(actor)
+    }
+
+    /// Starts to read the usage counters, and waits only until the reader has a view that no step of this epoch is in.
+    pub(super) async fn read_usage(&self) {
+        let (slots, (opened, is_open)) = (self.slots.clone(), oneshot::channel::<()>());
+        self.background.read_rows(move |store| {
+            let view = store.view();
+            drop(opened);
+            Event::Usage(quotas::read(&*view, slots))
+        });
+        drop(is_open.await);
+    }
+
+    /// Requests the next pages of task and outbox rows. Call this only when the batch has no unapplied rows.
+    pub(super) fn continue_recovery(&mut self) {
+        if let Some(page) = self.backlog.next_page() {
+            self.background.read_rows(move |store| Event::Tasks(page.read(store)));
+        }
+        if let Some(page) = self.outbox.next_page() {
+            self.background.read_rows(move |store| Event::Outbox(page.read(store)));
+        }
+    }
+
+    /// Adds the tasks of a page. After the last one, reports how long they took to read.
+    pub(super) fn take_task_page(&mut self, page: TaskPage) {
+        self.backlog.add_page(page);
+        if !self.backlog.is_recovering() {
+            let (group, elapsed) = (self.proposer.group().id(), self.began.elapsed());
+            tracing::info!(group, elapsed_ms = elapsed.as_millis(), "shard tasks recovered");
+            metrics::histogram!("sharditem_acquisition_latency", "service_name" => "history").record(elapsed);
+        }
+    }
+
+    /// Queues the messages of a page, and wakes each sender with a corrupt row. Loading it fails, which quarantines it.
+    pub(super) fn take_outbox_page(&mut self, page: OutboxPage) {
+        for sender in self.outbox.add_page(&self.ctx.memory, page) {
+            self.wake_now(&sender);
+        }
+    }
+
+    /// Takes over the stored permits, and then tells their brokers of the new leader.
+    pub(super) fn take_permits(&mut self, read: Permits) {
+        // A batch may be in flight, so leave the requests to the loop. Their reports must follow their own batch.
+        for request in self.permits.finish_read(read) {
+            self.reoffer.request_count(&request);
+        }
+        if self.permits.bytes() > 0 {
+            self.reoffer.request_all();
+        }
+    }
+
+    fn wake_now(&mut self, key: &EntityKey) {
+        self.admit(ShardMessage::one_way(key.to_id(), input::Kind::Wake(Wake {})));
+        self.wakes.queued();
+    }
+}

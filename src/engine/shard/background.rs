@@ -1,0 +1,87 @@
+//! Runs the actor's blocking reads and metadata barriers on other tasks, and returns their results as events.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::memory::Charge;
+use bristlecone_storage::state::{Error, StateStore};
+use tokio::sync::mpsc;
+
+use super::backlog::{Refill, TaskPage};
+use super::erase::ErasurePlan;
+use super::fetch::{Fetch, Loaded};
+use super::outbox::OutboxPage;
+use super::permits::Permits;
+use super::quarantine::Quarantined;
+use super::quotas::UsageById;
+use super::retention::Swept;
+use super::{EntityKey, ShardContext, deadlines};
+
+/// The result of a background task.
+#[derive(Debug)]
+pub enum Event {
+    /// The completed fetches, the fetches postponed to limit memory use, and the memory charge for the completed ones.
+    Loaded(Vec<(EntityKey, Result<Loaded, Error>)>, Vec<Fetch>, Charge),
+    /// A scan of deadline rows has finished.
+    Deadlines(Result<deadlines::ScanResult, Error>),
+    /// A page of the tasks of earlier epochs was read.
+    Tasks(Result<TaskPage, Error>),
+    /// A page of the messages of earlier epochs was read.
+    Outbox(Result<OutboxPage, Error>),
+    /// The permits of earlier epochs were read.
+    Permits(Result<Box<Permits>, Error>),
+    /// The usage counters were read.
+    Usage(Result<UsageById, Error>),
+    /// A page of a retention sweep was read. The second field is how long that took.
+    Expired(Result<Swept, Error>, Duration),
+    /// The purges of that page have been committed or rejected.
+    Purged,
+    /// More task rows were read for the backlog.
+    Refill(Refill, Result<(), Error>),
+    /// The metadata read barrier that blocks an entity has passed (`true`) or failed.
+    Barrier(EntityKey, bool),
+    /// The metadata read barrier before a retention sweep has passed (`true`) or failed.
+    SweepBarrier(bool),
+    /// An erasure has been planned.
+    ErasurePlan(EntityKey, Result<Box<ErasurePlan>, Error>),
+    /// The quarantine index has been scanned.
+    Quarantined(Result<Quarantined, Error>),
+}
+
+/// The background tasks of one epoch. Results that arrive after the epoch has ended are dropped.
+pub struct Background {
+    ctx: Arc<ShardContext>,
+    sender: mpsc::UnboundedSender<Event>,
+    receiver: mpsc::UnboundedReceiver<Event>,
+}
+
+impl Background {
+    /// Creates the channel for a new epoch.
+    pub fn new(ctx: Arc<ShardContext>) -> Self {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Self { ctx, sender, receiver }
+    }
+
+    /// Runs `read` on a *reader task*, which may block on disk.
+    pub fn read_rows(&self, read: impl FnOnce(&dyn StateStore) -> Event + Send + 'static) {
+        let (store, tasks) = (Arc::clone(&self.ctx.store), self.ctx.tasks.clone());
+        self.spawn(async move { tasks.blocking(move || read(&*store)).await });
+    }
+
+    /// Starts a metadata read barrier; `event` reports whether it passed.
+    pub fn after_barrier(&self, event: impl FnOnce(bool) -> Event + Send + 'static) {
+        let ctx = Arc::clone(&self.ctx);
+        self.spawn(async move { event(ctx.metadata.catch_up().await.is_ok()) });
+    }
+
+    /// Runs `work` on its own task.
+    pub fn spawn(&self, work: impl Future<Output = Event> + Send + 'static) {
+        let events = self.sender.clone();
+        self.ctx.tasks.spawn(async move { drop(events.send(work.await)) });
+    }
+
+    /// Waits for the next result. Cancel safe.
+    pub async fn next_event(&mut self) -> Option<Event> {
+        self.receiver.recv().await
+    }
+}

@@ -1,0 +1,432 @@
+//! Tracks the shard's waiting tasks by queue, and which of them have been offered to brokers.
+//!
+//! # Contract
+//! The backlog mirrors the task rows. For each priority and fairness key, it holds a limited number of the oldest tasks
+//! in memory (the *window*). The remaining tasks are only counted, and are read from the store as the window drains.
+//!
+//! A task stays on offer until its row is deleted or a soft start takes it. If the soft start is undone,
+//! [`Backlog::give_back`] makes the task available again. A task is offered only after all more urgent tasks of its
+//! queue that have the same key version and are on the same side of the ramp. A new leader keeps this order only among
+//! the tasks that it has found so far (`backlog/recover.rs`).
+//!
+//! Each offer names the deployment version that the task goes to. When the routing changes, [`Backlog::reroute`] offers
+//! the affected tasks again. No row is rewritten.
+//!
+//! A queue with a concurrency limit offers all of its priorities at once, and gives keys with many tasks their own
+//! flows. Otherwise the tasks of a key that is at its limit would keep those of other keys from reaching the broker.
+//!
+//! Re-offering the whole backlog (a *round*) is rate limited, so that a shard with many queues does not flood its
+//! broker connections. A round serves namespaces round-robin, and never delays new tasks.
+
+mod evict;
+mod level;
+mod read;
+mod recover;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::memory::CacheShare;
+use bristlecone_machine::entity::row::TaskKey;
+use bristlecone_machine::time::{UnixNanos, timestamp};
+use bristlecone_machine::versioning::Route;
+use bristlecone_proto::entity::EntityId;
+use bristlecone_proto::node::{Offer, OfferedTask, QueueKey, VersionBacklog};
+use bristlecone_proto::record;
+use bristlecone_storage::planted;
+use bristlecone_storage::runtime::compute;
+use evict::Evicted;
+use level::Level;
+use tokio::time::Instant;
+
+use super::rows::task_kind;
+use crate::matching::OFFERED_PER_QUEUE_MAX;
+use crate::metadata::MetaView;
+use crate::metadata::concurrency::ConcurrencyLimits;
+pub use read::Refill;
+use recover::Recovery;
+pub use recover::TaskPage;
+
+// Brokers size their queues for 16 full priority levels per shard.
+const _: () = assert!(OFFERED_PER_QUEUE_MAX == 16 * level::OFFERED_MAX);
+/// A round re-offers at most this many queues and tasks, then pauses before it continues.
+const REOFFER_QUEUES: usize = 256;
+const REOFFER_TASKS: usize = 4_096;
+const REOFFER_PAUSE: Duration = Duration::from_millis(50);
+/// Visiting more queues than this takes several milliseconds.
+const SHORT_WALK_QUEUES: usize = 8_192;
+
+/// The waiting tasks of one shard.
+#[derive(Debug, Default)]
+pub struct Backlog {
+    queues: HashMap<QueueKey, Queue>,
+    /// The metadata that the routes of the levels come from.
+    meta: Arc<MetaView>,
+    /// Queues that have changed since [`Backlog::take_work`].
+    changed: Vec<QueueKey>,
+    /// Tasks that a worker has taken but whose rows still exist. Maps (run id, event id) to (namespace id, row key).
+    taken: HashMap<(Arc<str>, i64), (String, TaskKey)>,
+    /// Queues that the current round has yet to re-offer, in reverse order.
+    round: Vec<QueueKey>,
+    /// Whether another round has to follow the current one.
+    another_round: bool,
+    /// When the round continues; `None` if no round is in progress.
+    round_at: Option<Instant>,
+    share: CacheShare,
+    evicted: Evicted,
+    limits: ConcurrencyLimits,
+    /// Whether a round has begun since [`Backlog::take_announcement`].
+    announces: bool,
+    /// A logical clock for LRU eviction, incremented whenever a queue is used.
+    uses: u64,
+    /// Number of refills in flight.
+    reads: usize,
+    /// `None` once the rows of earlier epochs have been read.
+    recovery: Option<Recovery>,
+    /// Whether the next announcement must name every namespace.
+    announces_all: bool,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    levels: BTreeMap<LevelKey, Box<Level>>,
+    /// Whether the queue is listed in [`Backlog::changed`].
+    is_changed: bool,
+    /// The queue may have been evicted earlier, so it may have rows that no level tracks.
+    is_partial: bool,
+    awaits_reload: bool,
+    /// The value of [`Backlog::uses`] when the queue was last used.
+    used: u64,
+    /// Its estimated size in bytes, unless it has changed since that was measured.
+    weight: Option<usize>,
+}
+
+/// Identifies a level within its queue. The levels of a key version are adjacent, with the most urgent first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct LevelKey {
+    version: String,
+    priority: u8,
+}
+
+/// Orders the tasks of one priority: by schedule time, then by run and event.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct TaskPosition {
+    scheduled: UnixNanos,
+    run_id: Arc<str>,
+    event: i64,
+}
+
+impl Backlog {
+    /// Records that a task row was written, or deleted if `task` is `None`.
+    pub fn on_row(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
+        let position = TaskPosition::of(key);
+        if let Some((namespace_id, taken)) = self.taken.remove(&(Arc::clone(&position.run_id), position.event))
+            && taken != *key
+        {
+            // The task has moved, or was claimed by an outdated offer.
+            self.level_of(&namespace_id, &taken).forget(&TaskPosition::of(&taken));
+        }
+        if let Some(recovery) = &mut self.recovery {
+            recovery.on_row(namespace_id, key);
+        }
+        self.share.grow(task.as_ref().map_or(0, level::added_bytes));
+        let level = self.level_of(namespace_id, key);
+        match task {
+            Some(task) => level.put(position, task),
+            None => level.remove(&position),
+        }
+    }
+
+    /// Adds or removes a speculative workflow task. It has no row, so it is held even if the window is full.
+    pub fn on_speculative(&mut self, namespace_id: &str, key: &TaskKey, task: Option<record::Task>) {
+        match task {
+            Some(task) => self.level_of(namespace_id, key).put_without_row(TaskPosition::of(key), task),
+            None => self.on_row(namespace_id, key, None),
+        }
+    }
+
+    /// Marks a task as taken by a worker. The task may have been evicted or not found yet, so `row` must return the
+    /// content of its row if that row remains in the store.
+    pub fn take(&mut self, namespace_id: &str, key: TaskKey, row: impl FnOnce() -> Option<record::Task>) {
+        let position = TaskPosition::of(&key);
+        let row = (self.is_recovering() || self.evicted.has_namespace(namespace_id)).then(row).flatten();
+        if self.level_of(namespace_id, &key).take(&position, row) {
+            self.taken.insert((position.run_id, position.event), (namespace_id.to_string(), key));
+        }
+    }
+
+    /// Makes a taken task available again after its start was undone.
+    pub fn give_back(&mut self, run_id: &str, event: i64) {
+        if let Some((namespace_id, key)) = self.taken.remove(&(run_id.into(), event)) {
+            self.level_of(&namespace_id, &key).give_back(TaskPosition::of(&key));
+        }
+    }
+
+    /// Handles a claim that did not start its task. If the same attempt and stamp are still on offer, the row is read
+    /// again to find out whether the task is still waiting.
+    pub fn on_stale_claim(&mut self, namespace_id: &str, key: &TaskKey, attempt: i32, stamp: i32) {
+        self.level_of(namespace_id, key).recheck(TaskPosition::of(key), attempt, stamp);
+    }
+
+    /// Handles a claim by a poll whose version may not start the task. If the task still waits, it is offered again.
+    pub fn on_misrouted_claim(&mut self, namespace_id: &str, key: &TaskKey) {
+        self.level_of(namespace_id, key).offer_again(TaskPosition::of(key));
+    }
+
+    /// Applies the deployments of `meta`, and returns whether they have changed. The queues whose tasks now go to other
+    /// versions are offered again, at the rate of a round.
+    pub fn reroute(&mut self, meta: &Arc<MetaView>) -> bool {
+        if std::mem::replace(&mut self.meta, Arc::clone(meta)).shares_deployments(meta) {
+            return false;
+        }
+        let mut rerouted = Vec::new();
+        for (key, queue) in &mut self.queues {
+            let mut is_rerouted = false;
+            for (level_key, level) in &mut queue.levels {
+                is_rerouted |= level.reroute(route(meta, key, level_key));
+            }
+            if is_rerouted {
+                queue.weight = None;
+                rerouted.push(key.clone());
+            }
+        }
+        if self.round.len() + rerouted.len() > 2 * self.queues.len() {
+            // Changes arrive faster than the round advances.
+            self.reoffer();
+        } else if !rerouted.is_empty() {
+            self.round.append(&mut rerouted);
+            self.round_at.get_or_insert_with(Instant::now);
+        }
+        true
+    }
+
+    /// Sets the queues that have a concurrency limit.
+    pub fn set_limits(&mut self, limits: &ConcurrencyLimits) {
+        self.limits = limits.clone();
+    }
+
+    /// Schedules a round that re-offers everything, because brokers may have lost their offers. The round is spread
+    /// over as many calls of [`Backlog::take_work`] as it needs.
+    pub fn reoffer(&mut self) {
+        self.another_round = true;
+        self.round_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Re-offers one queue on the next [`Backlog::take_work`]. Returns the approximate number of tasks.
+    pub fn reoffer_queue(&mut self, key: &QueueKey) -> usize {
+        let Some(queue) = self.queues.get_mut(key) else { return 0 };
+        if !std::mem::replace(&mut queue.is_changed, true) {
+            self.changed.push(key.clone());
+        }
+        queue.levels.values_mut().for_each(|level| level.withdraw());
+        queue.levels.values().map(|level| level.held().min(level::OFFERED_MAX)).sum()
+    }
+
+    /// Returns when [`Backlog::take_work`] must be called to continue the current round.
+    pub fn next_reoffer(&self) -> Option<Instant> {
+        self.round_at
+    }
+
+    fn continue_round(&mut self) {
+        if self.round_at.is_none_or(|at| at > Instant::now()) {
+            return;
+        }
+        if self.round.is_empty() && std::mem::take(&mut self.another_round) {
+            self.round = self.walk(|backlog| backlog.keys_round_robin());
+            self.announces = true;
+            // Other shards may have grown, or this one may have drained.
+            self.share.invalidate();
+        }
+        let (mut queues, mut tasks) = (0, 0);
+        while queues < REOFFER_QUEUES
+            && tasks < REOFFER_TASKS
+            && let Some(key) = self.round.pop()
+        {
+            queues += 1;
+            tasks += self.reoffer_queue(&key);
+        }
+        self.round_at = (self.another_round || !self.round.is_empty()).then(|| Instant::now() + REOFFER_PAUSE);
+    }
+
+    /// Runs `work`, which visits every queue. If that takes long, Raft and this thread's other tasks move elsewhere.
+    fn walk<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        if self.queues.len() > SHORT_WALK_QUEUES { compute(|| work(self)) } else { work(self) }
+    }
+
+    /// Returns all queues, ordered so that popping yields the first queue of every namespace, then the second, etc.
+    fn keys_round_robin(&self) -> Vec<QueueKey> {
+        let mut counts: HashMap<&str, usize> = HashMap::new();
+        let mut keys = Vec::with_capacity(self.queues.len());
+        for key in self.queues.keys() {
+            let count = counts.entry(&key.namespace_id).or_default();
+            *count += 1;
+            keys.push((*count, key));
+        }
+        keys.sort_by_key(|(round, _)| *round);
+        keys.into_iter().rev().map(|(_, key)| key.clone()).collect()
+    }
+
+    /// Returns the offers to send and the rows to read. Each [`Refill`] must be passed back to [`Backlog::refilled`].
+    /// Call this only when every row reported to the backlog has been applied.
+    pub fn take_work(&mut self, group_id: u64) -> (Vec<Offer>, Vec<Refill>) {
+        let (mut offers, mut refills) = (Vec::new(), Vec::new());
+        self.continue_round();
+        self.begin_reloads();
+        for key in std::mem::take(&mut self.changed) {
+            if self.reads + refills.len() == 0 {
+                self.widen(&key);
+            }
+            let Some(queue) = self.queues.get_mut(&key) else { continue };
+            queue.is_changed = false;
+            queue.levels.retain(|_, level| !level.is_empty());
+            if queue.levels.is_empty() {
+                // Keep a reloaded queue even when it is empty, or each new task would trigger another reload.
+                if !queue.awaits_reload && (queue.is_partial || !self.evicted.may_contain(&key)) {
+                    self.queues.remove(&key);
+                }
+                continue;
+            }
+            offers.extend(queue.offer(&key, group_id, self.limits.of_queue(&key).is_some()));
+            for (level_key, level) in &mut queue.levels {
+                let ramp_percentage = level.ramp_percentage();
+                refills.extend(level.begin_reading().map(|flows| Refill {
+                    queue: key.clone(),
+                    level: level_key.clone(),
+                    ramp_percentage,
+                    flows,
+                }));
+            }
+        }
+        self.reads += refills.len();
+        if self.share.is_due() {
+            self.walk(Self::trim);
+        }
+        (offers, refills)
+    }
+
+    /// Adds the rows that a refill read. If the read failed, the rows are requested again.
+    pub fn refilled(&mut self, refill: Refill) {
+        self.reads = self.reads.saturating_sub(1);
+        let found = refill.flows.values().flat_map(|wanted| wanted.found.values());
+        self.share.grow(found.map(level::added_bytes).sum());
+        let route = route(&self.meta, &refill.queue, &refill.level);
+        let level = self.level(refill.queue, refill.level);
+        level.end_reading(refill.flows);
+        if level.reroute(route) {
+            level.withdraw();
+        }
+    }
+
+    fn level_of(&mut self, namespace_id: &str, key: &TaskKey) -> &mut Level {
+        let kind = task_kind(key.kind).into();
+        let level = LevelKey { version: key.version.clone(), priority: key.priority };
+        self.level(QueueKey { namespace_id: namespace_id.to_string(), name: key.queue.clone(), kind }, level)
+    }
+
+    /// Returns a level for modification, and marks its queue as changed.
+    fn level(&mut self, key: QueueKey, level: LevelKey) -> &mut Level {
+        let is_new = !self.queues.get(&key).is_some_and(|queue| queue.levels.contains_key(&level));
+        let route = if is_new { route(&self.meta, &key, &level) } else { Route::default() };
+        self.queue(key).levels.entry(level).or_insert_with(|| Box::new(Level::new(route)))
+    }
+
+    /// Returns a queue for modification, and marks it as changed.
+    fn queue(&mut self, key: QueueKey) -> &mut Queue {
+        if !self.queues.get(&key).is_some_and(|queue| queue.is_changed) {
+            self.changed.push(key.clone());
+        }
+        let queue = self.queues.entry(key).or_insert_with_key(|key| {
+            self.share.grow(evict::queue_bytes(key));
+            Queue { is_partial: self.evicted.may_contain(key), ..Queue::default() }
+        });
+        self.uses += 1;
+        (queue.is_changed, queue.used, queue.weight) = (true, self.uses, None);
+        queue
+    }
+}
+
+impl Queue {
+    /// Builds an offer with the tasks that fit the offer window. If none fit but the backlog has grown, the offer
+    /// carries only the new counts.
+    fn offer(&mut self, key: &QueueKey, group_id: u64, is_limited: bool) -> Option<Offer> {
+        let mut tasks = Vec::new();
+        for is_ramped in [false, true] {
+            // The key version that has a more urgent task outside the window.
+            let mut blocked = None;
+            for (level_key, level) in &mut self.levels {
+                if blocked == Some(&level_key.version) {
+                    continue;
+                }
+                loop {
+                    level.offer(is_ramped, |position, task, target| {
+                        tasks.push(offered(&key.namespace_id, level_key, position, task, target));
+                    });
+                    if !(is_limited && level.separate_crowding_key(is_ramped)) {
+                        break;
+                    }
+                    self.weight = None;
+                }
+                blocked = (!is_limited && !level.is_all_offered(is_ramped)).then_some(&level_key.version);
+            }
+        }
+        if tasks.is_empty() && !self.levels.values().any(|level| level.has_grown()) {
+            return None;
+        }
+        let mut offer = Offer { queue: Some(key.clone()), group_id, tasks, ..Offer::default() };
+        for (LevelKey { version, priority }, level) in &mut self.levels {
+            let (priority, backlog) = (u32::from(*priority), level.report());
+            if version.is_empty() {
+                offer.backlog.insert(priority, backlog);
+            } else {
+                let key_version = version.clone();
+                offer.version_backlogs.push(VersionBacklog { key_version, priority, backlog: Some(backlog) });
+            }
+        }
+        Some(offer)
+    }
+}
+
+impl TaskPosition {
+    /// Returns a position before all tasks.
+    fn first() -> Self {
+        Self { scheduled: UnixNanos::MIN, run_id: "".into(), event: 0 }
+    }
+
+    fn of(key: &TaskKey) -> Self {
+        Self { scheduled: key.scheduled, run_id: key.run_id.as_str().into(), event: key.scheduled_event_id }
+    }
+}
+
+fn route(meta: &MetaView, queue: &QueueKey, level: &LevelKey) -> Route {
+    let key_version = if planted!(PinIgnored) { "" } else { level.version.as_str() };
+    Route::of_tasks(meta, &queue.namespace_id, queue.kind(), &queue.name, key_version)
+}
+
+fn offered(
+    namespace_id: &str,
+    level: &LevelKey,
+    position: &TaskPosition,
+    task: &record::Task,
+    target_version: &str,
+) -> OfferedTask {
+    let (namespace_id, workflow_id) = (namespace_id.to_string(), task.workflow_id.clone());
+    OfferedTask {
+        entity: Some(EntityId { namespace_id, encoded_id: workflow_id, namespace: String::new() }),
+        run_id: position.run_id.to_string(),
+        scheduled_event_id: position.event,
+        attempt: task.attempt,
+        stamp: task.stamp,
+        priority: level.priority.into(),
+        target_version: target_version.to_owned(),
+        key_version: level.version.clone(),
+        scheduled_time: Some(timestamp(position.scheduled)),
+        query_id: 0,
+        sticky: task.sticky,
+        fairness_key: task.fairness_key.clone(),
+        fairness_weight: task.fairness_weight,
+        ..OfferedTask::default()
+    }
+}

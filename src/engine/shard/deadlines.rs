@@ -1,0 +1,330 @@
+//! Tracks when entities must be woken. Near deadlines are kept in memory; the rest stay in the deadline rows.
+//!
+//! # Contract
+//! [`Deadlines::due`] returns every entity whose deadline row or soft (in-memory) deadline is due.
+//!
+//! The *horizon* is a time up to a minute ahead, and rows that are due before it are *near*. A slot's rows are read
+//! only when they become near, so slots are never polled. If the near rows exceed the shard's share of memory, the rows
+//! that are due last are evicted, and are read again as the earlier ones fire.
+
+mod near;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::{ControlFlow, Range};
+use std::time::Duration;
+
+use bristlecone_base::memory::CacheShare;
+use bristlecone_storage::planted;
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::keys::{self, Id, Key, Slot};
+use bristlecone_storage::state::{Direction, Error, KeyRange, Read};
+use metrics::{Histogram, histogram};
+use near::{Near, Row};
+
+use super::EntityKey;
+
+/// How far ahead deadline rows are loaded into memory.
+const HORIZON: Duration = Duration::from_secs(60);
+/// Maximum number of entities woken at a time. No more are woken while this many wakes are in flight, so that a restart
+/// with many overdue timers does not starve other work.
+pub const WAKES_MAX: usize = 256;
+/// Maximum number of due rows that one call examines while skipping deferred namespaces.
+const SCANNED_MAX: usize = 32_768;
+/// Maximum size of the rows that one scan returns, so that the first timers fire soon however many are due.
+const SCAN_BYTES_MAX: usize = 2 << 20;
+
+/// The deadlines of one shard.
+#[derive(Debug)]
+pub struct Deadlines {
+    /// Rows that are due before the horizon.
+    near: Near,
+    /// Retries of failed wakes. A retry may have no deadline row to reload it from, so it cannot be evicted.
+    retries: BTreeSet<Row>,
+    /// The earliest row of each slot that is due at or after the horizon.
+    far: BTreeMap<Slot, UnixNanos>,
+    horizon: UnixNanos,
+    soft: BTreeSet<(UnixNanos, EntityKey)>,
+    soft_of: HashMap<EntityKey, UnixNanos>,
+    share: CacheShare,
+    is_scanning: bool,
+    lateness: Histogram,
+}
+
+/// A request to read deadline rows.
+#[derive(Debug)]
+pub struct Scan {
+    /// Each slot with the row to start at, or `None` to start at its first row.
+    slots: BTreeMap<Slot, Option<Row>>,
+    horizon: UnixNanos,
+    bytes_max: usize,
+}
+
+/// The rows that a [`Scan`] read.
+#[derive(Debug)]
+pub struct ScanResult {
+    near: Near,
+    far: Vec<(Slot, UnixNanos)>,
+}
+
+impl Deadlines {
+    /// Creates an empty set whose near rows stay within `share`.
+    pub fn new(share: CacheShare) -> Self {
+        Self {
+            near: Near::new(share.equal_part()),
+            retries: BTreeSet::new(),
+            far: BTreeMap::new(),
+            horizon: 0,
+            soft: BTreeSet::new(),
+            soft_of: HashMap::new(),
+            share,
+            is_scanning: false,
+            lateness: histogram!("task_latency_queue", "operation" => "TimerActiveTaskWake", "service_name" => "history"),
+        }
+    }
+
+    /// Records that the pending batch writes a deadline row, or deletes it if `armed` is false.
+    pub fn on_row(&mut self, slot: Slot, entity: &EntityKey, due: UnixNanos, armed: bool) {
+        if due >= self.horizon {
+            if armed {
+                let earliest = self.far.entry(slot).or_insert(due);
+                *earliest = due.min(*earliest);
+            }
+        } else if armed {
+            self.near.insert((due, entity.clone()));
+        } else {
+            self.near.remove(&(due, entity.clone()));
+        }
+    }
+
+    /// Replaces the entity's soft deadline. `None` clears it.
+    pub fn set_soft(&mut self, entity: &EntityKey, due: Option<UnixNanos>) {
+        if let Some(before) = self.soft_of.get(entity).copied() {
+            if Some(before) == due {
+                return;
+            }
+            self.soft_of.remove(entity);
+            self.soft.remove(&(before, entity.clone()));
+        }
+        if let Some(due) = due {
+            self.soft_of.insert(entity.clone(), due);
+            self.soft.insert((due, entity.clone()));
+        }
+    }
+
+    /// Schedules an extra wake of the entity, for example after a failed one.
+    pub fn retry_at(&mut self, entity: &EntityKey, due: UnixNanos) {
+        self.retries.insert((due, entity.clone()));
+    }
+
+    /// Returns the earliest deadline in memory, or 0 if [`Deadlines::next_scan`] has evicted rows to reload.
+    pub fn next(&self) -> Option<UnixNanos> {
+        if !self.is_scanning && self.near.needs_reload() {
+            return Some(0);
+        }
+        self.sets().iter().filter_map(|set| set.first().map(|(due, _)| *due)).min()
+    }
+
+    /// Takes the entities with the oldest due deadlines, at most [`WAKES_MAX`].
+    ///
+    /// A taken row is not returned again until it is rewritten. `skipped` lists the ids of namespaces whose rows must
+    /// not be taken.
+    pub fn due(&mut self, now: UnixNanos, skipped: &[&str]) -> Vec<EntityKey> {
+        let mut entities = BTreeSet::new();
+        let mut all = Vec::new();
+        for set in self.sets() {
+            let due = set.iter().take_while(|(due, _)| *due <= now).take(SCANNED_MAX);
+            let wanted = due.filter(|(_, entity)| !skipped.contains(&entity.namespace_id()));
+            let taken: Vec<_> = wanted.take(WAKES_MAX - entities.len()).cloned().collect();
+            entities.extend(taken.iter().map(|(_, entity)| entity.clone()));
+            all.extend(taken);
+        }
+        for row in &all {
+            self.lateness.record(now.saturating_sub(row.0) as f64 / 1e9);
+            self.near.remove(row);
+            self.retries.remove(row);
+            self.soft.remove(row);
+        }
+        for entity in &entities {
+            self.soft_of.remove(entity);
+        }
+        entities.into_iter().collect()
+    }
+
+    fn sets(&self) -> [&BTreeSet<Row>; 3] {
+        [&self.retries, self.near.rows(), &self.soft]
+    }
+
+    /// Returns the scan of all slots that starts an epoch. The shard need not wait for it: a row that is deleted in the
+    /// meantime only causes a needless wake.
+    pub fn first_scan(&mut self, slots: Range<Slot>, now: UnixNanos) -> Scan {
+        self.horizon = now + nanos(HORIZON);
+        self.begin_scan(slots.map(|slot| (slot, None)).collect())
+    }
+
+    /// Returns a scan of the rows that have come within the horizon or must be reloaded, if there are any. Its result
+    /// must be passed to [`Deadlines::finish_scan`]. Call this only when every reported row has been applied.
+    ///
+    /// This call may advance the horizon. Rows reported afterwards count as near if they are due before the new
+    /// horizon.
+    pub fn next_scan(&mut self, now: UnixNanos) -> Option<Scan> {
+        // Settling takes the account's lock, so skip it when nothing has changed.
+        if self.near.evictions > 0 || self.share.bytes() != self.near.bytes.max(1) {
+            self.share.settle(self.near.bytes, std::mem::take(&mut self.near.evictions));
+        }
+        self.near.resize(self.share.equal_part());
+        if self.is_scanning {
+            return None;
+        }
+        let mut slots = BTreeMap::new();
+        if self.near.needs_reload() {
+            slots.extend(self.near.take_evicted().into_iter().map(|(slot, first)| (slot, Some(first))));
+        }
+        if now + nanos(HORIZON / 3) >= self.horizon {
+            self.horizon = now + nanos(HORIZON);
+            slots.extend(self.far.iter().filter(|(_, due)| **due < self.horizon).map(|(slot, _)| (*slot, None)));
+            self.far.retain(|_, due| *due >= self.horizon);
+        }
+        (!slots.is_empty()).then(|| self.begin_scan(slots))
+    }
+
+    fn begin_scan(&mut self, slots: BTreeMap<Slot, Option<Row>>) -> Scan {
+        self.is_scanning = true;
+        Scan { slots, horizon: self.horizon, bytes_max: (self.share.equal_part() / 2).min(SCAN_BYTES_MAX) }
+    }
+
+    /// Adds the rows that a [`Scan`] read.
+    pub fn finish_scan(&mut self, found: ScanResult) {
+        self.is_scanning = false;
+        if planted!(DeadlinesForgotten) {
+            return;
+        }
+        self.near.merge(found.near);
+        for (slot, due) in found.far {
+            let earliest = self.far.entry(slot).or_insert(due);
+            *earliest = due.min(*earliest);
+        }
+    }
+}
+
+impl Scan {
+    /// Reads the earliest rows that are due before the horizon, and each slot's first row after it.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub fn read(self, rows: &(impl Read + ?Sized)) -> Result<ScanResult, Error> {
+        let mut found = ScanResult { near: Near::new(self.bytes_max), far: Vec::new() };
+        for (slot, first) in self.slots {
+            let mut range = keys::deadlines(slot);
+            if let Some((due, entity)) = &first {
+                let (namespace, workflow) = (Id::new(entity.namespace_id()), entity.workflow_id().into());
+                range = KeyRange::new(Key::Deadline { due: *due, namespace, workflow }.encode(slot), range.end);
+            }
+            rows.scan(&range, Direction::Forward, &mut |key, _| {
+                let Ok((_, Key::Deadline { due, namespace, workflow })) = Key::parse(key) else {
+                    return ControlFlow::Continue(());
+                };
+                if due >= self.horizon {
+                    found.far.push((slot, due));
+                    return ControlFlow::Break(());
+                }
+                found.near.insert((due, EntityKey::new(&namespace.to_string(), &workflow)));
+                if found.near.has_evicted_in(slot) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+        }
+        Ok(found)
+    }
+}
+
+fn nanos(duration: Duration) -> UnixNanos {
+    UnixNanos::try_from(duration.as_nanos()).unwrap_or(UnixNanos::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::entity::EntityId;
+    use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
+
+    use super::*;
+    use crate::shard::rows;
+
+    const SECOND: i64 = 1_000_000_000;
+
+    #[test]
+    fn fires_near_rows_in_order_and_loads_far_rows_at_the_horizon() {
+        let mut deadlines = Deadlines::new(CacheShare::default());
+        assert!(deadlines.next_scan(0).is_none());
+        deadlines.on_row(1, &EntityKey::new("ns", "b"), 20 * SECOND, true);
+        deadlines.on_row(1, &EntityKey::new("ns", "a"), 10 * SECOND, true);
+        deadlines.on_row(2, &EntityKey::new("ns", "gone"), 5 * SECOND, true);
+        deadlines.on_row(2, &EntityKey::new("ns", "gone"), 5 * SECOND, false);
+        deadlines.on_row(3, &EntityKey::new("ns", "far"), 100 * SECOND, true);
+        assert_eq!(deadlines.horizon, 60 * SECOND);
+        assert_eq!(deadlines.next(), Some(10 * SECOND));
+        assert_eq!(deadlines.due(9 * SECOND, &[]), []);
+        assert_eq!(deadlines.due(20 * SECOND, &[]).len(), 2);
+        assert_eq!(deadlines.next(), None);
+        assert!(deadlines.next_scan(30 * SECOND).is_none());
+        let Scan { slots, horizon, .. } = deadlines.next_scan(45 * SECOND).expect("the horizon is near");
+        assert_eq!((slots, horizon), ([(3, None)].into(), 105 * SECOND));
+    }
+
+    /// Rows are never deleted here, and hundreds are due at the same instant. Neither may prevent reading later rows.
+    #[test]
+    fn rows_that_do_not_fit_are_woken_on_time() {
+        const BYTES_MAX: usize = 20_000;
+        for recovers in [false, true] {
+            let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+            let mut deadlines = Deadlines::new(CacheShare::alone(BYTES_MAX));
+            assert!(deadlines.next_scan(0).is_none());
+            let (mut batch, mut expected) = (BatchBuilder::new(), BTreeMap::<i64, BTreeSet<EntityKey>>::new());
+            for number in 0..1_500 {
+                let (second, entity) = (1 + number * 7 % 5, EntityKey::new("ns", &number.to_string()));
+                let id = EntityId { namespace_id: "ns".into(), encoded_id: number.to_string(), ..EntityId::default() };
+                let row = bristlecone_machine::Row::Deadline { due: second * SECOND, armed: true };
+                rows::write(entity.slot(), &id, &row, &mut batch);
+                deadlines.on_row(entity.slot(), &entity, second * SECOND, true);
+                expected.entry(second).or_default().insert(entity);
+            }
+            store.write(&[batch.finish().unwrap()]).unwrap();
+            if recovers {
+                deadlines = Deadlines::new(CacheShare::alone(BYTES_MAX));
+                let found = deadlines.first_scan(0..keys::SLOTS, 0).read(&store).unwrap();
+                deadlines.finish_scan(found);
+            }
+            for (second, expected) in expected {
+                let mut woken = BTreeSet::new();
+                loop {
+                    assert!(deadlines.near.bytes <= BYTES_MAX);
+                    woken.extend(deadlines.due(second * SECOND, &[]));
+                    let Some(scan) = deadlines.next_scan(second * SECOND) else { break };
+                    deadlines.finish_scan(scan.read(&store).unwrap());
+                }
+                assert_eq!(woken, expected, "second {second}");
+            }
+        }
+    }
+
+    #[test]
+    fn soft_deadlines_are_replaced() {
+        let mut deadlines = Deadlines::new(CacheShare::default());
+        let entity = EntityKey::new("ns", "a");
+        deadlines.set_soft(&entity, Some(5));
+        deadlines.set_soft(&entity, Some(9));
+        assert_eq!(deadlines.due(8, &[]), []);
+        assert_eq!(deadlines.due(9, &[]), std::slice::from_ref(&entity));
+        deadlines.set_soft(&entity, Some(10));
+        deadlines.set_soft(&entity, None);
+        assert_eq!(deadlines.next(), None);
+    }
+
+    #[test]
+    fn a_skipped_namespace_neither_wakes_nor_hides_others() {
+        let mut deadlines = Deadlines::new(CacheShare::default());
+        for number in 0..10 * WAKES_MAX {
+            deadlines.retry_at(&EntityKey::new("busy", &number.to_string()), 1);
+        }
+        deadlines.retry_at(&EntityKey::new("quiet", "a"), 2);
+        assert_eq!(deadlines.due(2, &["busy"]), [EntityKey::new("quiet", "a")]);
+        assert_eq!(deadlines.due(2, &[]).len(), WAKES_MAX);
+    }
+}

@@ -1,0 +1,112 @@
+//! Prevents stale metadata from causing a final decision.
+//!
+//! # Contract
+//! A step may reject or drop something because the metadata lacks a namespace, search attribute or Nexus endpoint. Such
+//! a step is discarded unless its message has already waited for a metadata read barrier. The message then waits for a
+//! barrier, ahead of the entity's later messages, and is decided again. If the barrier fails, it gets a retryable
+//! error. Other entities are not delayed.
+//!
+//! A leader with stale metadata would still accept writes for a deleted namespace. A deletion therefore *fences* every
+//! shard before it frees the namespace's name or removes any data. To fence a shard, its leader passes a metadata read
+//! barrier and then commits its *meta index* (the last log index of the meta group that it has applied) to the shard's
+//! cursor. No later epoch starts on a node that has not applied that index.
+
+use std::cell::Cell;
+
+use bristlecone_base::proto_json;
+use bristlecone_machine::context::{Namespace, NamespaceLookup};
+use bristlecone_machine::versioning::Route;
+use bristlecone_proto::node::{QueueKey, TaskKind};
+use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
+use bristlecone_proto::temporal::api::workflowservice::v1::SignalWithStartWorkflowExecutionRequest;
+use bristlecone_raft::Group;
+use bristlecone_storage::planted;
+use bytes::Bytes;
+
+use crate::metadata::{Meta, MetaView, endpoints};
+
+/// The metadata for one step. Records whether the step relied on something being absent.
+#[derive(Debug)]
+pub struct Lookup<'a> {
+    view: &'a MetaView,
+    missed: Cell<bool>,
+}
+
+impl<'a> Lookup<'a> {
+    /// Wraps `view` for one step.
+    pub fn new(view: &'a MetaView) -> Self {
+        Self { view, missed: Cell::new(false) }
+    }
+
+    /// Returns whether the step looked for something that the view lacks.
+    pub fn missed(&self) -> bool {
+        self.missed.get()
+    }
+}
+
+impl NamespaceLookup for Lookup<'_> {
+    fn id_of(&self, name: &str) -> Option<String> {
+        let id = self.view.id_of(name);
+        if id.is_none() {
+            self.note_missing();
+        }
+        id
+    }
+
+    fn by_id(&self, id: &str) -> Option<&Namespace> {
+        self.view.by_id(id)
+    }
+
+    fn queue_route(&self, namespace_id: &str, kind: TaskKind, queue: &str) -> Route {
+        self.view.queue_route(namespace_id, kind, queue)
+    }
+
+    fn is_in_ramp(&self, workflow_id: &str, percentage: f32) -> bool {
+        self.view.is_in_ramp(workflow_id, percentage)
+    }
+
+    fn version_has_queue(
+        &self,
+        namespace_id: &str,
+        version: &WorkerDeploymentVersion,
+        kind: TaskKind,
+        queue: &str,
+    ) -> bool {
+        self.view.version_has_queue(namespace_id, version, kind, queue)
+    }
+
+    fn endpoint_id(&self, name: &str) -> Option<String> {
+        let id = endpoints::find(self.view, name).map(|endpoint| endpoint.id.clone());
+        if id.is_none() {
+            self.note_missing();
+        }
+        id
+    }
+
+    fn decode_system_input(
+        &self,
+        data: &Bytes,
+        is_json: bool,
+    ) -> Result<SignalWithStartWorkflowExecutionRequest, String> {
+        proto_json::decode_nested(data, is_json)
+    }
+
+    fn has_dispatch_limit(&self, namespace_id: &str, task_queue: &str) -> bool {
+        let kind = TaskKind::Activity.into();
+        let queue = QueueKey { namespace_id: namespace_id.into(), name: task_queue.into(), kind };
+        let has_rate_limit = self.view.queue_config(&queue).is_some_and(|config| {
+            let mut limits = config.queue_rate_limit.iter().chain(&config.fairness_keys_rate_limit_default);
+            limits.any(|limit| limit.rate_limit.is_some())
+        });
+        has_rate_limit || self.view.concurrency_limits().get(namespace_id, task_queue).is_some()
+    }
+
+    fn note_missing(&self) {
+        self.missed.set(true);
+    }
+}
+
+/// Returns whether this node's metadata is older than the shard's last fence. If so, it must not run the actor.
+pub fn is_behind_fence(shard: &Group, meta: &Meta) -> bool {
+    meta.group().applied() < shard.cursor().meta_index && !planted!(FenceForgotten)
+}

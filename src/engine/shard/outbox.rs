@@ -1,0 +1,271 @@
+//! Delivers messages between entities: at least once, and in order for each sender and receiver.
+//!
+//! # Contract
+//! An outbox row remains until its sender has applied the reply. Each (sender, receiver) pair has one message in flight
+//! at a time. Failed deliveries are retried indefinitely with exponential backoff, and the receiver deduplicates them
+//! with a receipt.
+//!
+//! | Crash after | Stored state | Recovery |
+//! |---|---|---|
+//! | the row is applied | row | The next epoch sends it. |
+//! | the receiver applied it | row and receipt | It is resent, and the receipt supplies the reply. |
+//! | the reply is applied | receipt | The receipt may leak. It is small and never used again. |
+//!
+//! A stalled connection or a suspended node can delay a duplicate for a long time, and the duplicate must not be
+//! applied after the receipt is deleted. Each attempt therefore expires a fixed time after its sender last confirmed
+//! its leadership. After the row is deleted, the receipt is kept for longer than that time.
+
+mod recover;
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::config::DynamicConfig;
+use bristlecone_base::memory::{Budget, Charge, Tenant, weigh};
+use bristlecone_base::prometheus::Operation;
+use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, Send, input};
+use bristlecone_raft::{Epoch, Group, ReadError};
+use bristlecone_storage::runtime::{Clock, UnixNanos};
+use bristlecone_storage::state::keys::Slot;
+use tokio::time::Instant;
+
+use super::mailbox::{Mailbox, ShardMessage};
+use super::start_rate::StartRateLimiter;
+use super::{EntityKey, ShardContext, start_rate};
+pub use recover::OutboxPage;
+use recover::Recovery;
+#[cfg(test)]
+pub use recover::namespace_end;
+
+/// Timeout and validity period of one delivery attempt.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The sender confirms its leadership again if the last confirmation is older than this.
+const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before retrying a leadership confirmation that reached no quorum.
+const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long a receipt outlives its row. This is long enough for every attempt to expire on any leader's clock.
+const RECEIPT_RETENTION: Duration = Duration::from_secs(12);
+/// Number of attempts to delete a receipt.
+const FORGET_ATTEMPTS: u32 = 10;
+
+/// The undelivered messages, queued by (sender, receiver). The head of each queue is in flight.
+#[derive(Debug, Default)]
+pub struct Outbox {
+    pairs: HashMap<(EntityKey, EntityKey), VecDeque<(u64, Send)>>,
+    /// The receiver of each row.
+    targets: HashMap<(EntityKey, u64), EntityKey>,
+    /// Pairs whose head must be sent once the pending batch is applied.
+    ready: Vec<(EntityKey, EntityKey)>,
+    /// The memory charge of each row, by sender and sequence.
+    charges: HashMap<(EntityKey, u64), Charge>,
+    start_rate: StartRateLimiter,
+    /// `None` once the rows of earlier epochs have been read.
+    recovery: Option<Recovery>,
+}
+
+impl Outbox {
+    /// Queues the message of a newly written row. Ignores a row that is already queued.
+    pub fn added(&mut self, sender: &EntityKey, sequence: u64, send: Send) {
+        let Some(target) = &send.target else { return };
+        let pair = (sender.clone(), EntityKey::of(target));
+        if self.targets.insert((sender.clone(), sequence), pair.1.clone()).is_some() {
+            return;
+        }
+        let queue = self.pairs.entry(pair.clone()).or_default();
+        queue.push_back((sequence, send));
+        if queue.len() == 1 {
+            self.ready.push(pair);
+        }
+    }
+
+    /// Dequeues the message of a deleted row. Returns the receiver, whose receipt is no longer needed.
+    pub fn removed(&mut self, sender: &EntityKey, sequence: u64) -> Option<EntityId> {
+        if let Some(recovery) = &mut self.recovery {
+            recovery.on_deleted(sender, sequence);
+        }
+        let pair = (sender.clone(), self.targets.remove(&(sender.clone(), sequence))?);
+        let queue = self.pairs.get_mut(&pair)?;
+        let at = queue.iter().position(|(known, _)| *known == sequence)?;
+        let (_, send) = queue.remove(at)?;
+        if queue.is_empty() {
+            self.pairs.remove(&pair);
+        } else if at == 0 {
+            self.ready.push(pair);
+        }
+        send.target
+    }
+
+    /// Resends a message whose row still exists after the sender processed its reply. That happens if the step for the
+    /// reply failed. It also happens if the step ended the run instead of applying the reply, for example because the
+    /// run reached a limit. In that case, the next reply goes to the closed run.
+    pub fn resend(&mut self, sender: &EntityKey, sequence: u64) {
+        if let Some(target) = self.targets.get(&(sender.clone(), sequence)) {
+            self.ready.push((sender.clone(), target.clone()));
+        }
+    }
+
+    /// Resends all in-flight messages of a sender that leaves quarantine, because their replies were rejected.
+    pub fn resend_all(&mut self, sender: &EntityKey) {
+        self.ready.extend(self.pairs.keys().filter(|(from, _)| from == sender).cloned());
+    }
+
+    /// Charges a row that was written to the memory budget, or releases the charge if `send` is `None`.
+    pub fn charge(&mut self, budget: &Budget, sender: &EntityKey, sequence: u64, send: Option<&Send>) {
+        let key = (sender.clone(), sequence);
+        match send {
+            Some(send) => {
+                self.charges.insert(key, budget.pinned.charge(Tenant::of(sender.namespace_id()), weigh(send)))
+            }
+            None => self.charges.remove(&key),
+        };
+    }
+
+    /// Takes the messages to send now, holding back scheduled starts that exceed their namespace's rate limit.
+    pub fn take_sendable(
+        &mut self,
+        config: &DynamicConfig,
+        slots: &Range<Slot>,
+        now: UnixNanos,
+    ) -> Vec<start_rate::Row> {
+        let rows = self.take_ready();
+        let rate_of = |namespace: &str| config.for_namespace(namespace).core.schedule_starts_per_second;
+        let exists = |(sender, sequence, _): &start_rate::Row| self.targets.contains_key(&(sender.clone(), *sequence));
+        self.start_rate.admit(rows, (slots, now), rate_of, exists)
+    }
+
+    /// Returns when [`Outbox::take_sendable`] must be called again for starts that were held back.
+    pub fn next_send(&self) -> Option<UnixNanos> {
+        self.start_rate.next()
+    }
+
+    /// Takes the queue heads that are ready to be sent.
+    fn take_ready(&mut self) -> Vec<(EntityKey, u64, Send)> {
+        // A pair is listed twice if its head was settled before it was sent, by a reply to an earlier epoch.
+        let (mut ready, mut seen) = (std::mem::take(&mut self.ready), HashSet::new());
+        ready.retain(|pair| seen.insert(pair.clone()));
+        let heads = ready.into_iter().filter_map(|pair| {
+            let (sequence, send) = self.pairs.get(&pair)?.front()?;
+            Some((pair.0, *sequence, send.clone()))
+        });
+        heads.collect()
+    }
+}
+
+/// The dependencies that a delivery task takes from the epoch that started it.
+#[derive(Debug, Clone)]
+pub struct Sender {
+    /// The node's shared services.
+    pub ctx: Arc<ShardContext>,
+    /// Receives the reply.
+    pub mailbox: Mailbox,
+    /// The shard's Raft group, for confirming leadership.
+    pub group: Group,
+    /// Delivery stops when this epoch ends.
+    pub epoch: Epoch,
+    /// The latest wall time at which this node is known to have been the leader.
+    pub led_at: UnixNanos,
+}
+
+impl Sender {
+    /// Returns the expiry time for an attempt made now, or `None` if the epoch has ended. The next epoch then resends.
+    async fn valid_until(&mut self) -> Option<UnixNanos> {
+        let mut now = self.ctx.clocks.wall();
+        while now.saturating_sub(self.led_at) > nanos(LEADERSHIP_CHECK_INTERVAL) {
+            match self.group.confirm(&self.epoch).await {
+                // Even after a slow confirmation, most of the validity period remains.
+                Ok(()) => {
+                    self.led_at = now;
+                    break;
+                }
+                // Retry, because the epoch may continue and no other task would send the row during it.
+                Err(ReadError::NoQuorum) => tokio::time::sleep(QUORUM_RETRY_DELAY).await,
+                Err(ReadError::NotLeader { .. } | ReadError::Stopped) => return None,
+            }
+            now = self.ctx.clocks.wall();
+        }
+        // Do not extend the validity if the clocks were set back in the meantime.
+        Some(self.led_at.min(now).saturating_add(nanos(ATTEMPT_TIMEOUT)))
+    }
+}
+
+fn nanos(duration: Duration) -> UnixNanos {
+    UnixNanos::try_from(duration.as_nanos()).unwrap_or(UnixNanos::MAX)
+}
+
+/// Sends one message until it gets a reply, then puts the reply into the sender's mailbox.
+pub async fn deliver(mut from: Sender, sender: EntityId, sequence: u64, send: Send) {
+    let (Some(target), Some(mut input)) = (send.target, send.input) else { return };
+    input.origin = Some(Origin { sender: Some(sender.clone()), sequence, ..Origin::default() });
+    let Some(reply) = attempt(&mut from, &target, input).await else { return };
+    let answer = OutboxReply { sequence, run_id: send.run_id, reply: Some(reply.into()) };
+    let mut message = ShardMessage::one_way(sender, input::Kind::OutboxReply(answer));
+    while let Err(back) = from.mailbox.push(message) {
+        message = *back;
+        tokio::time::sleep(BACKOFF_MAX).await;
+    }
+}
+
+/// Asks the receiver to delete its receipt, after every duplicate of the message has expired.
+pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, target: EntityId) {
+    tokio::time::sleep(RECEIPT_RETENTION).await;
+    for _ in 0..FORGET_ATTEMPTS {
+        let forget = DropReceipt { sender: Some(sender.clone()), sequence };
+        let input = Input { kind: Some(input::Kind::DropReceipt(forget)), origin: None };
+        if ctx.cluster.deliver(&target, input, Instant::now() + ATTEMPT_TIMEOUT).await.is_ok() {
+            return;
+        }
+        tokio::time::sleep(BACKOFF_MAX).await;
+    }
+}
+
+async fn attempt(from: &mut Sender, target: &EntityId, mut input: Input) -> Option<Reply> {
+    const OPERATION: &str = "TransferActiveTaskSend";
+    let (sends, first_began) = (Operation::task(OPERATION), Instant::now());
+    let (mut backoff, mut attempts) = (Duration::from_millis(50), 0u32);
+    loop {
+        let valid_until = from.valid_until().await?;
+        if let Some(origin) = &mut input.origin {
+            origin.valid_until = valid_until;
+        }
+        let began = Instant::now();
+        let reply = from.ctx.cluster.deliver(target, input.clone(), began + ATTEMPT_TIMEOUT).await.ok();
+        let reply = reply.filter(|reply| !bristlecone_machine::needs_redelivery(reply));
+        sends.record(began.elapsed(), reply.is_none());
+        attempts = attempts.saturating_add(1);
+        if let Some(reply) = reply {
+            let labels = [("operation", OPERATION), ("service_name", "history")];
+            metrics::histogram!("task_latency", &labels).record(first_began.elapsed());
+            metrics::histogram!("task_attempt", &labels).record(attempts);
+            return Some(reply);
+        }
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resends_a_row_that_outlives_its_reply() {
+        let target = EntityId { namespace_id: "n".into(), encoded_id: "child".into(), namespace: String::new() };
+        let sender = EntityKey::new("n", "parent");
+        let mut outbox = Outbox::default();
+        let sequences = |outbox: &mut Outbox| -> Vec<u64> {
+            outbox.take_ready().into_iter().map(|(_, sequence, _)| sequence).collect()
+        };
+        for sequence in [1, 2] {
+            outbox.added(&sender, sequence, Send { target: Some(target.clone()), ..Send::default() });
+        }
+        assert_eq!(sequences(&mut outbox), [1], "one message in flight per pair");
+        outbox.resend(&sender, 1);
+        assert_eq!(sequences(&mut outbox), [1]);
+        assert_eq!(outbox.removed(&sender, 1), Some(target));
+        outbox.resend(&sender, 1);
+        assert_eq!(sequences(&mut outbox), [2], "the row of the first is gone");
+    }
+}

@@ -1,0 +1,153 @@
+//! Commits the batches of one epoch through Raft.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::prometheus::Operation;
+use bristlecone_proto::FEATURE_LEVEL_MAX;
+use bristlecone_raft::{Decision, Epoch, Group, ProposeError, ReadError};
+use bristlecone_storage::planted;
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::BatchBuilder;
+use tokio::time::Instant;
+
+use super::limits::BatchLimits;
+use super::mailbox::Mailbox;
+use super::status::EpochEndReason;
+use super::{ShardContext, outbox};
+
+/// For how long a successful commit, counted from its start, lets the leader deliver soft starts without a barrier.
+/// With the default timeouts, no other leader is elected this soon, except by a transfer.
+const LEASE: Duration = Duration::from_millis(400);
+
+/// Numbers and proposes the decisions of one epoch, and tracks when leadership was last confirmed.
+pub struct Proposer {
+    group: Group,
+    epoch: Epoch,
+    /// Number of the last decision in this epoch.
+    number: u64,
+    /// The feature level of the next decision.
+    feature_level: u32,
+    /// The latest wall time at which this node is known to have been the leader.
+    led_at: UnixNanos,
+    /// When the latest commit began, by the monotonic clock.
+    began: Instant,
+    /// When the lease from the latest successful commit ends.
+    lease_ends: Instant,
+    writes: Operation,
+    confirmations: Operation,
+}
+
+impl Proposer {
+    /// Creates the proposer of a new epoch.
+    pub fn new(group: Group, epoch: Epoch) -> Self {
+        Self {
+            feature_level: group.cursor().feature_level,
+            group,
+            epoch,
+            number: 0,
+            led_at: 0,
+            began: Instant::now(),
+            lease_ends: Instant::now(),
+            writes: Operation::persistence("UpdateWorkflowExecution"),
+            confirmations: Operation::persistence("AssertShardOwnership"),
+        }
+    }
+
+    /// Returns the shard's Raft group.
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
+    /// Raises the feature level of later decisions to the cluster's, and returns it. The result is higher than
+    /// `cluster_level` if this node's metadata is older than an earlier leader's.
+    pub fn raise_feature_level(&mut self, cluster_level: u32) -> u32 {
+        let wanted = if planted!(LevelUsedEarly) { FEATURE_LEVEL_MAX } else { cluster_level };
+        self.feature_level = self.feature_level.max(wanted);
+        self.feature_level
+    }
+
+    /// Returns the size limits for a batch.
+    pub fn limits(&self) -> BatchLimits {
+        BatchLimits::new(self.group.mutation_bytes_max())
+    }
+
+    /// Returns a future that completes with the log index of `rows` once they are applied. If there is nothing to
+    /// write, it only confirms the epoch with a read barrier, and there is no index. It does not borrow `self`, so the
+    /// actor can keep working while it waits.
+    ///
+    /// # Errors
+    /// Any failure ends the epoch, and the rows may still be applied.
+    pub fn commit(
+        &mut self,
+        rows: BatchBuilder,
+        meta_index: u64,
+        time: UnixNanos,
+    ) -> impl Future<Output = Result<Option<u64>, EpochEndReason>> + use<> {
+        let decision = (!rows.is_empty() || meta_index != 0).then(|| self.next_decision(rows, meta_index, time));
+        let (group, epoch) = (self.group.clone(), self.epoch);
+        let operation = if decision.is_some() { &self.writes } else { &self.confirmations }.clone();
+        let began = Instant::now();
+        self.began = began;
+        async move {
+            match decision {
+                Some(decision) => {
+                    let outcome = propose(&group, &epoch, decision?).await;
+                    operation.record(began.elapsed(), outcome == Err(EpochEndReason::Unknown));
+                    outcome
+                }
+                None => {
+                    let outcome = group.confirm(&epoch).await;
+                    operation.record(began.elapsed(), matches!(outcome, Err(ReadError::NoQuorum)));
+                    outcome.map(|()| None).map_err(|_| EpochEndReason::Unknown)
+                }
+            }
+        }
+    }
+
+    /// Records that the latest commit, which began at wall time `began_at`, has succeeded.
+    pub fn confirmed(&mut self, began_at: UnixNanos) {
+        self.led_at = began_at;
+        self.lease_ends = self.began + LEASE;
+    }
+
+    /// Returns whether this node very likely still leads. That is no proof, so it must never be used to serve a read.
+    pub fn has_lease(&self) -> bool {
+        let is_recent = Instant::now() < self.lease_ends || planted!(SoftStartWithoutLease);
+        is_recent && self.group.leadership().borrow().is_local
+    }
+
+    /// Returns what an outbox delivery needs to send in this epoch.
+    pub fn sender(&self, ctx: Arc<ShardContext>, mailbox: Mailbox) -> outbox::Sender {
+        outbox::Sender { ctx, mailbox, group: self.group.clone(), epoch: self.epoch, led_at: self.led_at }
+    }
+
+    fn next_decision(
+        &mut self,
+        rows: BatchBuilder,
+        meta_index: u64,
+        time: UnixNanos,
+    ) -> Result<Decision, EpochEndReason> {
+        let mutations = rows.finish().map_err(|error| {
+            tracing::error!(%error, "batch exceeds a storage limit");
+            EpochEndReason::Unknown
+        })?;
+        self.number += 1;
+        Ok(Decision { number: self.number, time, meta_index, feature_level: self.feature_level, mutations })
+    }
+}
+
+async fn propose(group: &Group, epoch: &Epoch, decision: Decision) -> Result<Option<u64>, EpochEndReason> {
+    let outcome = group.propose(epoch, decision).await;
+    if planted!(LostMemoryApplied) && matches!(outcome, Err(ProposeError::Unknown)) {
+        return Ok(None);
+    }
+    if planted!(HoleApplied) && outcome.is_err() && group.leadership().borrow().is_local {
+        return Ok(None);
+    }
+    outcome.map(|applied| Some(applied.index)).map_err(|error| match error {
+        ProposeError::NotLeader { .. } => EpochEndReason::NotLeader,
+        // An oversized batch was not written. The next epoch decides its inputs in smaller batches.
+        ProposeError::TooLarge { .. } | ProposeError::Rejected | ProposeError::Unknown => EpochEndReason::Unknown,
+    })
+}

@@ -1,0 +1,438 @@
+//! Each namespace's usage of the cluster's disks, and the decision whether a step may add to it.
+//!
+//! # Contract
+//! The counters are rows of each slot. A shard's leader sums them when its epoch begins, adds each step's change, and
+//! reports the sums to all nodes. A change is reported at once if it is large compared with what is left of a quota, so
+//! a quota is exceeded by little more than the steps that other leaders decide at the same time.
+//!
+//! New work stops first. Running work is slowed to a *trickle* at twice the quota, so it can always finish, and stops
+//! only on a fuller disk. There, a namespace with more than an even share stops before the others.
+
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::config::{DynamicConfig, QuotaSettings};
+use bristlecone_base::node_health::Room;
+use bristlecone_machine::{Usage, reply};
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::node::{UsageReport, usage_report};
+use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
+use bristlecone_storage::state::keys::{self, Key, Slot, UsageRow};
+use bristlecone_storage::state::{Direction, Error, Read};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::metadata::NamespaceEntry;
+
+/// A change is reported at once if this many like it would use up the quota.
+const URGENT_ONE_IN: i64 = 64;
+/// The rate of a trickle in each shard, and how far it may run ahead.
+const TRICKLE_BYTES_PER_SECOND: f64 = 16_384.0;
+const TRICKLE_BURST: Duration = Duration::from_secs(30);
+/// What a run costs that trickles past the quota of open runs.
+const TRICKLE_RUN_BYTES: i64 = 64 << 10;
+
+/// Usage by namespace id.
+pub type UsageById = BTreeMap<String, Usage>;
+
+/// What a step does to its namespace's usage, which decides how long it is accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Work {
+    /// A new run or schedule, or a large signal or termination.
+    New,
+    /// The progress of a run, including its children.
+    Running,
+    /// The start of a batch job. It trickles whenever other new work stops.
+    BatchJob,
+}
+
+/// Why a step was not accepted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NoRoom {
+    /// The quota of stored bytes.
+    #[error(
+        "the namespace stores {used} bytes, and its quota bristlecone.maxStoredBytes is {max}; delete workflows, \
+         shorten the retention, or raise the quota"
+    )]
+    StoredBytes {
+        /// The namespace's usage.
+        used: i64,
+        /// Its quota.
+        max: i64,
+    },
+    /// The quota of open runs.
+    #[error(
+        "the namespace has {used} open workflows, and its quota bristlecone.maxOpenWorkflows is {max}; wait for some \
+         to close, or raise the quota"
+    )]
+    OpenRuns {
+        /// The namespace's usage.
+        used: i64,
+        /// Its quota.
+        max: i64,
+    },
+    /// The rest of the disks is kept for other namespaces.
+    #[error(
+        "the cluster's disks are nearly full, and the namespace stores more than an even share; delete workflows, or \
+         add disk space"
+    )]
+    DiskShare,
+    /// The rest of the disks is kept for deletions.
+    #[error("the cluster's disks are nearly full; delete workflows, or add disk space")]
+    Disk,
+}
+
+impl NoRoom {
+    /// Returns the value of the metric label `quota`.
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::StoredBytes { .. } => "stored_bytes",
+            Self::OpenRuns { .. } => "open_workflows",
+            Self::DiskShare => "disk_share",
+            Self::Disk => "disk",
+        }
+    }
+}
+
+impl From<&NoRoom> for Rejection {
+    fn from(error: &NoRoom) -> Self {
+        use {ResourceExhaustedCause as Cause, ResourceExhaustedScope as Scope};
+        let (cause, scope) = match error {
+            NoRoom::StoredBytes { .. } | NoRoom::DiskShare => (Cause::PersistenceStorageLimit, Scope::Namespace),
+            NoRoom::OpenRuns { .. } => (Cause::ConcurrentLimit, Scope::Namespace),
+            NoRoom::Disk => (Cause::PersistenceStorageLimit, Scope::System),
+        };
+        reply::exhausted(cause, scope, error.to_string())
+    }
+}
+
+/// This node's knowledge of every namespace's usage, and of the room on each shard's disks.
+#[derive(Debug)]
+pub struct Quotas {
+    dynamic: Arc<DynamicConfig>,
+    state: Mutex<State>,
+    urgent: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    shards: BTreeMap<u64, ShardUsage>,
+    /// The sum over `shards`.
+    totals: UsageById,
+    /// The room of each shard whose disks are running out, by group id.
+    rooms: BTreeMap<u64, Room>,
+    /// The stored bytes that are an even share.
+    share_bytes: i64,
+}
+
+#[derive(Debug, Default)]
+struct ShardUsage {
+    /// The term of the leader that `namespaces` comes from.
+    term: u64,
+    namespaces: UsageById,
+    /// Set during an epoch on this node.
+    leading: Option<Leading>,
+}
+
+#[derive(Debug, Default)]
+struct Leading {
+    /// Whether the stored counters have been read. Until then, `namespaces` builds on the last leader's report.
+    is_exact: bool,
+    /// The changes since the last report, or since the epoch began.
+    unreported: UsageById,
+    /// Whether the next report must list all namespaces.
+    owes_all: bool,
+}
+
+/// A leader's access to [`Quotas`] during one epoch.
+#[derive(Debug)]
+pub struct ShardQuotas {
+    quotas: Arc<Quotas>,
+    group_id: u64,
+    /// When each trickle will have earned the bytes that it has used, by namespace id.
+    trickles: BTreeMap<(String, Work), Instant>,
+}
+
+impl Quotas {
+    /// Creates a table that knows of no usage yet.
+    pub fn new(dynamic: Arc<DynamicConfig>) -> Self {
+        Self { dynamic, state: Mutex::default(), urgent: Notify::new() }
+    }
+
+    /// Returns a namespace's usage in all shards, and its quotas.
+    pub fn describe(&self, namespace: &NamespaceEntry) -> (Usage, QuotaSettings) {
+        let used = self.state.lock().totals.get(&namespace.record.id).copied().unwrap_or_default();
+        (used, self.dynamic.for_namespace(&namespace.record.name).quotas)
+    }
+
+    /// Returns the stored bytes of all namespaces in the given shards.
+    pub fn stored_bytes(&self, is_wanted: impl Fn(u64) -> bool) -> i64 {
+        let state = self.state.lock();
+        let shards = state.shards.iter().filter(|(group_id, _)| is_wanted(**group_id));
+        shards.flat_map(|(_, shard)| shard.namespaces.values()).map(|usage| usage.stored_bytes).sum()
+    }
+
+    /// Sets the room of the shards whose disks are running out, and the number of namespaces that share them.
+    pub fn set_rooms(&self, rooms: BTreeMap<u64, Room>, namespaces: usize) {
+        let mut state = self.state.lock();
+        let total: i64 = state.totals.values().map(|usage| usage.stored_bytes).sum();
+        state.share_bytes = if namespaces > 1 { total / namespaces as i64 } else { i64::MAX };
+        state.rooms = rooms;
+    }
+
+    /// Records another leader's report.
+    pub fn record(&self, report: UsageReport) {
+        let State { shards, totals, .. } = &mut *self.state.lock();
+        let shard = shards.entry(report.group_id).or_default();
+        if shard.leading.is_some() || report.term < shard.term {
+            return;
+        }
+        shard.term = report.term;
+        let usage = |it: &usage_report::Namespace| Usage { stored_bytes: it.stored_bytes, open_runs: it.open_runs };
+        let reported = report.namespaces.iter().map(|it| (it.id.clone(), usage(it))).collect();
+        shard.replace(reported, report.is_complete, totals);
+    }
+
+    /// Returns the reports that are due from the shards that this node leads. With `all`, they list every namespace.
+    pub fn take_reports(&self, all: bool) -> Vec<UsageReport> {
+        let report = |(group_id, shard): (&u64, &mut ShardUsage)| {
+            let leading = shard.leading.as_mut().filter(|leading| leading.is_exact)?;
+            let (is_complete, changed) =
+                (std::mem::take(&mut leading.owes_all) || all, std::mem::take(&mut leading.unreported));
+            let describe = |id: &String| {
+                let Usage { stored_bytes, open_runs } = shard.namespaces.get(id).copied().unwrap_or_default();
+                usage_report::Namespace { id: id.clone(), stored_bytes, open_runs }
+            };
+            let namespaces: Vec<_> =
+                if is_complete { &shard.namespaces } else { &changed }.keys().map(describe).collect();
+            let is_due = is_complete || !namespaces.is_empty();
+            is_due.then_some(UsageReport { group_id: *group_id, term: shard.term, is_complete, namespaces })
+        };
+        self.state.lock().shards.iter_mut().filter_map(report).collect()
+    }
+
+    /// Waits until a report should not wait for its turn. Supports only one waiter.
+    pub async fn report_is_urgent(&self) {
+        self.urgent.notified().await;
+    }
+
+    /// Makes this node the source of a shard's usage, until the result is dropped.
+    pub fn lead(self: &Arc<Self>, group_id: u64, term: u64) -> ShardQuotas {
+        let mut state = self.state.lock();
+        let shard = state.shards.entry(group_id).or_default();
+        (shard.term, shard.leading) = (term, Some(Leading::default()));
+        ShardQuotas { quotas: Arc::clone(self), group_id, trickles: BTreeMap::new() }
+    }
+}
+
+impl ShardQuotas {
+    /// Decides whether a step may make `change` to its namespace's usage.
+    ///
+    /// # Errors
+    /// The quota that the step would exceed, or the lack of disk space.
+    pub fn check(
+        &mut self,
+        namespace_id: &str,
+        quotas: QuotaSettings,
+        work: Work,
+        change: Usage,
+    ) -> Result<(), NoRoom> {
+        let Err(error) = self.find_room(namespace_id, quotas.limits(), work, change) else { return Ok(()) };
+        let bytes = match (work, &error) {
+            (Work::BatchJob, _) | (Work::Running, NoRoom::StoredBytes { .. }) => change.stored_bytes,
+            (Work::Running, NoRoom::OpenRuns { .. }) => change.stored_bytes.max(TRICKLE_RUN_BYTES),
+            (Work::New, _) | (Work::Running, NoRoom::Disk | NoRoom::DiskShare) => return Err(error),
+        };
+        if self.trickle(namespace_id, work, bytes) { Ok(()) } else { Err(error) }
+    }
+
+    fn find_room(&self, namespace_id: &str, max: Usage, work: Work, change: Usage) -> Result<(), NoRoom> {
+        let (factor, needed, needed_above_share) = match work {
+            Work::New | Work::BatchJob => (1, Room::FOR_NEW_WORK, Room::FOR_NEW_WORK_ABOVE_SHARE),
+            Work::Running => (2, Room::FOR_RUNNING_WORK, Room::FOR_RUNNING_WORK_ABOVE_SHARE),
+        };
+        let state = self.quotas.state.lock();
+        let used = state.totals.get(namespace_id).copied().unwrap_or_default();
+        let room = state.rooms.get(&self.group_id).copied().unwrap_or(Room::AMPLE);
+        let exceeds = |used: i64, change: i64, max: i64| change > 0 && used + change > max.saturating_mul(factor);
+        if room < needed {
+            Err(NoRoom::Disk)
+        } else if room < needed_above_share && used.stored_bytes > state.share_bytes {
+            Err(NoRoom::DiskShare)
+        } else if exceeds(used.open_runs, change.open_runs, max.open_runs) {
+            Err(NoRoom::OpenRuns { used: used.open_runs, max: max.open_runs })
+        } else if exceeds(used.stored_bytes, change.stored_bytes, max.stored_bytes) {
+            Err(NoRoom::StoredBytes { used: used.stored_bytes, max: max.stored_bytes })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns whether a trickle takes these bytes now. One that is not too far ahead takes any amount.
+    fn trickle(&mut self, namespace_id: &str, work: Work, bytes: i64) -> bool {
+        let now = Instant::now();
+        self.trickles.retain(|_, earned_at| *earned_at > now);
+        let earned_at = self.trickles.entry((namespace_id.to_owned(), work)).or_insert(now);
+        let is_open = *earned_at <= now + TRICKLE_BURST;
+        if is_open {
+            *earned_at += Duration::from_secs_f64(bytes.max(0) as f64 / TRICKLE_BYTES_PER_SECOND);
+        }
+        is_open
+    }
+
+    /// Records a change that has been added to the batch.
+    pub fn add(&self, namespace_id: &str, quotas: QuotaSettings, change: Usage) {
+        let State { shards, totals, .. } = &mut *self.quotas.state.lock();
+        let Some(ShardUsage { namespaces, leading: Some(leading), .. }) = shards.get_mut(&self.group_id) else {
+            return;
+        };
+        add(namespaces, namespace_id, change);
+        let unreported = add(&mut leading.unreported, namespace_id, change);
+        let left = quotas.limits() - add(totals, namespace_id, change);
+        let matters = |unreported: i64, left: i64| unreported != 0 && unreported.abs() > left / URGENT_ONE_IN;
+        if matters(unreported.stored_bytes, left.stored_bytes) || matters(unreported.open_runs, left.open_runs) {
+            self.quotas.urgent.notify_one();
+        }
+    }
+
+    /// Takes the sums of the counters as they were before this epoch's first step.
+    pub fn finish_read(&self, mut stored: UsageById) {
+        let State { shards, totals, .. } = &mut *self.quotas.state.lock();
+        let Some(shard) = shards.get_mut(&self.group_id) else { return };
+        let before = shard.leading.replace(Leading { is_exact: true, unreported: UsageById::new(), owes_all: true });
+        for (id, change) in before.into_iter().flat_map(|leading| leading.unreported) {
+            add(&mut stored, &id, change);
+        }
+        shard.replace(stored, true, totals);
+        self.quotas.urgent.notify_one();
+    }
+}
+
+impl Drop for ShardQuotas {
+    fn drop(&mut self) {
+        if let Some(shard) = self.quotas.state.lock().shards.get_mut(&self.group_id) {
+            shard.leading = None;
+        }
+    }
+}
+
+impl ShardUsage {
+    /// Replaces the usage of the `given` namespaces. If that list `is_complete`, all others have none.
+    fn replace(&mut self, given: UsageById, is_complete: bool, totals: &mut UsageById) {
+        for (id, old) in self.namespaces.extract_if(.., |id, _| is_complete || given.contains_key(id)) {
+            add(totals, &id, Usage::default() - old);
+        }
+        for (id, usage) in given {
+            add(totals, &id, usage);
+            add(&mut self.namespaces, &id, usage);
+        }
+    }
+}
+
+/// Sums the counters of these slots.
+///
+/// # Errors
+/// Fails if the store cannot be read.
+pub fn read(store: &dyn Read, slots: Range<Slot>) -> Result<UsageById, Error> {
+    let mut sums = UsageById::new();
+    for slot in slots {
+        store.scan(&keys::usage(slot), Direction::Forward, &mut |key, value| {
+            if let (Ok((_, Key::Usage { namespace, row })), Ok(value)) = (Key::parse(key), value.try_into()) {
+                let amount = i64::from_le_bytes(value);
+                let usage = match row {
+                    UsageRow::StoredBytes => Usage { stored_bytes: amount, open_runs: 0 },
+                    UsageRow::OpenRuns => Usage { stored_bytes: 0, open_runs: amount },
+                };
+                add(&mut sums, &namespace.to_string(), usage);
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok(sums)
+}
+
+/// Adds to a namespace's entry and returns the sum. An entry exists only while it is not zero.
+fn add(map: &mut UsageById, namespace_id: &str, change: Usage) -> Usage {
+    let sum = match map.get_mut(namespace_id) {
+        Some(usage) => {
+            *usage += change;
+            *usage
+        }
+        None => *map.entry(namespace_id.to_owned()).or_insert(change),
+    };
+    if sum.is_zero() {
+        map.remove(namespace_id);
+    }
+    sum
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_base::config::Settings;
+
+    use super::*;
+
+    const TEN_RUNS: QuotaSettings = QuotaSettings { stored_bytes_max: usize::MAX, open_runs_max: 10 };
+
+    fn node() -> Arc<Quotas> {
+        Arc::new(Quotas::new(Arc::new(DynamicConfig::fixed(Settings::default()))))
+    }
+
+    fn runs(open_runs: i64) -> Usage {
+        Usage { stored_bytes: open_runs * 100, open_runs }
+    }
+
+    #[test]
+    fn a_quota_covers_the_shards_of_all_leaders_and_survives_a_failover() {
+        let (one, two) = (node(), node());
+        let (first, mut second) = (one.lead(1, 5), two.lead(2, 5));
+        // This step is decided while the counters are being read.
+        first.add("a", TEN_RUNS, runs(3));
+        assert_eq!(one.take_reports(true), []);
+        first.finish_read([("a".to_owned(), runs(7))].into());
+        one.take_reports(false).into_iter().for_each(|report| two.record(report));
+        let mut check = |work, count| second.check("a", TEN_RUNS, work, runs(count));
+        assert_eq!(check(Work::New, 1), Err(NoRoom::OpenRuns { used: 10, max: 10 }));
+        assert!((0..100).all(|_| check(Work::Running, 10).is_ok()));
+        assert!((0..100).any(|_| check(Work::Running, 11).is_err()));
+
+        first.add("a", TEN_RUNS, runs(-10));
+        let late = one.take_reports(false);
+        let successor = two.lead(1, 6);
+        assert!(check(Work::New, 1).is_err(), "the last report counts until the counters are read");
+        successor.finish_read([("a".to_owned(), runs(9))].into());
+        drop(successor);
+        for report in late {
+            two.record(report);
+        }
+        assert_eq!((check(Work::New, 1).is_ok(), check(Work::New, 2).is_ok()), (true, false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn running_work_and_batch_jobs_trickle_far_above_a_quota() {
+        let (mut shard, quota) = (node().lead(1, 1), QuotaSettings { stored_bytes_max: 1, ..QuotaSettings::default() });
+        let mut accepts = |work| shard.check("a", quota, work, Usage { stored_bytes: 1 << 20, open_runs: 0 }).is_ok();
+        let all = [Work::New, Work::Running, Work::Running, Work::BatchJob, Work::BatchJob];
+        assert_eq!(all.map(&mut accepts), [false, true, false, true, false]);
+        tokio::time::sleep(Duration::from_secs(35)).await;
+        assert_eq!(all.map(&mut accepts), [false, true, false, true, false]);
+    }
+
+    #[test]
+    fn the_largest_namespace_runs_out_of_disk_space_first() {
+        let (node, unlimited) = (node(), QuotaSettings::default());
+        let mut shard = node.lead(1, 1);
+        shard.finish_read([("large".to_owned(), runs(9)), ("small".to_owned(), runs(1))].into());
+        let mut accepted = |room, namespaces| {
+            node.set_rooms([(1, Room(room))].into(), namespaces);
+            [("large", Work::New), ("large", Work::Running), ("small", Work::New), ("small", Work::Running)]
+                .map(|(id, work)| u8::from(shard.check(id, unlimited, work, runs(1)).is_ok()))
+        };
+        let expected = [[1, 1, 1, 1], [0, 1, 1, 1], [0, 0, 1, 1], [0, 0, 0, 1], [0, 0, 0, 0]];
+        assert_eq!([300, 299, 199, 99, 49].map(|room| accepted(room, 2)), expected);
+        assert_eq!(accepted(100, 1), [1, 1, 1, 1], "a single tenant has no share");
+    }
+}

@@ -1,0 +1,171 @@
+//! The layout of visibility rows: one record per run, index rows, and counters.
+//!
+//! # Contract
+//! Queries return the record. Index rows only locate records; their value is empty except for a [`mark`].
+//!
+//! - Every run is in the "all", workflow type and workflow id indexes.
+//! - A closed run is also indexed by status, once in the default order and once by start time. (Open runs already sort
+//!   by start time.)
+//! - A child is indexed by its parent's and its root's workflow id.
+//! - Each search attribute value has an index row; a text value has one per word.
+//!
+//! A counter holds the number of runs in a slot with a given namespace division, status and workflow type.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::record::Visibility;
+use bristlecone_proto::temporal::api::common::v1::Payload;
+use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
+use bristlecone_query::{NAMESPACE_DIVISION, Value, decode_payload, index_value, words};
+use bristlecone_storage::state::BatchBuilder;
+use bristlecone_storage::state::keys::{Attribute, Id, IndexValue, Key, OPEN, Slot, Text};
+
+/// Appends the writes that change a run's visibility rows from `before` to `now`. `None` means no record.
+pub fn write(
+    slot: Slot,
+    namespace_id: &str,
+    run_id: &str,
+    before: Option<&Visibility>,
+    now: Option<&Visibility>,
+    batch: &mut BatchBuilder,
+) {
+    let record = Key::Visibility { namespace: Id::new(namespace_id), run: Id::new(run_id) };
+    match now {
+        Some(now) => batch.put_row(slot, &record, now),
+        None => batch.delete_row(slot, &record),
+    }
+    let old = before.map(|run| index_rows(namespace_id, run_id, run)).unwrap_or_default();
+    let new = now.map(|run| index_rows(namespace_id, run_id, run)).unwrap_or_default();
+    // Each index row is put once and deleted once, which allows RocksDB's `SingleDelete`. A plain delete would leave a
+    // tombstone among the open runs for every run that closes, and queries would have to skip all of those tombstones.
+    for row in old.difference(&new) {
+        batch.single_delete(&row.encode(slot));
+    }
+    for row in new.difference(&old) {
+        batch.put(&row.encode(slot), now.map_or(&b""[..], mark));
+    }
+    let (old, new) = (before.map(|run| counter(namespace_id, run)), now.map(|run| counter(namespace_id, run)));
+    if old != new {
+        old.inspect(|row| batch.add_to_row(slot, row, -1));
+        new.inspect(|row| batch.add_to_row(slot, row, 1));
+    }
+}
+
+/// Returns the value of a run's index rows. Entities other than workflows are marked, so that workflow queries
+/// can skip them without reading their records.
+pub fn mark(run: &Visibility) -> &'static [u8] {
+    match EntityKind::of(&run.workflow_id) {
+        EntityKind::Workflow => b"",
+        EntityKind::Activity | EntityKind::Schedule | EntityKind::NexusOperation => b"\x01",
+    }
+}
+
+/// Returns a run's position in the default order: open runs first, then by latest close time, then latest start time.
+pub fn order_of(run: &Visibility) -> (Reverse<i64>, Reverse<i64>) {
+    let close = run.close_time.as_ref().map_or(OPEN, |time| Reverse(nanos(time)));
+    (close, Reverse(run.start_time.as_ref().map_or(0, nanos)))
+}
+
+/// Returns the keys of all index rows of a run.
+pub fn index_rows<'a>(namespace_id: &'a str, run_id: &'a str, run: &'a Visibility) -> BTreeSet<Key<'a>> {
+    let (close, start) = order_of(run);
+    let row = |attribute, value| Key::Index {
+        namespace: Id::new(namespace_id),
+        attribute,
+        value,
+        close,
+        start,
+        run: Id::new(run_id),
+    };
+    let keyword = |value: &'a str| IndexValue::Keyword { value: Text::from(value) };
+    let mut rows = BTreeSet::from([
+        row(Attribute::All, IndexValue::Absent),
+        row(Attribute::WorkflowType, keyword(&run.workflow_type)),
+        row(Attribute::WorkflowId, keyword(&run.workflow_id)),
+    ]);
+    if run.close_time.is_some() {
+        let status = index_value(Value::Status(run.status()));
+        rows.insert(row(Attribute::ExecutionStatus, status.clone()));
+        rows.insert(Key::Index {
+            namespace: Id::new(namespace_id),
+            attribute: Attribute::StatusByStart,
+            value: status,
+            close: OPEN,
+            start,
+            run: Id::new(run_id),
+        });
+    }
+    if run.close_time_offset > 0 {
+        rows.insert(Key::Index {
+            namespace: Id::new(namespace_id),
+            attribute: Attribute::RealCloseTime,
+            value: IndexValue::Absent,
+            close: Reverse(close.0.saturating_sub(run.close_time_offset)),
+            start,
+            run: Id::new(run_id),
+        });
+    }
+    if !run.parent_workflow_id.is_empty() {
+        rows.insert(row(Attribute::ParentWorkflowId, keyword(&run.parent_workflow_id)));
+        rows.insert(row(Attribute::RootWorkflowId, keyword(&run.root_workflow_id)));
+    }
+    for (name, payload) in run.search_attributes.iter().flat_map(|attributes| &attributes.indexed_fields) {
+        let values = index_values(payload).into_iter();
+        rows.extend(values.map(|value| row(Attribute::Named { name: Text::from(name) }, value)));
+    }
+    rows
+}
+
+/// Returns the index values of a search attribute. An untyped payload is indexed under every type that it decodes as.
+fn index_values(payload: &Payload) -> Vec<IndexValue<'static>> {
+    let named = payload.metadata.get("type").and_then(|name| kind(name));
+    let kinds = named.as_ref().map_or(&KINDS[..], std::slice::from_ref);
+    let of = |kind: &Kind| -> Vec<IndexValue<'static>> {
+        let values = decode_payload(payload, *kind);
+        if *kind != Kind::Text {
+            return values.into_iter().map(index_value).collect();
+        }
+        let texts = values.into_iter().filter_map(|value| match value {
+            Value::Text(text) => Some(words(&text)),
+            _ => None,
+        });
+        texts.flatten().map(|word| IndexValue::Word { value: word.into() }).collect()
+    };
+    kinds.iter().flat_map(of).collect()
+}
+
+/// The types tried for an untyped payload. A keyword list is indexed as its individual keywords.
+const KINDS: [Kind; 6] = [Kind::Text, Kind::Keyword, Kind::Int, Kind::Double, Kind::Bool, Kind::Datetime];
+
+fn kind(name: &[u8]) -> Option<Kind> {
+    match name {
+        b"Text" => Some(Kind::Text),
+        b"Keyword" => Some(Kind::Keyword),
+        b"KeywordList" => Some(Kind::KeywordList),
+        b"Int" => Some(Kind::Int),
+        b"Double" => Some(Kind::Double),
+        b"Bool" => Some(Kind::Bool),
+        b"Datetime" => Some(Kind::Datetime),
+        _ => None,
+    }
+}
+
+/// Returns the key of the counter that includes this run.
+pub fn counter<'a>(namespace_id: &'a str, run: &'a Visibility) -> Key<'a> {
+    let fields = run.search_attributes.as_ref().map(|attributes| &attributes.indexed_fields);
+    let division = fields.and_then(|fields| fields.get(NAMESPACE_DIVISION)).and_then(|payload| {
+        match decode_payload(payload, Kind::Keyword).into_iter().next() {
+            Some(Value::Text(text)) => Some(Text::from(text)),
+            _ => None,
+        }
+    });
+    Key::RunCount {
+        namespace: Id::new(namespace_id),
+        division,
+        status: u8::try_from(run.status).unwrap_or(0),
+        workflow_type: Text::from(&run.workflow_type),
+    }
+}

@@ -1,0 +1,14 @@
+//! Visibility: the records, indexes and counters that serve list and count queries.
+//!
+//! # Contract
+//! A run's visibility rows are written in the same batch as the run itself, so they never lag behind it. Everything
+//! here works on the rows of a single shard. `routing` sends a query to all shards and merges the results.
+
+pub mod audit;
+pub(crate) mod index;
+pub(crate) mod reindex;
+mod search;
+
+pub use audit::{Audit, Suspect, audit};
+pub use reindex::{RECORDS_MAX as REINDEX_RECORDS_MAX, Reindex};
+pub use search::{SearchError, page_bytes, rows_in_page, search};

@@ -1,0 +1,144 @@
+//! Scans one shard for the targets of a batch job, ordered by slot and workflow id.
+//!
+//! # Contract
+//! A scan cannot use the default order, which is by close time: a run changes its position when it closes, so a job
+//! that pages through the results would see the run twice. Slot and workflow id never change and are shared by all runs
+//! of a workflow, so a scan visits each workflow once regardless of concurrent changes. Within a workflow, the open run
+//! comes first, followed by the closed runs from latest to earliest.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::node::{ListPage, Scan, ScanPosition, VisibilityQuery, list_page};
+use bristlecone_proto::record::{self, Visibility};
+use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
+use bristlecone_query::{Attribute, Check, Filter, Order, Sort, Value};
+use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, Slot};
+use bristlecone_storage::state::{Error, Read, StateStore};
+use bytes::Bytes;
+use prost::Message;
+
+use super::{Lookup, Search, SearchError, choose};
+
+/// Returns one page of the scan, starting at the requested position. The page ends when it is full, when the shard's
+/// slots or the scan's range are exhausted, or when `time_max` has passed. If the position is outside the shard's
+/// `slots`, returns an empty page without `next`.
+pub(super) fn scan(
+    store: &dyn StateStore,
+    slots: Range<Slot>,
+    filter: &Filter,
+    list: &VisibilityQuery,
+    scan: &Scan,
+    time_max: Duration,
+) -> Result<ListPage, SearchError> {
+    let deadline = Instant::now() + time_max;
+    let from = scan.from.clone().unwrap_or_default();
+    let Some(first) = Slot::try_from(from.slot).ok().filter(|slot| slots.contains(slot)) else {
+        return Ok(ListPage::default());
+    };
+    // A position in the middle of a slot adds a filter that is valid only for that slot, so the page must end there.
+    let end = if from.workflow_id.is_empty() { Slot::try_from(scan.end_slot).unwrap_or(Slot::MAX) } else { first + 1 };
+    let end = end.clamp(first + 1, slots.end);
+    let filter = rest_of_slot(filter, &from);
+    let list = VisibilityQuery {
+        namespace_id: list.namespace_id.clone(),
+        page_size: list.page_size.max(1),
+        after: from.sort_key,
+        ..VisibilityQuery::default()
+    };
+    let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
+
+    let rows = store.view();
+    let plan = choose(&*rows, &(first..first + 1), &filter, &list, deadline)?;
+    let new_search = || Search::new(&*rows, &filter, &list, page_size, deadline);
+    let lookup = Lookup::new(&new_search(), &plan);
+    let mut cursor = rows.cursor(&keys::slot_range(first, end))?;
+    let mut page = ListPage::default();
+    for slot in first..end {
+        let mut search = new_search();
+        let searched =
+            lookup.in_slot(&mut search, slot, &mut *cursor).and_then(|plan| search.slot(slot, &plan, &mut *cursor));
+        match searched {
+            Err(SearchError::TooLong) if slot > first => break,
+            searched => searched?,
+        }
+        let is_full = search.bound().is_some();
+        let slot_scan = SlotScan { rows: &*rows, slot, namespace_id: &list.namespace_id, scan };
+        let last = slot_scan.select(search.best.into_iter().map(|(key, (run, _))| (key, run)), &mut page)?;
+        if is_full {
+            page.next = Some(last);
+            break;
+        }
+        page.next = Some(ScanPosition { slot: u32::from(slot) + 1, ..ScanPosition::default() });
+        if page.rows.len() >= page_size || Instant::now() > deadline {
+            break;
+        }
+    }
+    Ok(page)
+}
+
+/// Returns the filter in scan order, excluding the workflows before `from`.
+fn rest_of_slot(filter: &Filter, from: &ScanPosition) -> Filter {
+    let attribute = Attribute { name: "WorkflowId".into(), kind: Kind::Keyword };
+    let order_by = vec![Sort { attribute, descending: false }];
+    let filter = Filter { condition: filter.condition.clone(), group_by_status: false, order_by };
+    if from.workflow_id.is_empty() {
+        return filter;
+    }
+    let order = if from.sort_key.is_empty() { Order::Greater } else { Order::GreaterEqual };
+    filter.and("WorkflowId", Check::Order(order, Value::Text(from.workflow_id.clone())))
+}
+
+struct SlotScan<'a> {
+    rows: &'a dyn Read,
+    slot: Slot,
+    namespace_id: &'a str,
+    scan: &'a Scan,
+}
+
+impl SlotScan<'_> {
+    /// Adds the matches that qualify for the scan to the page, and returns the position after the last match.
+    fn select(
+        &self,
+        matches: impl IntoIterator<Item = (Vec<u8>, Visibility)>,
+        page: &mut ListPage,
+    ) -> Result<ScanPosition, Error> {
+        let mut at = ScanPosition { slot: self.slot.into(), ..ScanPosition::default() };
+        for (sort_key, run) in matches {
+            if at.workflow_id == run.workflow_id && at.sort_key.is_empty() {
+                continue;
+            }
+            let is_selected = self.had_started(&run)?;
+            at.workflow_id.clone_from(&run.workflow_id);
+            at.sort_key = if is_selected && !self.scan.every_run { Bytes::new() } else { sort_key.into() };
+            if is_selected {
+                let Visibility { workflow_id, run_id, status, start_time, .. } = run;
+                let visibility = Visibility { workflow_id, run_id, status, start_time, ..Visibility::default() };
+                page.rows.push(list_page::Row { sort_key: Bytes::new(), visibility: Some(visibility) });
+            }
+        }
+        Ok(at)
+    }
+
+    /// Returns whether the run, or the first run in its chain, started no later than `started_until`.
+    fn had_started(&self, run: &Visibility) -> Result<bool, Error> {
+        let in_time = |run: &Visibility| run.start_time.as_ref().map_or(0, nanos) <= self.scan.started_until;
+        if in_time(run) {
+            return Ok(true);
+        }
+        let entity: Option<record::Entity> =
+            self.get(&Key::entity(self.namespace_id, &run.workflow_id, EntityRow::Record))?;
+        let Some(first_run_id) = entity.map(|entity| entity.first_run_id).filter(|id| !id.is_empty()) else {
+            return Ok(false);
+        };
+        let first =
+            self.get(&Key::Visibility { namespace: Id::new(self.namespace_id), run: Id::new(&first_run_id) })?;
+        // If the first run is missing, it has passed its retention or this job deleted it.
+        Ok(first.as_ref().is_none_or(in_time))
+    }
+
+    fn get<M: Message + Default>(&self, key: &Key<'_>) -> Result<Option<M>, Error> {
+        Ok(self.rows.get(&key.encode(self.slot))?.and_then(|row| M::decode(&row[..]).ok()))
+    }
+}

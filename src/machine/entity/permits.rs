@@ -1,0 +1,40 @@
+//! Derives permit rows, which count the running attempts of task queues that have a concurrency limit.
+//!
+//! # Contract
+//! An attempt has a row from its start until it ends or its run closes. No operation frees a permit explicitly, so none
+//! can forget to, or do it twice.
+
+use alloc::vec::Vec;
+
+use bristlecone_proto::record;
+
+use crate::activity::is_started;
+use crate::entity::Run;
+use crate::entity::row::Row;
+
+/// Appends the row changes of a step that turned the run `before` into `now`.
+pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
+    // Closing a run does not modify its started activities.
+    if let Some(before) = before.filter(|_| !now.is_running()) {
+        return free_all(before, rows);
+    }
+    for (id, activity_before, activity) in now.activities.changes() {
+        let held = before.zip(activity_before).and_then(|(run, activity)| of_activity(run, activity));
+        let permit = activity.and_then(|activity| of_activity(now, activity));
+        if held != permit {
+            rows.push(Row::Permit { run_id: now.id.clone(), scheduled_event_id: *id, permit: permit.cloned() });
+        }
+    }
+}
+
+/// Appends the deletions of all of the run's permit rows.
+pub(crate) fn free_all(run: &Run, rows: &mut Vec<Row>) {
+    for (id, _) in run.activities.iter().filter(|(_, activity)| of_activity(run, activity).is_some()) {
+        rows.push(Row::Permit { run_id: run.id.clone(), scheduled_event_id: *id, permit: None });
+    }
+}
+
+/// Returns the permit that the activity's current attempt holds.
+fn of_activity<'a>(run: &Run, activity: &'a record::Activity) -> Option<&'a record::Permit> {
+    activity.permit.as_deref().filter(|_| is_started(activity) && run.is_running())
+}

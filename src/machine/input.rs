@@ -1,0 +1,295 @@
+//! The properties of each kind of input, in one table.
+//!
+//! # Contract
+//! Routing, admission and loading treat an input only by its [`Properties`] and its target run. Both tables are
+//! exhaustive, so a new kind of input does not compile until it has all of them.
+
+use bristlecone_proto::entity::input::Kind;
+use bristlecone_proto::entity::{ActivityRef, Input, UpdateWithStart, WorkflowTaskToken};
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
+use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecutionOptionsRequest;
+
+/// How an input is treated outside its handler.
+#[derive(Debug, Clone, Copy)]
+pub struct Properties {
+    /// Where it waits in a shard's mailbox.
+    pub lane: Lane,
+    /// When it is rejected for lack of memory.
+    pub priority: Priority,
+    /// Who is told that its change is durable.
+    pub writer: Writer,
+    /// What sets it apart from other inputs.
+    pub class: Class,
+    /// Whether it can safely be executed twice.
+    pub is_idempotent: bool,
+}
+
+/// The lanes of a shard's mailbox, in the order in which the actor serves them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lane {
+    /// Task starts and results, wakes, and messages between entities.
+    Completions,
+    /// Changes to existing entities.
+    Changes,
+    /// Client requests that may create an entity.
+    Starts,
+    /// Reads, queries and the reindexing of visibility rows.
+    Reads,
+}
+
+/// A call's claim to memory, in the order of rejection. Calls that finish work come last, because they free memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Priority {
+    /// Keeps its memory until a worker acts: updates, queries, long polls of clients.
+    Waiter,
+    /// Begins new work.
+    Start,
+    /// A worker asks for a task.
+    Poll,
+    /// Any other call.
+    Normal,
+    /// Reports on a task, ends a run, or delivers an outbox message.
+    Completion,
+}
+
+/// The party to which an input acknowledges a change. This decides which holds reject the input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writer {
+    /// A client or a workflow worker, which makes workflows advance.
+    Application,
+    /// Work that is running outside the cluster, and reports its progress or its result.
+    Activity,
+    /// Someone who intervenes in an existing run or schedule.
+    Operator,
+    /// The input is a read, or one of the cluster's own.
+    Nobody,
+}
+
+/// The special role of an input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Class {
+    /// It has none.
+    Plain,
+    /// It may start a run.
+    StartsRun,
+    /// It releases or deletes its entity, and so is accepted in quarantine.
+    EndsQuarantine,
+    /// Its rejection would be lost, or cause endless retries. That is not so for the starts, signals and cancellations
+    /// of other entities, whose senders record a rejection as a failure.
+    CannotFail,
+}
+
+const CURRENT: Option<&str> = Some("");
+
+impl Properties {
+    /// Returns the properties of an input. One of an unknown kind is treated like a read that must not be repeated.
+    #[inline]
+    pub fn of(input: &Input) -> Self {
+        let unknown = (Lane::Reads, Priority::Normal, Writer::Nobody, Class::Plain, false);
+        let (lane, priority, writer, class, is_idempotent) = input.kind.as_ref().map_or(unknown, row);
+        let own = Self { lane, priority, writer, class, is_idempotent };
+        let Some(origin) = input.internal_origin() else { return own };
+        // An outbox message passes a hold, because its sender would take a rejection as final. Receipts and the marks
+        // of batch jobs deduplicate these inputs.
+        let writer = if origin.batch_job == 0 { Writer::Nobody } else { Writer::Application };
+        Self { priority: Priority::Completion, writer, is_idempotent: true, ..own }
+    }
+
+    /// Returns whether a limit may reject the input.
+    pub fn can_be_rejected(self) -> bool {
+        !matches!(self.class, Class::EndsQuarantine | Class::CannotFail)
+    }
+}
+
+impl Priority {
+    /// Returns the priority of a history read that waits for events after `wait_after_event_id`. An id of 0 means that
+    /// the read does not wait.
+    pub fn of_reader(wait_after_event_id: i64) -> Self {
+        if wait_after_event_id > 0 { Self::Waiter } else { Self::Normal }
+    }
+}
+
+/// Returns the fields of [`Properties`], in their order.
+#[rustfmt::skip]
+fn row(kind: &Kind) -> (Lane, Priority, Writer, Class, bool) {
+    use {Class::*, Lane::*, Priority::*, Writer::*};
+    match kind {
+        Kind::Start(r)                  => (Starts,      Start,      Application, StartsRun,      has(&r.request_id)),
+        Kind::SignalWithStart(r)        => (Starts,      Start,      Application, StartsRun,      has(&r.request_id)),
+        Kind::Signal(r)                 => (Changes,     Normal,     Application, Plain,          has(&r.request_id)),
+        Kind::RequestCancel(r)          => (Changes,     Normal,     Operator,    Plain,          has(&r.request_id)),
+        Kind::Terminate(_)              => (Changes,     Completion, Operator,    Plain,          false),
+        Kind::Describe(_)               => (Reads,       Normal,     Nobody,      Plain,          true),
+        Kind::ResetSticky(_)            => (Changes,     Normal,     Nobody,      Plain,          true),
+        Kind::Query(_)                  => (Reads,       Waiter,     Nobody,      Plain,          true),
+        Kind::ReadFastForward(_)        => (Reads,       Normal,     Nobody,      Plain,          true),
+        Kind::Update(_)                 => (Changes,     Waiter,     Application, Plain,          true),
+        Kind::PollUpdate(_)             => (Reads,       Waiter,     Nobody,      Plain,          true),
+        Kind::UpdateWithStart(r)        => (Starts,      Waiter,     Application, StartsRun,      starts_with_id(r)),
+        Kind::Reset(_)                  => (Changes,     Normal,     Operator,    StartsRun,      true),
+        Kind::PauseWorkflow(r)          => (Changes,     Normal,     Operator,    Plain,          has(&r.request_id)),
+        Kind::UnpauseWorkflow(_)        => (Changes,     Normal,     Operator,    Plain,          false),
+        Kind::UpdateWorkflowOptions(r)  => (Changes,     Normal,     Operator,    Plain,          !fast_forwards(r)),
+        Kind::StartWorkflowTask(_)      => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::UndoWorkflowTaskStart(_)  => (Completions, Normal,     Nobody,      CannotFail,     true),
+        Kind::StickyUnavailable(_)      => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::PersistTaskStart(_)       => (Completions, Normal,     Nobody,      CannotFail,     true),
+        Kind::CompleteWorkflowTask(_)   => (Completions, Completion, Application, Plain,          true),
+        Kind::FailWorkflowTask(_)       => (Completions, Completion, Application, Plain,          true),
+        Kind::StartChild(_)             => (Completions, Normal,     Nobody,      StartsRun,      false),
+        Kind::ParentRecorded(_)         => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::ChildClosed(_)            => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::ParentClosed(_)           => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::AwaitChild(_)             => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::SignalExternal(_)         => (Completions, Normal,     Nobody,      Plain,          false),
+        Kind::CancelExternal(_)         => (Completions, Normal,     Nobody,      Plain,          false),
+        Kind::ScheduledStart(_)         => (Completions, Normal,     Nobody,      StartsRun,      false),
+        Kind::ScheduledWatch(_)         => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::Quarantine(_)             => (Changes,     Normal,     Nobody,      Plain,          true),
+        Kind::Fence(_)                  => (Changes,     Normal,     Nobody,      Plain,          true),
+        Kind::CreateSchedule(r)         => (Starts,      Start,      Application, StartsRun,      has(&r.request_id)),
+        Kind::DescribeSchedule(_)       => (Reads,       Normal,     Nobody,      Plain,          true),
+        Kind::UpdateSchedule(r)         => (Changes,     Normal,     Operator,    Plain,          has(&r.request_id)),
+        Kind::PatchSchedule(r)          => (Changes,     Normal,     Operator,    Plain,          has(&r.request_id)),
+        Kind::ScheduleMatchingTimes(_)  => (Reads,       Normal,     Nobody,      Plain,          true),
+        Kind::DeleteSchedule(_)         => (Changes,     Completion, Operator,    EndsQuarantine, false),
+        Kind::ScheduledClosed(_)        => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::StartActivity(_)          => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::UndoActivityStart(_)      => (Completions, Normal,     Nobody,      CannotFail,     true),
+        Kind::CompleteActivity(_)       => (Completions, Completion, Activity,    Plain,          true),
+        Kind::FailActivity(_)           => (Completions, Completion, Activity,    Plain,          true),
+        Kind::CancelActivity(_)         => (Completions, Completion, Activity,    Plain,          true),
+        Kind::HeartbeatActivity(_)      => (Completions, Completion, Activity,    Plain,          true),
+        Kind::PauseActivity(_)          => (Changes,     Normal,     Operator,    Plain,          true),
+        Kind::UnpauseActivity(_)        => (Changes,     Normal,     Operator,    Plain,          true),
+        Kind::ResetActivity(_)          => (Changes,     Normal,     Operator,    Plain,          true),
+        Kind::UpdateActivityOptions(_)  => (Changes,     Normal,     Operator,    Plain,          true),
+        Kind::NexusCallResult(_)        => (Completions, Completion, Nobody,      CannotFail,     true),
+        Kind::CompleteNexusOperation(_) => (Completions, Completion, Activity,    Plain,          true),
+        Kind::OutboxReply(_)            => (Completions, Normal,     Nobody,      CannotFail,     false),
+        Kind::DropReceipt(_)            => (Completions, Completion, Nobody,      CannotFail,     true),
+        Kind::HistoryHead(_)            => (Reads,       Normal,     Nobody,      Plain,          true),
+        Kind::Wake(_)                   => (Completions, Normal,     Nobody,      CannotFail,     true),
+        Kind::Release(_)                => (Changes,     Normal,     Operator,    EndsQuarantine, true),
+        Kind::Archived(_)               => (Changes,     Normal,     Nobody,      CannotFail,     true),
+        Kind::CallbackAttempted(_)      => (Completions, Completion, Nobody,      CannotFail,     true),
+        Kind::PurgeRun(_)               => (Changes,     Normal,     Nobody,      CannotFail,     true),
+        Kind::Delete(_)                 => (Changes,     Completion, Operator,    EndsQuarantine, false),
+        Kind::PurgeEntity(_)            => (Changes,     Completion, Nobody,      EndsQuarantine, true),
+        Kind::StartStandalone(r)        => (Starts,      Start,      Application, StartsRun,      has(&r.request_id)),
+        Kind::DescribeStandalone(_)     => (Reads,       Normal,     Nobody,      Plain,          true),
+        Kind::CancelStandalone(r)       => (Changes,     Normal,     Operator,    Plain,          has(&r.request_id)),
+        Kind::TerminateStandalone(r)    => (Changes,     Completion, Operator,    Plain,          has(&r.request_id)),
+        Kind::DeleteStandalone(_)       => (Changes,     Completion, Operator,    EndsQuarantine, false),
+        Kind::StartNexus(r)             => (Starts,      Start,      Application, StartsRun,      has(&r.request_id)),
+        Kind::DescribeNexus(_)          => (Reads,       Normal,     Nobody,      Plain,          true),
+        Kind::CancelNexus(r)            => (Changes,     Normal,     Operator,    Plain,          has(&r.request_id)),
+        Kind::TerminateNexus(r)         => (Changes,     Completion, Operator,    Plain,          has(&r.request_id)),
+        Kind::DeleteNexus(_)            => (Changes,     Completion, Operator,    EndsQuarantine, false),
+    }
+}
+
+/// Returns the id of the run that an input targets, if any. An empty id means the current run, whether open or closed.
+pub(crate) fn target_run(kind: &Kind) -> Option<&str> {
+    match kind {
+        Kind::Start(_)
+        | Kind::SignalWithStart(_)
+        | Kind::StartChild(_)
+        | Kind::ScheduledStart(_)
+        | Kind::Quarantine(_)
+        | Kind::Fence(_)
+        | Kind::CreateSchedule(_)
+        | Kind::DescribeSchedule(_)
+        | Kind::UpdateSchedule(_)
+        | Kind::PatchSchedule(_)
+        | Kind::ScheduleMatchingTimes(_)
+        | Kind::DeleteSchedule(_)
+        | Kind::ScheduledClosed(_)
+        | Kind::NexusCallResult(_)
+        | Kind::CompleteNexusOperation(_)
+        | Kind::DropReceipt(_)
+        | Kind::Wake(_)
+        | Kind::Release(_)
+        | Kind::StartStandalone(_)
+        | Kind::StartNexus(_) => None,
+        Kind::Signal(r) => of(&r.workflow_execution),
+        Kind::RequestCancel(r) => of_chain(&r.workflow_execution, &r.first_execution_run_id),
+        Kind::Terminate(r) => of_chain(&r.workflow_execution, &r.first_execution_run_id),
+        Kind::Describe(r) => of(&r.execution),
+        Kind::ResetSticky(r) => of(&r.execution),
+        Kind::Query(r) => of(&r.execution),
+        Kind::ReadFastForward(r) => of(&r.workflow_execution),
+        Kind::Update(r) => of(&r.workflow_execution),
+        Kind::PollUpdate(r) => r.update_ref.as_ref().map_or(CURRENT, |r| of(&r.workflow_execution)),
+        Kind::UpdateWithStart(_) | Kind::ParentClosed(_) | Kind::ScheduledWatch(_) | Kind::PurgeEntity(_) => CURRENT,
+        Kind::Reset(r) => r.request.as_ref().map_or(CURRENT, |r| of(&r.workflow_execution)),
+        Kind::PauseWorkflow(r) => Some(&r.run_id),
+        Kind::UnpauseWorkflow(r) => Some(&r.run_id),
+        Kind::UpdateWorkflowOptions(r) => of(&r.workflow_execution),
+        Kind::StartWorkflowTask(r) => Some(&r.run_id),
+        Kind::UndoWorkflowTaskStart(r) => Some(&r.run_id),
+        Kind::StickyUnavailable(r) => Some(&r.run_id),
+        Kind::PersistTaskStart(r) => Some(&r.run_id),
+        Kind::CompleteWorkflowTask(r) => of_token(&r.token),
+        Kind::FailWorkflowTask(r) => of_token(&r.token),
+        Kind::ParentRecorded(r) => Some(&r.run_id),
+        Kind::ChildClosed(r) => Some(&r.parent_run_id),
+        Kind::AwaitChild(r) => Some(&r.run_id),
+        Kind::SignalExternal(r) => Some(&r.run_id),
+        Kind::CancelExternal(r) => Some(&r.run_id),
+        Kind::StartActivity(r) => Some(&r.run_id),
+        Kind::UndoActivityStart(r) => Some(&r.run_id),
+        Kind::CompleteActivity(r) => of_activity(&r.activity),
+        Kind::FailActivity(r) => of_activity(&r.activity),
+        Kind::CancelActivity(r) => of_activity(&r.activity),
+        Kind::HeartbeatActivity(r) => of_activity(&r.activity),
+        Kind::PauseActivity(r) => of(&r.execution),
+        Kind::UnpauseActivity(r) => of(&r.execution),
+        Kind::ResetActivity(r) => of(&r.execution),
+        Kind::UpdateActivityOptions(r) => of(&r.execution),
+        Kind::OutboxReply(r) => Some(&r.run_id),
+        Kind::HistoryHead(r) => of(&r.execution),
+        Kind::Archived(r) => Some(&r.run_id),
+        Kind::CallbackAttempted(r) => Some(&r.run_id),
+        Kind::PurgeRun(r) => Some(&r.run_id),
+        Kind::Delete(r) => of(&r.workflow_execution),
+        Kind::DescribeStandalone(r) => Some(&r.run_id),
+        Kind::CancelStandalone(r) => Some(&r.run_id),
+        Kind::TerminateStandalone(r) => Some(&r.run_id),
+        Kind::DeleteStandalone(r) => Some(&r.run_id),
+        Kind::DescribeNexus(r) => Some(&r.run_id),
+        Kind::CancelNexus(r) => Some(&r.run_id),
+        Kind::TerminateNexus(r) => Some(&r.run_id),
+        Kind::DeleteNexus(r) => Some(&r.run_id),
+    }
+}
+
+fn has(request_id: &str) -> bool {
+    !request_id.is_empty()
+}
+
+fn starts_with_id(both: &UpdateWithStart) -> bool {
+    both.start.as_ref().is_some_and(|start| has(&start.request_id))
+}
+
+/// A fast-forward counts from the moment at which it is applied, so a second one would skip further.
+fn fast_forwards(request: &UpdateWorkflowExecutionOptionsRequest) -> bool {
+    let config = request.workflow_execution_options.as_ref().and_then(|options| options.time_skipping_config.as_ref());
+    config.is_some_and(|config| config.fast_forward_config.is_some())
+}
+
+fn of(execution: &Option<WorkflowExecution>) -> Option<&str> {
+    execution.as_ref().map_or(CURRENT, |execution| Some(&execution.run_id))
+}
+
+fn of_chain<'a>(execution: &'a Option<WorkflowExecution>, first_run_id: &str) -> Option<&'a str> {
+    if first_run_id.is_empty() { of(execution) } else { CURRENT }
+}
+
+fn of_token(token: &Option<WorkflowTaskToken>) -> Option<&str> {
+    token.as_ref().map_or(CURRENT, |token| Some(&token.run_id))
+}
+
+fn of_activity(activity: &Option<ActivityRef>) -> Option<&str> {
+    activity.as_ref().map_or(CURRENT, |activity| Some(&activity.run_id))
+}

@@ -1,0 +1,4 @@
+//! Background jobs that run on top of the router.
+
+pub mod namespace_deletion;
+pub mod outbound;

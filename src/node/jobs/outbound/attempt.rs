@@ -1,0 +1,104 @@
+//! Makes one attempt of a call of any kind, and records its outcome.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::prometheus;
+use bristlecone_engine::shard::{CallError, Destination};
+use bristlecone_machine::entity::calls::CallKind;
+use bristlecone_proto::entity::reply::Kind as ReplyKind;
+use bristlecone_proto::entity::{EntityId, Input, input};
+use tokio::time::{Instant, sleep};
+
+use super::breaker::Change;
+use super::call::{Attempted, Call, Skipped};
+use super::limiter::Permit;
+use super::read::DueCall;
+use super::scheduler::Epoch;
+use super::{callback, nexus};
+
+/// How long an outcome is offered to an overloaded shard, before the attempt is given up and made again later.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
+const REPORT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Attempts a call. Returns whether its row is gone, because the outcome was applied or the call was obsolete.
+pub(super) async fn make(
+    epoch: &Epoch,
+    destination: &Destination,
+    namespace: String,
+    due: &DueCall,
+    mut permit: Permit,
+) -> bool {
+    let namespace_id = destination.namespace_id.to_string();
+    let entity = EntityId { namespace_id, encoded_id: due.encoded_id.clone(), namespace };
+    let mut call = Call { services: &epoch.services, entity, slot: due.slot, key: due.key.clone(), memory: None };
+    let waited = Duration::from_nanos(epoch.calls.now().saturating_sub(due.key.due).try_into().unwrap_or(0));
+    let began = Instant::now();
+    let attempted = match due.key.kind {
+        CallKind::Callback => callback::attempt(&mut call, epoch.calls.now()).await,
+        CallKind::NexusStart | CallKind::NexusCancel => nexus::attempt(&mut call).await,
+    };
+    let reported = match attempted {
+        Ok(Attempted { input, is_destination_down, outcome }) => {
+            publish(&call, outcome, waited, began.elapsed());
+            record(&call, destination, &mut permit, is_destination_down);
+            // The permit is held until the outcome is applied, so that an overloaded shard slows its calls down.
+            report(epoch, &call, input).await
+        }
+        Err(Skipped::Obsolete) => Ok(()),
+        Err(Skipped::Postponed(reason)) => Err(reason),
+    };
+    if let Err(reason) = &reported {
+        let EntityId { namespace, encoded_id: workflow, .. } = &call.entity;
+        tracing::warn!(namespace, workflow, destination = &*destination.name, reason, "outbound call postponed");
+        metrics_of(&call).counter("outbound_calls_postponed", &[], &[]).increment(1);
+    }
+    reported.is_ok()
+}
+
+/// Tells the circuit breaker of an outcome.
+fn record(call: &Call<'_>, destination: &Destination, permit: &mut Permit, is_destination_down: bool) {
+    let (ctx, namespace, name) = (&call.services.ctx, &call.entity.namespace, &*destination.name);
+    match permit.record(is_destination_down, &ctx.dynamic.for_destination(namespace, name).outbound.breaker) {
+        Some(Change::Opened { until }) => {
+            ctx.open_circuits.open(destination, until);
+            tracing::warn!(namespace, destination = name, "circuit breaker opened; outbound calls are blocked");
+            metrics_of(call).counter("outbound_circuits_opened", &[], &[]).increment(1);
+        }
+        Some(Change::Closed) => tracing::info!(namespace, destination = name, "circuit breaker closed"),
+        None => {}
+    }
+}
+
+/// Sends an outcome to the entity. Sending it twice is harmless, because it names the attempt.
+async fn report(epoch: &Epoch, call: &Call<'_>, outcome: input::Kind) -> Result<(), String> {
+    // Without a name, the input is accepted even if the namespace has been renamed meanwhile.
+    let entity = EntityId { namespace: String::new(), ..call.entity.clone() };
+    let input = Input { kind: Some(outcome), origin: None };
+    let deadline = Instant::now() + REPORT_TIMEOUT;
+    loop {
+        match epoch.shard.call(entity.clone(), input.clone(), Some(deadline)).await.map(|reply| reply.kind) {
+            Ok(Some(ReplyKind::Rejected(rejection))) => return Err(rejection.message),
+            Ok(_) => return Ok(()),
+            Err(CallError::Quarantined(reason)) => return Err(reason),
+            Err(error) if Instant::now() >= deadline => return Err(error.to_string()),
+            Err(_) => sleep(REPORT_PAUSE).await,
+        }
+    }
+}
+
+fn publish(call: &Call<'_>, outcome: &'static str, waited: Duration, took: Duration) {
+    let (namespace, outcome) = (metrics_of(call), [("outcome", outcome)]);
+    namespace.histogram("outbound_schedule_latency", &[], &[]).record(waited);
+    if call.key.kind == CallKind::Callback {
+        namespace.counter("callback_outbound_requests", &outcome, &[]).increment(1);
+        namespace.histogram("callback_outbound_latency", &[], &[]).record(took);
+    } else {
+        namespace.counter("nexus_outbound_requests", &outcome, &[]).increment(1);
+        namespace.histogram("nexus_outbound_latency", &[], &[]).record(took);
+    }
+}
+
+fn metrics_of(call: &Call<'_>) -> Arc<prometheus::Namespace> {
+    prometheus::namespace(&call.entity.namespace_id)
+}

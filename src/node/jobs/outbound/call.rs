@@ -1,0 +1,137 @@
+//! One attempt of an outbound call, as the code for each kind of call sees it.
+//!
+//! # Contract
+//! Each kind provides `async fn attempt(call: &mut Call<'_>) -> Result<Attempted, Skipped>`. It loads its request with
+//! [`Call::read`], performs it within a timeout, and returns the input that records the outcome. The job applies the
+//! concurrency limits and the circuit breaker before, and sends the input afterwards. The input must finish the call or
+//! move its row, or else the attempt is repeated. The future is dropped when the node stops leading the shard.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::memory::{Charge, Priority, Tenant};
+use bristlecone_base::token::Tokens;
+use bristlecone_engine::loader::{self, LoadError};
+use bristlecone_engine::routing::{Router, TaskDispatcher};
+use bristlecone_engine::shard::{ShardContext, rows};
+use bristlecone_machine::entity::calls::CallKey;
+use bristlecone_proto::entity::{EntityId, input};
+use bristlecone_storage::state::Read;
+use bristlecone_storage::state::keys::Slot;
+use tokio::time::sleep;
+
+use super::http::HttpClient;
+
+/// Pause before a charge that did not fit is tried again.
+const MEMORY_RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// One attempt is charged at most the account's capacity divided by this, so that the largest request fits.
+const CHARGE_DIVISOR: usize = 4;
+
+/// The components that attempts use.
+#[derive(Debug)]
+pub struct Services {
+    /// The node's store, metadata, dynamic configuration, clocks and memory budget.
+    pub ctx: Arc<ShardContext>,
+    /// Reaches the entities of all shards.
+    pub router: Router,
+    /// Dispatches Nexus tasks to workers.
+    pub dispatcher: TaskDispatcher,
+    /// Seals and opens tokens.
+    pub tokens: Arc<Tokens>,
+    /// Sends requests to external addresses.
+    pub http: HttpClient,
+}
+
+/// A call that is due.
+#[derive(Debug)]
+pub struct Call<'a> {
+    /// The components that the attempt may use.
+    pub services: &'a Services,
+    /// The entity that makes the call, with the name of its namespace.
+    pub entity: EntityId,
+    /// The entity's slot.
+    pub slot: Slot,
+    /// The call's row.
+    pub key: CallKey,
+    /// The memory of the request.
+    pub(super) memory: Option<Charge>,
+}
+
+/// The result of an attempt.
+#[derive(Debug)]
+pub struct Attempted {
+    /// The input that records the outcome in the entity.
+    pub input: input::Kind,
+    /// The attempt failed in a way that counts towards opening the destination's circuit breaker.
+    pub is_destination_down: bool,
+    /// The `outcome` label of the attempt's metrics, such as `success` or `request-timeout`.
+    pub outcome: &'static str,
+}
+
+/// Why no attempt was made.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Skipped {
+    /// The call's row no longer exists.
+    Obsolete,
+    /// The call cannot be made now, for this reason. It is tried again later, without counting an attempt.
+    Postponed(String),
+}
+
+impl Call<'_> {
+    /// Loads the call's request on a blocking thread, from a view of the store in which the call is due. `load` returns
+    /// the request with the bytes that the attempt will hold in memory, or `None` if its rows are missing. It is called
+    /// again if the attempt had to wait for that memory.
+    ///
+    /// # Errors
+    /// The call is no longer due, its entity is quarantined, or its rows cannot be read.
+    pub async fn read<T, F>(&mut self, load: F) -> Result<T, Skipped>
+    where
+        T: Send + 'static,
+        F: Fn(&dyn Read, Slot, &EntityId, &CallKey) -> Result<Option<(T, usize)>, LoadError> + Clone + Send + 'static,
+    {
+        let (request, bytes) = self.read_once(load.clone()).await?;
+        if self.try_reserve(bytes) {
+            return Ok(request);
+        }
+        drop(request);
+        while !self.try_reserve(bytes) {
+            sleep(MEMORY_RETRY_PAUSE).await;
+        }
+        Ok(self.read_once(load).await?.0)
+    }
+
+    async fn read_once<T, F>(&self, load: F) -> Result<(T, usize), Skipped>
+    where
+        T: Send + 'static,
+        F: Fn(&dyn Read, Slot, &EntityId, &CallKey) -> Result<Option<(T, usize)>, LoadError> + Send + 'static,
+    {
+        let ctx = &self.services.ctx;
+        let (store, slot, entity, key) = (Arc::clone(&ctx.store), self.slot, self.entity.clone(), self.key.clone());
+        let read = move || -> Result<Result<(T, usize), Skipped>, LoadError> {
+            let view = store.view();
+            if view.get(&rows::call_key(&entity, &key).encode(slot))?.is_none() {
+                return Ok(Err(Skipped::Obsolete));
+            }
+            if loader::record(&*view, slot, &entity)?.is_some_and(|record| !record.quarantined.is_empty()) {
+                return Ok(Err(Skipped::Postponed("the workflow is quarantined".into())));
+            }
+            Ok(load(&*view, slot, &entity, &key)?.ok_or_else(|| Skipped::Postponed("its state is missing".into())))
+        };
+        ctx.tasks.blocking(read).await.unwrap_or_else(|error| {
+            if let LoadError::Store(error) = &error {
+                ctx.read_failures.report(error);
+            }
+            Err(Skipped::Postponed(error.to_string()))
+        })
+    }
+
+    /// Charges the memory to the destination, which gets only a share of the account. One that hangs therefore leaves
+    /// room for the others.
+    fn try_reserve(&mut self, bytes: usize) -> bool {
+        let account = &self.services.ctx.memory.outbound;
+        let tenant = Tenant::of(&format!("{}/{}", self.entity.namespace_id, self.key.destination));
+        self.memory = None;
+        self.memory = account.try_charge(tenant, bytes.min(account.capacity() / CHARGE_DIVISOR), Priority::Normal).ok();
+        self.memory.is_some()
+    }
+}

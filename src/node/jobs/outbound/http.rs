@@ -1,0 +1,203 @@
+//! The HTTP client for callbacks and external Nexus endpoints.
+//!
+//! # Contract
+//! URLs come from users, so a request must not become a way into the node's own network. [`HttpClient`] checks a URL
+//! against the allow-list and derives an [`AddressPolicy`] for it. The [`HttpTransport`] applies that policy to the
+//! addresses that it connects to, after resolving the name, so a later change in DNS cannot evade it. It follows no
+//! redirects and uses no proxy, because either would connect to an address that was not checked.
+
+mod policy;
+mod system;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Debug;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_machine::Limits;
+use bristlecone_machine::validate::callback_url;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::header::{self, HeaderName};
+use http::{HeaderMap, Method, Request, Response};
+use tokio::sync::watch;
+use url::{Host, Url};
+
+pub use self::policy::AddressPolicy;
+pub use self::system::SystemHttp;
+use bristlecone_base::config::DynamicConfig;
+use bristlecone_engine::metadata::MetaView;
+
+/// Headers that determine a request's framing or its virtual host. Only the transport sets them.
+const RESERVED_HEADERS: [HeaderName; 8] = [
+    header::HOST,
+    header::CONTENT_LENGTH,
+    header::TRANSFER_ENCODING,
+    header::CONNECTION,
+    header::UPGRADE,
+    header::TE,
+    header::TRAILER,
+    header::EXPECT,
+];
+
+/// Sends requests to addresses that users and operators have supplied.
+#[derive(Debug, Clone)]
+pub struct HttpClient {
+    transport: Arc<dyn HttpTransport>,
+    dynamic: Arc<DynamicConfig>,
+    meta: watch::Receiver<Arc<MetaView>>,
+    own_ports: Vec<u16>,
+}
+
+/// Carries HTTP requests. The simulation replaces [`SystemHttp`] with a model.
+pub trait HttpTransport: Debug + Send + Sync {
+    /// Sends a request and reads its response. The caller enforces the timeout by dropping the future.
+    fn exchange(&self, exchange: Exchange) -> BoxFuture<'_, Result<Response<Bytes>, HttpError>>;
+
+    /// Returns the most requests that may be in flight at a time.
+    fn requests_max(&self) -> usize;
+}
+
+/// A request that has passed the checks of its URL. It has no `Debug`, because its URL and headers may be secret.
+pub struct Exchange {
+    /// The method.
+    pub method: Method,
+    /// An `http` or `https` URL.
+    pub url: Url,
+    /// The headers.
+    pub headers: HeaderMap,
+    /// The body.
+    pub body: Bytes,
+    /// The addresses that may be connected to.
+    pub policy: AddressPolicy,
+    /// CAs to trust in addition to the system's.
+    pub ca_file: Option<PathBuf>,
+    /// The limit on the response's body.
+    pub response_bytes_max: usize,
+    /// The body of a success is not read, so one that never ends cannot cause a retry. That of an error is cut off at
+    /// the limit.
+    pub needs_only_errors: bool,
+}
+
+/// The origin of a request's URL, which determines the addresses that it may reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UrlSource<'a> {
+    /// A client of the namespace with this name. The URL must match the namespace's allow-list. The body of the
+    /// response is read only if it describes an error.
+    Callback(&'a str),
+    /// An operator, who created a Nexus endpoint.
+    Endpoint,
+}
+
+/// Why a request has no response. The messages contain neither headers nor the URL's credentials, path or query.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HttpError {
+    /// The address is not allowed. Nothing was sent.
+    #[error("{0}")]
+    Forbidden(String),
+    /// No complete response arrived in time. The server may have processed the request.
+    #[error("request timed out")]
+    Timeout,
+    /// The response's body exceeds the limit.
+    #[error("http: response body too large")]
+    ResponseTooLarge,
+    /// Resolving, connecting, the TLS handshake or the exchange failed.
+    #[error("{0}")]
+    Transport(String),
+}
+
+impl HttpClient {
+    /// Creates a client. `own_ports` are this node's API, internal, metrics and console ports, which requests may not
+    /// reach.
+    pub fn new(
+        transport: Arc<dyn HttpTransport>,
+        dynamic: Arc<DynamicConfig>,
+        meta: watch::Receiver<Arc<MetaView>>,
+        own_ports: Vec<u16>,
+    ) -> Self {
+        Self { transport, dynamic, meta, own_ports }
+    }
+
+    /// Returns the most requests that may be in flight at a time.
+    pub fn requests_max(&self) -> usize {
+        self.transport.requests_max()
+    }
+
+    /// Sends `request`, whose URI must be absolute, and reads the whole response. Follows no redirects. The body of the
+    /// response may have `response_bytes_max` bytes.
+    ///
+    /// # Errors
+    /// See [`HttpError`]. A response with any status is not an error.
+    pub async fn send(
+        &self,
+        request: Request<Bytes>,
+        source: UrlSource<'_>,
+        timeout: Duration,
+        response_bytes_max: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
+        if self.meta.borrow().is_isolated() {
+            return Err(forbidden("this cluster is a clone; see `bristlecone cluster resume --allow-outbound`"));
+        }
+        let (head, body) = request.into_parts();
+        let url = Url::parse(&head.uri.to_string()).map_err(|error| forbidden(&format!("invalid URL: {error}")))?;
+        let (settings, allows_loopback) = match source {
+            UrlSource::Callback(namespace) => {
+                let settings = self.dynamic.for_namespace(namespace);
+                let allows_loopback = check_allow_list(&url, &settings.core)?;
+                (settings, allows_loopback)
+            }
+            UrlSource::Endpoint => (self.dynamic.global(), true),
+        };
+        let (is_cluster_port, members) = self.cluster_use_of(&url)?;
+        let denied = settings.outbound.denied_networks.clone();
+        let mut headers = head.headers;
+        for name in RESERVED_HEADERS {
+            headers.remove(name);
+        }
+        let exchange = self.transport.exchange(Exchange {
+            method: head.method,
+            url,
+            headers,
+            body,
+            policy: AddressPolicy { denied, allows_loopback, is_cluster_port, members },
+            ca_file: settings.outbound.ca_file.clone(),
+            response_bytes_max,
+            needs_only_errors: source != UrlSource::Endpoint,
+        });
+        tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(HttpError::Timeout))
+    }
+
+    /// Returns whether any node uses the URL's port for its API or for other nodes, and the addresses of those that do.
+    fn cluster_use_of(&self, url: &Url) -> Result<(bool, Vec<IpAddr>), HttpError> {
+        let (port, view) = (url.port_or_known_default().unwrap_or(0), self.meta.borrow().clone());
+        let (mut is_used, mut members) = (self.own_ports.contains(&port), Vec::new());
+        let suffix = format!(":{port}");
+        for address in view.present_members().flat_map(|member| [&member.api_address, &member.internal_address]) {
+            let Some(host) = address.strip_suffix(&suffix) else { continue };
+            if url.host_str().is_some_and(|wanted| wanted.trim_end_matches('.').eq_ignore_ascii_case(host)) {
+                return Err(forbidden(policy::CLUSTER_PORT));
+            }
+            is_used = true;
+            members.extend(address.parse().ok().map(|address: SocketAddr| address.ip()));
+        }
+        Ok((is_used, members))
+    }
+}
+
+/// Checks a callback's URL again, because the list may have changed since the callback was attached. Returns whether
+/// the URL may lead to a loopback address: a pattern such as `*.example.com` does not allow that, because a user may
+/// control the DNS record of such a name.
+fn check_allow_list(url: &Url, limits: &Limits) -> Result<bool, HttpError> {
+    let entry = callback_url::matching_entry(url, limits).filter(|entry| entry.insecure || url.scheme() == "https");
+    let entry = entry.ok_or_else(|| forbidden("the URL no longer matches component.callbacks.allowedAddresses"))?;
+    let host_pattern = entry.pattern.rsplit_once(':').map_or(entry.pattern.as_str(), |(host, _)| host);
+    let is_other_name = matches!(url.host(), Some(Host::Domain(name)) if name != "localhost");
+    Ok(!is_other_name || host_pattern == "*" || !host_pattern.contains('*'))
+}
+
+fn forbidden(reason: &str) -> HttpError {
+    HttpError::Forbidden(format!("address not allowed: {reason}"))
+}

@@ -1,0 +1,209 @@
+//! Starts the due calls of one shard during one epoch.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_engine::shard::{Destination, DueCalls, Floors, Shard};
+use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::state::keys::{self, Slot};
+use bristlecone_storage::state::{Error, StateStore};
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use super::attempt;
+use super::call::Services;
+use super::limiter::{Denied, Limiter, Permit};
+use super::read::{self, DueCall, Wanted};
+
+/// The most calls that one turn of a destination starts.
+const TURN_CALLS: usize = 16;
+/// The most destinations that one read of a search finds, so that it does not hold a thread for long.
+const SEARCH_DESTINATIONS: usize = 256;
+/// Pause before rows are read again that could not be read or attempted.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// Everything that the scheduler and the attempts of one epoch share.
+#[derive(Debug)]
+pub(super) struct Epoch {
+    pub services: Arc<Services>,
+    pub limiter: Arc<Limiter>,
+    pub shard: Shard,
+    pub calls: Arc<DueCalls>,
+    pub ended: watch::Receiver<()>,
+}
+
+struct Scheduler {
+    epoch: Arc<Epoch>,
+    /// The calls that are being attempted. Their rows exist until their outcome is applied.
+    running: BTreeMap<Destination, BTreeSet<DueCall>>,
+    /// The destinations that wait for a permit to be released.
+    waiting: BTreeSet<Destination>,
+    /// Holds at most one message per running call.
+    finished: mpsc::UnboundedSender<Finished>,
+}
+
+/// The end of an attempt.
+struct Finished {
+    destination: Destination,
+    call: DueCall,
+    /// Whether the call's row is gone.
+    is_done: bool,
+}
+
+/// Makes the epoch's calls, once the cluster is not held. Returns only if the node is stopping.
+pub(super) async fn serve(epoch: Arc<Epoch>) {
+    let is_stopping = epoch.services.ctx.meta.clone().wait_for(|view| !view.is_held()).await.is_err();
+    if !is_stopping {
+        tokio::join!(biased; schedule(Arc::clone(&epoch)), search(&epoch));
+    }
+}
+
+async fn schedule(epoch: Arc<Epoch>) {
+    let (calls, mut releases) = (Arc::clone(&epoch.calls), epoch.limiter.releases());
+    let (sender, mut finished) = mpsc::unbounded_channel();
+    let mut scheduler = Scheduler { epoch, running: BTreeMap::new(), waiting: BTreeSet::new(), finished: sender };
+    loop {
+        tokio::select! {
+            biased;
+            Some(attempt) = finished.recv() => scheduler.finish(&attempt),
+            (destination, floors) = calls.next_turn() => scheduler.take_turn(destination, floors).await,
+            _ = releases.changed(), if !scheduler.waiting.is_empty() => scheduler.resume_waiting(),
+        }
+        // Other destinations may always have a turn, and must not starve the ones that wait.
+        if !scheduler.waiting.is_empty() && releases.has_changed().unwrap_or(false) {
+            releases.mark_unchanged();
+            scheduler.resume_waiting();
+        }
+    }
+}
+
+/// Finds the destinations in the slots that are marked for a search.
+async fn search(epoch: &Epoch) {
+    loop {
+        for slot in epoch.calls.next_search().await {
+            if search_slot(epoch, slot).await.is_err() {
+                epoch.calls.search_at(slot, epoch.time_after(RETRY_PAUSE));
+            }
+        }
+    }
+}
+
+async fn search_slot(epoch: &Epoch, slot: Slot) -> Result<(), Error> {
+    let mut next = Some(keys::calls(slot));
+    while let Some(range) = next {
+        let found;
+        (found, next) = epoch.read(move |store| read::destinations(store, range, SEARCH_DESTINATIONS)).await?;
+        for (destination, due) in found {
+            // A blocked destination must not take the place of one that can be called.
+            match epoch.services.ctx.open_circuits.open_until(&destination) {
+                Some(until) => epoch.calls.put_back(&destination, Floors::of(slot, due), epoch.time_at(until)),
+                None => epoch.calls.add(&destination, slot, due),
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Scheduler {
+    /// Starts as many of a destination's due calls as the limiter admits.
+    async fn take_turn(&mut self, destination: Destination, floors: Floors) {
+        let epoch = Arc::clone(&self.epoch);
+        let (ctx, now) = (&epoch.services.ctx, epoch.calls.now());
+        // This node's metadata may be behind. Otherwise the namespace has been purged, and the rows are gone.
+        let namespace = ctx.meta.borrow().namespace_by_id(&destination.namespace_id).map(|it| it.record.name.clone());
+        let Some(namespace) = namespace else { return epoch.postpone(&floors) };
+        let settings = ctx.dynamic.for_destination(&namespace, &destination.name);
+        // An open breaker must not keep callbacks from expiring, so calls that have waited that long bypass it.
+        let expired = now.saturating_sub(settings.outbound.callback_expiration_nanos());
+        let is_overdue = floors.oldest().is_some_and(|oldest| oldest <= expired);
+        let permits = match epoch.limiter.acquire(&destination, &settings.outbound, TURN_CALLS, is_overdue) {
+            Ok(permits) => permits,
+            Err(Denied::Until(time)) => return epoch.calls.put_back(&destination, floors, epoch.time_at(time)),
+            Err(Denied::Full) => {
+                // The pause lets a limit that was raised take effect.
+                epoch.calls.put_back(&destination, floors, epoch.time_after(RETRY_PAUSE));
+                self.waiting.insert(destination);
+                return;
+            }
+        };
+        let running = self.running.get(&destination).cloned().unwrap_or_default();
+        let wanted = Wanted { horizon: if is_overdue { expired } else { now }, count: permits.len(), running };
+        let (of, from) = (destination.clone(), floors.clone());
+        let Ok((calls, rest)) = epoch.read(move |store| read::due_calls(store, &of, &from, &wanted)).await else {
+            return epoch.postpone(&floors);
+        };
+        epoch.calls.put_back(&destination, rest, now);
+        for (call, permit) in calls.into_iter().zip(permits) {
+            self.start(destination.clone(), namespace.clone(), call, permit);
+        }
+    }
+
+    fn start(&mut self, destination: Destination, namespace: String, call: DueCall, permit: Permit) {
+        self.running.entry(destination.clone()).or_default().insert(call.clone());
+        let (epoch, finished) = (Arc::clone(&self.epoch), self.finished.clone());
+        self.epoch.spawn(async move {
+            let is_done = attempt::make(&epoch, &destination, namespace, &call, permit).await;
+            // The scheduler is gone only if the epoch has ended.
+            drop(finished.send(Finished { destination, call, is_done }));
+        });
+    }
+
+    fn finish(&mut self, Finished { destination, call, is_done }: &Finished) {
+        if let Some(running) = self.running.get_mut(destination) {
+            running.remove(call);
+            if running.is_empty() {
+                self.running.remove(destination);
+            }
+        }
+        if !is_done {
+            self.epoch.postpone(&Floors::of(call.slot, call.key.due));
+        }
+    }
+
+    fn resume_waiting(&mut self) {
+        let now = self.epoch.calls.now();
+        for destination in std::mem::take(&mut self.waiting) {
+            self.epoch.calls.put_back(&destination, Floors::default(), now);
+        }
+    }
+}
+
+impl Epoch {
+    /// Runs `task` until it finishes or the epoch ends.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut ended = self.ended.clone();
+        self.services.ctx.tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = ended.changed() => {}
+                () = task => {}
+            }
+        });
+    }
+
+    /// Leaves rows to a later search, so that the calls behind them proceed.
+    fn postpone(&self, floors: &Floors) {
+        for (_, slot) in floors.oldest_first() {
+            self.calls.search_at(slot, self.time_after(RETRY_PAUSE));
+        }
+    }
+
+    fn time_at(&self, instant: Instant) -> UnixNanos {
+        self.time_after(instant.saturating_duration_since(Instant::now()))
+    }
+
+    fn time_after(&self, delay: Duration) -> UnixNanos {
+        self.calls.now().saturating_add(delay.as_nanos().try_into().unwrap_or(i64::MAX))
+    }
+
+    /// Runs `read` on a blocking thread, and reports its failure to the node.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn StateStore) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let ctx = &self.services.ctx;
+        let store = Arc::clone(&ctx.store);
+        ctx.tasks.blocking(move || read(&*store)).await.inspect_err(|error| ctx.read_failures.report(error))
+    }
+}

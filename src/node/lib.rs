@@ -1,0 +1,260 @@
+//! A node: constructs and wires all components at startup, runs their background loops, and shuts them down.
+//!
+//! # Contract
+//! [`launch`] and [`start()`] return once the API accepts requests. A new node waits for its cluster without a time
+//! limit, but a member starts even without a quorum. Until then, the node's ports say what it is waiting for.
+//! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`] its tasks must be stopped: storage or a background
+//! task has failed, and continuing could violate the node's guarantees. The same holds after a [`Restart`], with which
+//! a start or a running node can end; the caller then starts the node again.
+
+#[cfg(test)]
+mod admission_tests;
+mod bootstrap;
+pub mod config;
+mod copy_check;
+mod discovery;
+mod env;
+mod exposure;
+mod feature_level;
+#[cfg(test)]
+mod format_tests;
+mod founding;
+mod guard;
+mod identity;
+pub mod jobs;
+mod joins;
+mod metrics;
+mod namespaces;
+mod peer_tls;
+mod ports;
+mod profile;
+mod quorum;
+mod readiness;
+mod reconciler;
+pub mod recovery;
+mod repair;
+mod resources;
+mod restart_check;
+pub mod restore;
+mod second_cluster;
+pub mod server;
+mod start;
+mod stop;
+mod token_keys;
+mod wiring;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_raft::Groups;
+use bristlecone_storage::vfs::RealVfs;
+use tokio::sync::mpsc;
+
+pub use config::{NodeConfig, RequestedNamespace, Role, TestService};
+pub use env::{Env, SystemEntropy, Tuning};
+pub use identity::DataDir;
+pub use peer_tls::{PeerCertificates, PeerTlsOptions};
+pub use repair::{Restart, StoreFiles};
+pub use resources::Resources;
+pub use restart_check::ConfigSource;
+
+use bristlecone_api::auth::Guard;
+use bristlecone_api::grpc::ApiService;
+use bristlecone_base::config::DynamicConfig;
+use bristlecone_base::node_health::{Clocks, Disk, Health};
+use bristlecone_control::node::{ClusterControl, NodeInfo};
+use bristlecone_engine::matching::Queues;
+use bristlecone_engine::metadata::Meta;
+use bristlecone_engine::routing::NamespaceData;
+use bristlecone_transport::Peers;
+
+use self::ports::Ports;
+
+/// This program's version.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The commit that this binary was built from, or `unknown`. Set by `src/node/build.rs`.
+pub const COMMIT: &str = env!("BRISTLECONE_BUILD_COMMIT");
+
+/// A running node.
+#[derive(Debug)]
+pub struct Node {
+    env: Env,
+    config: NodeConfig,
+    reconciler: Arc<reconciler::ReconcilerContext>,
+    cluster_id: String,
+    fatal: mpsc::UnboundedReceiver<String>,
+    api_address: String,
+    http_address: Option<SocketAddr>,
+    console_address: Option<SocketAddr>,
+    metrics_address: Option<SocketAddr>,
+    service: ApiService,
+    running: stop::Running,
+}
+
+/// Why a node stops without having been asked to.
+#[derive(Debug)]
+pub enum Ending {
+    /// It is being removed from the cluster. The caller should run [`Node::stop`].
+    Retired,
+    /// It failed for the given reason, and its tasks must be stopped at once.
+    Failed(String),
+    /// Its state store is damaged. Its tasks must be stopped at once, and the next start repairs the store.
+    Restart(Restart),
+}
+
+/// Starts a node on the operating system's network and disk. Unlike [`Env::system`] followed by [`start()`], this
+/// responds to probes while the state store opens, and waits for `cluster join` if the data directory is empty and the
+/// role is [`Role::Restart`]. Dropping the future abandons the start. Whatever the outcome, the node's tasks run until
+/// the caller releases `resources`.
+///
+/// # Errors
+/// As for [`Env::system`] and [`start()`].
+pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Result<Node> {
+    let lock = Env::lock(&config)?;
+    // If the check fails, opening the directory reports the error.
+    let lacks = |name| config.data_dir.as_ref().is_some_and(|dir| matches!(dir.join(name).try_exists(), Ok(false)));
+    let is_empty = lacks("identity") && lacks("restored");
+    let disk = Disk::new(Arc::new(RealVfs), config.data_dir.as_deref());
+    let mut has_room = disk.make_room_to_start();
+    let ports = Ports::open(&config, true, resources.health(), resources.tasks()).await?;
+    if !has_room {
+        tracing::error!("the disk is full; waiting for space");
+        ports.report("waiting for space on its full disk");
+    }
+    while !has_room {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        has_room = disk.make_room_to_start();
+    }
+    if is_empty && config.role == Role::Restart {
+        config.role = Role::Join { seeds: vec![ports.wait_for_seed().await?] };
+    }
+    ports.report("opening the state store");
+    let env = resources.open(&config, lock).await?;
+    start_on(ports, config, env).await
+}
+
+/// Starts a node in the given environment.
+///
+/// # Errors
+/// Fails with a message for the operator if the data directory is corrupt, a copy, from another cluster, or from a
+/// removed node; if a port is in use; or if joining is rejected for good. Fails with [`Restart`] during a repair.
+pub async fn start(config: NodeConfig, env: Env) -> anyhow::Result<Node> {
+    let ports = Ports::open(&config, env.api_port, Arc::default(), &env.tasks).await?;
+    start_on(ports, config, env).await
+}
+
+async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Node> {
+    let started = Box::pin(start::run(ports, config.clone(), env.clone())).await;
+    started.map_err(|error| repair::after_failed_start(&config, &env, error))
+}
+
+/// Handles to a running node's components, with which the simulation inspects and disturbs it.
+#[derive(Debug, Clone)]
+pub struct Internals {
+    /// The metadata service.
+    pub meta: Meta,
+    /// The node's Raft groups.
+    pub groups: Groups,
+    /// The connections to other nodes.
+    pub peers: Peers,
+    /// The task queues.
+    pub queues: Queues,
+    /// The node's health.
+    pub health: Arc<Health>,
+    /// The clocks and delays of this node and its peers.
+    pub clocks: Arc<Clocks>,
+    /// Status reports and leadership transfer.
+    pub control: Arc<ClusterControl>,
+    /// Scans for the data of a namespace.
+    pub namespace_data: Arc<NamespaceData>,
+}
+
+impl Node {
+    /// Returns the identity and addresses of this node.
+    pub fn info(&self) -> &NodeInfo {
+        self.reconciler.control.node()
+    }
+
+    /// Returns the dynamic configuration.
+    pub fn dynamic(&self) -> &Arc<DynamicConfig> {
+        self.service.frontend().dynamic()
+    }
+
+    /// Returns the guard of client calls.
+    pub fn guard(&self) -> &Arc<Guard> {
+        self.service.frontend().guard()
+    }
+
+    /// Returns handles to the node's components, for tests.
+    pub fn internals(&self) -> Internals {
+        let ctx = &self.reconciler;
+        Internals {
+            meta: ctx.meta.clone(),
+            groups: ctx.groups.clone(),
+            peers: ctx.peers.clone(),
+            queues: ctx.queues.clone(),
+            health: Arc::clone(&ctx.health),
+            clocks: Arc::clone(&ctx.clocks),
+            control: Arc::clone(&ctx.control),
+            namespace_data: Arc::clone(self.service.frontend().namespace_data()),
+        }
+    }
+
+    /// Returns the id of the node's cluster.
+    pub fn cluster_id(&self) -> &str {
+        &self.cluster_id
+    }
+
+    /// Returns the advertised address (`host:port`) of the gRPC API.
+    pub fn api_address(&self) -> &str {
+        &self.api_address
+    }
+
+    /// Returns the address of the HTTP port, if the node has one.
+    pub fn http_address(&self) -> Option<SocketAddr> {
+        self.http_address
+    }
+
+    /// Returns the address of the web console, if the node serves it.
+    pub fn console_address(&self) -> Option<SocketAddr> {
+        self.console_address
+    }
+
+    /// Returns the address of the metrics port, if the node has one.
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
+        self.metrics_address
+    }
+
+    /// Returns the gRPC API as a service that can be called in-process.
+    pub fn service(&self) -> ApiService {
+        self.service.clone()
+    }
+
+    /// Returns the advertised address (`host:port`) for other nodes.
+    pub fn internal_address(&self) -> &str {
+        &self.info().internal_address
+    }
+
+    /// Waits until the node fails, needs a repair, or is asked to stop because it is being removed.
+    pub async fn ending(&mut self) -> Ending {
+        let health = &self.reconciler.health;
+        let reason = tokio::select! {
+            biased;
+            reason = failure(&mut self.fatal, &self.env) => reason,
+            reason = repair::damaged(&self.env, &self.reconciler) => reason,
+            () = health.retirement_requested() => return Ending::Retired,
+        };
+        repair::after_failure(self, reason)
+    }
+}
+
+/// Waits for a fatal error and returns its description.
+async fn failure(fatal: &mut mpsc::UnboundedReceiver<String>, env: &Env) -> String {
+    tokio::select! {
+        // Prefer the fatal error. A storage failure also ends tasks, and it explains more than the end of a task.
+        biased;
+        Some(reason) = fatal.recv() => reason,
+        reason = env.tasks.failed() => reason,
+    }
+}

@@ -1,0 +1,50 @@
+//! Parses the namespaces and search attributes that a node is asked to create.
+
+use anyhow::{Context, anyhow, ensure};
+use bristlecone_machine::time::{Units, duration, parse_duration};
+use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
+
+use crate::RequestedNamespace;
+use bristlecone_api::frontend::{check_retention, max_of_type};
+use bristlecone_base::config::Settings;
+use bristlecone_query as query;
+
+/// Parses `NAME[:RETENTION][:ATTRIBUTE=TYPE]...`, with the limits that the API applies.
+pub(super) fn namespace(text: &str, settings: &Settings) -> anyhow::Result<RequestedNamespace> {
+    let mut parts = text.split(':').peekable();
+    let mut namespace = RequestedNamespace::named(parts.next().unwrap_or_default());
+    ensure!(!namespace.name.is_empty(), "the name is empty");
+    if let Some(part) = parts.next_if(|part| !part.contains('=')) {
+        let retention = check_retention(parse_duration(part, Units::GoAndDays).map(duration), settings).ok();
+        let retention = retention.context("the retention must be like 7d, and at least the cluster's minimum")?;
+        namespace.retention = Some(retention);
+    }
+    for part in parts {
+        let (name, kind) = search_attribute(part).map_err(|message| anyhow!(message))?;
+        ensure!(!query::is_reserved(&name), "the search attribute {name} is reserved");
+        let limit = max_of_type(IndexedValueType::try_from(kind).unwrap_or_default());
+        let used = namespace.search_attributes.iter().filter(|(_, other)| *other == kind).count();
+        ensure!(used < limit, "a namespace can have only {limit} search attributes of the type of {name}");
+        namespace.search_attributes.push((name, kind));
+    }
+    Ok(namespace)
+}
+
+/// Parses `NAME=TYPE` into a name and an `IndexedValueType`.
+///
+/// # Errors
+/// The text has another form, or the type is unknown.
+pub fn search_attribute(text: &str) -> Result<(String, i32), String> {
+    let (name, kind) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=TYPE"))?;
+    let kind = match kind.to_ascii_lowercase().as_str() {
+        "text" => IndexedValueType::Text,
+        "keyword" => IndexedValueType::Keyword,
+        "int" => IndexedValueType::Int,
+        "double" => IndexedValueType::Double,
+        "bool" => IndexedValueType::Bool,
+        "datetime" => IndexedValueType::Datetime,
+        "keywordlist" => IndexedValueType::KeywordList,
+        _ => return Err(format!("{kind:?} is not a search attribute type")),
+    };
+    Ok((name.to_string(), kind.into()))
+}

@@ -1,0 +1,67 @@
+//! Turns the flags for TLS between nodes into [`PeerTlsOptions`].
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use bristlecone_transport::tls::token;
+use serde::Deserialize;
+
+use crate::{PeerCertificates, PeerTlsOptions};
+
+/// The value of `--join-token`, which `Debug` hides.
+#[derive(Clone, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Token(String);
+
+/// The values of the flags with these names.
+#[derive(Debug)]
+pub(super) struct PeerTlsFlags {
+    pub join_token: Option<Token>,
+    pub join_token_file: Option<PathBuf>,
+    pub peer_cert: Option<PathBuf>,
+    pub peer_key: Option<PathBuf>,
+    pub peer_ca: Option<PathBuf>,
+    pub peer_name: Option<String>,
+}
+
+impl PeerTlsFlags {
+    /// Returns the options, or `None` if no flag is set.
+    ///
+    /// # Errors
+    /// The flags are incomplete or conflict, or the token is too short.
+    pub(super) fn into_options(self) -> anyhow::Result<Option<PeerTlsOptions>> {
+        let external = match (self.peer_cert, self.peer_key, self.peer_ca, self.peer_name) {
+            (None, None, None, None) => None,
+            (Some(cert), Some(key), Some(ca), name) => {
+                let name = name.unwrap_or_else(|| PeerCertificates::NAME_DEFAULT.into());
+                ensure!(!name.is_empty(), "--peer-name must not be empty");
+                Some(PeerCertificates { cert, key, ca, name })
+            }
+            _ => bail!("external node certificates need all of --peer-cert, --peer-key and --peer-ca"),
+        };
+        Ok(match (self.join_token, self.join_token_file, external) {
+            (None, None, external) => external.map(PeerTlsOptions::External),
+            (Some(Token(text)), None, None) => {
+                // A long path would pass as a token, which anybody could guess.
+                ensure!(!Path::new(&text).exists(), "--join-token is the path of a file; use --join-token-file");
+                token::parse(&text).context("--join-token is invalid")?;
+                Some(PeerTlsOptions::JoinToken(text))
+            }
+            (None, Some(path), None) => Some(PeerTlsOptions::JoinTokenFile(path)),
+            _ => bail!("only one of --join-token, --join-token-file and --peer-cert can be used"),
+        })
+    }
+}
+
+impl From<String> for Token {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Token").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,668 @@
+//! Builds a `NodeConfig` from the flags, environment variables and configuration file of `bristlecone start`, or from
+//! the same settings given to a `ServerBuilder`.
+//!
+//! # Contract
+//! Flags override `BRISTLECONE_*` variables, which override the file. Conflicting settings are rejected with a message
+//! that says how to fix them.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_api::console::ConsoleOptions;
+use bristlecone_base::config;
+use bristlecone_base::listen::host_of;
+use bristlecone_base::memory::Plan;
+use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
+use bristlecone_base::traces::{Protocol, TraceOptions};
+use bristlecone_machine::time::{Units, parse_duration};
+use bristlecone_objects::Keys;
+use bristlecone_proto::FeatureLevels;
+use serde::Deserialize;
+
+use super::archival_flags::{ArchivalFlags, ArchivePart};
+use super::console_flags::{ConsoleFlags, parse_ip};
+use super::membership::{self, RoleFlags};
+use super::namespace_flags;
+use super::peer_tls_flags::{PeerTlsFlags, Token};
+use super::tls_flags::TlsFlags;
+use super::trace_flags::{OtelVariables, TraceFlags};
+use crate::config::REPLACE_AFTER_DEFAULT;
+use crate::{NodeConfig, PeerTlsOptions, Role};
+
+const API_PORT_DEFAULT: u16 = 7233;
+const HTTP_PORT_DEFAULT: u16 = 7243;
+const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
+const LOG_LEVEL_DEFAULT: &str = "info";
+/// Cap on the store's memory if neither the operator nor a cgroup sets a limit, because the machine may be shared.
+const STORE_BYTES_UNLIMITED: usize = 256 << 20;
+
+/// Node settings. Each flag has a TOML key of the same name and an environment variable prefixed with `BRISTLECONE_`.
+#[derive(Debug, Default, Clone, clap::Args, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Settings {
+    /// Directory for the node's data. Required.
+    #[arg(long, env = "BRISTLECONE_DATA_DIR", value_name = "DIR")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// Name of the node, which must be unique in the cluster [default: "n" followed by the node id].
+    #[arg(long, env = "BRISTLECONE_NODE_NAME", value_name = "NAME")]
+    pub(super) node_name: Option<String>,
+    /// Listen address for the gRPC API [default: 127.0.0.1:7233].
+    #[arg(long, env = "BRISTLECONE_LISTEN", value_name = "HOST:PORT")]
+    pub(super) listen: Option<String>,
+    /// Listen address for traffic between nodes [default: the --listen address with the next port].
+    #[arg(long, env = "BRISTLECONE_INTERNAL_LISTEN", value_name = "HOST:PORT")]
+    pub(super) internal_listen: Option<String>,
+    /// API address to advertise to clients and other nodes [default: the --listen address].
+    #[arg(long, env = "BRISTLECONE_ADVERTISE", value_name = "HOST:PORT")]
+    pub(super) advertise: Option<String>,
+    /// Internal address to advertise to other nodes [default: the --internal-listen address or, if that is a wildcard,
+    /// its port on the --advertise host].
+    #[arg(long, env = "BRISTLECONE_INTERNAL_ADVERTISE", value_name = "HOST:PORT")]
+    pub(super) internal_advertise: Option<String>,
+    /// Create a new cluster on this node. With --join, do so only if every seed responds that it has none. Ignored if
+    /// the data directory is already initialized [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_BOOTSTRAP",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
+    pub(super) bootstrap: Option<bool>,
+    /// Create a new cluster together with the nodes in --join, once there are at least N and all of them respond that
+    /// they have none. If one has a cluster, join it. Use the same value on every node.
+    #[arg(long, env = "BRISTLECONE_BOOTSTRAP_EXPECT", value_name = "N")]
+    pub(super) bootstrap_expect: Option<u32>,
+    /// Number of shards in a new cluster, from 1 to 1024 [default: 3, or --bootstrap-expect if that is more].
+    #[arg(long, env = "BRISTLECONE_SHARDS", value_name = "N")]
+    pub(super) shards: Option<u32>,
+    /// Number of replicas per shard in a new cluster, from 1 to 7 [default: 3].
+    #[arg(long, env = "BRISTLECONE_REPLICATION_FACTOR", value_name = "N")]
+    pub(super) replication_factor: Option<u32>,
+    /// Internal addresses at which to look for the cluster: to join it, or to find members that have moved. The list
+    /// may include this node, and a name may have several addresses.
+    #[arg(long, env = "BRISTLECONE_JOIN", value_delimiter = ',', value_name = "HOST:PORT,...")]
+    pub(super) join: Option<Vec<String>>,
+    /// How long a node with an empty data directory waits before it replaces a silent member that has its name, such
+    /// as 5m, or "never" [default: 30s].
+    #[arg(long, env = "BRISTLECONE_REPLACE_AFTER", value_name = "DURATION")]
+    replace_after: Option<String>,
+    /// Where the node runs, such as zone=a,region=west. Shown by `cluster members`; it does not affect the placement of
+    /// replicas yet.
+    #[arg(long, env = "BRISTLECONE_LOCALITY", value_delimiter = ',', value_name = "KEY=VALUE,...")]
+    locality: Option<Vec<String>>,
+    /// Namespaces to create at every start if they are missing, each with an optional retention and search attributes,
+    /// such as `orders:7d:CustomerId=Keyword:Total=Double`. An existing namespace gets the retention and the missing
+    /// attributes. Give every node the same list.
+    #[arg(long, env = "BRISTLECONE_NAMESPACES", value_delimiter = ',', value_name = "NAMESPACE,...")]
+    namespaces: Option<Vec<String>>,
+    /// Port on the --listen host for the JSON API and the Nexus routes [default: 7243 if it is free and the API's port
+    /// is 7233, otherwise disabled].
+    #[arg(long, env = "BRISTLECONE_HTTP_PORT", value_name = "PORT")]
+    pub(super) http_port: Option<u16>,
+    /// Do not open the default HTTP port [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_NO_HTTP",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
+    no_http: Option<bool>,
+    /// Port for the web console, which has the API's TLS and authorization [default: disabled].
+    #[arg(long, env = "BRISTLECONE_UI_PORT", value_name = "PORT")]
+    pub(super) ui_port: Option<u16>,
+    /// IP address for the web console [default: that of --listen].
+    #[arg(long, env = "BRISTLECONE_UI_IP", value_name = "IP")]
+    pub(super) ui_ip: Option<String>,
+    /// Path below which the web console is served, such as /temporal behind a proxy [default: /].
+    #[arg(long, env = "BRISTLECONE_UI_PUBLIC_PATH", value_name = "PATH")]
+    pub(super) ui_public_path: Option<String>,
+    /// URL of the codec server with which the web console decodes and encodes payloads.
+    #[arg(long, env = "BRISTLECONE_UI_CODEC_ENDPOINT", value_name = "URL")]
+    pub(super) ui_codec_endpoint: Option<String>,
+    /// Do not serve the web console, even if the file or a variable sets --ui-port [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_HEADLESS",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
+    headless: Option<bool>,
+    /// HTTP port on the --listen host for Prometheus metrics (/metrics) and the liveness and readiness probes
+    /// (/healthz, /readyz) [default: disabled].
+    #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
+    pub(super) metrics_port: Option<u16>,
+    /// Send traces to the OpenTelemetry collector at this URL, such as `http://localhost:4317` [default: no traces,
+    /// unless the standard OTEL_* variables turn them on].
+    #[arg(long, env = "BRISTLECONE_OTLP_ENDPOINT", value_name = "URL")]
+    pub(super) otlp_endpoint: Option<String>,
+    /// Protocol of the collector [default: grpc].
+    #[arg(long, env = "BRISTLECONE_OTLP_PROTOCOL", value_enum, value_name = "PROTOCOL")]
+    pub(super) otlp_protocol: Option<Protocol>,
+    /// Share of the requests without a trace context that are traced, from 0 to 1 [default: 1].
+    #[arg(long, env = "BRISTLECONE_OTLP_SAMPLE_RATIO", value_name = "RATIO")]
+    pub(super) otlp_sample_ratio: Option<f64>,
+    /// Trace no further requests while the node produces more spans per second than this [default: 2000].
+    #[arg(long, env = "BRISTLECONE_OTLP_SPANS_PER_SECOND", value_name = "N")]
+    pub(super) otlp_spans_per_second: Option<u32>,
+    /// Service name in traces [default: bristlecone].
+    #[arg(long, env = "BRISTLECONE_OTLP_SERVICE_NAME", value_name = "NAME")]
+    pub(super) otlp_service_name: Option<String>,
+    /// File with headers for the collector, one NAME=VALUE per line.
+    #[arg(long, env = "BRISTLECONE_OTLP_HEADERS_FILE", value_name = "FILE")]
+    pub(super) otlp_headers_file: Option<PathBuf>,
+    /// PEM file with the CAs of the collector's certificate [default: the system's CAs].
+    #[arg(long, env = "BRISTLECONE_OTLP_CA", value_name = "FILE")]
+    pub(super) otlp_ca: Option<PathBuf>,
+    /// PEM file with a client certificate for the collector.
+    #[arg(long, env = "BRISTLECONE_OTLP_CERT", value_name = "FILE")]
+    pub(super) otlp_cert: Option<PathBuf>,
+    /// PEM file with the private key of --otlp-cert.
+    #[arg(long, env = "BRISTLECONE_OTLP_KEY", hide_env_values = true, value_name = "FILE")]
+    pub(super) otlp_key: Option<PathBuf>,
+    /// The fallback for the `otlp` settings. Only the CLI fills it in.
+    #[arg(skip)]
+    #[serde(skip)]
+    otel_variables: OtelVariables,
+    /// TOML file with the JWT issuers to trust and the roles of client certificates. Turns authorization on, and is
+    /// reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_AUTH_CONFIG", value_name = "FILE")]
+    pub(super) auth_config: Option<PathBuf>,
+    /// File with keys that have the cluster's admin role, one per line and at least 32 characters long. Turns
+    /// authorization on, and is reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_ADMIN_KEY_FILE", value_name = "FILE")]
+    pub(super) admin_key_file: Option<PathBuf>,
+    /// File with the keys that encrypt backups, from `backup generate-key`. Give every node the same file, and keep a
+    /// copy elsewhere. It is read at startup [default: backups are not encrypted].
+    #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
+    pub(super) backup_key_file: Option<PathBuf>,
+    /// Where namespaces archive to unless they name a URI: s3://, gs://, az:// or file://. A directory must be shared
+    /// by all nodes [default: the directory bristlecone-archive next to --data-dir].
+    #[arg(long, env = "BRISTLECONE_ARCHIVAL_URI", value_name = "URI")]
+    pub(super) archival_uri: Option<String>,
+    /// URIs at or below which namespaces may archive, in addition to --archival-uri.
+    #[arg(long, env = "BRISTLECONE_ARCHIVAL_ALLOW", value_delimiter = ',', value_name = "PREFIX,...")]
+    pub(super) archival_allow: Option<Vec<String>>,
+    /// The data that a new namespace archives if its registration sets no archival state [default: nothing].
+    #[arg(long, env = "BRISTLECONE_ARCHIVAL_DEFAULT", value_enum, value_delimiter = ',', value_name = "PART,...")]
+    archival_default: Option<Vec<ArchivePart>>,
+    /// File with the keys that encrypt archives, from `backup generate-key`. Give every node the same file, and keep a
+    /// copy elsewhere. It is read at startup [default: archives are not encrypted].
+    #[arg(long, env = "BRISTLECONE_ARCHIVAL_KEY_FILE", value_name = "FILE")]
+    pub(super) archival_key_file: Option<PathBuf>,
+    /// Memory limit for the process, as a size (8GiB) or a percentage of available memory (70%). Must be at least
+    /// 256MiB [default: the cgroup limit, or half of the machine's memory].
+    #[arg(long, env = "BRISTLECONE_MEMORY_LIMIT", value_name = "SIZE")]
+    pub(super) memory_limit: Option<String>,
+    /// How long a stopping node keeps serving while it fails readiness checks, such as 5s [default:
+    /// frontend.shutdownFailHealthCheckDuration, or 0].
+    #[arg(long, env = "BRISTLECONE_SHUTDOWN_DELAY", value_name = "DURATION")]
+    pub(super) shutdown_delay: Option<String>,
+    /// Behave like a version whose highest feature level is N: a new cluster starts at N, and an upgrade cannot be
+    /// finalized beyond N [default: the highest level of this version].
+    #[arg(long, env = "BRISTLECONE_FEATURE_LEVEL_MAX", value_name = "N")]
+    feature_level_max: Option<u32>,
+    /// Turn on TLS between nodes with the built-in CA. Give every node the same token, such as one from `cluster token
+    /// generate`. Other users can see this flag, so prefer the variable or --join-token-file [default: no node TLS].
+    #[arg(
+        long,
+        env = "BRISTLECONE_JOIN_TOKEN",
+        hide_env_values = true,
+        allow_hyphen_values = true,
+        value_name = "TOKEN"
+    )]
+    pub(super) join_token: Option<Token>,
+    /// File with the join token. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_JOIN_TOKEN_FILE", value_name = "FILE")]
+    pub(super) join_token_file: Option<PathBuf>,
+    /// Turn on TLS between nodes with an external certificate: a PEM file with it and any intermediate certificates.
+    /// Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_PEER_CERT", value_name = "FILE")]
+    pub(super) peer_cert: Option<PathBuf>,
+    /// PEM file with the private key of --peer-cert. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_PEER_KEY", hide_env_values = true, value_name = "FILE")]
+    pub(super) peer_key: Option<PathBuf>,
+    /// PEM file with the CAs of all nodes' certificates. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_PEER_CA", value_name = "FILE")]
+    pub(super) peer_ca: Option<PathBuf>,
+    /// DNS name or URI that every node's external certificate must have [default: bristlecone-peer].
+    #[arg(long, env = "BRISTLECONE_PEER_NAME", value_name = "NAME")]
+    pub(super) peer_name: Option<String>,
+    /// Log level: trace, debug, info, warn, error, off, or a list of filter directives [default: info].
+    #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
+    pub(super) log_level: Option<String>,
+    /// File to append audit records to, as JSON lines. It is reopened on SIGHUP [default: the node's log, if
+    /// authorization is on].
+    #[arg(long, env = "BRISTLECONE_AUDIT_LOG", value_name = "FILE")]
+    pub(super) audit_log: Option<PathBuf>,
+    /// Log format [default: pretty].
+    #[arg(long, env = "BRISTLECONE_LOG_FORMAT", value_enum, value_name = "FORMAT")]
+    pub(super) log_format: Option<LogFormat>,
+    /// Set a dynamic configuration key, such as limit.blobSize.error=2097152. May be repeated.
+    #[arg(long, env = "BRISTLECONE_SET", value_name = "KEY=VALUE")]
+    pub(super) set: Option<Vec<String>>,
+    /// Dynamic configuration file in Temporal's YAML format. It overrides --set and is reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_DYNAMIC_CONFIG", value_name = "FILE")]
+    pub(super) dynamic_config: Option<PathBuf>,
+    /// Directory with server.crt, server.key and optionally client-ca.crt. It replaces the flags for those files.
+    #[arg(long, env = "BRISTLECONE_TLS_DIR", value_name = "DIR")]
+    pub(super) tls_dir: Option<PathBuf>,
+    /// PEM file with the certificate for the API, HTTP, console and metrics ports, followed by any intermediate
+    /// certificates. Reloaded when it changes [default: no TLS].
+    #[arg(long, env = "BRISTLECONE_TLS_CERT", value_name = "FILE")]
+    pub(super) tls_cert: Option<PathBuf>,
+    /// PEM file with the certificate's private key. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_TLS_KEY", hide_env_values = true, value_name = "FILE")]
+    pub(super) tls_key: Option<PathBuf>,
+    /// PEM file with the CAs that client certificates must chain to. Reloaded when it changes.
+    #[arg(long, env = "BRISTLECONE_TLS_CLIENT_CA", value_name = "FILE")]
+    pub(super) tls_client_ca: Option<PathBuf>,
+    /// Whether clients of the API port must present a certificate [default: optional].
+    #[arg(long, env = "BRISTLECONE_TLS_CLIENT_AUTH", value_enum, value_name = "MODE")]
+    pub(super) tls_client_auth: Option<ClientAuth>,
+    /// Oldest TLS version that clients may use [default: 1.3].
+    #[arg(long, env = "BRISTLECONE_TLS_MIN_VERSION", value_enum, value_name = "VERSION")]
+    pub(super) tls_min_version: Option<TlsVersion>,
+    /// Serve the metrics port without TLS or authorization [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_METRICS_INSECURE",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
+    metrics_insecure: Option<bool>,
+    /// Allow listening on non-loopback addresses without TLS, authorization or node TLS. It turns none of them off
+    /// [default: false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_INSECURE",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
+    pub(super) insecure: Option<bool>,
+}
+
+/// The format of log lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Human-readable text.
+    #[default]
+    #[value(alias = "text")]
+    Pretty,
+    /// One JSON object per line.
+    Json,
+}
+
+impl Settings {
+    /// Reads settings from a TOML file.
+    ///
+    /// # Errors
+    /// The file cannot be read, or has an invalid setting.
+    pub fn from_file(path: &Path) -> anyhow::Result<Self> {
+        let text = config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let parsed = toml::from_str(&text).map_err(|mut error| {
+            // The message quotes the offending line, which must not reveal a token.
+            if error.to_string().lines().any(|line| line.contains('|') && line.contains("token")) {
+                error.set_input(None);
+            }
+            error
+        });
+        parsed.with_context(|| format!("invalid configuration file {}", path.display()))
+    }
+
+    /// Fills in each unset setting from `other`.
+    pub fn or(self, other: Self) -> Self {
+        Self {
+            data_dir: self.data_dir.or(other.data_dir),
+            node_name: self.node_name.or(other.node_name),
+            listen: self.listen.or(other.listen),
+            internal_listen: self.internal_listen.or(other.internal_listen),
+            advertise: self.advertise.or(other.advertise),
+            internal_advertise: self.internal_advertise.or(other.internal_advertise),
+            bootstrap: self.bootstrap.or(other.bootstrap),
+            bootstrap_expect: self.bootstrap_expect.or(other.bootstrap_expect),
+            shards: self.shards.or(other.shards),
+            replication_factor: self.replication_factor.or(other.replication_factor),
+            join: self.join.or(other.join),
+            replace_after: self.replace_after.or(other.replace_after),
+            locality: self.locality.or(other.locality),
+            namespaces: self.namespaces.or(other.namespaces),
+            http_port: self.http_port.or(other.http_port),
+            no_http: self.no_http.or(other.no_http),
+            ui_port: self.ui_port.or(other.ui_port),
+            ui_ip: self.ui_ip.or(other.ui_ip),
+            ui_public_path: self.ui_public_path.or(other.ui_public_path),
+            ui_codec_endpoint: self.ui_codec_endpoint.or(other.ui_codec_endpoint),
+            headless: self.headless.or(other.headless),
+            metrics_port: self.metrics_port.or(other.metrics_port),
+            otlp_endpoint: self.otlp_endpoint.or(other.otlp_endpoint),
+            otlp_protocol: self.otlp_protocol.or(other.otlp_protocol),
+            otlp_sample_ratio: self.otlp_sample_ratio.or(other.otlp_sample_ratio),
+            otlp_spans_per_second: self.otlp_spans_per_second.or(other.otlp_spans_per_second),
+            otlp_service_name: self.otlp_service_name.or(other.otlp_service_name),
+            otlp_headers_file: self.otlp_headers_file.or(other.otlp_headers_file),
+            otlp_ca: self.otlp_ca.or(other.otlp_ca),
+            otlp_cert: self.otlp_cert.or(other.otlp_cert),
+            otlp_key: self.otlp_key.or(other.otlp_key),
+            otel_variables: self.otel_variables,
+            auth_config: self.auth_config.or(other.auth_config),
+            admin_key_file: self.admin_key_file.or(other.admin_key_file),
+            backup_key_file: self.backup_key_file.or(other.backup_key_file),
+            archival_uri: self.archival_uri.or(other.archival_uri),
+            archival_allow: self.archival_allow.or(other.archival_allow),
+            archival_default: self.archival_default.or(other.archival_default),
+            archival_key_file: self.archival_key_file.or(other.archival_key_file),
+            memory_limit: self.memory_limit.or(other.memory_limit),
+            shutdown_delay: self.shutdown_delay.or(other.shutdown_delay),
+            feature_level_max: self.feature_level_max.or(other.feature_level_max),
+            join_token: self.join_token.or(other.join_token),
+            join_token_file: self.join_token_file.or(other.join_token_file),
+            peer_cert: self.peer_cert.or(other.peer_cert),
+            peer_key: self.peer_key.or(other.peer_key),
+            peer_ca: self.peer_ca.or(other.peer_ca),
+            peer_name: self.peer_name.or(other.peer_name),
+            log_level: self.log_level.or(other.log_level),
+            audit_log: self.audit_log.or(other.audit_log),
+            log_format: self.log_format.or(other.log_format),
+            set: self.set.or(other.set),
+            dynamic_config: self.dynamic_config.or(other.dynamic_config),
+            tls_dir: self.tls_dir.or(other.tls_dir),
+            tls_cert: self.tls_cert.or(other.tls_cert),
+            tls_key: self.tls_key.or(other.tls_key),
+            tls_client_ca: self.tls_client_ca.or(other.tls_client_ca),
+            tls_client_auth: self.tls_client_auth.or(other.tls_client_auth),
+            tls_min_version: self.tls_min_version.or(other.tls_min_version),
+            metrics_insecure: self.metrics_insecure.or(other.metrics_insecure),
+            insecure: self.insecure.or(other.insecure),
+        }
+    }
+
+    /// Splits the lists of settings that `--set` and `BRISTLECONE_SET` accept. An entry of the file is one setting.
+    pub fn with_set_split(self) -> Self {
+        let split = |lists: Vec<String>| lists.iter().flat_map(|list| config::split_list(list)).collect();
+        Self { set: self.set.map(split), ..self }
+    }
+
+    /// Lets the process's `OTEL_*` variables supply the tracing settings that are not given otherwise.
+    pub fn with_otel_variables(self) -> Self {
+        Self { otel_variables: OtelVariables::of_process(), ..self }
+    }
+
+    /// Removes and returns the values of `--set` and `--dynamic-config`.
+    pub fn take_dynamic(&mut self) -> (Option<Vec<String>>, Option<PathBuf>) {
+        (self.set.take(), self.dynamic_config.take())
+    }
+
+    /// Returns the TLS settings of the API, HTTP and metrics ports, without reading their files.
+    ///
+    /// # Errors
+    /// The settings are incomplete or conflict.
+    pub(crate) fn tls_options(&self) -> anyhow::Result<Option<TlsOptions>> {
+        let Self { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version, .. } = self.clone();
+        TlsFlags { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version }.into_options()
+    }
+
+    /// Returns the settings of TLS between nodes, without reading their files.
+    ///
+    /// # Errors
+    /// The settings are incomplete or conflict.
+    pub fn peer_tls_options(&self) -> anyhow::Result<Option<PeerTlsOptions>> {
+        let Self { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name, .. } = self.clone();
+        PeerTlsFlags { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name }.into_options()
+    }
+
+    /// Returns whether a data directory is set.
+    pub fn has_data_dir(&self) -> bool {
+        self.data_dir.is_some()
+    }
+
+    /// Returns the log filter, or its default.
+    pub fn log_level(&self) -> &str {
+        self.log_level.as_deref().unwrap_or(LOG_LEVEL_DEFAULT)
+    }
+
+    /// Returns the log format, or its default.
+    pub fn log_format(&self) -> LogFormat {
+        self.log_format.unwrap_or_default()
+    }
+
+    /// Validates the settings and applies defaults.
+    ///
+    /// # Errors
+    /// A setting is missing or invalid, or conflicts with another one.
+    pub fn into_config(self) -> anyhow::Result<NodeConfig> {
+        ensure!(self.has_data_dir(), "--data-dir is required");
+        let config = self.resolve()?;
+        config.check_exposure()?;
+        Ok(config)
+    }
+
+    /// Does the work of [`Settings::into_config`], but allows an in-memory node, and leaves the check for unprotected
+    /// ports to a caller that may still add authorization.
+    pub(super) fn resolve(self) -> anyhow::Result<NodeConfig> {
+        let listen = address("--listen", self.listen.as_deref().unwrap_or(LISTEN_DEFAULT))?;
+        let internal_listen = match &self.internal_listen {
+            Some(text) => address("--internal-listen", text)?,
+            None => SocketAddr::new(listen.ip(), port_above(listen.port())?),
+        };
+        ensure!(
+            listen != internal_listen || listen.port() == 0,
+            "--listen and --internal-listen are the same address: {listen}"
+        );
+        let http_listen = self.http_listen(listen)?;
+        let console = self.console(listen)?;
+        let tls = self.tls_options()?;
+        let tracing = self.trace_options()?;
+        let role = self.role()?;
+        let peer_tls = self.peer_tls_options()?;
+        let given: Result<Vec<config::Setting>, String> =
+            self.set.iter().flatten().map(|setting| setting.parse()).collect();
+        let mut settings = config::Settings::default();
+        config::apply(&mut settings, &given.map_err(anyhow::Error::msg).context("--set")?).context("--set")?;
+        let namespace = |text: &String| {
+            namespace_flags::namespace(text, &settings).with_context(|| format!("--namespaces {text:?}"))
+        };
+        let namespaces = self.namespaces.iter().flatten().map(namespace).collect::<anyhow::Result<Vec<_>>>()?;
+        let internal_advertise = self.internal_advertise.or_else(|| {
+            let host = host_of(self.advertise.as_deref()?)?;
+            let port = internal_listen.port();
+            (internal_listen.ip().is_unspecified() && port != 0).then(|| format!("{host}:{port}"))
+        });
+        let replace_after = match self.replace_after.as_deref() {
+            None => Some(REPLACE_AFTER_DEFAULT),
+            Some("never") => None,
+            Some(text) => Some(duration("--replace-after", text)?),
+        };
+        let archival = ArchivalFlags {
+            uri: self.archival_uri,
+            allow: self.archival_allow.unwrap_or_default(),
+            default: self.archival_default.unwrap_or_default(),
+            key_file: self.archival_key_file,
+        };
+        Ok(NodeConfig {
+            archival: archival.into_options(self.data_dir.as_deref())?,
+            data_dir: self.data_dir,
+            node_name: self.node_name.unwrap_or_default(),
+            advertise: advertised_address("--advertise", self.advertise, listen)?,
+            internal_advertise: advertised_address("--internal-advertise", internal_advertise, internal_listen)?,
+            listen,
+            http_listen,
+            is_http_optional: self.http_port.is_none(),
+            console,
+            internal_listen,
+            tls,
+            peer_tls,
+            role,
+            replace_after,
+            locality: membership::locality(&self.locality.unwrap_or_default())?,
+            auth: bristlecone_api::auth::AuthOptions {
+                config: self.auth_config,
+                admin_key_file: self.admin_key_file,
+                audit_log: self.audit_log,
+                ..Default::default()
+            },
+            backup_keys: self.backup_key_file.as_deref().map(Keys::load).transpose().context("--backup-key-file")?,
+            namespaces,
+            metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),
+            metrics_insecure: self.metrics_insecure.unwrap_or(false),
+            tracing,
+            insecure: self.insecure.unwrap_or(false),
+            settings,
+            feature_level_max: feature_level_max(self.feature_level_max)?,
+            dynamic_config: self.dynamic_config,
+            memory: memory_plan(self.memory_limit.as_deref())?,
+            shutdown_delay: self
+                .shutdown_delay
+                .as_deref()
+                .map(|text| duration("--shutdown-delay", text))
+                .transpose()?,
+            is_development: false,
+            test_service: None,
+            is_embedded: false,
+            source: None,
+        })
+    }
+
+    /// The default port applies only next to the API's default port, because several nodes may share this host.
+    fn http_listen(&self, api: SocketAddr) -> anyhow::Result<Option<SocketAddr>> {
+        let is_off = self.no_http.unwrap_or(false);
+        ensure!(!(is_off && self.http_port.is_some()), "--no-http and --http-port cannot be used together");
+        let default = (!is_off && api.port() == API_PORT_DEFAULT).then_some(HTTP_PORT_DEFAULT);
+        Ok(self.http_port.or(default).map(|port| SocketAddr::new(api.ip(), port)))
+    }
+
+    fn console(&self, api: SocketAddr) -> anyhow::Result<Option<ConsoleOptions>> {
+        if self.headless.unwrap_or(false) {
+            return Ok(None);
+        }
+        let ip = self.ui_ip.as_deref().map(parse_ip).transpose().map_err(anyhow::Error::msg).context("--ui-ip")?;
+        let (public_path, codec_endpoint) = (self.ui_public_path.clone(), self.ui_codec_endpoint.clone());
+        ConsoleFlags { port: self.ui_port, ip, public_path, codec_endpoint }.into_options(api.ip())
+    }
+
+    fn trace_options(&self) -> anyhow::Result<Option<TraceOptions>> {
+        let given = self.clone();
+        let flags = TraceFlags {
+            otlp_endpoint: given.otlp_endpoint,
+            otlp_protocol: given.otlp_protocol,
+            otlp_sample_ratio: given.otlp_sample_ratio,
+            otlp_spans_per_second: given.otlp_spans_per_second,
+            otlp_service_name: given.otlp_service_name,
+            otlp_headers_file: given.otlp_headers_file,
+            otlp_ca: given.otlp_ca,
+            otlp_cert: given.otlp_cert,
+            otlp_key: given.otlp_key,
+        };
+        flags.into_options(given.otel_variables)
+    }
+
+    fn role(&self) -> anyhow::Result<Role> {
+        membership::role(RoleFlags {
+            bootstrap: self.bootstrap,
+            expect: self.bootstrap_expect,
+            shards: self.shards,
+            replication_factor: self.replication_factor,
+            seeds: self.join.clone().unwrap_or_default(),
+        })
+    }
+}
+
+/// Resolves HOST:PORT to the address to listen on.
+fn address(flag: &str, text: &str) -> anyhow::Result<SocketAddr> {
+    let resolved = text.to_socket_addrs().map_err(|error| match error.kind() {
+        std::io::ErrorKind::InvalidInput => anyhow::anyhow!("{flag} {text:?} is not HOST:PORT: {error}"),
+        _ => anyhow::anyhow!("{flag} {text:?}: the name lookup failed: {error}"),
+    })?;
+    resolved.into_iter().next().with_context(|| format!("{flag} {text:?} does not resolve to any address"))
+}
+
+fn duration(flag: &str, text: &str) -> anyhow::Result<Duration> {
+    let nanos = parse_duration(text, Units::GoAndDays).and_then(|nanos| u64::try_from(nanos).ok());
+    nanos.map(Duration::from_nanos).with_context(|| format!("{flag} {text:?} is not a duration such as 5s"))
+}
+
+fn feature_level_max(given: Option<u32>) -> anyhow::Result<u32> {
+    let supported = FeatureLevels::SUPPORTED;
+    let level = given.unwrap_or(supported.max);
+    ensure!(supported.contains(level), "--feature-level-max {level}: this version supports {supported}");
+    Ok(level)
+}
+
+fn port_above(port: u16) -> anyhow::Result<u16> {
+    match port {
+        0 => Ok(0),
+        port => port.checked_add(1).context("--listen uses the highest port; set --internal-listen explicitly"),
+    }
+}
+
+/// Validates an advertised address. Returns an empty string to advertise the listen address, which must then not be a
+/// wildcard.
+fn advertised_address(flag: &str, given: Option<String>, listening: SocketAddr) -> anyhow::Result<String> {
+    match given {
+        Some(address) => {
+            membership::check_address(flag, &address)?;
+            Ok(address)
+        }
+        None => {
+            ensure!(
+                !listening.ip().is_unspecified(),
+                "cannot advertise the wildcard {listening}; set {flag} HOST:PORT"
+            );
+            Ok(String::new())
+        }
+    }
+}
+
+/// Plans the node's memory use from `--memory-limit`, or else from the cgroup limit or the machine's memory.
+fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
+    let plan = |bytes: u64| Plan::of(usize::try_from(bytes).unwrap_or(usize::MAX));
+    match (limit, bristlecone_base::platform::cgroup_memory_bytes()) {
+        (Some(text), cgroup) => {
+            let bytes = memory_bytes(text)?;
+            if let Some(cgroup_bytes) = cgroup.filter(|cgroup| *cgroup < bytes) {
+                tracing::warn!(cgroup_bytes, "--memory-limit {text} exceeds the control group's limit; using that");
+                return plan(cgroup_bytes).context("the control group's memory limit");
+            }
+            plan(bytes).with_context(|| format!("--memory-limit {text}"))
+        }
+        (None, Some(cgroup)) => plan(cgroup).context("the control group's memory limit"),
+        (None, None) => {
+            let plan = match bristlecone_base::platform::machine_memory_bytes() {
+                // The machine's memory size is unknown.
+                0 => plan(Plan::development().limit as u64)?,
+                machine => plan(machine / 2).context("half of the machine's memory; set --memory-limit")?,
+            };
+            Ok(Plan { store: plan.store.min(STORE_BYTES_UNLIMITED), ..plan })
+        }
+    }
+}
+
+fn memory_bytes(text: &str) -> anyhow::Result<u64> {
+    let bad = || format!("--memory-limit {text:?} is neither a size in KiB, MiB or GiB nor a percentage such as 70%");
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%');
+    let count: u64 = digits.parse().with_context(bad)?;
+    let bytes = match text.get(digits.len()..) {
+        Some("") => Some(count),
+        Some("KiB") => count.checked_mul(1 << 10),
+        Some("MiB") => count.checked_mul(1 << 20),
+        Some("GiB") => count.checked_mul(1 << 30),
+        Some("%") if count <= 100 => Some(bristlecone_base::platform::machine_memory_bytes() / 100 * count),
+        _ => None,
+    };
+    bytes.with_context(bad)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,204 @@
+//! The visibility query language of the list and count APIs: parsing, name resolution, planning and evaluation.
+//!
+//! # Contract
+//! [`Filter::parse`] parses a user's query, [`Filter::plans`] proposes index scans for it, and [`Filter::matches`]
+//! evaluates it against one visibility record.
+//!
+//! A filter is sent to other nodes as text. The text includes the type of each attribute, so [`Filter::from_text`]
+//! restores the same filter even on a node whose view of the namespace's search attributes is stale.
+//!
+//! A missing attribute fails every positive test. Negative tests (`!=`, `NOT IN` and so on) negate the positive test,
+//! so they match executions that lack the attribute.
+
+mod attribute;
+mod display;
+mod evaluate;
+mod lex;
+mod memory;
+mod plan;
+mod resolve;
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod text;
+mod time;
+mod value;
+
+use std::collections::BTreeMap;
+
+use bristlecone_proto::record::Visibility;
+
+pub use attribute::{Attribute, NAMESPACE_DIVISION, PREDEFINED, SYSTEM, Standalone, is_reserved, type_of};
+pub use evaluate::index_value;
+pub use memory::parsing_bytes;
+pub use plan::{Access, Probe};
+pub use resolve::{Check, Condition, Order, Sort};
+pub use syntax::{Expr, Literal, Operator, OrderBy, Query, Test};
+pub use text::{TextQuery, words};
+pub use time::parse_datetime;
+pub use value::{Value, decode_payload, status_name};
+
+/// A visibility query whose names and types have been resolved.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct Filter {
+    /// The `WHERE` condition. `None` matches every execution.
+    pub condition: Option<Condition>,
+    /// Whether counts are grouped by execution status.
+    pub group_by_status: bool,
+    /// The `ORDER BY` keys. The default order breaks ties.
+    pub order_by: Vec<Sort>,
+}
+
+/// The reason why a query is rejected. Where Temporal has a message for the case, the text is the same.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FilterError {
+    /// A syntax error.
+    #[error("malformed SQL query: {reason} at position {position}{near}{help}")]
+    Malformed {
+        /// The kind of error, such as `syntax error`.
+        reason: &'static str,
+        /// Byte position after the offending token, in the SQL statement that Temporal builds around the query.
+        position: usize,
+        /// ` near '<token>'`, or empty.
+        near: String,
+        /// The position in the query itself, and what was expected there.
+        help: String,
+    },
+    /// The query is valid SQL, but uses an unsupported feature.
+    #[error("operation is not supported: {0}")]
+    NotSupported(String),
+    /// The query exceeds one of the limits on its size.
+    #[error("query is too large: the limit is {limit} {what}")]
+    TooLarge {
+        /// The unit of the limit, such as `bytes` or `tokens`.
+        what: &'static str,
+        /// The limit that was exceeded.
+        limit: usize,
+    },
+    /// The query names an unknown attribute, has a value of the wrong type, or is incomplete.
+    #[error("invalid expression: {0}")]
+    Invalid(String),
+}
+
+impl Filter {
+    /// Parses a user's query for workflows. `custom` maps the namespace's custom search attributes to their
+    /// `IndexedValueType`. Internal executions are excluded unless the query mentions [`NAMESPACE_DIVISION`].
+    ///
+    /// # Errors
+    /// The query is malformed, unsupported, too large or invalid; see [`FilterError`].
+    pub fn parse(query: &str, custom: &BTreeMap<String, i32>) -> Result<Self, FilterError> {
+        let query = Query::parse(query)?;
+        resolve::resolve(&query, &attribute::Names::Namespace(custom))
+    }
+
+    /// Parses a user's query for standalone executions of one kind.
+    ///
+    /// # Errors
+    /// The same as for [`Filter::parse`].
+    pub fn parse_for(kind: Standalone, query: &str, custom: &BTreeMap<String, i32>) -> Result<Self, FilterError> {
+        let query = Query::parse(query)?;
+        resolve::resolve(&query, &attribute::Names::Standalone(kind, custom))
+    }
+
+    /// Returns a filter for executions that satisfy all of `conditions`. Internal executions are excluded.
+    pub fn all_of(conditions: Vec<Condition>) -> Self {
+        let condition = match conditions.len() {
+            0 | 1 => conditions.into_iter().next(),
+            _ => Some(Condition::And(conditions)),
+        };
+        Self { condition: Some(resolve::without_divisions(condition)), ..Self::default() }
+    }
+
+    /// Restricts this filter to executions whose built-in attribute `name` passes `check`.
+    pub fn and(mut self, name: &str, check: Check) -> Self {
+        let kind = type_of(name).unwrap_or_default();
+        let test = Condition::Test(Attribute { name: name.to_owned(), kind }, check);
+        self.condition = Some(match self.condition {
+            Some(condition) => Condition::And(vec![test, condition]),
+            None => test,
+        });
+        self
+    }
+
+    /// Parses a filter that was printed with `Display`.
+    ///
+    /// # Errors
+    /// `text` is not a valid printed filter; see [`FilterError`].
+    pub fn from_text(text: &str) -> Result<Self, FilterError> {
+        let query = Query::parse_printed(text)?;
+        resolve::resolve(&query, &attribute::Names::Typed)
+    }
+
+    /// Returns whether `execution` satisfies the filter's condition.
+    pub fn matches(&self, execution: &Visibility) -> bool {
+        self.condition.as_ref().is_none_or(|condition| evaluate::matches(condition, execution))
+    }
+
+    /// Returns alternative plans for finding the matches without a full scan, or none if a full scan is required.
+    ///
+    /// Each plan is a union of index ranges that contains every match. It may contain other records too.
+    pub fn plans(&self) -> Vec<Vec<Access>> {
+        // The search samples every plan, so a long AND must not produce one plan for each of its operands.
+        const PLANS_MAX: usize = 64;
+        let Some(condition) = self.condition.as_ref().filter(|_| self.plan_bytes() <= memory::PLAN_BYTES_MAX) else {
+            return Vec::new();
+        };
+        let mut plans = plan::plans(condition, plan::WordLookups::of(condition));
+        plans.truncate(PLANS_MAX);
+        plans
+    }
+
+    /// Returns a plan that yields the matches in the requested order. One exists only if the sole sort key is the start
+    /// time or the ascending workflow id.
+    pub fn plan_in_order(&self) -> Option<Vec<Access>> {
+        if self.is_ordered_by_workflow_id() {
+            return Some(plan::by_workflow_id());
+        }
+        let [sort] = self.order_by.as_slice() else { return None };
+        (sort.attribute.name == "StartTime").then(|| plan::by_start(self.condition.as_ref(), sort.descending))
+    }
+
+    /// Returns whether the only sort key is the workflow id, ascending, which is the order of that attribute's index.
+    pub fn is_ordered_by_workflow_id(&self) -> bool {
+        matches!(self.order_by.as_slice(), [sort] if sort.attribute.name == "WorkflowId" && !sort.descending)
+    }
+
+    /// Returns whether the matches can be counted without a scan, from the stored counters. Those count executions by
+    /// status, workflow type and namespace division.
+    pub fn is_countable_from_counters(&self) -> bool {
+        const COUNTED: [&str; 3] = ["ExecutionStatus", "WorkflowType", NAMESPACE_DIVISION];
+        self.condition.as_ref().is_none_or(|condition| condition.mentions_only(&COUNTED))
+    }
+
+    /// Returns whether the filter excludes every execution that has a [`NAMESPACE_DIVISION`].
+    pub fn excludes_divisions(&self) -> bool {
+        self.condition.as_ref().is_some_and(Condition::excludes_divisions)
+    }
+
+    /// Returns a key whose byte order is the filter's `ORDER BY` order. It is empty if the filter has no `ORDER BY`.
+    pub fn sort_values(&self, execution: &Visibility) -> Vec<u8> {
+        let mut key = Vec::new();
+        evaluate::sort_values(&self.order_by, execution, &mut key);
+        key
+    }
+}
+
+impl Condition {
+    fn excludes_divisions(&self) -> bool {
+        match self {
+            Self::And(all) => all.iter().any(Self::excludes_divisions),
+            Self::Not(inner) => {
+                matches!(&**inner, Self::Test(attribute, Check::Present) if attribute.name == NAMESPACE_DIVISION)
+            }
+            Self::Or(_) | Self::Test(..) => false,
+        }
+    }
+
+    fn mentions_only(&self, names: &[&str]) -> bool {
+        match self {
+            Self::And(all) | Self::Or(all) => all.iter().all(|one| one.mentions_only(names)),
+            Self::Not(inner) => inner.mentions_only(names),
+            Self::Test(attribute, _) => names.contains(&attribute.name.as_str()),
+        }
+    }
+}
