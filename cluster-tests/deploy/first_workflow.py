@@ -1,6 +1,7 @@
 """Runs one workflow: first_workflow.py [ADDRESS]. Without an address, it starts the server of the installed wheel."""
 
 import asyncio
+import os
 import sys
 
 from temporalio import workflow
@@ -32,3 +33,6 @@ async def main(address=None):
 
 if __name__ == "__main__":
     asyncio.run(main(*sys.argv[1:]))
+    # Skip finalization: it aborts the process if one of the SDK's native threads is still inside a callback.
+    sys.stdout.flush()
+    os._exit(0)

@@ -60,7 +60,7 @@ useradd developer && chown developer .
 setpriv --reuid developer --regid developer --clear-groups bash -e <<'END'
 {install}
 python first_workflow.py
-python -c '{example}import asyncio; asyncio.run(test_server())'
+python -c '{example}import asyncio, os; asyncio.run(test_server()); os._exit(0)'
 bristlecone start-dev &
 until bristlecone cluster members >/dev/null 2>&1; do sleep 0.2; done
 python first_workflow.py 127.0.0.1:7233
