@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, start_request};
 use bristlecone_cluster_tests::mode::skip;
+use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
@@ -132,8 +133,12 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     }
     cluster.assert_no_node_exited();
     cluster.kill_all();
+    // A node whose flush failed has restarted already, perhaps with the last part of its ballast. With neither ballast
+    // nor space, it could only wait.
     for number in cluster.numbers() {
-        cluster.node(number).disk().fill();
+        if cluster.node(number).data_dir().join("ballast").exists() {
+            cluster.node(number).disk().fill();
+        }
     }
     cluster.start_all();
     until("a read", SETTLE_TIMEOUT, || api.describe("flood-0")).await;
@@ -181,6 +186,8 @@ async fn a_node_starts_on_a_disk_that_cannot_take_the_rows_of_its_log() {
     node.flags.push("--memory-limit=256MiB".into());
     node.start().expect("spawn the server");
     until("a read", SETTLE_TIMEOUT, || api.describe("unflushed-23")).await;
+    // A node that is short of space compacts its store after a second, which must not flush either.
+    sleep_for(Duration::from_secs(3)).await;
     node.disk().free_space();
     until("a start", SETTLE_TIMEOUT, || api.start("after", "W", "q", &(), "after")).await;
     assert_eq!(node.log().lines().find(|line| line.contains("restarting the node")), None);

@@ -432,7 +432,9 @@ impl StateStore for RocksStore {
     }
 
     fn compact(&self) -> Result<()> {
-        self.flush().map(|()| self.reclaimer.request(KeyRange::all()))
+        self.check_running()?;
+        // The compaction flushes these rows, once the disk has the space.
+        self.drain().map(|()| self.reclaimer.request(KeyRange::all()))
     }
 
     fn verify(&self) -> Result<()> {

@@ -235,8 +235,7 @@ pub trait StateStore: Read + Sync + 'static {
     /// as for [`StateStore::write`].
     fn reclaim(&self, range: &KeyRange) -> Result<()>;
 
-    /// Frees the disk space of all deleted rows in the background, sooner than the store would by itself. Also
-    /// flushes all earlier writes.
+    /// Frees the disk space of all deleted rows in the background, sooner than the store would by itself.
     ///
     /// # Errors
     /// As for [`StateStore::write`].

@@ -68,7 +68,7 @@ impl Reclaimer {
         Ok(Self { db, thread: Some((sender, thread)) })
     }
 
-    /// Queues a range whose deletion has been flushed.
+    /// Queues a range whose deletion has reached RocksDB.
     pub fn request(&self, range: KeyRange) {
         if let Some((sender, _)) = &self.thread {
             drop(sender.send((range, self.db.latest_sequence_number())));
@@ -108,7 +108,7 @@ impl Worker {
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             self.limit_flushes();
-            if !self.limit_compactions() || waiting.is_empty() {
+            if !self.limit_compactions() || !self.unflushed_rows_fit() || waiting.is_empty() {
                 continue;
             }
             if self.is_on_disk {
@@ -139,9 +139,18 @@ impl Worker {
         }
     }
 
+    /// Compacting a range begins with a flush, whose failure would stop the store.
+    fn unflushed_rows_fit(&self) -> bool {
+        let needed = self.unflushed_bytes() + compaction_bytes(&self.db);
+        !self.is_on_disk || RealVfs.space(&self.directory).map_or(true, |space| space.free > needed)
+    }
+
+    fn unflushed_bytes(&self) -> u64 {
+        self.property(c"rocksdb.cur-size-all-mem-tables")
+    }
+
     fn limit_flushes(&mut self) {
-        let unflushed = self.property(c"rocksdb.cur-size-all-mem-tables");
-        let flushes = !self.is_on_disk || has_room_to_flush(&self.directory, &self.options, unflushed);
+        let flushes = !self.is_on_disk || has_room_to_flush(&self.directory, &self.options, self.unflushed_bytes());
         if std::mem::replace(&mut self.flushes, flushes) != flushes {
             let triggers = flush_triggers(&self.options, flushes);
             drop(self.db.set_options(&triggers.each_ref().map(|(name, value)| (*name, value.as_str()))));
