@@ -127,7 +127,8 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     }
     for node in cluster.running_nodes() {
         until("the ballast to shrink", SETTLE_TIMEOUT, || async {
-            node.log().find("the ballast file").ok_or("not logged")
+            // A flush that fails frees the space of its files.
+            node.log().find("the ballast file").ok_or("not logged").inspect_err(|_| node.disk().fill())
         })
         .await;
     }
