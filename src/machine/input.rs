@@ -16,9 +16,9 @@ pub struct Properties {
     pub lane: Lane,
     /// When it is rejected for lack of memory.
     pub priority: Priority,
-    /// Who is told that its change is durable.
+    /// The party to which its change is acknowledged.
     pub writer: Writer,
-    /// What sets it apart from other inputs.
+    /// Its special role, if any.
     pub class: Class,
     /// Whether it can safely be executed twice.
     pub is_idempotent: bool,

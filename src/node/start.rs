@@ -52,7 +52,7 @@ struct Reachable {
     owns_memory: bool,
 }
 
-/// What a node has once its identity is durable and its log is open.
+/// The parts of a node once its identity is durable and its log is open.
 struct Identified {
     startup: bootstrap::Startup,
     levels: Arc<feature_level::NodeLevels>,

@@ -241,7 +241,7 @@ pub(super) fn tie(data: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Tied { data, _guard: guard })
 }
 
-/// What is read from a client that does not read. Some frames cost memory until their response is written, and the
+/// Read limit for a client that does not read. Some frames cost memory until their response is written, and the
 /// HTTP/2 library does not limit all of them.
 const READ_WHILE_BLOCKED_BYTES_MAX: usize = 16 << 10;
 

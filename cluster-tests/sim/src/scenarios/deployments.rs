@@ -1,4 +1,4 @@
-//! What a deployment reports about its routing and its drainage is true.
+//! Scenarios: a deployment reports its routing and its drainage correctly.
 
 use std::sync::Arc;
 use std::time::Duration;
