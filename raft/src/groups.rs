@@ -152,6 +152,7 @@ impl Groups {
     /// # Errors
     /// - [`Error::Rejected`]: the membership is invalid.
     /// - [`Error::AlreadyExists`], [`Error::ExtentTaken`]: this node already has the group or some of its slots.
+    /// - [`Error::Busy`]: the disk cannot take the unflushed rows.
     /// - [`Error::Storage`]: storage failed.
     pub async fn create(
         &self,
@@ -190,7 +191,8 @@ impl Groups {
     /// Creates an empty replica of an existing group. It is filled by a snapshot once the leader adds it as a learner.
     ///
     /// # Errors
-    /// [`Error::AlreadyExists`] if this node already has the group, or [`Error::Storage`] if storage failed.
+    /// [`Error::AlreadyExists`] if this node already has the group, [`Error::Busy`] if the disk cannot take the
+    /// unflushed rows, or [`Error::Storage`] if storage failed.
     pub async fn create_empty(&self, id: GroupId) -> Result<Group, Error> {
         let nothing = AppliedState::new(Some(EMPTY_LOG_ID), StoredMembership::default(), Default::default(), None);
         self.create_replica(id, nothing).await
@@ -222,9 +224,11 @@ impl Groups {
     /// Remove this node from the group's membership first.
     ///
     /// # Errors
-    /// [`Error::NoSuchGroup`] if the group is not open on this node, or [`Error::Storage`] if storage failed.
+    /// [`Error::NoSuchGroup`] if the group is not open on this node, [`Error::Busy`] if the disk cannot take the
+    /// unflushed rows, or [`Error::Storage`] if storage failed.
     pub async fn remove(&self, id: GroupId) -> Result<(), Error> {
         let _changing = self.node.changing.lock().await;
+        self.node.require_room_to_flush()?;
         let removed = self.node.groups.write().remove(&id);
         let group = removed.ok_or(Error::NoSuchGroup(id))?;
         group.inner.shared.mark_removed();
@@ -255,7 +259,7 @@ impl Groups {
     /// Stops all groups and flushes their rows. The caller remains responsible for closing the log.
     ///
     /// # Errors
-    /// [`Error::Storage`] if the flush fails.
+    /// [`Error::Busy`] if the disk cannot take the rows, or [`Error::Storage`] if the flush fails.
     pub async fn shutdown(&self) -> Result<(), Error> {
         let _changing = self.node.changing.lock().await;
         for task in self.node.background_tasks.lock().drain(..) {
@@ -263,6 +267,7 @@ impl Groups {
         }
         let groups = std::mem::take(&mut *self.node.groups.write());
         futures::future::join_all(groups.values().map(Group::shutdown)).await;
+        self.node.require_room_to_flush()?;
         let store = self.node.env.state.clone();
         self.node.env.tasks.blocking(move || store.flush()).await.map_err(storage)
     }
@@ -273,6 +278,7 @@ impl Groups {
         if AppliedState::read(id, &*node.env.state)?.is_some() {
             return Err(Error::AlreadyExists(id));
         }
+        node.require_room_to_flush()?;
         node.snapshots.claim(id, applied.extent).map_err(Error::ExtentTaken)?;
         if let Some(first) = &applied.log_id {
             // Discard any entries left by an earlier replica of this group, but keep its vote.
@@ -289,6 +295,15 @@ impl Groups {
 impl Node {
     pub fn group(&self, id: GroupId) -> Option<Group> {
         self.groups.read().get(&id).cloned()
+    }
+
+    /// Fails unless the disk can take the unflushed rows. A flush that fails would stop the node, whereas the log has
+    /// its space already.
+    pub fn require_room_to_flush(&self) -> Result<(), Error> {
+        if self.env.state.usage().is_ok_and(|usage| usage.unflushed >= self.env.log.free_bytes()) {
+            return Err(Error::Busy("no space left to flush the state store".to_string()));
+        }
+        Ok(())
     }
 
     fn stored_groups(&self) -> Result<Vec<GroupId>, Error> {
@@ -479,13 +494,10 @@ async fn flush_and_purge(groups: Groups) {
         groups.node.growth.due(env.config.flush_interval).await;
         let open = groups.list();
         purger.retain(&open);
-        let free = env.log.free_bytes();
-        let config = limited_by_disk(&env.config, free, open.len());
+        let config = limited_by_disk(&env.config, env.log.free_bytes(), open.len());
         groups.node.growth.set_limit(config.flush_log_bytes);
         let applied: BTreeMap<GroupId, u64> = open.iter().map(|group| (group.id(), group.applied())).collect();
-        // A flush that fails would stop the node, whereas the log has its space already.
-        let fits = || env.state.usage().map_or(true, |usage| usage.unflushed < free);
-        if applied != flushed && fits() && !planted!(PurgeAboveFlushed) {
+        if applied != flushed && groups.node.require_room_to_flush().is_ok() && !planted!(PurgeAboveFlushed) {
             let store = env.state.clone();
             if let Err(error) = env.tasks.blocking(move || store.flush()).await {
                 env.observer.fatal(None, &error.to_string());

@@ -9,7 +9,7 @@ use openraft::Snapshot;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 use prost::Message;
 
-use crate::error::UnsupportedLevel;
+use crate::error::{Error, UnsupportedLevel};
 use crate::frame::{
     self, AppendResponse, Kind, Request, SnapshotChunk, SnapshotDone, SnapshotOpen, SnapshotResponse, Status,
     Suspension, TransferRequest, TransferResponse,
@@ -174,13 +174,15 @@ fn snapshot_open(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Statu
 
 async fn snapshot_done(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Status> {
     let SnapshotDone { transfer } = decode(body)?;
-    let replica = group.clone();
-    let install = async move { install_snapshot(&replica, transfer).await.unwrap_or_else(frame::error_response) };
+    let (replica, room) = (group.clone(), node.require_room_to_flush());
+    let install = async move { install_snapshot(&replica, transfer, room).await.unwrap_or_else(frame::error_response) };
     node.snapshots.install_once(group.id(), transfer, install).await.ok_or(Status::Stopped)
 }
 
-async fn install_snapshot(group: &Group, transfer: u64) -> Result<Bytes, Status> {
-    let (vote, meta, snapshot) = match group.inner.link.snapshots.done(group.id(), transfer).await {
+/// Installs a complete transfer, or discards it if there is no `room` for the flush that an installation begins with.
+async fn install_snapshot(group: &Group, transfer: u64, room: Result<(), Error>) -> Result<Bytes, Status> {
+    let received = group.inner.link.snapshots.done(group.id(), transfer).await;
+    let (vote, meta, snapshot) = match room.map_err(|error| error.to_string()).and(received) {
         Ok(complete) => complete,
         Err(rejection) => return Ok(snapshot_response(Err(rejection))),
     };

@@ -253,8 +253,8 @@ impl ClusterControl {
     /// target catches up, and then the target is elected.
     ///
     /// # Errors
-    /// `NOT_FOUND` if this node has no replica of the group, `FAILED_PRECONDITION` if it does not lead the group or
-    /// the target is not a voter, or `UNAVAILABLE` if the target does not catch up or is not elected.
+    /// `NOT_FOUND` if this node has no replica of the group, `FAILED_PRECONDITION` if the target is not a voter, or
+    /// `UNAVAILABLE` if this node does not lead the group, or the target does not catch up or is not elected.
     pub async fn transfer_local_leader(&self, group_id: u64, to: u64) -> Result<()> {
         let me = self.info.node_id;
         let Some(group) = self.groups.group(group_id) else {
@@ -266,7 +266,7 @@ impl ClusterControl {
             return Ok(());
         }
         if !group.leadership().borrow().is_local {
-            return Err(reply::failed_precondition(format!("node {me} does not lead group {group_id}")));
+            return Err(unavailable(&format!("node {me} no longer leads group {group_id}; retry")));
         }
         if to == me {
             return Ok(());

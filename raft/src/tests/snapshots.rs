@@ -272,6 +272,22 @@ async fn receiver_abandons_a_transfer_before_its_disk_is_full() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn replicas_are_created_and_removed_only_if_the_disk_can_take_a_flush() {
+    let cluster = Cluster::of_three(54).await;
+    cluster.lead(1).await.put(3, "unflushed", &[1; ROW]).await.expect("a decision");
+    cluster.converge(1).await;
+    let (groups, vfs) = (cluster.groups(3), &cluster.node(3).vfs);
+    let space = vfs.space(Path::new("/data")).expect("a directory");
+    vfs.set_capacity(space.total - space.free + 100);
+    assert!(matches!(groups.create_empty(2).await, Err(Error::Busy(_))));
+    assert!(matches!(groups.remove(1).await, Err(Error::Busy(_))));
+    assert!(groups.group(1).is_some());
+    vfs.set_capacity(space.total);
+    groups.create_empty(2).await.expect("created");
+    cluster.assert_healthy();
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_response_to_an_installation_costs_no_second_transfer() {
     let cluster = loaded(52, 4, 5).await;
     let shard = cluster.lead(1).await;

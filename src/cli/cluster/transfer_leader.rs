@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{REQUEST_TIMEOUT, Target, find, rpc_error, status};
+use super::client::{REQUEST_TIMEOUT, Target, find, retry, rpc_error, status};
 use crate::output::print_line;
 
 #[derive(Debug, clap::Args)]
@@ -23,7 +23,8 @@ pub(crate) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     let node_id = find(&status(&mut admin).await?, &args.to)?;
-    admin.transfer_leader(TransferLeaderRequest { group_id: args.group, node_id }).await.map_err(rpc_error)?;
+    let request = TransferLeaderRequest { group_id: args.group, node_id };
+    retry(&mut admin, async |admin| admin.transfer_leader(request).await).await.map_err(rpc_error)?;
     match args.target.output {
         Output::Json => print_line(format_args!("{:#}", json!({ "group_id": args.group, "leader": node_id }))),
         Output::Table => print_line(format_args!("node {node_id} leads group {}", args.group)),

@@ -128,7 +128,7 @@ impl RocksStore {
     fn open_in(directory: &Path, mode: Mode, options: RocksOptions) -> Result<Self> {
         let cache = tuning::cache(options.cache_bytes);
         let is_on_disk = matches!(mode, Mode::ReadWrite);
-        let flushes = !is_on_disk || reclaim::has_room_to_flush(directory, &options, 0);
+        let flushes = !is_on_disk || reclaim::free_bytes(directory) > options.memtable_bytes as u64;
         let mut tuned = tuning::tuned(&options, &cache, flushes).map_err(classify)?;
         match &mode {
             Mode::InMemory(env) => tuned.set_env(env),

@@ -42,6 +42,6 @@ fn rejected_from(input: &Input) -> Option<HoldKind> {
         Writer::Application => Some(HoldKind::Operator),
         Writer::Activity => Some(HoldKind::Restored),
         Writer::Operator => Some(HoldKind::ReadOnly),
-        Writer::Nobody => None,
+        Writer::Internal => None,
     }
 }

@@ -60,7 +60,7 @@ impl Reclaimer {
     ) -> io::Result<Self> {
         let (sender, requests) = mpsc::channel();
         let mut worker = Worker { db: Arc::clone(&db), directory, is_on_disk, options, flushes, allowed: None };
-        worker.limit_compactions();
+        worker.limit_compactions(worker.free_bytes());
         if is_on_disk && worker.directory.join(MARKER).exists() {
             drop(sender.send((KeyRange::all(), 0)));
         }
@@ -107,8 +107,11 @@ impl Worker {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            self.limit_flushes();
-            if !self.limit_compactions() || !self.unflushed_rows_fit() || waiting.is_empty() {
+            let (free, unflushed) = (self.free_bytes(), self.property(c"rocksdb.cur-size-all-mem-tables"));
+            self.limit_flushes(free, unflushed);
+            self.limit_compactions(free);
+            // Compacting a range begins with a flush, whose failure would stop the store.
+            if waiting.is_empty() || free <= unflushed + compaction_bytes(&self.db) {
                 continue;
             }
             if self.is_on_disk {
@@ -139,30 +142,23 @@ impl Worker {
         }
     }
 
-    /// Compacting a range begins with a flush, whose failure would stop the store.
-    fn unflushed_rows_fit(&self) -> bool {
-        let needed = self.unflushed_bytes() + compaction_bytes(&self.db);
-        !self.is_on_disk || RealVfs.space(&self.directory).map_or(true, |space| space.free > needed)
+    fn free_bytes(&self) -> u64 {
+        if self.is_on_disk { free_bytes(&self.directory) } else { u64::MAX }
     }
 
-    fn unflushed_bytes(&self) -> u64 {
-        self.property(c"rocksdb.cur-size-all-mem-tables")
-    }
-
-    fn limit_flushes(&mut self) {
-        let flushes = !self.is_on_disk || has_room_to_flush(&self.directory, &self.options, self.unflushed_bytes());
+    fn limit_flushes(&mut self, free: u64, unflushed: u64) {
+        let flushes = free > unflushed.max(self.options.memtable_bytes as u64);
         if std::mem::replace(&mut self.flushes, flushes) != flushes {
             let triggers = flush_triggers(&self.options, flushes);
             drop(self.db.set_options(&triggers.each_ref().map(|(name, value)| (*name, value.as_str()))));
         }
     }
 
-    /// Adjusts RocksDB's own compactions to the free space. Returns whether there is enough for any compaction.
-    fn limit_compactions(&mut self) -> bool {
+    /// Adjusts RocksDB's own compactions to the `free` bytes.
+    fn limit_compactions(&mut self, free: u64) {
         if !self.is_on_disk {
-            return true;
+            return;
         }
-        let free = RealVfs.space(&self.directory).map_or(u64::MAX, |space| space.free);
         let allowed = free.checked_sub(compaction_bytes(&self.db)).map(|left| {
             let fitting = left as f64 / 2.0 / (self.property(c"rocksdb.live-blob-file-size") + 1) as f64;
             // Round down, because each change writes an options file.
@@ -172,7 +168,6 @@ impl Worker {
             self.set_blob_share(allowed.unwrap_or(0.0));
             drop(self.db.set_options(&[("disable_auto_compactions", &allowed.is_none().to_string())]));
         }
-        allowed.is_some()
     }
 
     fn set_blob_share(&self, share: f64) {
@@ -238,9 +233,9 @@ impl Worker {
     }
 }
 
-/// Returns whether the disk can take full memtables, or `unflushed` bytes if that is more.
-pub(super) fn has_room_to_flush(directory: &Path, options: &RocksOptions, unflushed: u64) -> bool {
-    RealVfs.space(directory).map_or(true, |space| space.free > unflushed.max(options.memtable_bytes as u64))
+/// Returns the free bytes of the disk that holds `directory`. A disk that cannot be measured is taken to have room.
+pub(super) fn free_bytes(directory: &Path) -> u64 {
+    RealVfs.space(directory).map_or(u64::MAX, |space| space.free)
 }
 
 /// Returns the free bytes that a compaction may need for table files.
