@@ -55,6 +55,7 @@ need_rust() {
 
 need_cxx() {
   has c++ || has g++ || has clang++ || install_packages g++ || die "a C++ compiler is missing (needed to build RocksDB)"
+  has make || install_packages make || die "make is missing (needed to build jemalloc)"
 }
 
 # bindgen needs libclang to parse RocksDB's headers. The Python wheel installs it without root, but lacks clang's
@@ -372,8 +373,13 @@ node_pid() { cat "$(node_dir "$1")/pid" 2>/dev/null || echo 0; }
 is_running() {
   local pid
   pid=$(node_pid "$1")
-  # A zombie (state Z) has exited, unless it still has other threads (flag l), which hold its ports and locks.
-  [ "$pid" != 0 ] && ps -o stat=,comm= -p "$pid" | grep -qE '^([^Z]|Z[^ ]*l).*bristlecone'
+  # A zombie (state Z) has exited, unless it still has other threads, which hold its ports and locks. Minimal Linux
+  # systems have no ps.
+  if [ -d /proc/self ]; then
+    grep -qs bristlecone "/proc/$pid/comm" && grep -qs $'^State:\t[^Z]' "/proc/$pid"/task/*/status
+  else
+    [ "$pid" != 0 ] && ps -o stat=,comm= -p "$pid" | grep -q '^[^Z].*bristlecone'
+  fi
 }
 
 require_node() {

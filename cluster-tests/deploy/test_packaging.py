@@ -54,15 +54,25 @@ def test_the_wheel_runs_a_workflow(release_files, tmp_path):
     run(sys.executable, "-m", "pip", "install", "--no-index", "--target", tmp_path, *release_files.glob("*.whl"))
     env = os.environ | {"PYTHONPATH": str(tmp_path)}
     assert run(tmp_path / "bin/bristlecone", "version", env=env) == run(PROGRAM, "version")
+    assert run(sys.executable, "-m", "bristlecone", "version", env=env) == run(PROGRAM, "version")
     assert "Hello, world" in run(sys.executable, Path(__file__).with_name("first_workflow.py"), env=env)
 
 
 def test_the_development_server_needs_no_privileges_and_no_writable_directory(image, network, containers, tmp_path):
-    command, log = [*image.entrypoint, "start-dev"], tmp_path / "dev.log"
+    command, log = [*image.entrypoint, "start-dev", "--ip=0.0.0.0", "--insecure"], tmp_path / "dev.log"
     server = containers["dev"] = Container(image, network, network.attach(), command, image.user, log)
     server.start()
     until("it serves or exits", lambda: "Server:" in log.read_text() or not server.is_running())
     assert server.is_running()
+
+
+def test_an_arbitrary_user_in_the_root_group_can_use_the_image(image, network, containers, tmp_path):
+    data = named_volume({"source": "data", "target": "/var/lib/bristlecone"}, image, tmp_path)
+    command = ["/bin/sh", "-c", "cd /etc/bristlecone && : >/var/lib/bristlecone/file"]
+    shell = Container(image, network, network.attach(), command, "1000650000:0", tmp_path / "log", mounts=[data])
+    containers["shell"] = shell
+    shell.start()
+    assert shell.wait() == 0
 
 
 def test_the_packages_state_their_platform(release_files, image):
@@ -79,7 +89,13 @@ def test_the_debian_package_has_the_service_and_its_settings(release_files, tmp_
     run("dpkg-deb", "--raw-extract", *release_files.glob("*.deb"), tmp_path / "root")
     unit = (tmp_path / "root/usr/lib/systemd/system/bristlecone.service").read_text()
     program, _, _, config, *_ = re.search("ExecStart=(.*)", unit)[1].split()
-    assert (tmp_path / "root/DEBIAN/conffiles").read_text().split() == [config]
+    assert (tmp_path / "root/DEBIAN/conffiles").read_text().split() == [
+        config,
+        "/etc/needrestart/conf.d/bristlecone.conf",
+    ]
+    # needrestart's settings are Perl. A service whose pattern maps to 0 is not restarted.
+    restarts = 'do shift; $rc = $nrconf{override_rc}; print @$rc{grep "bristlecone.service" =~ $_, keys %$rc}'
+    assert run("perl", "-e", restarts, tmp_path / "root/etc/needrestart/conf.d/bristlecone.conf") == "0"
     run(
         f"{tmp_path}/root{program}", "config", "validate", f"--config={tmp_path}/root{config}", f"--data-dir={tmp_path}"
     )
@@ -122,6 +138,7 @@ def test_an_arm_build_allows_large_pages_and_must_be_portable(tmp_path):
     (tmp_path / triple / "dist").mkdir(parents=True)
     run("cc", "-o", tmp_path / triple / "dist/bristlecone", "-Wl,-rpath,/opt", "-xc", "-", input="int main(void) {}")
     env = {"PATH": f"{stubs}:{os.environ['PATH']}", "CARGO_TARGET_DIR": str(tmp_path), "LIBCLANG_PATH": "/"}
+    env["ROCKSDB_COMPILE"] = "1"
     with pytest.raises(CommandFailed, match="(?s)page bits: 16.*needs .*the library path"):
         run(DEPLOY / "release", "--no-pgo", "archive", env=env)
     assert not list((tmp_path / "release-files").iterdir())

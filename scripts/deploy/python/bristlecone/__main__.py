@@ -1,0 +1,5 @@
+"""Runs the server as `python -m bristlecone`."""
+
+from bristlecone import main
+
+main()
