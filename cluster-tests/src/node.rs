@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::cluster::RECOVERY_TIMEOUT;
 use crate::disk::Disk;
 use crate::wait::until;
 
@@ -130,6 +131,15 @@ impl Node {
     /// Returns everything that the node has logged, across restarts.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
+    }
+
+    /// Waits until the log contains `text`. A node logs in the background, so a line can lag behind its event.
+    pub async fn wait_for_log(&self, text: &str) {
+        until(&format!("{} to log {text:?}", self.name), RECOVERY_TIMEOUT, || async {
+            let log = self.log();
+            if log.contains(text) { Ok(()) } else { Err(log) }
+        })
+        .await;
     }
 
     /// Sets the start mode for the next start.

@@ -186,9 +186,12 @@ impl Probes {
     pub async fn wait_until_responsive(&self, time: Duration) {
         let end = Instant::now() + time;
         let mut steady_since = Instant::now();
-        while steady_since.elapsed() < STEADY_TIME {
+        loop {
+            // Look at the shards before the clock, because a late wake-up alone must not count as a steady period.
             if self.monitors.values().any(|monitor| monitor.silent() > STEADY_GAP) {
                 steady_since = Instant::now();
+            } else if steady_since.elapsed() >= STEADY_TIME {
+                return;
             }
             assert!(Instant::now() < end, "a shard is not responding");
             tokio::time::sleep(PAUSE).await;

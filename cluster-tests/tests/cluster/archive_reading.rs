@@ -25,6 +25,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::isolation::register;
+use super::restore::files_with_extension;
 use super::{assert_error, assert_success, json, stderr, stdout};
 
 const LONG_RETENTION: Duration = Duration::from_secs(3_600);
@@ -164,7 +165,8 @@ async fn an_encrypted_archive_is_readable_only_with_its_key() {
             cluster.node(1).flags.push(format!("--archival-key-file={key}"));
         }
     }
-    let objects = [files(&directory(&uri), "history"), files(&directory(&uri), "records")].concat();
+    let objects =
+        [files_with_extension(&directory(&uri), "history"), files_with_extension(&directory(&uri), "records")].concat();
     let stored: String = objects.iter().map(|path| fs::read(path).expect("read").escape_ascii().to_string()).collect();
     assert!(stored.contains("readable-id") && !stored.contains("secret-id"));
     let export = ["archive", "export", "--from", &uri, "-w", "secret-id"];
@@ -255,7 +257,7 @@ async fn assert_failures_are_not_misses(api: &Api, root: &Path, request: &GetWor
     assert!(!history_page(api, live).await.expect("the outage affects only archived runs").archived);
     fs::rename(&unmounted, root).expect("move the archive back");
 
-    let histories = files(root, "history");
+    let histories = files_with_extension(root, "history");
     flip_last_bytes(&histories);
     assert_eq!(code(history_page(api, request.clone()).await), Code::DataLoss);
     flip_last_bytes(&histories);
@@ -282,12 +284,12 @@ fn assert_verified_and_exported(histories: &str, records: &str, namespace_id: &s
     let dir = directory(histories).with_file_name("export");
     let dir_flag = format!("--dir={}", dir.display());
     let printed = assert_success(&archive(&["export", "-w", HOSTILE_ID, &dir_flag]));
-    let [file] = &files(&dir, "json")[..] else { panic!("not one file: {printed}") };
+    let [file] = &files_with_extension(&dir, "json")[..] else { panic!("not one file: {printed}") };
     assert_eq!((file.parent(), Path::new(printed.trim_end())), (Some(dir.as_path()), file.as_path()));
     assert_eq!(assert_success(&archive(&["export", "-q", "WorkflowId >= 'w6'", &dir_flag])).lines().count(), 3);
 
     // One history is damaged, one is lost, and one is replaced by that of another run.
-    let objects = files(&directory(histories), "history");
+    let objects = files_with_extension(&directory(histories), "history");
     flip_last_bytes(&objects[..1]);
     fs::remove_file(&objects[1]).expect("remove an object");
     fs::copy(&objects[3], &objects[2]).expect("replace an object");
@@ -411,19 +413,6 @@ fn code<T>(outcome: Result<T, Status>) -> Code {
 
 fn directory(uri: &str) -> PathBuf {
     uri.strip_prefix("file://").expect("the URI of a directory").into()
-}
-
-/// Returns the files below `dir` that have this extension.
-fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for path in fs::read_dir(dir).expect("list a directory").map(|entry| entry.expect("list a directory").path()) {
-        if path.is_dir() {
-            found.extend(files(&path, extension));
-        } else if path.extension().is_some_and(|actual| actual == extension) {
-            found.push(path);
-        }
-    }
-    found
 }
 
 fn flip_last_bytes(paths: &[PathBuf]) {

@@ -114,11 +114,6 @@ impl Server {
     async fn metric(&self, name: &str) -> f64 {
         until(name, WAIT, || async { scrape::metric(self.metrics_port, name).await.ok_or("not reported") }).await
     }
-
-    async fn until_logged(&mut self, text: &str) {
-        let node = &*self.cluster.node(1);
-        until(text, WAIT, || async { if node.log().contains(text) { Ok(()) } else { Err(node.log()) } }).await;
-    }
 }
 
 /// Replaces a file atomically.

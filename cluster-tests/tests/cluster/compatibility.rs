@@ -19,14 +19,14 @@ use bristlecone_proto::temporal::api::operatorservice::v1::AddSearchAttributesRe
 use bristlecone_proto::temporal::api::operatorservice::v1::operator_service_client::OperatorServiceClient;
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
 use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleAction, SchedulePatch, schedule_action};
-use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::{NewWorkflowExecutionInfo, WorkflowExecutionInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1 as rpc;
 use prost::Message;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tonic::Code;
 
 use super::assert_success;
+use super::isolation::queue;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -376,12 +376,7 @@ async fn graceful_stop_logs_no_errors(cluster: &mut Cluster) {
     })
     .await;
     for number in cluster.numbers() {
-        let pid = cluster
-            .node(number)
-            .pid()
-            .and_then(|pid| Pid::from_raw(pid.cast_signed()))
-            .expect("the process is running");
-        kill_process(pid, Signal::TERM).expect("the test owns the process");
+        cluster.node(number).signal(Signal::TERM);
     }
     for number in cluster.numbers() {
         assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
@@ -506,10 +501,6 @@ impl Client {
         let listed = call!(self, list_workflow_executions, ListWorkflowExecutionsRequest { query: filter.into() });
         listed.expect("listed").executions
     }
-}
-
-fn queue(name: &str) -> Option<TaskQueue> {
-    Some(TaskQueue { name: name.into(), ..Default::default() })
 }
 
 fn ids(history: Option<History>) -> Vec<i64> {

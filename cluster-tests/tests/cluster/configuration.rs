@@ -18,7 +18,7 @@ matching.priorityLevels: [{value: 3, constraints: {taskQueueName: q}}]
 ---
 ";
 
-fn validate(arguments: &[&str]) -> Output {
+pub(super) fn validate(arguments: &[&str]) -> Output {
     Command::new(server_binary()).args(["config", "validate"]).args(arguments).output().expect("run the command")
 }
 

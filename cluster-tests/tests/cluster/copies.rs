@@ -142,10 +142,7 @@ async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
         until("a start", RECOVERY_TIMEOUT, || api.start(id, "Kept", "unpolled", &(), id)).await;
     }
     copies.node(3).start().expect("spawn the server");
-    until("the repair", RECOVERY_TIMEOUT, || {
-        std::future::ready(copies.node(3).log().find("was repaired").ok_or("none"))
-    })
-    .await;
+    copies.node(3).wait_for_log("was repaired").await;
     assert_workflows_exist(&mut copies, &ids).await;
     copies.assert_equal_replicas().await;
 }

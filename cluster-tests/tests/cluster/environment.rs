@@ -43,10 +43,6 @@ async fn wait_dropped(port: u16, reason: &str) {
     wait_metric(port, &format!("log_lines_dropped{{reason=\"{reason}\"}}"), |lines| lines > 0.0).await;
 }
 
-async fn wait_logged(node: &Node, text: &str) {
-    until(text, RECOVERY_TIMEOUT, || async { node.log().contains(text).then_some(()).ok_or("not logged") }).await;
-}
-
 /// Returns a full pipe. The next write blocks, as it would on a stopped terminal.
 fn full_pipe() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = std::io::pipe().expect("a pipe");
@@ -169,12 +165,12 @@ async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files(
         let (api, id) = (Api::new(std::slice::from_ref(&node.location.api)), "x".repeat(50));
         assert_serves(node, &id).await;
         write(40);
-        wait_logged(node, "the dynamic configuration has changed").await;
+        node.wait_for_log("the dynamic configuration has changed").await;
 
         fs::remove_file(&path).expect("removed");
         replace(&path);
         wait_metric(port, "dynamic_config_rejected", |value| value == 1.0).await;
-        wait_logged(node, cause).await;
+        node.wait_for_log(cause).await;
         let error = api.start(&id, "W", "q", &(), "again").await.expect_err("the last good limit holds");
         assert_eq!(error.code(), tonic::Code::InvalidArgument, "{error}");
         assert!(node.stop().await.success());
@@ -225,7 +221,7 @@ async fn service_links_and_empty_variables_count_as_unset() {
     fs::write(&file, format!("metrics-port = {port}\n")).expect("written");
     node.flags = vec![format!("--config={}", file.display())];
     node.start_command(node.command(), set).expect("spawn the server");
-    wait_logged(node, "BRISTLECONE_METRICS_PORT").await;
+    node.wait_for_log("BRISTLECONE_METRICS_PORT").await;
     wait_metric(port, "memory_budget_limit_bytes", |bytes| bytes > 0.0).await;
     cluster.wait_healthy().await;
     let address = cluster.address(1);

@@ -14,7 +14,7 @@ use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::preload::ClockSkew;
 use bristlecone_cluster_tests::worker::Worker;
-use bristlecone_cluster_tests::{Cluster, Node, scrape, until};
+use bristlecone_cluster_tests::{Cluster, scrape, until};
 use bristlecone_proto::node::{FetchAuthority, Hello, request, response};
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -69,12 +69,12 @@ async fn intruders_learn_nothing_and_change_nothing() {
     let plaintext = add(&mut cluster, &address, None);
     let guessing = add(&mut cluster, &address, Some(&generate_token()));
     let relayed = add(&mut cluster, &relay, Some(&token));
-    wait_log(cluster.node(plaintext), "this node does not use node TLS, but the peer requires it").await;
+    cluster.node(plaintext).wait_for_log("this node does not use node TLS, but the peer requires it").await;
     for number in [1, guessing, relayed] {
-        wait_log(cluster.node(number), WRONG_TOKEN).await;
+        cluster.node(number).wait_for_log(WRONG_TOKEN).await;
     }
-    wait_log(cluster.node(1), "the peer does not use node TLS, but this node requires it").await;
-    wait_log(cluster.node(1), "the certificate of the peer has expired").await;
+    cluster.node(1).wait_for_log("the peer does not use node TLS, but this node requires it").await;
+    cluster.node(1).wait_for_log("the certificate of the peer has expired").await;
     for reason in ["plaintext", "no_credentials", "token", "unknown_ca", "expired", "wrong_key", "wrong_node"] {
         let series = format!("peer_tls_handshake_failures{{reason=\"{reason}\"}}");
         assert!(scrape::metric(metrics, &series).await >= Some(1.0), "{series}");
@@ -82,8 +82,8 @@ async fn intruders_learn_nothing_and_change_nothing() {
     assert!(scrape::metric(metrics, "peer_certificate_expiry_timestamp_seconds").await.is_some());
     let misdirected = cluster.node(plaintext).location.internal.clone();
     let secured = add(&mut cluster, &misdirected, Some(&token));
-    wait_log(cluster.node(secured), "the peer does not use node TLS, but this node requires it").await;
-    wait_log(cluster.node(plaintext), "the peer requires node TLS, but this node does not use it").await;
+    cluster.node(secured).wait_for_log("the peer does not use node TLS, but this node requires it").await;
+    cluster.node(plaintext).wait_for_log("the peer requires node TLS, but this node does not use it").await;
     for number in [plaintext, guessing, relayed, secured] {
         cluster.forget(number);
     }
@@ -107,7 +107,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
     let other_address = cluster.node(second).location.internal.clone();
     for number in [add(&mut cluster, &address, Some(&token)), add(&mut cluster, &other_address, Some(expiring))] {
         // A member whose metadata lags accepts the handshake. The leader then refuses the join, with another message.
-        wait_log(cluster.node(number), "revoked").await;
+        cluster.node(number).wait_for_log("revoked").await;
     }
     let output = [cluster.node(1).log(), cluster.node(second).log(), listed.to_string()].concat();
     assert!(!output.contains(&token) && !output.contains(expiring));
@@ -115,7 +115,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
-    let (mut cluster, token) = (three_nodes("node-tls-rotation"), generate_token());
+    let (mut cluster, token) = (Cluster::first_members("node-tls-rotation", 3), generate_token());
     let token_file = cluster.node(1).dir.with_file_name("join-token");
     fs::write(&token_file, format!("{token}\n")).expect("written");
     let clocks = [1, 2, 3].map(|number| {
@@ -154,7 +154,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     assert_verdict(&address, &name, Some(&stolen.forge(victim, |_| {})), verdict::NO_CREDENTIALS).await;
     cluster.node(3).wipe();
     cluster.node(3).start().expect("spawned");
-    wait_log(cluster.node(3), WRONG_TOKEN).await;
+    cluster.node(3).wait_for_log(WRONG_TOKEN).await;
 
     // A new token in the file lets nodes join again, without a restart.
     fs::write(&token_file, generate_token()).expect("written");
@@ -174,7 +174,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_plaintext_cluster_turns_tls_on_and_off() {
-    let mut cluster = three_nodes("node-tls-convert");
+    let mut cluster = Cluster::first_members("node-tls-convert", 3);
     cluster.start_all();
     wait_members(&cluster, 3, "off").await;
     wait_cli_error(&cluster, 1, &["token", "create"], "does not use node TLS").await;
@@ -184,8 +184,12 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
     cluster.kill_all();
     set_flags(&mut cluster, &token_flag(&generate_token()));
     cluster.start_all();
-    let nodes = wait_members(&cluster, 3, "built-in").await;
-    assert!(nodes.iter().all(|node| node["cas"] == nodes[0]["cas"]));
+    wait_members(&cluster, 3, "built-in").await;
+    // A node reports this kind of TLS before it has created or fetched the CA.
+    wait_status(&cluster, "the same CA on every node", |nodes| {
+        nodes.iter().all(|node| node["cas"][0].is_string() && node["cas"] == nodes[0]["cas"])
+    })
+    .await;
     api.describe("before").await.expect("the workflow is still there");
 
     // Once all members have a key, the CA is no longer given out for an unused node id.
@@ -235,25 +239,14 @@ async fn a_development_directory_grows_into_a_cluster_with_tls() {
     let third = cluster.create(Location::local(), StartMode::Unjoined);
     cluster.node(third).set_data_dir(copy);
     cluster.node(third).start().expect("spawned");
-    wait_log(cluster.node(third), "cannot run as node 2").await;
+    cluster.node(third).wait_for_log("cannot run as node 2").await;
 
     // A member can tell a node with an empty disk that it is expected, which keeps it from serving a second cluster.
     let first = cluster.node(1);
     first.kill();
     first.wipe();
     first.start().expect("spawned");
-    wait_log(first, "is expected at this address").await;
-}
-
-/// Creates three nodes that will form a cluster together.
-fn three_nodes(name: &str) -> Cluster {
-    let (mut cluster, locations) = (Cluster::empty(name), [(); 3].map(|()| Location::local()));
-    let seeds: Vec<String> = locations.iter().map(|location| location.internal.clone()).collect();
-    for location in locations {
-        cluster.create(location, StartMode::Join { seeds: seeds.clone() });
-    }
-    set_flags(&mut cluster, "--bootstrap-expect=3");
-    cluster
+    first.wait_for_log("is expected at this address").await;
 }
 
 fn generate_token() -> String {
@@ -305,9 +298,9 @@ async fn wait_rotated(cluster: &Cluster, old_server_name: &str) {
     wait_nodes(cluster, "the end of the rotation", is_done).await;
 }
 
-/// Waits until `count` members respond to node 1, all with this kind of `tls`, and returns their status.
-async fn wait_members(cluster: &Cluster, count: usize, tls: &str) -> Vec<Value> {
-    wait_status(cluster, tls, |nodes| nodes.len() == count && nodes.iter().all(|node| node["tls"] == tls)).await
+/// Waits until `count` members respond to node 1, all with this kind of `tls`.
+async fn wait_members(cluster: &Cluster, count: usize, tls: &str) {
+    wait_status(cluster, tls, |nodes| nodes.len() == count && nodes.iter().all(|node| node["tls"] == tls)).await;
 }
 
 /// Waits until every member satisfies `condition`, and returns their status.
@@ -323,10 +316,6 @@ async fn wait_status(cluster: &Cluster, what: &str, condition: impl Fn(&[Value])
         Ok(nodes)
     })
     .await
-}
-
-async fn wait_log(node: &Node, text: &str) {
-    until(text, RECOVERY_TIMEOUT, || async { node.log().contains(text).then_some(()).ok_or(&node.name) }).await;
 }
 
 async fn assert_verdict(address: &str, server_name: &str, own: Option<&Certified>, expected: u8) {

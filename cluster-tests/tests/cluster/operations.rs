@@ -86,6 +86,8 @@ async fn leaders_are_transferred_and_drained() {
         assert!(moved.contains(&format!("node {id} leads group {group}")), "{moved}");
     }
 
+    // Let that rebalancing end. A drain does not see a transfer to its node that is already under way.
+    cluster.wait_healthy().await;
     let node = cluster.id_of(2).await;
     let drained = json(&cluster.cli(1, &["drain", "n2", "-o", "json"]), 0);
     assert_eq!((drained["node_id"].as_u64(), drained["left"].as_u64()), (Some(node), Some(0)));
@@ -136,11 +138,7 @@ async fn dynamic_configuration_is_reloaded() {
     until("the new limit", TIMEOUT, || api.start("large", "W", "q", &input, "large")).await;
     // After an invalid edit, the node keeps its previous configuration.
     std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
-    until("a warning", TIMEOUT, || {
-        let log = cluster.node(1).log();
-        async move { if log.contains("failed to reload the dynamic configuration") { Ok(()) } else { Err(log) } }
-    })
-    .await;
+    cluster.node(1).wait_for_log("failed to reload the dynamic configuration").await;
     api.start("large-too", "W", "q", &input, "large-too").await.expect("the previous limit still applies");
     // Rate limits can be set per namespace.
     std::fs::write(&file, "frontend.namespaceRPS:\n- value: 1\n  constraints: {namespace: default}\n")

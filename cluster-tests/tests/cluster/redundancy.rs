@@ -7,7 +7,7 @@ use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
 use bristlecone_cluster_tests::node::{Location, free_port};
 use bristlecone_cluster_tests::scrape::{get, metric};
-use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::workflowservice::v1::ListWorkflowExecutionsRequest;
 use serde_json::Value;
 use tonic::{Code, Status};
@@ -67,11 +67,13 @@ async fn a_lost_quorum_is_reported_everywhere() {
     }
     wait_for_metrics(port, &expected).await;
     until("the reason in /readyz", RECOVERY_TIMEOUT, || async {
-        let response = get(port, "/readyz").await.expect_err("not ready").to_string();
-        if response.contains("quorum lost") { Ok(()) } else { Err(response) }
+        // Another task updates readiness, so it can lag behind the metrics.
+        let response = get(port, "/readyz").await;
+        ensure!(response.as_ref().is_err_and(|error| error.to_string().contains("quorum lost")), "{response:?}");
+        Ok(())
     })
     .await;
-    wait_for_logged_loss(cluster.node(1)).await;
+    cluster.node(1).wait_for_log("quorum lost").await;
 
     let status = wait_for(&cluster, &["status"], 4, |status| summary(status) == (true, true, 0)).await;
     assert_eq!((&status["nodes"][0]["health"], &status["nodes"][0]["leads"]), (&"no-quorum".into(), &0.into()));
@@ -94,7 +96,7 @@ async fn a_lost_quorum_is_reported_everywhere() {
     assert_quorum_lost(from_cli.await, Code::FailedPrecondition);
 
     let joiner = cluster.add_at(Location::local());
-    wait_for_logged_loss(cluster.node(joiner)).await;
+    cluster.node(joiner).wait_for_log("quorum lost").await;
     cluster.forget(joiner);
 
     cluster.node(3).resume();
@@ -143,14 +145,6 @@ async fn wait_for_metrics(port: u16, expected: &[(impl AsRef<str>, f64)]) {
         })
         .await;
     }
-}
-
-async fn wait_for_logged_loss(node: &Node) {
-    until("the lost quorum in the log", RECOVERY_TIMEOUT, || async {
-        let log = node.log();
-        if log.contains("quorum lost") { Ok(()) } else { Err(log) }
-    })
-    .await;
 }
 
 #[track_caller]

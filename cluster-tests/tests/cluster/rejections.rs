@@ -54,16 +54,8 @@ async fn rejects_another_cluster_at_a_members_address() {
     other.node(1).location = location;
     other.node(1).start().expect("spawn the server");
     // Our nodes dial the other cluster's node, and both sides log why the connection is rejected.
-    for (cluster, number) in [(&mut ours, 1), (&mut other, 1)] {
-        until("a rejection in the log", TIMEOUT, || {
-            let log = cluster.node(number).log();
-            async move {
-                ensure!(log.contains("cluster ID mismatch"), "{log}");
-                Ok(())
-            }
-        })
-        .await;
-    }
+    ours.node(1).wait_for_log("cluster ID mismatch").await;
+    other.node(1).wait_for_log("cluster ID mismatch").await;
     until("the mismatch in the status", TIMEOUT, || async {
         let status = super::stdout(&ours.cli(1, &["status"]));
         ensure!(status.contains("wrong-cluster") && status.contains("cluster ID mismatch"), "{status}");

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
-use bristlecone_cluster_tests::node::{Location, StartMode, free_port};
+use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, Node, scrape, until};
 use bristlecone_storage::state::keys::{Key, META_SLOT};
@@ -160,12 +160,9 @@ async fn single_node_keeps_its_data_and_stops() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_repaired_without_a_majority_or_another_replica() {
     // The nodes create the cluster together, so that no shard has a second replica while it moves.
-    let mut cluster = Cluster::empty("repair-pair");
-    let locations = [Location::local(), Location::local()];
-    let seeds: Vec<String> = locations.iter().map(|location| location.internal.clone()).collect();
-    for location in locations {
-        let number = cluster.create(location, StartMode::Join { seeds: seeds.clone() });
-        cluster.node(number).flags.extend(["--bootstrap-expect=2".into(), "--replication-factor=1".into()]);
+    let mut cluster = Cluster::first_members("repair-pair", 2);
+    for number in cluster.numbers() {
+        cluster.node(number).flags.push("--replication-factor=1".into());
     }
     cluster.start_all();
     cluster.wait_healthy().await;

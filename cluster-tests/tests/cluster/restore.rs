@@ -211,7 +211,8 @@ fn generate_key(dir: &Path, name: &str) -> String {
     path
 }
 
-fn files_with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
+/// Returns the files below `dir` that have this extension.
+pub(super) fn files_with_extension(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for path in fs::read_dir(dir).expect("readable").map(|entry| entry.expect("readable").path()) {
         if path.is_dir() {

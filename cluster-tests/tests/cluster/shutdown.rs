@@ -59,10 +59,6 @@ async fn start_with_probes(name: &str, count: usize, flags: &[&str]) -> (Cluster
     (cluster, ports)
 }
 
-async fn wait_for_log(node: &Node, text: &str) {
-    until(text, TIMEOUT, || async { if node.log().contains(text) { Ok(()) } else { Err(node.log()) } }).await;
-}
-
 /// Asserts that a node exits with 0, and has logged no warning or error since its stop was requested. The only
 /// exception is the warning about a stall, which a busy machine can cause at any time.
 async fn assert_clean_exit(node: &mut Node) {
@@ -412,13 +408,13 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     for signal in HARMLESS {
         cluster.node(1).signal(signal);
     }
-    wait_for_log(cluster.node(1), "SIGHUP: reloading").await;
-    wait_for_log(cluster.node(1), "the dynamic configuration has changed").await;
+    cluster.node(1).wait_for_log("SIGHUP: reloading").await;
+    cluster.node(1).wait_for_log("the dynamic configuration has changed").await;
     Api::new(&[cluster.address(1)]).start("w", "W", "q", &(), "w").await.expect("the node serves requests");
 
     // The stop would take an hour. Ctrl-C forces an immediate exit.
     cluster.node(1).signal(Signal::QUIT);
-    wait_for_log(cluster.node(1), "delay=3600s").await;
+    cluster.node(1).wait_for_log("delay=3600s").await;
     until("a stopping node", TIMEOUT, || async {
         let health = stdout(&cluster.cli(1, &["health"]));
         if health.contains("node 1 (n1) is stopping") { Ok(()) } else { Err(health) }

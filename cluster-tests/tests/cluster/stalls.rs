@@ -21,7 +21,6 @@ use bristlecone_proto::temporal::api::schedule::v1::{
     BackfillRequest, CalendarSpec, IntervalSpec, Range, Schedule, ScheduleAction, SchedulePatch, ScheduleSpec,
     StructuredCalendarSpec, schedule_action,
 };
-use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::workflow_service_client::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -34,7 +33,7 @@ use tokio::time::Instant;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
-use super::isolation::{poll_activity, poll_workflow, register, schedule_activity, start};
+use super::isolation::{poll_activity, poll_workflow, queue, register, schedule_activity, start};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const BYSTANDER: &str = "bystander";
@@ -300,10 +299,6 @@ fn query(workflow_id: &str) -> QueryWorkflowRequest {
         query: Some(WorkflowQuery { query_type: "q".into(), ..Default::default() }),
         ..Default::default()
     }
-}
-
-fn queue(name: &str) -> Option<TaskQueue> {
-    Some(TaskQueue { name: name.into(), ..Default::default() })
 }
 
 fn seconds(seconds: i64) -> Option<prost_types::Duration> {

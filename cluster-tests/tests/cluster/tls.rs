@@ -59,11 +59,6 @@ impl Server {
         self.node().signal(Signal::HUP);
     }
 
-    async fn wait_for_log(&mut self, text: &str) {
-        let node = &*self.node();
-        until(text, RECOVERY_TIMEOUT, || async { node.log().contains(text).then_some(()).ok_or("not logged") }).await;
-    }
-
     /// Waits until the series `name`, which includes its labels, has an accepted value.
     async fn wait_for_metric(&self, name: &str, accept: impl Fn(f64) -> bool) {
         until(name, RECOVERY_TIMEOUT, || async {

@@ -1,13 +1,13 @@
 //! Loading, validating and reloading `--auth-config` and `--admin-key-file`.
 
 use std::path::Path;
-use std::process::{Command, Output};
 
 use bristlecone_cluster_tests::jwt::TokenIssuer;
-use bristlecone_cluster_tests::node::{StartMode, server_binary};
+use bristlecone_cluster_tests::node::StartMode;
 use tonic::Code;
 
 use super::{Client, Server, WAIT, random_key, write};
+use crate::configuration::validate;
 use crate::{assert_error, assert_success, stdout};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,8 +27,8 @@ async fn files_are_reloaded_and_a_failed_reload_keeps_the_last_good_state() {
 
     write(&keys, "too-short-to-be-safe");
     write(&config, &format!("{}algorithms = ['HS256']", issuer.config()));
-    server.until_logged("admin.key: line 1: a key must have at least 32").await;
-    server.until_logged("auth.toml: line 1: [[jwt]]: algorithms").await;
+    server.cluster.node(1).wait_for_log("admin.key: line 1: a key must have at least 32").await;
+    server.cluster.node(1).wait_for_log("auth.toml: line 1: [[jwt]]: algorithms").await;
     client.accepts(&old).await;
     client.accepts(&issuer.token("another", &[])).await;
 
@@ -56,7 +56,7 @@ async fn invalid_files_are_reported_and_valid_ones_apply_before_the_node_joins()
     let missing = server.path("missing.key");
     server.start(&["--admin-key-file", &missing]);
     assert_eq!(server.cluster.node(1).wait_for_exit(WAIT).await.code(), Some(1));
-    server.until_logged(&format!("cannot read {missing}")).await;
+    server.cluster.node(1).wait_for_log(&format!("cannot read {missing}")).await;
 
     drop(std::fs::remove_dir_all(server.cluster.node(1).data_dir()));
     server.cluster.node(1).set_start_mode(StartMode::Unjoined);
@@ -67,8 +67,4 @@ async fn invalid_files_are_reported_and_valid_ones_apply_before_the_node_joins()
     assert_error(&join(&random_key()), "admin keys");
     assert_error(&join(&api_key), "until it has joined");
     assert_error(&join(&key), "is not HOST:PORT");
-}
-
-fn validate(arguments: &[&str]) -> Output {
-    Command::new(server_binary()).args(["config", "validate"]).args(arguments).output().expect("run the command")
 }

@@ -52,14 +52,14 @@ async fn keys_follow_the_provider_and_survive_its_outages() {
         rejected("untrusted"),
     );
     for expected in broken.iter().map(|(_, expected)| *expected).chain(["invalid peer certificate"]) {
-        server.until_logged(expected).await;
+        server.cluster.node(1).wait_for_log(expected).await;
     }
 
     // The last good keys outlive garbage from the provider, and a reload at the same time.
     secure.serve("/keys", "<html>maintenance</html>");
     write(&path, &entry(&rotating, "ca-file = 'ca.crt'"));
     client.until_rejected(&key.sign(&claims("public", "me", &[])), Code::PermissionDenied, "is not trusted").await;
-    server.until_logged("/moved: it is not a JSON Web Key Set").await;
+    server.cluster.node(1).wait_for_log("/moved: it is not a JSON Web Key Set").await;
     client.with_token(&current.sign(&claims(&rotating, "during the outage", &[]))).await.expect("accepted");
     assert!(server.metric(&format!("auth_jwks_fetches{{issuer=\"{rotating}\",result=\"failure\"}}")).await > 0.0);
 }

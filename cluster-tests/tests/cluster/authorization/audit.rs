@@ -120,7 +120,7 @@ async fn rotation(secured: &mut Secured, path: &Path) {
     // If the file cannot be reopened, the old one stays in use.
     std::fs::create_dir(path).expect("created");
     node.signal(Signal::HUP);
-    until("the error", WAIT, || async { node.log().find("cannot reopen the audit log").ok_or("not logged") }).await;
+    node.wait_for_log("cannot reopen the audit log").await;
     root.code(&DrainNodeRequest { node_id: 78 }).await;
     recorded(&rotated, json!({"ids": {"node_id": "78"}})).await;
 

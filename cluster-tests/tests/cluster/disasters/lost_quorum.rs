@@ -21,9 +21,7 @@ const RECOVER: &str = "bristlecone cluster recover";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_surviving_disk_becomes_a_new_cluster() {
-    let mut cluster = Cluster::unstarted("lost-quorum", 3);
-    cluster.start_all();
-    cluster.wait_healthy().await;
+    let mut cluster = Cluster::start("lost-quorum", 3).await;
     let (mut operator, api) = (Operator::new(&mut cluster), Api::new(&[cluster.address(1)]));
     start_workflows(&api, "early").await;
     replace_a_disk(&mut cluster, &mut operator).await;

@@ -3,6 +3,7 @@
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
+use bristlecone_cluster_tests::Node;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType, date_time_ymd};
 use rustix::process::Signal;
 
@@ -62,7 +63,7 @@ fn expired(params: &mut CertificateParams) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_and_cas_are_replaced_under_load() {
-    let mut cluster = three_nodes("node-tls-external");
+    let mut cluster = Cluster::first_members("node-tls-external", 3);
     let (dir, old, new) = (cluster.node(1).dir.join("secret"), Ca::new(), Ca::new());
     let first = old.issue(NAME, |_| {});
     mount(&dir, &first, &[&old]);
@@ -86,7 +87,7 @@ async fn certificates_and_cas_are_replaced_under_load() {
         Certified { certificate: old.issue(NAME, |_| {}).certificate, key: KeyPair::generate().expect("a key") };
     mount(&dir, &half_written, &[&old]);
     cluster.node(1).signal(Signal::HUP);
-    wait_log(cluster.node(1), "does not belong to the first certificate").await;
+    cluster.node(1).wait_for_log("does not belong to the first certificate").await;
     assert_verdict(&address, NAME, Some(&first), verdict::ACCEPTED).await;
 
     let second = new.issue(NAME, |params| params.not_after = date_time_ymd(3000, 1, 1));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::backup::{self, Backups};
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::{Cluster, archival, until};
 use bristlecone_proto::admin::ResumeClusterRequest;
@@ -48,7 +48,8 @@ async fn a_running_source_prevents_the_resume_and_its_later_runs_are_marked_in_t
     backups.schedule(&source, &["--continuous"]).await;
     old.start("busy", "W", "q", &(), "busy").await.expect("started");
     backup::wait_current(&source).await;
-    let mut admin = AdminServiceClient::new(connect(&cluster.address(1)).await.expect("connected"));
+    // The check waits up to 15 s for the next point, so this channel has no timeout.
+    let mut admin = AdminServiceClient::connect(format!("http://{}", cluster.address(1))).await.expect("connected");
     let work = async {
         for number in 0..600 {
             old.signal("busy", "s", &(), &number.to_string()).await.expect("signalled");

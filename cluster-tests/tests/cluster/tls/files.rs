@@ -176,5 +176,5 @@ async fn serves_every_key_format_through_an_intermediate_and_only_tls_13() {
     let connect = |version: &str| format!("s_client -connect {} -alpn h2 -CAfile root.crt {version}", server.address);
     assert!(stdout(&openssl(certs, &connect("-tls1_3"))).contains("ALPN protocol: h2"));
     assert_error(&openssl(certs, &connect("-tls1_2")), "alert protocol version");
-    server.wait_for_log("see --tls-min-version").await;
+    server.node().wait_for_log("see --tls-min-version").await;
 }

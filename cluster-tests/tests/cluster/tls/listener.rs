@@ -110,7 +110,7 @@ async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     let error = scrape::get(server.metrics_port, "/healthz").await.expect_err("plaintext");
     assert!(error.to_string().contains("Use https://"), "{error}");
     server.wait_for_metric("tls_handshake_failures{port=\"api\",reason=\"plaintext\"}", |count| count == 5.0).await;
-    server.wait_for_log("the client sent plaintext to a TLS port").await;
+    server.node().wait_for_log("the client sent plaintext to a TLS port").await;
     assert!(server.node().log().matches("sent plaintext").count() < 6, "the warning is rate-limited");
 
     let mut stalled = Vec::new();
@@ -128,7 +128,7 @@ async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     let (cert, key) = issue(&server.certs, "ca", ServerAuth, (-100_000, 1_000));
     server.install(&[("server.crt", &cert), ("server.key", &key)]);
     wait_until_served(&client, &metrics, &cert).await;
-    server.wait_for_log("server.crt expires at").await;
+    server.node().wait_for_log("server.crt expires at").await;
     server.wait_for_metric("certificates_expiring", |count| count == 1.0).await;
     let soon = (OffsetDateTime::now_utc().unix_timestamp() + 1_000) as f64;
     server.wait_for_metric("tls_certificate_expiry_timestamp_seconds{certificate=\"server\"}", |at| at <= soon).await;
