@@ -86,15 +86,11 @@ impl Repository {
         }
     }
 
-    async fn read_part(&self, part: Part) -> Result<Content, Error> {
-        let object = self.get(part.key()).await?;
-        self.decode_part(part, object).await
-    }
-
     async fn fetch_part(&self, part: Part) -> Result<Fetched, Error> {
-        match &part {
-            Part::Chunk(_) => self.read_part(part).await.map(Fetched::Decoded),
-            Part::Segment(segment) => self.get(&segment.key).await.map(Fetched::Stored),
+        let object = self.get(part.key()).await?;
+        match part {
+            Part::Chunk(_) => self.decode_part(part, object).await.map(Fetched::Decoded),
+            Part::Segment(_) => Ok(Fetched::Stored(object)),
         }
     }
 

@@ -204,7 +204,8 @@ impl Verifier {
 
     /// Returns whether all chunks of the group are intact.
     async fn check_chunks(&mut self, group: &GroupPlan) -> Result<bool, Error> {
-        let (mut reads, mut is_intact) = (self.read(chunks(group)), true);
+        let chunks = group.chunks.iter().cloned().map(Part::Chunk).collect();
+        let (mut reads, mut is_intact) = (self.read(chunks), true);
         while let Some((_, content)) = reads.next().await {
             match self.record(content)? {
                 Some(Content::Chunk(rows)) => self.verified.rows += rows.len() as u64,
@@ -232,7 +233,8 @@ impl Verifier {
 
     /// Reads every segment, even after a gap, and returns the finished walk.
     async fn check_log(&mut self, group: &GroupPlan, mut walk: Walk) -> Result<Walk, Error> {
-        let (mut reads, until) = (self.read(segments(group)), group.target.index);
+        let segments = group.segments.iter().cloned().map(Part::Segment).collect();
+        let (mut reads, until) = (self.read(segments), group.target.index);
         while let Some((part, content)) = reads.next().await {
             if let Some(Content::Segment(segment)) = self.record(content)? {
                 let replayed;
@@ -332,12 +334,4 @@ fn positions_in(points: &[(PointRef, Point)], group: u64) -> impl Iterator<Item 
     points.iter().enumerate().filter_map(move |(number, (_, point))| {
         Some((*point.groups.iter().find(|position| group_of(position) == group)?, number))
     })
-}
-
-fn chunks(group: &GroupPlan) -> Vec<Part> {
-    group.chunks.iter().cloned().map(Part::Chunk).collect()
-}
-
-fn segments(group: &GroupPlan) -> Vec<Part> {
-    group.segments.iter().cloned().map(Part::Segment).collect()
 }

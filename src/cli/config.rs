@@ -13,7 +13,7 @@ use serde_json::json;
 use toml::{Spanned, Table, Value};
 
 use super::cluster::Output;
-use super::output::print_line;
+use super::output::{print_json, print_line};
 use super::{Outcome, help};
 
 const COMMAND_LINE: &str = "command line";
@@ -58,10 +58,7 @@ pub(super) fn run(Command::Validate(args): Command) -> anyhow::Result<Outcome> {
         }
         Output::Json => {
             let valid = errors + warnings == 0;
-            print_line(format_args!(
-                "{:#}",
-                json!({ "valid": valid, "checked": report.checked, "problems": report.problems })
-            ));
+            print_json(&json!({ "valid": valid, "checked": report.checked, "problems": report.problems }));
         }
     }
     match (errors, warnings) {

@@ -4,7 +4,7 @@ use bristlecone_api::frontend::{RpcStatus, rpc_table};
 use serde_json::json;
 
 use super::cluster::{Output, table};
-use super::output::print_line;
+use super::output::{print_json, print_line};
 use super::{Outcome, rows};
 
 #[derive(Debug, clap::Subcommand)]
@@ -42,7 +42,7 @@ pub(super) fn run(command: &Command) -> anyhow::Result<Outcome> {
                 let (served, missing) = support_columns(*status);
                 json!({ "name": name, "served": served, "missing": missing })
             };
-            print_line(format_args!("{:#}", json!(rpcs.iter().map(row).collect::<Vec<_>>())));
+            print_json(&json!(rpcs.iter().map(row).collect::<Vec<_>>()));
         }
     }
     Ok(Outcome::Done)

@@ -9,6 +9,11 @@ pub(super) fn print_line(line: impl Display) {
     write(format_args!("{line}\n"));
 }
 
+/// Prints an indented JSON document.
+pub(super) fn print_json(document: &serde_json::Value) {
+    print_line(format_args!("{document:#}"));
+}
+
 /// Like [`print_line`], but without a trailing newline.
 pub(super) fn print_text(text: impl Display) {
     write(format_args!("{text}"));

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::Outcome;
 use super::cluster::{Output, table};
-use super::output::print_line;
+use super::output::{print_json, print_line};
 
 /// JSON key for the rows of runs that have no visibility record.
 const ORPHANS: &str = "of runs that no listing knows";
@@ -58,7 +58,7 @@ pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
             }
             print_line(&shown);
         }
-        Output::Json => print_line(format_args!("{:#}", json!(counts))),
+        Output::Json => print_json(&json!(counts)),
     }
     Ok(Outcome::Done)
 }

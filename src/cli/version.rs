@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::Outcome;
 use super::cluster::Output;
-use super::output::print_line;
+use super::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -20,14 +20,13 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     match args.output {
         Output::Table => print_line(format_args!("bristlecone {version} (commit {COMMIT})")),
         Output::Json => {
-            let report = json!({
+            print_json(&json!({
                 "name": "bristlecone",
                 "version": version,
                 "commit": COMMIT,
                 "feature_level_min": FEATURE_LEVEL_MIN,
                 "feature_level_max": FEATURE_LEVEL_MAX,
-            });
-            print_line(format_args!("{report:#}"));
+            }));
         }
     }
     Ok(Outcome::Done)

@@ -9,9 +9,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
 use super::Outcome;
-use super::cluster::client::{Target, rpc_error};
+use super::cluster::client::{Target, rpc_error, with_deadline};
 use super::cluster::{Output, table};
-use super::output::print_line;
+use super::output::{print_json, print_line};
 
 /// Timeout for one request, which checks a range of slots.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -49,8 +49,7 @@ async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
         // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
         let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
         let namespace = args.namespace.clone().unwrap_or_default();
-        let mut request = tonic::Request::new(CheckVisibilityRequest { namespace, slot, rebuild });
-        request.set_timeout(CHECK_TIMEOUT);
+        let request = with_deadline(CheckVisibilityRequest { namespace, slot, rebuild }, CHECK_TIMEOUT);
         let checked = admin.check_visibility(request).await.map_err(rpc_error)?.into_inner();
         anyhow::ensure!(checked.next_slot > slot, "the check made no progress at slot {slot}; run the command again");
         slot = checked.next_slot;
@@ -97,7 +96,7 @@ fn print(output: Output, rebuild: bool, found: &VisibilityFaults, left: &Visibil
                 true => json!({ "checked": found.checked, "found": object(found), "left": object(left) }),
                 false => json!({ "checked": found.checked, "found": object(found) }),
             };
-            print_line(format_args!("{shown:#}"));
+            print_json(&shown);
         }
         Output::Table => {
             let mut rows = table(if rebuild { &["RECORDS", "FOUND", "REMAINING"] } else { &["RECORDS", "FOUND"] });

@@ -171,53 +171,33 @@ fn tenant_of(request: &request::Kind) -> Option<(&str, Priority)> {
 /// Dispatches each peer request and notice to the component that serves it.
 #[derive(Debug)]
 pub struct PeerService {
-    router: Router,
-    history: HistoryClient,
-    dispatcher: TaskDispatcher,
-    visibility: Arc<VisibilityClient>,
-    namespace_data: Arc<NamespaceData>,
-    workers: Arc<WorkerRegistry>,
-    control: Arc<ClusterControl>,
-    backup: Arc<BackupAgent>,
-    diagnoser: Arc<Diagnoser>,
-    queues: Queues,
-    clocks: Arc<Clocks>,
-    tracer: Tracer,
+    /// Serves the calls for entities and for the metadata.
+    pub router: Router,
+    /// Reads histories.
+    pub history: HistoryClient,
+    /// Takes the results of queries and Nexus tasks.
+    pub dispatcher: TaskDispatcher,
+    /// Lists and audits visibility records.
+    pub visibility: Arc<VisibilityClient>,
+    /// Lists what remains of a deleted namespace.
+    pub namespace_data: Arc<NamespaceData>,
+    /// Lists workers, and records their shutdown.
+    pub workers: Arc<WorkerRegistry>,
+    /// Reports on this node, and controls its groups.
+    pub control: Arc<ClusterControl>,
+    /// Serves the backup coordinator's calls.
+    pub backup: Arc<BackupAgent>,
+    /// Measures this node for `bristlecone doctor`.
+    pub diagnoser: Arc<Diagnoser>,
+    /// Serves the requests and notices of task matching.
+    pub queues: Queues,
+    /// Records the peers' clock readings.
+    pub clocks: Arc<Clocks>,
+    /// Continues the traces of requests.
+    pub tracer: Tracer,
 }
 
 impl PeerService {
-    /// Creates the service from the components that serve peers.
-    #[expect(clippy::too_many_arguments, reason = "one argument for each component that serves peers")]
-    pub fn new(
-        router: Router,
-        history: HistoryClient,
-        dispatcher: TaskDispatcher,
-        visibility: Arc<VisibilityClient>,
-        namespace_data: Arc<NamespaceData>,
-        workers: Arc<WorkerRegistry>,
-        control: Arc<ClusterControl>,
-        backup: Arc<BackupAgent>,
-        diagnoser: Arc<Diagnoser>,
-        queues: Queues,
-        clocks: Arc<Clocks>,
-        tracer: Tracer,
-    ) -> Self {
-        Self {
-            router,
-            history,
-            dispatcher,
-            visibility,
-            namespace_data,
-            workers,
-            control,
-            backup,
-            diagnoser,
-            queues,
-            clocks,
-            tracer,
-        }
-    }
-
     fn handle_notice(&self, from: u64, kind: notice::Kind) {
         match kind {
             notice::Kind::Clock(reading) => {

@@ -173,7 +173,7 @@ fn decide_common(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::DropReceipt(input) => outbox::drop_receipt(draft, input),
 
         Kind::HistoryHead(input) => history_head::history_head(draft, input),
-        Kind::Wake(input) => wake::wake(draft, input),
+        Kind::Wake(_) => wake::wake(draft),
         Kind::Release(_) => release(draft),
         Kind::Archived(input) => archival::archived(draft, input),
         Kind::CallbackAttempted(input) => callback::attempted(draft, input),

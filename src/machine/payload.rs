@@ -22,23 +22,24 @@ pub(crate) fn texts(single: &str) -> Payloads {
 
 /// Encodes a `Keyword` search attribute.
 pub(crate) fn keyword(word: &str) -> Payload {
-    let mut payload = text(word);
-    payload.metadata.insert("type".into(), Bytes::from_static(b"Keyword"));
-    payload
+    search_attribute("Keyword", quoted(word))
 }
 
 /// Encodes an `Int` search attribute.
 pub(crate) fn int(number: i64) -> Payload {
-    let mut payload = json(format!("{number}"));
-    payload.metadata.insert("type".into(), Bytes::from_static(b"Int"));
-    payload
+    search_attribute("Int", format!("{number}"))
 }
 
 /// Encodes a `KeywordList` search attribute.
 pub(crate) fn keyword_list(words: &[&str]) -> Payload {
     let words: Vec<String> = words.iter().map(|word| quoted(word)).collect();
-    let mut payload = json(format!("[{}]", words.join(",")));
-    payload.metadata.insert("type".into(), Bytes::from_static(b"KeywordList"));
+    search_attribute("KeywordList", format!("[{}]", words.join(",")))
+}
+
+/// Builds a search attribute from its type name and JSON value.
+pub(crate) fn search_attribute(kind: &'static str, value: String) -> Payload {
+    let mut payload = json(value);
+    payload.metadata.insert("type".into(), Bytes::from_static(kind.as_bytes()));
     payload
 }
 
@@ -56,7 +57,8 @@ pub(crate) fn words(payload: &Payload) -> Vec<String> {
     }
 }
 
-fn json(text: String) -> Payload {
+/// Wraps text that is already JSON in a payload.
+pub(crate) fn json(text: String) -> Payload {
     let encoding = (String::from("encoding"), Bytes::from_static(b"json/plain"));
     Payload { metadata: [encoding].into_iter().collect(), data: text.into(), ..Payload::default() }
 }

@@ -49,7 +49,7 @@ use prost::Message;
 use crate::context::Limits;
 use crate::entity::draft::Draft;
 use crate::entity::{Entity, Schedule};
-use crate::time::{duration, duration_nanos, nanos, timestamp};
+use crate::time::{SECOND, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::{new_run, options};
 use crate::{Step, budget, reply, validate, versioning};
 
@@ -77,7 +77,6 @@ const MATCHING_TIMES_MAX: usize = 1_000;
 const READ_PROBES: usize = 150_000;
 /// Number of recent update and patch request ids kept to deduplicate retries.
 const REQUEST_IDS_MAX: usize = 32;
-const SECOND: i64 = 1_000_000_000;
 const CATCHUP_WINDOW_DEFAULT: i64 = 365 * 24 * 3_600 * SECOND;
 const CATCHUP_WINDOW_MIN: i64 = 10 * SECOND;
 

@@ -9,7 +9,8 @@ use prost_types::{Duration, Timestamp};
 
 /// Nanoseconds per millisecond.
 pub const NANOS_PER_MS: i64 = 1_000_000;
-const SECOND: i64 = 1_000_000_000;
+/// Nanoseconds per second.
+pub(crate) const SECOND: i64 = 1_000_000_000;
 
 /// Duration units and their lengths in nanoseconds. Both the micro sign and the Greek letter mu are accepted.
 const UNITS: [(&str, i64); 9] = [

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bristlecone_base::listen::FileBudget;
+use bristlecone_engine::routing::new_id;
 use bristlecone_objects::Stores;
 use bristlecone_raft::RaftConfig;
 use bristlecone_storage::log::LogOptions;
@@ -103,7 +104,7 @@ impl Env {
                 let vfs: Arc<dyn Vfs> = Arc::new(RealVfs);
                 let data = DataDir::new(Arc::clone(&vfs), dir)?;
                 // Reject a directory with foreign contents before creating anything in it.
-                data.prepare(&config.role, &fresh_key())?;
+                data.prepare(&config.role, &new_id(&SystemEntropy))?;
                 let files = RocksFiles { dir: data.state(), options: options(RocksOptions::server()) };
                 let (state, repairable) = repair::open_store(&data, Arc::new(files))?;
                 (vfs, state, Some(repairable))
@@ -111,7 +112,7 @@ impl Env {
             None => {
                 let state = RocksStore::in_memory(options(RocksOptions::small())).context("cannot open the store")?;
                 let vfs: Arc<dyn Vfs> = Arc::new(ModelVfs::volatile());
-                DataDir::new(Arc::clone(&vfs), &root(config))?.prepare(&config.role, &fresh_key())?;
+                DataDir::new(Arc::clone(&vfs), &root(config))?.prepare(&config.role, &new_id(&SystemEntropy))?;
                 (vfs, Arc::new(state), None)
             }
         };
@@ -151,8 +152,7 @@ impl Env {
     /// # Errors
     /// The directory has data but no identity, or it is empty and the role is [`super::Role::Restart`].
     pub fn prepare(&self, config: &NodeConfig) -> anyhow::Result<()> {
-        let key = uuid::Builder::from_random_bytes(self.entropy.next().to_be_bytes()).into_uuid().to_string();
-        self.data_dir(config)?.prepare(&config.role, &key)
+        self.data_dir(config)?.prepare(&config.role, &new_id(&*self.entropy))
     }
 
     /// Replaces the state store with the one in `files`, which lets the node repair it. Call this after
@@ -188,10 +188,6 @@ impl Env {
     pub(super) fn snapshots_dir(&self, config: &NodeConfig) -> PathBuf {
         root(config).join("snapshots")
     }
-}
-
-fn fresh_key() -> String {
-    uuid::Builder::from_random_bytes(SystemEntropy.next().to_be_bytes()).into_uuid().to_string()
 }
 
 /// Returns the data directory, or its substitute on the in-memory file system.

@@ -84,7 +84,6 @@ pub struct Node {
     reconciler: Arc<reconciler::ReconcilerContext>,
     cluster_id: String,
     fatal: mpsc::UnboundedReceiver<String>,
-    api_address: String,
     http_address: Option<SocketAddr>,
     console_address: Option<SocketAddr>,
     metrics_address: Option<SocketAddr>,
@@ -201,39 +200,9 @@ impl Node {
         }
     }
 
-    /// Returns the id of the node's cluster.
-    pub fn cluster_id(&self) -> &str {
-        &self.cluster_id
-    }
-
-    /// Returns the advertised address (`host:port`) of the gRPC API.
-    pub fn api_address(&self) -> &str {
-        &self.api_address
-    }
-
-    /// Returns the address of the HTTP port, if the node has one.
-    pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http_address
-    }
-
-    /// Returns the address of the web console, if the node serves it.
-    pub fn console_address(&self) -> Option<SocketAddr> {
-        self.console_address
-    }
-
-    /// Returns the address of the metrics port, if the node has one.
-    pub fn metrics_address(&self) -> Option<SocketAddr> {
-        self.metrics_address
-    }
-
     /// Returns the gRPC API as a service that can be called in-process.
     pub fn service(&self) -> ApiService {
         self.service.clone()
-    }
-
-    /// Returns the advertised address (`host:port`) for other nodes.
-    pub fn internal_address(&self) -> &str {
-        &self.info().internal_address
     }
 
     /// Waits until the node fails, needs a repair, or is asked to stop because it is being removed.

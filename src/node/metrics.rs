@@ -16,7 +16,6 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use bristlecone_api::auth::Guard;
 use bristlecone_base::listen::FileBudget;
-use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::prometheus::{self, Recorder, SampledGauges};
 use bristlecone_base::tls::Listener;
@@ -34,15 +33,6 @@ const ANNOUNCED_NAMESPACES_MAX: usize = 1_000;
 /// The process-wide recorder, which all nodes in the process share. `None` if an application installed its own first.
 static RECORDER: LazyLock<Option<Recorder>> = LazyLock::new(Recorder::install);
 
-/// The components whose state is sampled into gauges.
-#[derive(Debug)]
-pub struct GaugeSources {
-    /// Reports the status of this node and its replicas, and the metadata.
-    pub(super) node: Arc<ReconcilerContext>,
-    /// Reports memory usage.
-    pub memory: Arc<Budget>,
-}
-
 /// Samples the gauges, once the components that they describe exist.
 #[derive(Debug, Default)]
 pub struct Collector {
@@ -53,10 +43,10 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// Samples `sources` until the node stops.
-    pub fn spawn(self, sources: GaugeSources, tasks: &Tasks) {
+    /// Samples the components of `node` until the node stops.
+    pub(super) fn spawn(self, node: Arc<ReconcilerContext>, tasks: &Tasks) {
         prometheus::enable();
-        tasks.spawn_service("metrics collector", read_gauges(self.recorder, sources, tasks.clone()));
+        tasks.spawn_service("metrics collector", read_gauges(self.recorder, node, tasks.clone()));
     }
 }
 
@@ -101,15 +91,15 @@ fn ready(health: &Health) -> (StatusCode, String) {
     }
 }
 
-async fn read_gauges(recorder: Option<Recorder>, sources: GaugeSources, tasks: Tasks) {
+async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, tasks: Tasks) {
     let mut every = tokio::time::interval(SAMPLE_INTERVAL);
     let (mut sampler, mut gauges) = (recorder.as_ref().map(Recorder::sampler), SampledGauges::default());
     let mut replication = replication::ReplicationGauges::default();
     metrics::counter!("restarts").increment(1);
     loop {
         every.tick().await;
-        let (status, view) = (sources.node.control.local_status(), sources.node.meta.view());
-        super::quorum::publish_gauges(&sources.node);
+        let (status, view) = (node.control.local_status(), node.meta.view());
+        super::quorum::publish_gauges(&node);
         // In an application's recorder, a series outlives its replica, so reset it.
         let has_replica = |group_id| status.groups.iter().any(|group| group.group_id == group_id);
         for shard in view.shards().filter(|shard| recorder.is_none() && !has_replica(shard.group_id)) {
@@ -123,7 +113,7 @@ async fn read_gauges(recorder: Option<Recorder>, sources: GaugeSources, tasks: T
             gauge!("raft_feature_level", "group" => label.clone()).set(group.feature_level);
             gauge!("raft_is_leader", "group" => label).set(if group.role == "leader" { 1.0 } else { 0.0 });
         }
-        replication.publish(&sources.node, &status, &view);
+        replication.publish(&node, &status, &view);
         gauge!("cluster_held").set(if view.is_held() { 1.0 } else { 0.0 });
         let quarantined: u64 = status.shards.iter().map(|shard| shard.quarantined_count).sum();
         gauge!("quarantined_workflows").set(quarantined as f64);
@@ -136,9 +126,9 @@ async fn read_gauges(recorder: Option<Recorder>, sources: GaugeSources, tasks: T
             gauge!("memory_resident_bytes").set(node.memory_bytes as f64);
             gauge!("parked_polls").set(node.polls as f64);
         }
-        gauge!("outbound_circuits_open").set(sources.node.shard_context.open_circuits.count() as f64);
-        sources.memory.publish();
-        let node = Arc::clone(&sources.node);
+        gauge!("outbound_circuits_open").set(node.shard_context.open_circuits.count() as f64);
+        node.shard_context.memory.publish();
+        let node = Arc::clone(&node);
         let upkeep = move || {
             FileBudget::current().publish();
             resources::publish_process();

@@ -33,7 +33,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Returns the namespaces of a new cluster, with the system namespace last.
 pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
-    let id = uuid::Builder::from_random_bytes(entropy.next().to_be_bytes()).into_uuid().to_string();
     let system = Namespace {
         description: "Temporal internal system namespace".to_string(),
         owner_email: "temporal-core@temporal.io".to_string(),
@@ -41,11 +40,10 @@ pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
         // The system namespace has the same id in every cluster.
         ..new_namespace("32049b68-7872-4094-8e63-d0dd59896a83".to_string(), SYSTEM_NAMESPACE, now)
     };
-    [new_namespace(id, "default", now), system]
+    [new_namespace(new_id(entropy), "default", now), system]
 }
 
 /// The dependencies of the task that creates namespaces.
-#[derive(Clone)]
 struct NamespaceContext {
     meta: Meta,
     frontend: Frontend,
@@ -60,10 +58,10 @@ pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta, frontend: Fronte
     if config.namespaces.is_empty() {
         return;
     }
-    let (namespaces, owned) = (config.namespaces.clone(), ctx.clone());
+    let namespaces = config.namespaces.clone();
     let work = env.tasks.spawn_joined(async move {
         for namespace in &namespaces {
-            retry(&namespace.name, || ensure_one(&owned, namespace)).await;
+            retry(&namespace.name, || ensure_one(&ctx, namespace)).await;
         }
     });
     if tokio::time::timeout(START_WAIT, work).await.is_err() {

@@ -255,7 +255,6 @@ fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::
         health: Arc::clone(&ports.health),
         memory: Arc::clone(memory),
         dynamic: Arc::clone(dynamic),
-        backup_keys: config.backup_keys.clone(),
         groups,
         peers: peers.clone(),
         view: member.observer.watch(),
@@ -265,10 +264,10 @@ fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::
 
 /// Runs the components. Clients are served once the cluster has its metadata.
 async fn serve(node: Reachable, member: Identified, components: wiring::Components) -> anyhow::Result<Node> {
-    let Reachable { config, env, ports, me, policy, server, joins, node_tls, dynamic, memory, .. } = node;
+    let Reachable { config, env, ports, me, policy, server, joins, node_tls, dynamic, .. } = node;
     let Identified { startup, levels, log, copy_check, fatal_sender, mut fatal, .. } = member;
     let wiring::Components { meta_actor, peer_service, frontend, admin, backup, jobs, reconciler } = components;
-    let (identity, seeds, api_address) = (startup.identity, config.role.seeds().to_vec(), me.api_address.clone());
+    let (identity, seeds) = (startup.identity, config.role.seeds().to_vec());
     let reconciler::ReconcilerContext { meta, queues, health, .. } = &*reconciler;
     env.tasks.spawn(meta_actor.run());
     if let Some(mapper) = &ports.builtin_mapper {
@@ -294,7 +293,7 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     let metrics_address = collector.as_ref().and_then(|collector| collector.address);
     // An application may record the metrics itself, without a metrics port.
     if let Some(collector) = collector.or_else(|| config.is_embedded.then(metrics::Collector::default)) {
-        collector.spawn(metrics::GaugeSources { node: Arc::clone(&reconciler), memory }, &env.tasks);
+        collector.spawn(Arc::clone(&reconciler), &env.tasks);
     }
     if matches!(config.role, Role::Bootstrap { .. }) && config.data_dir.is_some() {
         env.tasks.spawn(second_cluster::watch(policy.callers.clone(), meta.clone(), Arc::clone(health)));
@@ -331,7 +330,6 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
         reconciler,
         cluster_id: identity.cluster_id,
         fatal,
-        api_address,
         http_address,
         console_address,
         metrics_address,

@@ -25,7 +25,6 @@ use bristlecone_engine::routing::{
     WorkflowClient,
 };
 use bristlecone_engine::shard::{ShardContext, Shards, TestClock};
-use bristlecone_objects::Keys;
 use bristlecone_raft::Groups;
 use bristlecone_transport::Peers;
 use futures::FutureExt;
@@ -53,7 +52,6 @@ pub(super) struct Foundation {
     pub health: Arc<Health>,
     pub memory: Arc<Budget>,
     pub dynamic: Arc<DynamicConfig>,
-    pub backup_keys: Option<Keys>,
     pub groups: Groups,
     pub peers: Peers,
     pub view: watch::Receiver<Arc<MetaView>>,
@@ -105,23 +103,23 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         base.sensors.clone(),
         clients.archive_locations.clone(),
     ));
-    let backup = backup_agent(env, base, &clients);
+    let backup = backup_agent(config, env, base, &clients);
     let inspector = base.inspector.clone();
     let diagnoser = Arc::new(Diagnoser::new(me, router.clone(), inspector, clocks.clone(), env.clock.clone()));
-    let peer_service = PeerService::new(
-        router.clone(),
-        clients.history.clone(),
-        dispatcher.clone(),
-        visibility.clone(),
-        namespace_data.clone(),
-        clients.workers.clone(),
-        control.clone(),
-        backup.clone(),
-        diagnoser.clone(),
-        queues.clone(),
-        clocks.clone(),
-        base.tracer.clone(),
-    );
+    let peer_service = PeerService {
+        router: router.clone(),
+        history: clients.history.clone(),
+        dispatcher: dispatcher.clone(),
+        visibility: visibility.clone(),
+        namespace_data: namespace_data.clone(),
+        workers: clients.workers.clone(),
+        control: control.clone(),
+        backup: backup.clone(),
+        diagnoser: diagnoser.clone(),
+        queues: queues.clone(),
+        clocks: clocks.clone(),
+        tracer: base.tracer.clone(),
+    };
     let admin = Admin::new(
         meta.clone(),
         router.clone(),
@@ -204,7 +202,7 @@ fn clients(config: &NodeConfig, env: &Env, base: &Foundation, meta: Meta, read_f
     }
 }
 
-fn backup_agent(env: &Env, base: &Foundation, clients: &Clients) -> Arc<BackupAgent> {
+fn backup_agent(config: &NodeConfig, env: &Env, base: &Foundation, clients: &Clients) -> Arc<BackupAgent> {
     Arc::new(BackupAgent::new(BackupContext {
         me: base.info.node_id,
         meta: clients.meta.clone(),
@@ -212,7 +210,7 @@ fn backup_agent(env: &Env, base: &Foundation, clients: &Clients) -> Arc<BackupAg
         peers: base.peers.clone(),
         store: clients.store.clone(),
         blobs: env.blobs.clone(),
-        keys: base.backup_keys.clone(),
+        keys: config.backup_keys.clone(),
         memory: base.memory.clone(),
         disk: base.sensors.disk.clone(),
         dynamic: base.dynamic.clone(),

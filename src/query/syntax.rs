@@ -352,10 +352,7 @@ impl Parser {
 
     fn list(&mut self) -> Result<Vec<Literal>, FilterError> {
         self.expect_token(&Token::Open)?;
-        let mut literals = vec![self.literal()?];
-        while self.eat_token(&Token::Comma) {
-            literals.push(self.literal()?);
-        }
+        let literals = self.comma_separated(Self::literal)?;
         self.expect_token(&Token::Close)?;
         Ok(literals)
     }

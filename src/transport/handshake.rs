@@ -281,16 +281,7 @@ pub(super) enum NotServed {
 
 impl From<ConnectionError> for NotServed {
     fn from(error: ConnectionError) -> Self {
-        match error {
-            ConnectionError::Closed
-            | ConnectionError::Io(_)
-            | ConnectionError::Silent
-            | ConnectionError::Stalled
-            | ConnectionError::Superseded(_) => Self::Ignored,
-            ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {
-                Self::Rejected(Refusal::Unspecified, error.to_string())
-            }
-        }
+        if error.is_violation() { Self::Rejected(Refusal::Unspecified, error.to_string()) } else { Self::Ignored }
     }
 }
 

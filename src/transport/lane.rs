@@ -43,14 +43,7 @@ impl Lane {
 
     /// Returns the lane that has this number in a Hello, or `None` if the number is unknown.
     pub(super) fn from_number(number: u32) -> Option<Self> {
-        Some(match number {
-            1 => Self::Control,
-            2 => Self::AppendEven,
-            3 => Self::AppendOdd,
-            4 => Self::Calls,
-            5 => Self::Snapshot,
-            _ => return None,
-        })
+        Self::ALL.into_iter().find(|lane| lane.number() == number)
     }
 
     /// Returns the number that identifies this lane in a Hello.

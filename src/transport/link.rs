@@ -275,15 +275,8 @@ impl Link {
             };
             drop(timeout(LINGER, finish).await);
         }
-        match &error {
-            ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {
-                self.context.rejections.log(&peer.address, Refusal::Unspecified, &error.to_string());
-            }
-            ConnectionError::Closed
-            | ConnectionError::Io(_)
-            | ConnectionError::Silent
-            | ConnectionError::Stalled
-            | ConnectionError::Superseded(_) => {}
+        if error.is_violation() {
+            self.context.rejections.log(&peer.address, Refusal::Unspecified, &error.to_string());
         }
         error
     }

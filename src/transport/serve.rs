@@ -133,17 +133,10 @@ async fn serve_connection(
         writer.close().await;
         drop(tokio::time::timeout(LINGER, session.read_last_notices(&mut reader)).await);
     }
-    match &error {
-        ConnectionError::Frame(_) | ConnectionError::UnexpectedFrame(_) | ConnectionError::InvalidHello(_) => {
-            context.rejections.log(&address, Refusal::Unspecified, &error.to_string());
-        }
-        ConnectionError::Closed
-        | ConnectionError::Io(_)
-        | ConnectionError::Silent
-        | ConnectionError::Stalled
-        | ConnectionError::Superseded(_) => {
-            tracing::debug!(peer = session.peer.node_id, ?lane, "inbound connection closed: {error}");
-        }
+    if error.is_violation() {
+        context.rejections.log(&address, Refusal::Unspecified, &error.to_string());
+    } else {
+        tracing::debug!(peer = session.peer.node_id, ?lane, "inbound connection closed: {error}");
     }
 }
 
@@ -379,10 +372,8 @@ impl Calls {
 
     fn end(&self) {
         let running = std::mem::take(&mut *self.table.lock()).running;
-        for Running { abort, .. } in running.into_values() {
-            if let Some(abort) = abort {
-                abort.abort();
-            }
+        for abort in running.into_values().filter_map(|call| call.abort) {
+            abort.abort();
         }
     }
 }

@@ -56,6 +56,16 @@ pub(super) enum ConnectionError {
     Superseded(&'static str),
 }
 
+impl ConnectionError {
+    /// Returns whether the peer violated the protocol.
+    pub(super) fn is_violation(&self) -> bool {
+        match self {
+            Self::Frame(_) | Self::UnexpectedFrame(_) | Self::InvalidHello(_) => true,
+            Self::Closed | Self::Io(_) | Self::Silent | Self::Stalled | Self::Superseded(_) => false,
+        }
+    }
+}
+
 impl From<io::Error> for ConnectionError {
     fn from(error: io::Error) -> Self {
         Self::Io(error.to_string())
@@ -204,11 +214,10 @@ impl FrameWriter {
 
     /// Writes all frames added by [`FrameWriter::put`].
     pub(super) async fn flush(&mut self) -> Result<(), ConnectionError> {
-        let mut bytes = self.buffer.len();
         if !self.buffer.is_empty() {
             self.chunks.push_back(self.buffer.split().freeze());
         }
-        bytes = bytes.max(self.chunks.iter().map(Bytes::len).sum());
+        let bytes: usize = self.chunks.iter().map(Bytes::len).sum();
         while !self.chunks.is_empty() {
             let written = timeout(STALL_MAX, write_some(&mut self.half, &self.chunks));
             match written.await.map_err(|_| ConnectionError::Stalled)?? {

@@ -32,6 +32,22 @@ pub(super) fn execution(workflow_id: &str, activity_id: &str, run_id: &str) -> W
 }
 
 impl Frontend {
+    /// Returns the entity id of a standalone activity, if the namespace may use them.
+    pub(super) fn activity_entity(&self, namespace: &str, activity_id: &str) -> Result<EntityId> {
+        self.check_standalone_activities(namespace)?;
+        Ok(entity(&self.namespace(namespace)?.record, activity_id))
+    }
+
+    /// Like [`Frontend::workflow_entity`], for requests that change a workflow's activities. A missing execution is
+    /// reported as a missing workflow id.
+    pub(super) fn workflow_of_activities(
+        &self,
+        namespace: &str,
+        execution: &mut Option<WorkflowExecution>,
+    ) -> Result<EntityId> {
+        self.workflow_entity(namespace, Some(execution.get_or_insert_default()))
+    }
+
     /// Validates the ids in a request to pause, unpause, reset or update an activity, and returns its entity and
     /// execution.
     pub(super) fn resolve_activity(

@@ -181,6 +181,13 @@ impl Frontend {
         routing::new_id(&*self.backends().entropy)
     }
 
+    /// Sets `id` to a random UUID if the caller left it empty.
+    pub(super) fn fill_id(&self, id: &mut String) {
+        if id.is_empty() {
+            *id = self.new_id();
+        }
+    }
+
     /// Returns the clock that the test service controls, if this server has that service.
     pub fn test_clock(&self) -> Option<&Arc<TestClock>> {
         self.backends().test_clock.as_ref()

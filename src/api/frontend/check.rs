@@ -22,15 +22,6 @@ pub fn execution<'a>(execution: Option<&'a WorkflowExecution>, limits: &Limits) 
     Ok(execution)
 }
 
-/// Like [`execution`], for requests that change a workflow's activities. A missing execution is reported as a missing
-/// workflow id.
-pub fn activity_execution<'a>(
-    execution: &'a mut Option<WorkflowExecution>,
-    limits: &Limits,
-) -> Result<&'a WorkflowExecution> {
-    self::execution(Some(execution.get_or_insert_default()), limits)
-}
-
 /// Validates the ids in a request that pauses, unpauses or reconfigures a run. The messages differ from those of
 /// [`execution`] because Temporal validates these ids only when it loads the run.
 pub fn run_to_change(workflow_id: &str, run_id: &str, limits: &Limits) -> Result<()> {

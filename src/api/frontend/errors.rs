@@ -3,13 +3,11 @@
 use bristlecone_engine::routing;
 pub(crate) use bristlecone_engine::routing::deadline_exceeded;
 pub use bristlecone_machine::reply::namespace_not_found;
-use bristlecone_machine::reply::{code, failed_precondition, invalid_argument, plain, with_detail};
+use bristlecone_machine::reply::{code, exhausted, failed_precondition, invalid_argument, plain, with_detail};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ResourceExhaustedCause, ResourceExhaustedScope};
-use bristlecone_proto::temporal::api::errordetails::v1::{
-    NamespaceAlreadyExistsFailure, NamespaceInvalidStateFailure, ResourceExhaustedFailure,
-};
+use bristlecone_proto::temporal::api::errordetails::v1::{NamespaceAlreadyExistsFailure, NamespaceInvalidStateFailure};
 use bristlecone_query::FilterError;
 
 pub fn namespace_not_set() -> Rejection {
@@ -71,8 +69,7 @@ pub fn deployment_read_rate_exceeded(namespace: &str) -> Rejection {
 }
 
 fn rate_exceeded(scope: ResourceExhaustedScope, message: &str) -> Rejection {
-    let detail = ResourceExhaustedFailure { cause: ResourceExhaustedCause::RpsLimit.into(), scope: scope.into() };
-    with_detail(code::RESOURCE_EXHAUSTED, message, &detail)
+    exhausted(ResourceExhaustedCause::RpsLimit, scope, message)
 }
 
 pub fn too_many_batches() -> Rejection {
@@ -88,11 +85,7 @@ pub fn too_many_archive_reads() -> Rejection {
 }
 
 fn concurrency_limit_reached(message: &str) -> Rejection {
-    let detail = ResourceExhaustedFailure {
-        cause: ResourceExhaustedCause::ConcurrentLimit.into(),
-        scope: ResourceExhaustedScope::Namespace.into(),
-    };
-    with_detail(code::RESOURCE_EXHAUSTED, message, &detail)
+    exhausted(ResourceExhaustedCause::ConcurrentLimit, ResourceExhaustedScope::Namespace, message)
 }
 
 pub fn bad_task_token() -> Rejection {

@@ -50,6 +50,11 @@ impl Frontend {
         self.check_enabled(namespace, |settings| settings.frontend.standalone_activities, rejected)
     }
 
+    pub(super) fn check_standalone_operations(&self, namespace: &str) -> Result<()> {
+        let rejected = || plain(code::UNIMPLEMENTED, "Standalone Nexus operation is disabled");
+        self.check_enabled(namespace, |settings| settings.frontend.standalone_operations, rejected)
+    }
+
     pub(super) fn check_pauses(&self, namespace: &str) -> Result<()> {
         let rejected =
             || plain(code::UNIMPLEMENTED, format!("workflow pause is not enabled for namespace: {namespace}"));

@@ -9,6 +9,7 @@ use bristlecone_machine::{Limits, reply, validate};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::record;
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{NamespaceState, ReplicationState};
 use bristlecone_proto::temporal::api::namespace::v1::{
     BadBinaries, BadBinaryInfo, NamespaceConfig, NamespaceInfo, namespace_info,
@@ -17,7 +18,7 @@ use bristlecone_proto::temporal::api::replication::v1::{ClusterReplicationConfig
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceResponse;
 use prost_types::Duration;
 
-use super::{Frontend, Result, errors, search_attributes};
+use super::{Frontend, Result, check, errors, search_attributes};
 
 /// The cluster name that the API reports. It is the default name of a standalone Temporal server.
 pub const CLUSTER_NAME: &str = "active";
@@ -97,6 +98,13 @@ impl Frontend {
             return Err(reply::invalid_argument("Operation requested with a token from a different namespace."));
         }
         self.admitted(in_state(of_token, &USABLE)?)
+    }
+
+    /// Admits the call to a namespace, validates the execution that it targets, and returns that workflow's entity id.
+    pub(super) fn workflow_entity(&self, namespace: &str, execution: Option<&WorkflowExecution>) -> Result<EntityId> {
+        let namespace = self.namespace(namespace)?;
+        let execution = check::execution(execution, &self.settings().core)?;
+        Ok(entity_id(&namespace.record, &execution.workflow_id))
     }
 
     /// Builds a namespace's description. Workers enable features based on it.

@@ -1,7 +1,6 @@
 //! Shared code for the RPCs of standalone Nexus operations: addressing, descriptions and list entries.
 
 use bristlecone_machine::nexus::standalone;
-use bristlecone_machine::reply::{code, plain};
 use bristlecone_machine::time::{duration, nanos};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::EntityId;
@@ -16,14 +15,6 @@ use tokio::time::Instant;
 use super::{Frontend, Result};
 
 impl Frontend {
-    /// Fails if standalone Nexus operations are disabled, or if some nodes might not understand their inputs.
-    pub(super) fn check_standalone_operations(&self, namespace: &str) -> Result<()> {
-        if !self.settings_of(namespace).frontend.standalone_operations {
-            return Err(plain(code::UNIMPLEMENTED, "Standalone Nexus operation is disabled"));
-        }
-        Ok(())
-    }
-
     /// Returns the entity id of a standalone operation, if the namespace may use them.
     pub(super) fn operation_entity(&self, namespace: &str, operation_id: &str) -> Result<EntityId> {
         self.check_standalone_operations(namespace)?;

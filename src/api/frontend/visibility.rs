@@ -47,9 +47,6 @@ impl Frontend {
     ) -> Result<Page> {
         let namespace = self.namespace(namespace)?;
         let filter = parse(query, &namespace.record)?;
-        if filter.group_by_status {
-            return Err(reply::invalid_argument("invalid query: operation is not supported: 'GROUP BY' clause"));
-        }
         self.list_by_filter(call, &namespace.record, &filter, page_size, token).await
     }
 
@@ -62,6 +59,9 @@ impl Frontend {
         page_size: i32,
         token: &[u8],
     ) -> Result<Page> {
+        if filter.group_by_status {
+            return Err(reply::invalid_argument("invalid query: operation is not supported: 'GROUP BY' clause"));
+        }
         let query_hash = xxhash_rust::xxh3::xxh3_64(filter.to_string().as_bytes());
         let after = if token.is_empty() { Bytes::new() } else { self.open_page_token(namespace, query_hash, token)? };
         let max = self.settings_of(&namespace.name).frontend.visibility_page_max.clamp(1, PAGE_ROWS_MAX);

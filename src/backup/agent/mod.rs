@@ -1,4 +1,4 @@
-//! Each node's part in online backups: it serves the coordinator's calls (`jobs/backup`) for its own replicas.
+//! Each node's part in online backups: it serves the coordinator's calls (`coordinator/`) for its own replicas.
 //!
 //! | File | Purpose |
 //! | --- | --- |

@@ -28,8 +28,7 @@ pub use bristlecone_machine::input::Priority;
 pub use cache::{CacheShare, victims};
 pub use call::{CallMemory, assign, charge_request, charge_response, decoded_bytes, hold, scratch, within};
 pub use plan::{LimitTooSmall, Plan};
-pub use weigh::next_field;
-pub use weigh::{weigh, weigh_encoded};
+pub use weigh::{next_field, weigh, weigh_encoded};
 
 /// How often the resident size of the process is compared with the limit.
 const RESIDENT_INTERVAL: Duration = Duration::from_millis(250);

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::source::Source;
 use crate::Outcome;
 use crate::cluster::Output;
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -61,7 +61,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         Output::Json => {
             let shown =
                 json!({ "dry_run": args.dry_run, "run_ids": run_ids, "histories": histories, "records": records });
-            print_line(format_args!("{shown:#}"));
+            print_json(&shown);
         }
         Output::Table => {
             let verb = if args.dry_run { "would delete" } else { "deleted" };

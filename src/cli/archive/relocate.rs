@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::Outcome;
 use crate::cluster::client::{Target, rpc_error};
 use crate::cluster::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 /// Every member tests the new URI of each namespace.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -44,7 +44,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                     "visibility_uri": it.visibility_uri,
                 })
             };
-            print_line(format_args!("{:#}", json!({ "namespaces": Vec::from_iter(namespaces.iter().map(to_json)) })));
+            print_json(&json!({ "namespaces": Vec::from_iter(namespaces.iter().map(to_json)) }));
         }
         Output::Table => {
             let mut rows = table(&["NAMESPACE", "HISTORY URI", "VISIBILITY URI"]);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::Outcome;
 use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
 use crate::cluster::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -27,13 +27,12 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let healthy = status.missing_shards.is_empty() && status.namespaces.iter().all(|it| it.errors.is_empty());
     match args.target.output {
         Output::Json => {
-            let status = json!({
+            print_json(&json!({
                 "healthy": healthy,
                 "default_uri": status.default_uri,
                 "missing_shards": status.missing_shards,
                 "namespaces": status.namespaces.iter().map(to_json).collect::<Vec<_>>(),
-            });
-            print_line(format_args!("{status:#}"));
+            }));
         }
         Output::Table => print_table(&status),
     }

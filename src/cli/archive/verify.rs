@@ -9,7 +9,7 @@ use serde_json::json;
 use super::source::Source;
 use crate::Outcome;
 use crate::cluster::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 const LIST_OBJECTS: usize = 1_000;
 const CONCURRENT_OBJECTS: usize = 16;
@@ -67,7 +67,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     bar.finish_and_clear();
     let is_intact = reports.iter().all(|report| report.corrupt + report.missing == 0);
     match args.output {
-        Output::Json => print_line(format_args!("{:#}", json!({ "intact": is_intact, "namespaces": reports }))),
+        Output::Json => print_json(&json!({ "intact": is_intact, "namespaces": reports })),
         Output::Table => print_table(&reports),
     }
     Ok(if is_intact { Outcome::Done } else { Outcome::Unhealthy })

@@ -9,7 +9,7 @@ use bristlecone_proto::admin::CreateApiKeyRequest;
 use super::keys::{time, to_json};
 use crate::cluster::Output;
 use crate::cluster::client::{Target, call_with_retries};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -50,7 +50,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
         );
     }
     match args.target.output {
-        Output::Json => print_line(format_args!("{:#}", to_json(&key, Some(&text)))),
+        Output::Json => print_json(&to_json(&key, Some(&text))),
         Output::Table => {
             let (id, expires) = (&key.id, time(key.expires).unwrap_or_default());
             stdio::report(format_args!("created key {id}, which expires at {expires}; it cannot be shown again"));

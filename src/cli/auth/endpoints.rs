@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::client::{Target, call_with_retries};
 use crate::cluster::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("callers").required(true))]
@@ -25,12 +25,6 @@ pub(crate) struct AllowArgs {
     target: Target,
 }
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct ListArgs {
-    #[command(flatten)]
-    target: Target,
-}
-
 pub(super) async fn allow(AllowArgs { endpoint, caller, any, none: _, target }: AllowArgs) -> anyhow::Result<()> {
     let request = SetEndpointCallersRequest { endpoint, any, namespaces: caller };
     call_with_retries(&target, async |admin| admin.set_endpoint_callers(request.clone()).await).await?;
@@ -38,7 +32,7 @@ pub(super) async fn allow(AllowArgs { endpoint, caller, any, none: _, target }: 
     Ok(())
 }
 
-pub(super) async fn list(ListArgs { target }: ListArgs) -> anyhow::Result<()> {
+pub(super) async fn list(target: Target) -> anyhow::Result<()> {
     let listed =
         call_with_retries(&target, async |admin| admin.list_endpoint_callers(ListEndpointCallersRequest {}).await);
     print(&listed.await?.endpoints, target.output);
@@ -49,7 +43,7 @@ fn print(endpoints: &[SetEndpointCallersRequest], output: Output) {
     if output == Output::Json {
         let shown =
             endpoints.iter().map(|it| json!({ "endpoint": it.endpoint, "any": it.any, "callers": it.namespaces }));
-        return print_line(format_args!("{:#}", shown.collect::<Value>()));
+        return print_json(&shown.collect::<Value>());
     }
     let mut rows = table(&["ENDPOINT", "CALLERS"]);
     for SetEndpointCallersRequest { endpoint, any, namespaces } in endpoints {

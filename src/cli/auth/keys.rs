@@ -9,13 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::client::{Target, call_with_retries};
 use crate::cluster::{Output, table};
-use crate::output::print_line;
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct ListArgs {
-    #[command(flatten)]
-    target: Target,
-}
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RevokeArgs {
@@ -25,10 +19,10 @@ pub(crate) struct RevokeArgs {
     target: Target,
 }
 
-pub(super) async fn list(ListArgs { target }: ListArgs) -> anyhow::Result<()> {
+pub(super) async fn list(target: Target) -> anyhow::Result<()> {
     let keys = call_with_retries(&target, async |admin| admin.list_api_keys(ListApiKeysRequest {}).await).await?.keys;
     if target.output == Output::Json {
-        print_line(format_args!("{:#}", keys.iter().map(|key| to_json(key, None)).collect::<Value>()));
+        print_json(&keys.iter().map(|key| to_json(key, None)).collect::<Value>());
         return Ok(());
     }
     let mut rows = table(&["ID", "NAME", "STATE", "ROLE", "NAMESPACES", "EXPIRES", "LAST USED", "CREATED BY"]);
@@ -50,7 +44,7 @@ pub(super) async fn revoke(RevokeArgs { key, target }: RevokeArgs) -> anyhow::Re
     let response = call_with_retries(&target, async |admin| admin.revoke_api_key(request.clone()).await).await?;
     let key = response.key.context("the response has no key")?;
     match target.output {
-        Output::Json => print_line(format_args!("{:#}", to_json(&key, None))),
+        Output::Json => print_json(&to_json(&key, None)),
         Output::Table => print_line(format_args!("key {} ({}) is revoked", key.id, key.name)),
     }
     Ok(())

@@ -8,6 +8,7 @@ mod whoami;
 
 use clap::Subcommand;
 
+use super::cluster::client::Target;
 use super::{Outcome, help};
 
 #[derive(Debug, Subcommand)]
@@ -23,7 +24,7 @@ pub(super) enum Command {
     /// Running activities are not affected. Every node must be up.
     RotateTokenKey(token_key::Args),
     /// Show the identity and roles that your credentials map to.
-    Whoami(whoami::Args),
+    Whoami(Target),
 }
 
 #[derive(Debug, Subcommand)]
@@ -34,7 +35,7 @@ pub(super) enum KeyCommand {
     #[command(after_help = help::AUTH_KEY_CREATE)]
     Create(create_key::Args),
     /// List the API keys, including those that expired or were revoked recently.
-    List(keys::ListArgs),
+    List(Target),
     /// Revoke an API key permanently.
     Revoke(keys::RevokeArgs),
 }
@@ -44,19 +45,19 @@ pub(super) enum EndpointCommand {
     /// Set the namespaces that may start operations on an endpoint.
     Allow(endpoints::AllowArgs),
     /// List the endpoints and their callers.
-    List(endpoints::ListArgs),
+    List(Target),
 }
 
 pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
         match command {
             Command::Key(KeyCommand::Create(args)) => create_key::run(args).await,
-            Command::Key(KeyCommand::List(args)) => keys::list(args).await,
+            Command::Key(KeyCommand::List(target)) => keys::list(target).await,
             Command::Key(KeyCommand::Revoke(args)) => keys::revoke(args).await,
             Command::Endpoint(EndpointCommand::Allow(args)) => endpoints::allow(args).await,
-            Command::Endpoint(EndpointCommand::List(args)) => endpoints::list(args).await,
+            Command::Endpoint(EndpointCommand::List(target)) => endpoints::list(target).await,
             Command::RotateTokenKey(args) => token_key::run(args).await,
-            Command::Whoami(args) => whoami::run(args).await,
+            Command::Whoami(target) => whoami::run(target).await,
         }
     })?;
     Ok(Outcome::Done)

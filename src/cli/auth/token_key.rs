@@ -6,7 +6,7 @@ use bristlecone_proto::admin::RotateTokenKeyRequest;
 
 use crate::cluster::Output;
 use crate::cluster::client::{Target, rpc_error, with_deadline};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -25,7 +25,7 @@ pub(super) async fn run(Args { keep, target }: Args) -> anyhow::Result<()> {
     let request = with_deadline(RotateTokenKeyRequest { keep_seconds }, TIMEOUT);
     target.connect(TIMEOUT).await?.rotate_token_key(request).await.map_err(rpc_error)?;
     match target.output {
-        Output::Json => print_line(format_args!("{:#}", serde_json::json!({ "keep_seconds": keep_seconds }))),
+        Output::Json => print_json(&serde_json::json!({ "keep_seconds": keep_seconds })),
         Output::Table => print_line("the token key was replaced; users of the console must sign in again"),
     }
     Ok(())

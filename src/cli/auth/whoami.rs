@@ -5,22 +5,18 @@ use serde_json::json;
 
 use crate::cluster::Output;
 use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    target: Target,
-}
-
-pub(super) async fn run(Args { target }: Args) -> anyhow::Result<()> {
+pub(super) async fn run(target: Target) -> anyhow::Result<()> {
     let response = target.connect(REQUEST_TIMEOUT).await?.who_am_i(WhoAmIRequest {}).await.map_err(rpc_error)?;
     let WhoAmIResponse { authenticated, method, subject, permissions } = response.into_inner();
     match target.output {
-        Output::Json => print_line(format_args!(
-            "{:#}",
-            json!({ "authenticated": authenticated, "method": method, "subject": subject, "permissions": permissions })
-        )),
+        Output::Json => print_json(&json!({
+            "authenticated": authenticated,
+            "method": method,
+            "subject": subject,
+            "permissions": permissions,
+        })),
         Output::Table if !authenticated => print_line("not authenticated: this node does not check credentials"),
         Output::Table => {
             let permissions = if permissions.is_empty() { "none".to_string() } else { permissions.join(", ") };

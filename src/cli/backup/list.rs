@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::source::{Source, describe_origin, description, point_or_newest};
 use crate::Outcome;
 use crate::cluster::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -39,7 +39,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         }
     }
     match args.output {
-        Output::Json => print_line(format_args!("{:#}", json!({ "clusters": clusters }))),
+        Output::Json => print_json(&json!({ "clusters": clusters })),
         Output::Table if repositories.is_empty() => print_line(format_args!("No backups in {}.", args.source.from)),
         Output::Table => {}
     }

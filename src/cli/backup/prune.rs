@@ -6,12 +6,12 @@ use anyhow::Context;
 use bristlecone_backup::{Error, PruneOptions, Pruned, ReadLimits, format_time};
 use bristlecone_storage::runtime::{Clock, SystemClock};
 use indicatif::HumanBytes;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::source::{Source, byte_progress};
 use crate::Outcome;
 use crate::cluster::Output;
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -42,14 +42,14 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     };
     let pruned = pruned.context(context)?;
     match args.output {
-        Output::Json => print_json(&pruned, args.dry_run),
+        Output::Json => print_json(&to_json(&pruned, args.dry_run)),
         Output::Table => print_text(&pruned, args.dry_run),
     }
     Ok(if pruned.log_kept_because.is_some() { Outcome::Unhealthy } else { Outcome::Done })
 }
 
-fn print_json(pruned: &Pruned, dry_run: bool) {
-    let shown = json!({
+fn to_json(pruned: &Pruned, dry_run: bool) -> Value {
+    json!({
         "dry_run": dry_run,
         "points": pruned.points,
         "bases": pruned.bases,
@@ -57,8 +57,7 @@ fn print_json(pruned: &Pruned, dry_run: bool) {
         "bytes": pruned.bytes,
         "oldest_kept": pruned.oldest_kept.as_ref().map(|point| &point.id),
         "log_kept_because": pruned.log_kept_because,
-    });
-    print_line(format_args!("{shown:#}"));
+    })
 }
 
 fn print_text(pruned: &Pruned, dry_run: bool) {

@@ -17,7 +17,7 @@ use serde_json::json;
 use super::source::{Source, byte_progress, describe_origin, point_or_newest};
 use crate::Outcome;
 use crate::cluster::Output;
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 /// Continuous backup leaves at most this much time between points.
 const POINT_INTERVAL: Duration = Duration::from_secs(10);
@@ -72,7 +72,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     // This comes before any request, so that a node can restart while the object store is unreachable.
     if let Some(contents) = args.already_there(target).await? {
         match args.output {
-            Output::Json => print_line(format_args!("{:#}", json!({ "restored": false, "contents": contents }))),
+            Output::Json => print_json(&json!({ "restored": false, "contents": contents })),
             Output::Table => print_line(format_args!("nothing to do: {} holds {contents}", args.data_dir.display())),
         }
         return Ok(Outcome::Done);
@@ -105,7 +105,7 @@ async fn restore_point(
     let summary = outcome.with_context(|| format!("cannot restore point {}", plan.name.id))?;
     let warnings = warnings(&plan, summary, uncovered);
     match args.output {
-        Output::Json => print_line(format_args!("{:#}", args.to_json(&plan, summary, &warnings))),
+        Output::Json => print_json(&args.to_json(&plan, summary, &warnings)),
         Output::Table => print_line(args.report(&plan, summary, &warnings)),
     }
     Ok(Outcome::Done)

@@ -13,7 +13,7 @@ use super::status::{self, PointView, StatusView};
 use crate::Outcome;
 use crate::cluster::Output;
 use crate::cluster::client::{Target, rpc_error, with_deadline};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 /// Timeout for a request that checks the destination from every member.
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,7 +46,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     print_notes(&response.notes);
     if args.detach {
         match args.target.output {
-            Output::Json => print_line(format_args!("{:#}", json!({ "run": response.run }))),
+            Output::Json => print_json(&json!({ "run": response.run })),
             Output::Table => print_line("Backup requested. `bristlecone backup status` shows its progress."),
         }
         return Ok(Outcome::Done);
@@ -105,7 +105,7 @@ fn show_progress(bar: &ProgressBar, status: &StatusView) {
 
 fn print_point(output: Output, point: &PointView) {
     match output {
-        Output::Json => print_line(format_args!("{:#}", json!(point))),
+        Output::Json => print_json(&json!(point)),
         Output::Table => print_line(format_args!(
             "Stored restore point {} ({}). It has everything that was acknowledged before {}.",
             point.id,

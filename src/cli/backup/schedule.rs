@@ -9,7 +9,7 @@ use super::status::{self, StatusView};
 use crate::Outcome;
 use crate::cluster::Output;
 use crate::cluster::client::{Target, rpc_error, with_deadline};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -63,7 +63,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         StatusView::new(BackupStatusResponse { state: response.state, ..BackupStatusResponse::default() })
     };
     match args.target.output {
-        Output::Json => print_line(format_args!("{:#}", json!(status.settings))),
+        Output::Json => print_json(&json!(status.settings)),
         Output::Table => print_line(status.settings.describe()),
     }
     Ok(Outcome::Done)

@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::Outcome;
 use crate::cluster::Output;
 use crate::cluster::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -100,7 +100,7 @@ struct GapView {
 pub(super) async fn run(target: &Target) -> anyhow::Result<Outcome> {
     let status = fetch(target).await?;
     match target.output {
-        Output::Json => print_line(format_args!("{:#}", json!(status))),
+        Output::Json => print_json(&json!(status)),
         Output::Table => print_line(status.describe()),
     }
     let is_protected = status.settings.destination.is_some() && status.warnings.is_empty();

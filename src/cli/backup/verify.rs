@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bristlecone_backup::{Error, PointRef, Verified};
 use indicatif::{HumanBytes, HumanCount};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::source::{Source, byte_progress, point_or_newest};
 use crate::Outcome;
 use crate::cluster::Output;
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -39,15 +39,15 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     bar.finish_and_clear();
     let verified = verified??;
     match args.output {
-        Output::Json => print_json(&points, &verified),
+        Output::Json => print_json(&to_json(&points, &verified)),
         Output::Table => print_text(&points, &verified),
     }
     let is_intact = verified.fault_count == 0 && verified.restorable.len() == points.len();
     Ok(if is_intact { Outcome::Done } else { Outcome::Unhealthy })
 }
 
-fn print_json(points: &[PointRef], verified: &Verified) {
-    let shown = json!({
+fn to_json(points: &[PointRef], verified: &Verified) -> Value {
+    json!({
         "points": points.len(),
         "restorable_points": verified.restorable.len(),
         "newest_restorable": verified.restorable.last(),
@@ -56,8 +56,7 @@ fn print_json(points: &[PointRef], verified: &Verified) {
         "bytes": verified.bytes,
         "fault_count": verified.fault_count,
         "faults": verified.faults.iter().map(Error::to_string).collect::<Vec<_>>(),
-    });
-    print_line(format_args!("{shown:#}"));
+    })
 }
 
 fn print_text(points: &[PointRef], verified: &Verified) {

@@ -67,10 +67,8 @@ impl Client {
         let client = Self { inner: Arc::new(inner) };
         let request =
             DescribeNamespaceRequest { namespace: namespace.to_string(), ..DescribeNamespaceRequest::default() };
-        let described = client.call(|mut service| {
-            let request = request.clone();
-            async move { service.describe_namespace(request).await }
-        });
+        let described =
+            client.call(&request, |mut service, request| async move { service.describe_namespace(request).await });
         described.await.with_context(|| format!("namespace {namespace} at {}", targets.join(", ")))?;
         Ok(client)
     }
@@ -100,13 +98,13 @@ impl Client {
     ///
     /// # Errors
     /// Returns the first non-retryable status, or the last status after a minute of retries.
-    pub async fn call<T, F>(&self, call: impl Fn(Service) -> F) -> Result<T, Status>
+    pub async fn call<Q: Clone, T, F>(&self, request: &Q, call: impl Fn(Service, Q) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let until = Instant::now() + RETRY_TIMEOUT;
         loop {
-            match call(self.service()).await {
+            match call(self.service(), request.clone()).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) if is_retryable(&status) && Instant::now() < until => {
                     self.inner.retries.fetch_add(1, Ordering::Relaxed);

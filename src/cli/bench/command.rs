@@ -55,7 +55,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "SECONDS")]
     lead: Option<u64>,
     /// Period over which the schedules become due.
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(..=86_400))]
     within: u64,
     /// Size of each input and result. The bytes are random, so they do not compress.
     #[arg(long, value_name = "BYTES", default_value_t = 64)]

@@ -67,9 +67,8 @@ pub async fn make_current(client: &Client, plan: &Plan) -> anyhow::Result<()> {
         ignore_missing_task_queues: true,
         ..SetWorkerDeploymentCurrentVersionRequest::default()
     };
-    let set = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.set_worker_deployment_current_version(request).await }
+    let set = client.call(&request, |mut service, request| async move {
+        service.set_worker_deployment_current_version(request).await
     });
     set.await.map(drop).context("failed to make the workers' deployment version current")
 }

@@ -56,7 +56,7 @@ pub async fn start_all(
                 outcomes.started(number, run_id, due);
                 if waits {
                     // No timeout is needed here: `wait_all` below detects stalls.
-                    completed.await.map_err(|_| anyhow!("the outcomes was dropped"))?;
+                    completed.await.map_err(|_| anyhow!("the benchmark has stopped"))?;
                 }
                 Ok(())
             }
@@ -70,10 +70,7 @@ pub async fn start_all(
     tokio::select! {
         driven = drive => driven,
         // Without this, a lost workflow would block its starter forever.
-        lost = outcomes.wait_all(), if waits => match lost {
-            Ok(()) => Ok(()),
-            Err(error) => Err(error),
-        },
+        lost = outcomes.wait_all(), if waits => lost,
     }
 }
 
@@ -221,10 +218,8 @@ async fn start(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<Stri
         priority: priority(plan.priority(number)),
         ..StartWorkflowExecutionRequest::default()
     };
-    let started = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.start_workflow_execution(request).await }
-    });
+    let started =
+        client.call(&request, |mut service, request| async move { service.start_workflow_execution(request).await });
     Ok(started.await.with_context(|| format!("starting {}", plan.workflow_id(number)))?.run_id)
 }
 
@@ -239,10 +234,8 @@ async fn signal(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()>
         request_id: format!("{}-signal-{number}", plan.run),
         ..SignalWorkflowExecutionRequest::default()
     };
-    let signalled = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.signal_workflow_execution(request).await }
-    });
+    let signalled =
+        client.call(&request, |mut service, request| async move { service.signal_workflow_execution(request).await });
     signalled.await.with_context(|| format!("signal {number}"))?;
     Ok(())
 }
@@ -263,14 +256,11 @@ async fn update(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()>
         ..UpdateWorkflowExecutionRequest::default()
     };
     let outcome = loop {
-        let updated = client.call(|mut service| {
-            let request = request.clone();
-            async move { service.update_workflow_execution(request).await }
-        });
+        let updated = client
+            .call(&request, |mut service, request| async move { service.update_workflow_execution(request).await });
         // A response without an outcome means that the client should retry.
-        match updated.await.with_context(|| format!("update {number}"))?.outcome {
-            Some(outcome) => break outcome,
-            None => continue,
+        if let Some(outcome) = updated.await.with_context(|| format!("update {number}"))?.outcome {
+            break outcome;
         }
     };
     match outcome.value {
@@ -342,28 +332,23 @@ async fn outcome(client: &Client, plan: &Plan, outcomes: &Outcomes, number: u64)
         history_event_filter_type: filter.into(),
         ..GetWorkflowExecutionHistoryRequest::default()
     };
-    let history = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.get_workflow_execution_history(request).await }
-    });
+    let history = client
+        .call(&request, |mut service, request| async move { service.get_workflow_execution_history(request).await });
     let history = match history.await {
         Ok(response) => response.history.unwrap_or_default(),
         Err(status) if status.code() == Code::NotFound => return Err(anyhow!("lost: {}", status.message())),
         Err(status) => return Err(status.into()),
     };
-    match history.events.last().and_then(|event| event.attributes.as_ref()) {
+    let last = history.events.last();
+    match last.and_then(|event| event.attributes.as_ref()) {
         Some(Attributes::WorkflowExecutionCompletedEventAttributes(completed)) if closes => {
             let expected = plan.result(&plan.workflow_id(number));
             anyhow::ensure!(completed.result.as_ref() == Some(&expected), "unexpected result");
             Ok(())
         }
-        Some(_) if !closes && !history.events.is_empty() => Ok(()),
-        other => Err(anyhow!(
-            "unexpected last event: {}",
-            other.map_or("no event".to_string(), |_| {
-                history.events.last().map(|event| event.event_type().as_str_name().to_string()).unwrap_or_default()
-            })
-        )),
+        Some(_) if !closes => Ok(()),
+        Some(_) => Err(anyhow!("unexpected last event: {}", last.map_or("", |event| event.event_type().as_str_name()))),
+        None => Err(anyhow!("unexpected last event: no event")),
     }
 }
 
@@ -372,10 +357,8 @@ async fn transitions(client: &Client, plan: &Plan) -> Option<u64> {
         namespace: spread::namespace(client, plan, 0),
         execution: Some(WorkflowExecution { workflow_id: plan.workflow_id(0), run_id: String::new() }),
     };
-    let described = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.describe_workflow_execution(request).await }
-    });
+    let described =
+        client.call(&request, |mut service, request| async move { service.describe_workflow_execution(request).await });
     let count = described.await.ok()?.workflow_execution_info?.state_transition_count;
     u64::try_from(count).ok()
 }

@@ -89,18 +89,16 @@ mod tests {
 
     #[test]
     fn measures_cpu_memory_and_disk() {
-        let dir = std::env::temp_dir().join(format!("bristlecone-bench-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("the directory is created");
+        let dir = tempfile::tempdir().expect("the directory is created");
         let servers =
-            Servers::new(&[std::process::id()], std::slice::from_ref(&dir)).expect("the process and directory exist");
+            Servers::new(&[std::process::id()], &[dir.path().to_path_buf()]).expect("the process and directory exist");
         let before = servers.read();
-        fs::write(dir.join("the file is written"), vec![1; 1 << 20]).expect("room");
+        fs::write(dir.path().join("file"), vec![1; 1 << 20]).expect("room");
         while servers.read().since(&before).cpu < Duration::from_millis(20) {
             std::hint::black_box((0..1_000_000u64).sum::<u64>());
         }
         let usage = servers.read().since(&before);
         assert!(usage.peak_memory > 1 << 20 && usage.disk >= 1 << 20, "{usage:?}");
-        fs::remove_dir_all(&dir).expect("the directory is removed");
         assert!(Servers::new(&[u32::MAX], &[]).is_err());
     }
 }

@@ -46,10 +46,7 @@ pub async fn create(client: &Client, plan: &Plan, number: u64) -> anyhow::Result
         request_id: format!("{}-create", plan.schedule_id(number)),
         ..CreateScheduleRequest::default()
     };
-    let created = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.create_schedule(request).await }
-    });
+    let created = client.call(&request, |mut service, request| async move { service.create_schedule(request).await });
     created.await.with_context(|| format!("schedule {}", plan.schedule_id(number)))?;
     Ok(())
 }
@@ -64,10 +61,7 @@ pub async fn delete(client: &Client, plan: &Plan, number: u64) -> anyhow::Result
         schedule_id: plan.schedule_id(number),
         ..DeleteScheduleRequest::default()
     };
-    let deleted = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.delete_schedule(request).await }
-    });
+    let deleted = client.call(&request, |mut service, request| async move { service.delete_schedule(request).await });
     deleted.await.with_context(|| format!("schedule {}", plan.schedule_id(number)))?;
     Ok(())
 }

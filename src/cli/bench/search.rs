@@ -28,10 +28,8 @@ pub async fn page(client: &Client, number: u64) -> anyhow::Result<()> {
         ),
         ..ListWorkflowExecutionsRequest::default()
     };
-    let listed = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.list_workflow_executions(request).await }
-    });
+    let listed =
+        client.call(&request, |mut service, request| async move { service.list_workflow_executions(request).await });
     let listed = listed.await.context("listing workflows")?;
     let starts: Vec<_> = listed.executions.iter().map(|found| found.start_time.map(|t| (t.seconds, t.nanos))).collect();
     ensure!(starts.is_sorted_by(|one, next| one >= next), "list results are out of order");
@@ -50,10 +48,8 @@ pub async fn page(client: &Client, number: u64) -> anyhow::Result<()> {
 pub async fn count(client: &Client) -> anyhow::Result<()> {
     let request =
         CountWorkflowExecutionsRequest { namespace: client.namespace(), query: "GROUP BY ExecutionStatus".into() };
-    let counted = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.count_workflow_executions(request).await }
-    });
+    let counted =
+        client.call(&request, |mut service, request| async move { service.count_workflow_executions(request).await });
     let counted = counted.await.context("counting workflows")?;
     let sum: i64 = counted.groups.iter().map(|group| group.count).sum();
     ensure!(sum == counted.count, "group counts add up to {sum}, but the total is {}", counted.count);

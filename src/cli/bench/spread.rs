@@ -47,10 +47,8 @@ pub async fn register(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
         workflow_execution_retention_period: prost_types::Duration::try_from(RETENTION).ok(),
         ..RegisterNamespaceRequest::default()
     };
-    let registered = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.register_namespace(request).await }
-    });
+    let registered =
+        client.call(&request, |mut service, request| async move { service.register_namespace(request).await });
     match registered.await {
         // An earlier attempt succeeded, but its response was lost.
         Err(status) if status.code() == Code::AlreadyExists => Ok(()),
@@ -75,12 +73,13 @@ pub async fn complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
 /// Polls once, and returns whether that yielded a task whose completion was accepted.
 async fn try_complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<bool> {
     let (namespace, workflow_id) = (namespace(client, plan, number), plan.workflow_id(number));
-    let polled = client.call(|mut service| {
-        let mut request = Request::new(PollWorkflowTaskQueueRequest {
-            namespace: namespace.clone(),
-            task_queue: Some(task_queue(plan, number)),
-            ..PollWorkflowTaskQueueRequest::default()
-        });
+    let poll = PollWorkflowTaskQueueRequest {
+        namespace: namespace.clone(),
+        task_queue: Some(task_queue(plan, number)),
+        ..PollWorkflowTaskQueueRequest::default()
+    };
+    let polled = client.call(&poll, |mut service, poll| {
+        let mut request = Request::new(poll);
         request.set_timeout(POLL_TIMEOUT);
         async move { service.poll_workflow_task_queue(request).await }
     });
@@ -90,10 +89,8 @@ async fn try_complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
     }
     let commands = plan.decide(&workflow_id, &Progress::default()).commands;
     let request = RespondWorkflowTaskCompletedRequest { namespace, task_token, commands, ..Default::default() };
-    let completed = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.respond_workflow_task_completed(request).await }
-    });
+    let completed = client
+        .call(&request, |mut service, request| async move { service.respond_workflow_task_completed(request).await });
     match completed.await {
         Err(status) if status.code() == Code::NotFound => Ok(false),
         completed => completed.map(|_| true).with_context(|| format!("completing {workflow_id}")),
@@ -106,10 +103,8 @@ async fn is_closed(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<
         namespace: namespace(client, plan, number),
         execution: Some(WorkflowExecution { workflow_id: workflow_id.clone(), run_id: String::new() }),
     };
-    let described = client.call(|mut service| {
-        let request = request.clone();
-        async move { service.describe_workflow_execution(request).await }
-    });
+    let described =
+        client.call(&request, |mut service, request| async move { service.describe_workflow_execution(request).await });
     let info = described.await.with_context(|| format!("describing {workflow_id}"))?.workflow_execution_info;
     Ok(info.is_some_and(|info| info.close_time.is_some()))
 }

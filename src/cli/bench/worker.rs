@@ -15,7 +15,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedRequest, RespondWorkflowTaskFailedRequest,
 };
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::{Code, Request, Status};
 
@@ -34,7 +33,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Workers {
     tasks: JoinSet<()>,
-    stop: watch::Sender<bool>,
 }
 
 #[derive(Debug, Clone)]
@@ -74,7 +72,6 @@ impl Workers {
             behavior: config.versioning.map(VersioningBehavior::from).unwrap_or_default(),
             concurrency: config.pollers as u64,
         };
-        let (stop, stopping) = watch::channel(false);
         let mut tasks = JoinSet::new();
         let scenario = plan.scenario;
         let polls = [
@@ -85,22 +82,16 @@ impl Workers {
         ];
         for (poll, _) in polls.into_iter().filter(|(_, wanted)| *wanted) {
             for _ in 0..config.pollers {
-                let (worker, mut stopping) = (worker.clone(), stopping.clone());
-                tasks.spawn(async move {
-                    tokio::select! {
-                        () = worker.work(poll) => {}
-                        _ = stopping.changed() => {}
-                    }
-                });
+                let worker = worker.clone();
+                tasks.spawn(async move { worker.work(poll).await });
             }
         }
-        Self { tasks, stop }
+        Self { tasks }
     }
 
     /// Stops all pollers and waits for them to exit.
     pub async fn stop(mut self) {
-        self.stop.send_replace(true);
-        while self.tasks.join_next().await.is_some() {}
+        self.tasks.shutdown().await;
     }
 }
 
@@ -185,7 +176,10 @@ impl Worker {
                 false => cache.insert(execution.run_id, progress),
             };
         }
-        let response = match self.complete_task(request).await {
+        let completed = self.client.call(&request, |mut service, request| async move {
+            service.respond_workflow_task_completed(request).await
+        });
+        let response = match completed.await {
             Ok(response) => response,
             // The task timed out, or an earlier attempt succeeded but its response was lost.
             Err(status) if status.code() == Code::NotFound => return Ok(None),
@@ -220,19 +214,6 @@ impl Worker {
         }
     }
 
-    async fn complete_task(
-        &self,
-        request: RespondWorkflowTaskCompletedRequest,
-    ) -> Result<bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedResponse, Status>
-    {
-        self.client
-            .call(|mut service| {
-                let request = request.clone();
-                async move { service.respond_workflow_task_completed(request).await }
-            })
-            .await
-    }
-
     /// Returns the run's progress up to this task, or `None` on a sticky cache miss.
     async fn progress(&self, task: &PollWorkflowTaskQueueResponse, run_id: &str) -> Result<Option<Progress>, Status> {
         let events = task.history.as_ref().map(|history| history.events.as_slice()).unwrap_or_default();
@@ -264,9 +245,8 @@ impl Worker {
             next_page_token: token,
             ..GetWorkflowExecutionHistoryRequest::default()
         };
-        let page = self.client.call(|mut service| {
-            let request = request.clone();
-            async move { service.get_workflow_execution_history(request).await }
+        let page = self.client.call(&request, |mut service, request| async move {
+            service.get_workflow_execution_history(request).await
         });
         let page = page.await?;
         Ok((page.history.unwrap_or_default().events, page.next_page_token))
@@ -307,9 +287,8 @@ impl Worker {
             identity: self.identity.clone(),
             ..RespondActivityTaskCompletedRequest::default()
         };
-        let done = self.client.call(|mut service| {
-            let request = request.clone();
-            async move { service.respond_activity_task_completed(request).await }
+        let done = self.client.call(&request, |mut service, request| async move {
+            service.respond_activity_task_completed(request).await
         });
         // If this fails, the activity times out and the server retries it.
         drop(done.await);

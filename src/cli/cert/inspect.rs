@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::Outcome;
 use crate::cluster::Output;
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 const VALID: &str = "valid";
 
@@ -31,9 +31,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     let all = found.iter();
     match args.output {
         Output::Table => print_line(all.map(|(path, info)| text(path, info, now)).collect::<Vec<_>>().join("\n\n")),
-        Output::Json => {
-            print_line(format_args!("{:#}", all.map(|(path, info)| json(path, info, now)).collect::<Value>()));
-        }
+        Output::Json => print_json(&all.map(|(path, info)| json(path, info, now)).collect::<Value>()),
     }
     Ok(if found.iter().all(|(_, info)| status(info, now) == VALID) { Outcome::Done } else { Outcome::Unhealthy })
 }

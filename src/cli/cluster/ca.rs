@@ -17,7 +17,7 @@ use super::super::Outcome;
 use super::client::{Admin, REQUEST_TIMEOUT, Target, rpc_error};
 use super::view::list;
 use super::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -96,8 +96,7 @@ fn print(status: DescribeCaResponse, output: Output) -> Outcome {
     let rows: Vec<Row> = status.members.into_iter().map(|member| Row::new(member, rotation.as_ref())).collect();
     match output {
         Output::Json => {
-            let report = json!({ "nodes": rows, "rotating": rotation.is_some(), "waiting_for": waiting_for });
-            print_line(format_args!("{report:#}"));
+            print_json(&json!({ "nodes": rows, "rotating": rotation.is_some(), "waiting_for": waiting_for }));
         }
         Output::Table => print_table(rows, &waiting_for),
     }

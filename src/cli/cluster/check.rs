@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use super::super::Outcome;
-use super::client::{self, REQUEST_TIMEOUT, Target, is_unavailable, rpc_error, with_deadline};
+use super::client::{Target, is_unavailable, rpc_error, with_deadline};
 use super::view::{list, size};
 use super::{Output, table};
 use crate::output::print_line;
@@ -45,7 +45,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let groups = match args.group {
         Some(group) => vec![group],
         None => {
-            let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
+            let status = args.target.status().await?;
             std::iter::once(META_GROUP).chain(status.shards.iter().map(|shard| shard.group_id)).collect()
         }
     };

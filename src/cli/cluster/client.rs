@@ -15,7 +15,7 @@ use tonic::{Code, Response, Status};
 use super::super::Outcome;
 use super::Output;
 use crate::connection::{Connection, ConnectionFlags};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 /// Timeout for quick requests. Commands that can take long set their own.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,6 +73,11 @@ impl Target {
             }
         }
         bail!("cannot connect to any node ({})", failures.join("; "))
+    }
+
+    /// Fetches the cluster status from the first reachable node, on a new connection.
+    pub(super) async fn status(&self) -> anyhow::Result<ClusterStatusResponse> {
+        status(&mut self.connect(REQUEST_TIMEOUT).await?).await
     }
 }
 
@@ -187,12 +192,7 @@ fn denial_reason(status: &Status) -> Option<String> {
 /// Prints the result of a membership change. `left` is the number of `items` that had not moved by the timeout.
 pub(super) fn print_change(output: Output, node_id: u64, done: &str, left: u32, items: &str) -> Outcome {
     match output {
-        Output::Json => {
-            print_line(format_args!(
-                "{:#}",
-                serde_json::json!({ "node_id": node_id, "done": left == 0, "left": left })
-            ));
-        }
+        Output::Json => print_json(&serde_json::json!({ "node_id": node_id, "done": left == 0, "left": left })),
         Output::Table if left == 0 => print_line(format_args!("node {node_id} {done}")),
         Output::Table => {
             print_line(format_args!("node {node_id}: timed out with {left} {items} still moving; run again to wait"));

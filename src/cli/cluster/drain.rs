@@ -5,7 +5,9 @@ use std::time::Duration;
 use bristlecone_proto::admin::{DrainNodeRequest, UndrainNodeRequest};
 
 use super::super::Outcome;
-use super::client::{REQUEST_TIMEOUT, Target, find, print_change, rpc_error, status, wait_with_retries, with_deadline};
+use super::client::{
+    REQUEST_TIMEOUT, Target, find, print_change, retry, rpc_error, status, wait_with_retries, with_deadline,
+};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -38,6 +40,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 pub(super) async fn undrain(args: UndrainArgs) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
-    admin.undrain_node(UndrainNodeRequest { node_id }).await.map_err(rpc_error)?;
+    retry(&mut admin, async |admin| admin.undrain_node(UndrainNodeRequest { node_id }).await)
+        .await
+        .map_err(rpc_error)?;
     Ok(print_change(args.target.output, node_id, "is back in service", 0, ""))
 }

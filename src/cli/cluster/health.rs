@@ -6,8 +6,8 @@ use serde_json::json;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{self, REQUEST_TIMEOUT, Target};
-use crate::output::print_line;
+use super::client::Target;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -18,11 +18,11 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
+    let status = args.target.status().await?;
     let view = ClusterView::judged(&status, args.criteria);
     match args.target.output {
         Output::Json => {
-            let health = json!({
+            print_json(&json!({
                 "healthy": view.healthy,
                 "problems": view.problems,
                 "findings": serde_json::to_value(&view)?.get("findings"),
@@ -33,8 +33,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                 "quarantined_workflows": view.quarantined_workflows,
                 "backup_warnings": view.backup_warnings,
                 "archival_warnings": view.archival_warnings,
-            });
-            print_line(format_args!("{health:#}"));
+            }));
         }
         Output::Table => {
             let verdict = if view.healthy { vec!["healthy".to_string()] } else { view.problems.clone() };

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::super::Outcome;
 use super::Output;
 use super::client::{Target, call_with_retries};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -23,7 +23,7 @@ pub(super) async fn run(Args { read_only, target }: Args) -> anyhow::Result<Outc
     let hold = response.await?.hold.unwrap_or_default();
     let since = hold.since.unwrap_or_default().to_string();
     match target.output {
-        Output::Json => print_line(format_args!("{:#}", json!({ "since": since, "read_only": hold.is_read_only }))),
+        Output::Json => print_json(&json!({ "since": since, "read_only": hold.is_read_only })),
         Output::Table if hold.is_read_only => {
             print_line("the cluster is held read-only; take its last backup with `bristlecone backup run`");
         }

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::super::Outcome;
 use super::Output;
-use super::client::{self, REQUEST_TIMEOUT, Target, rpc_error};
-use crate::output::print_line;
+use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
+use crate::output::{print_json, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the command says what the node is waiting for.
@@ -23,7 +23,7 @@ pub(crate) struct Args {
     #[arg(value_name = "SEED")]
     seed: String,
     /// How long to wait for the node to become a member.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 60, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     timeout: u64,
     #[command(flatten)]
     target: Target,
@@ -36,8 +36,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut reported = Instant::now();
     // Until the node is a member, its status is an error that says what it is waiting for.
     let node_id = loop {
-        let failure = match answered_by(&args.target).await {
-            Ok(node_id) => break node_id,
+        let failure = match args.target.status().await {
+            Ok(status) => break status.answered_by,
             Err(error) => error,
         };
         if Instant::now() >= until {
@@ -50,12 +50,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     match args.target.output {
-        Output::Json => print_line(format_args!("{:#}", json!({ "node_id": node_id }))),
+        Output::Json => print_json(&json!({ "node_id": node_id })),
         Output::Table => print_line(format_args!("joined as node {node_id}")),
     }
     Ok(Outcome::Done)
-}
-
-async fn answered_by(target: &Target) -> anyhow::Result<u64> {
-    Ok(client::status(&mut target.connect(REQUEST_TIMEOUT).await?).await?.answered_by)
 }

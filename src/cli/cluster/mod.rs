@@ -26,6 +26,7 @@ mod watch;
 use clap::{Subcommand, ValueEnum};
 use comfy_table::Table;
 
+use self::client::Target;
 use super::{Outcome, help};
 
 /// The value of `--output`.
@@ -42,7 +43,7 @@ pub(super) enum Command {
     #[command(after_help = help::CLUSTER_STATUS)]
     Status(status::Args),
     /// List all members, including removed ones.
-    Members(members::Args),
+    Members(Target),
     /// Check the cluster's health and list any problems.
     #[command(after_help = help::CLUSTER_HEALTH)]
     Health(health::Args),
@@ -99,7 +100,7 @@ pub(super) enum Command {
     /// Transfer the leadership of a Raft group to another replica.
     TransferLeader(transfer_leader::Args),
     /// List quarantined workflows, schedules and standalone activities, with the reason for each.
-    Quarantined(quarantined::Args),
+    Quarantined(Target),
     /// Show the stored bytes and open workflows of each namespace, and its quotas.
     Usage(usage::Args),
     /// Release a workflow from quarantine.
@@ -112,7 +113,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     super::serve::block_on(async {
         match command {
             Command::Status(args) => status::run(args).await,
-            Command::Members(args) => members::run(args).await,
+            Command::Members(target) => members::run(target).await,
             Command::Health(args) => health::run(args).await,
             Command::Check(args) => check::run(args).await,
             Command::Join(args) => join::run(args).await,
@@ -127,7 +128,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Token(command) => token::run(command).await,
             Command::Ca(command) => ca::run(command).await,
             Command::TransferLeader(args) => transfer_leader::run(args).await,
-            Command::Quarantined(args) => quarantined::run(args).await,
+            Command::Quarantined(target) => quarantined::run(target).await,
             Command::Usage(args) => usage::run(args).await,
             Command::Release(args) => release::run(args).await,
             Command::Undelete(args) => undelete::run(args).await,

@@ -4,18 +4,12 @@ use bristlecone_control::cluster_status::{ClusterView, shard_status};
 use serde_json::json;
 
 use super::super::Outcome;
-use super::client::{self, REQUEST_TIMEOUT, Target};
+use super::client::Target;
 use super::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    #[command(flatten)]
-    target: Target,
-}
-
-pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
+pub(super) async fn run(target: Target) -> anyhow::Result<Outcome> {
+    let status = target.status().await?;
     let view = ClusterView::new(&status);
     let mut workflows = Vec::new();
     for group in view.groups.iter().filter(|group| group.kind == "shard") {
@@ -24,7 +18,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         workflows.extend(&shard.quarantined);
     }
     let count = view.quarantined_workflows;
-    match args.target.output {
+    match target.output {
         Output::Json => {
             let listed = workflows.iter().map(|workflow| {
                 json!({
@@ -33,7 +27,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                     "reason": workflow.reason,
                 })
             });
-            print_line(format_args!("{:#}", json!({ "count": count, "workflows": listed.collect::<Vec<_>>() })));
+            print_json(&json!({ "count": count, "workflows": listed.collect::<Vec<_>>() }));
         }
         Output::Table => {
             let mut rows = table(&["NAMESPACE", "WORKFLOW", "REASON"]);

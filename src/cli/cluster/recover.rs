@@ -21,7 +21,7 @@ use self::backup::Download;
 use super::Output;
 use crate::Outcome;
 use crate::backup::{Retry, byte_progress};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -96,9 +96,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         None => None,
     };
     match (args.output, written) {
-        (Output::Json, written) => {
-            print_line(format_args!("{:#}", json!({ "report": report, "point": written.map(|point| point.id) })));
-        }
+        (Output::Json, written) => print_json(&json!({ "report": report, "point": written.map(|point| point.id) })),
         (Output::Table, Some(point)) => print_line(text::next_steps(&args, &point)),
         (Output::Table, None) => print_line(text::dry_run(&args, report)),
     }

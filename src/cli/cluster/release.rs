@@ -6,7 +6,7 @@ use serde_json::json;
 use super::super::Outcome;
 use super::Output;
 use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -25,7 +25,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let request = ReleaseWorkflowRequest { namespace, workflow_id: workflow_id.clone() };
     admin.release_workflow(request).await.map_err(rpc_error)?;
     match target.output {
-        Output::Json => print_line(format_args!("{:#}", json!({ "workflow_id": workflow_id, "released": true }))),
+        Output::Json => print_json(&json!({ "workflow_id": workflow_id, "released": true })),
         Output::Table => print_line(format_args!("workflow {workflow_id} was released")),
     }
     Ok(Outcome::Done)

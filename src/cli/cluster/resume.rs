@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::super::Outcome;
 use super::Output;
 use super::client::{self, Admin, Target, rpc_error, with_deadline};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 /// Includes the time for which the server watches the source's backups.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,8 +48,7 @@ pub(super) async fn run(Args { force, allow_outbound, target }: Args) -> anyhow:
         stdio::report(format_args!("warning: {note}"));
     }
     if target.output == Output::Json {
-        let shown = json!({ "was_held": response.was_held, "restored": response.restore.is_some() });
-        print_line(format_args!("{shown:#}"));
+        print_json(&json!({ "was_held": response.was_held, "restored": response.restore.is_some() }));
         return Ok(Outcome::Done);
     }
     print_line(if response.was_held { "the cluster was resumed" } else { "the cluster is not held" });

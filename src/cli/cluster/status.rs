@@ -5,7 +5,7 @@ use std::time::Duration;
 use bristlecone_control::cluster_status::{ClusterView, Criteria};
 
 use super::super::Outcome;
-use super::client::{self, REQUEST_TIMEOUT, Target};
+use super::client::Target;
 use super::view::render;
 use super::{Output, health, watch};
 use crate::output::{print_line, print_text};
@@ -31,7 +31,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if args.watch {
         return watch::run(&args.target, args.criteria, args.interval).await;
     }
-    let status = client::status(&mut args.target.connect(REQUEST_TIMEOUT).await?).await?;
+    let status = args.target.status().await?;
     let view = ClusterView::judged(&status, args.criteria);
     match args.target.output {
         Output::Json => print_line(serde_json::to_string_pretty(&view)?),

@@ -11,7 +11,7 @@ use super::super::Outcome;
 use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
 use super::view::list;
 use super::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -55,12 +55,7 @@ async fn create(ttl_seconds: u64, target: &Target) -> anyhow::Result<()> {
     let response = response.into_inner();
     let info = response.info.unwrap_or_default();
     match target.output {
-        Output::Json => {
-            print_line(format_args!(
-                "{:#}",
-                json!({ "token": response.token, "id": info.id, "expires": expiry(&info) })
-            ));
-        }
+        Output::Json => print_json(&json!({ "token": response.token, "id": info.id, "expires": expiry(&info) })),
         // Print only the token, so that the output can be redirected to a file.
         Output::Table => print_line(response.token),
     }
@@ -72,7 +67,7 @@ async fn print_list(target: &Target) -> anyhow::Result<()> {
     let tokens = admin.list_join_tokens(ListJoinTokensRequest {}).await.map_err(rpc_error)?.into_inner().tokens;
     if target.output == Output::Json {
         let row = |info: &JoinTokenInfo| json!({ "id": info.id, "expires": expiry(info), "nodes": info.node_ids });
-        print_line(format_args!("{:#}", tokens.iter().map(row).collect::<Value>()));
+        print_json(&tokens.iter().map(row).collect::<Value>());
         return Ok(());
     }
     let mut rows = table(&["ID", "EXPIRES", "ACCEPTED BY"]);
@@ -90,7 +85,7 @@ async fn revoke(id: String, target: &Target) -> anyhow::Result<()> {
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
     admin.revoke_join_token(RevokeJoinTokenRequest { id: id.clone() }).await.map_err(rpc_error)?;
     match target.output {
-        Output::Json => print_line(format_args!("{:#}", json!({ "id": id, "revoked": true }))),
+        Output::Json => print_json(&json!({ "id": id, "revoked": true })),
         Output::Table => print_line(format_args!("token {id} was revoked")),
     }
     Ok(())

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::super::Outcome;
 use super::Output;
 use super::client::{REQUEST_TIMEOUT, Target, find, retry, rpc_error, status};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -26,7 +26,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let request = TransferLeaderRequest { group_id: args.group, node_id };
     retry(&mut admin, async |admin| admin.transfer_leader(request).await).await.map_err(rpc_error)?;
     match args.target.output {
-        Output::Json => print_line(format_args!("{:#}", json!({ "group_id": args.group, "leader": node_id }))),
+        Output::Json => print_json(&json!({ "group_id": args.group, "leader": node_id })),
         Output::Table => print_line(format_args!("node {node_id} leads group {}", args.group)),
     }
     Ok(Outcome::Done)

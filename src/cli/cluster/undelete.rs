@@ -6,7 +6,7 @@ use serde_json::json;
 use super::super::Outcome;
 use super::Output;
 use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -22,7 +22,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let response = admin.undelete_namespace(UndeleteNamespaceRequest { namespace }).await.map_err(rpc_error)?;
     let namespace = response.into_inner().namespace;
     match target.output {
-        Output::Json => print_line(format_args!("{:#}", json!({ "namespace": namespace, "undeleted": true }))),
+        Output::Json => print_json(&json!({ "namespace": namespace, "undeleted": true })),
         Output::Table => print_line(format_args!("namespace {namespace} was restored")),
     }
     Ok(Outcome::Done)

@@ -5,13 +5,13 @@ use bristlecone_proto::admin::{
     FinalizeUpgradeRequest, FinalizeUpgradeResponse, MemberLevels, UpgradeStatusRequest, UpgradeStatusResponse,
 };
 use clap::Subcommand;
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::super::{Outcome, help};
 use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
 use super::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -35,7 +35,7 @@ async fn status(target: &Target) -> anyhow::Result<Outcome> {
     let mut admin = target.connect(REQUEST_TIMEOUT).await?;
     let status = admin.upgrade_status(UpgradeStatusRequest {}).await.map_err(upgrade_error)?.into_inner();
     match target.output {
-        Output::Json => print_json(&status),
+        Output::Json => print_json(&to_json(&status)),
         Output::Table => print_table(&status),
     }
     Ok(if status.blockers.is_empty() { Outcome::Done } else { Outcome::Unhealthy })
@@ -46,12 +46,7 @@ async fn finalize(target: &Target) -> anyhow::Result<Outcome> {
     let response = admin.finalize_upgrade(FinalizeUpgradeRequest {}).await.map_err(upgrade_error)?;
     let FinalizeUpgradeResponse { previous_level, feature_level } = response.into_inner();
     match target.output {
-        Output::Json => {
-            print_line(format_args!(
-                "{:#}",
-                json!({ "previous_level": previous_level, "feature_level": feature_level })
-            ));
-        }
+        Output::Json => print_json(&json!({ "previous_level": previous_level, "feature_level": feature_level })),
         Output::Table if previous_level == feature_level => print_line(format_args!(
             "the cluster is already at feature level {feature_level}, the highest that its members support"
         )),
@@ -83,7 +78,7 @@ impl State {
     }
 }
 
-fn print_json(status: &UpgradeStatusResponse) {
+fn to_json(status: &UpgradeStatusResponse) -> Value {
     let node = |member: &MemberLevels| {
         json!({
             "id": member.node_id,
@@ -95,14 +90,13 @@ fn print_json(status: &UpgradeStatusResponse) {
             "feature_level_locked": member.feature_level_locked,
         })
     };
-    let report = json!({
+    json!({
         "state": State::of(status),
         "feature_level": status.feature_level,
         "target_level": status.target_level,
         "nodes": status.members.iter().map(node).collect::<Vec<_>>(),
         "blockers": status.blockers,
-    });
-    print_line(format_args!("{report:#}"));
+    })
 }
 
 fn print_table(status: &UpgradeStatusResponse) {

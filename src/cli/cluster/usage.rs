@@ -7,7 +7,7 @@ use super::super::Outcome;
 use super::client::{Target, call_with_retries};
 use super::view::size;
 use super::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -22,7 +22,7 @@ pub(super) async fn run(Args { namespace, target }: Args) -> anyhow::Result<Outc
     let request = DescribeUsageRequest { namespace: namespace.unwrap_or_default() };
     let described = call_with_retries(&target, async |admin| admin.describe_usage(request.clone()).await).await?;
     match target.output {
-        Output::Json => print_line(format_args!("{:#}", described.namespaces.iter().map(as_json).collect::<Value>())),
+        Output::Json => print_json(&described.namespaces.iter().map(as_json).collect::<Value>()),
         Output::Table => {
             let mut rows = table(&["NAMESPACE", "STORED", "QUOTA", "OPEN WORKFLOWS", "QUOTA"]);
             for usage in described.namespaces {

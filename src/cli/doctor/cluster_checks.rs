@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_control::cluster_status::{ClusterView, Criteria};
+use bristlecone_control::cluster_status::{ClusterView, Criteria, is_development_server};
 use bristlecone_node::VERSION;
 use bristlecone_proto::admin::problem::Severity;
 use bristlecone_proto::admin::{DiagnoseResponse, Problem};
@@ -35,7 +35,7 @@ fn of_member(evidence: &Evidence, diagnosis: &DiagnoseResponse, node_id: u64) ->
     let checks = match diagnosis.nodes.get(&node_id) {
         Some(measured) => {
             let network = [network_checks::clock(diagnosis, node_id), network_checks::peers(evidence, measured)];
-            network.into_iter().chain(node_checks::all(measured, evidence.is_development())).collect()
+            network.into_iter().chain(node_checks::all(measured, is_development_server(&evidence.status))).collect()
         }
         None if diagnosis.unsupported.contains(&node_id) => {
             vec![Check::skipped("measurements", "the node's version has no diagnostics")]
@@ -103,7 +103,7 @@ fn feature_level(evidence: &Evidence) -> Check {
 
 /// Checks only that backups are scheduled. Late and failing ones are among the cluster's problems.
 fn backups(evidence: &Evidence) -> Check {
-    if evidence.is_development() {
+    if is_development_server(&evidence.status) {
         return Check::skipped("backups", "a development server");
     }
     if evidence.status.time.is_none() {

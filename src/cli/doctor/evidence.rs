@@ -45,12 +45,6 @@ impl Evidence {
         let member = self.members().find(|member| member.node_id == node_id && !member.name.is_empty());
         member.map_or_else(|| format!("node {node_id}"), |member| member.name.clone())
     }
-
-    /// Returns whether the cluster is a development server.
-    pub fn is_development(&self) -> bool {
-        let mut nodes = self.status.nodes.values().flat_map(|reply| &reply.node);
-        self.members().count() == 1 && nodes.any(|node| node.is_development)
-    }
 }
 
 fn no_status(status: Status) -> Check {

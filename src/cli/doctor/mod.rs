@@ -25,7 +25,7 @@ use self::evidence::Evidence;
 use self::report::{Check, Report};
 use super::cluster::Output;
 use super::cluster::client::Target;
-use super::output::print_line;
+use super::output::{print_json, print_line};
 use super::{Outcome, serve};
 
 #[derive(Debug, clap::Args)]
@@ -102,7 +102,7 @@ fn finish(report: &Report, output: Output, bundle: Option<Bundle>) -> anyhow::Re
             print_line(report);
             written.iter().flatten().for_each(print_line);
         }
-        Output::Json => print_line(format_args!("{:#}", serde_json::json!(report))),
+        Output::Json => print_json(&serde_json::json!(report)),
     }
     written.map(drop)
 }

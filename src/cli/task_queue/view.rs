@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::Outcome;
 use crate::cluster::{Output, table};
-use crate::output::print_line;
+use crate::output::{print_json, print_line};
 
 /// Returns `Unhealthy` unless the counts of all queues are known.
 pub(super) fn outcome(queues: &[LimitedQueue]) -> Outcome {
@@ -24,9 +24,7 @@ pub(super) fn outcome(queues: &[LimitedQueue]) -> Outcome {
 /// Prints a queue's limits, without their use.
 pub(super) fn print_limit(output: Output, task_queue: &str, limit: Option<&ConcurrencyLimit>) {
     match (output, limit) {
-        (Output::Json, _) => {
-            print_line(format_args!("{:#}", json!({ "task_queue": task_queue, "limit": limit.map(limit_json) })));
-        }
+        (Output::Json, _) => print_json(&json!({ "task_queue": task_queue, "limit": limit.map(limit_json) })),
         (Output::Table, None) => print_line(format_args!("task queue {task_queue} has no concurrency limit")),
         (Output::Table, Some(limit)) => {
             print_fields(limit_fields(task_queue, limit));
@@ -42,7 +40,7 @@ pub(super) fn print_limit(output: Output, task_queue: &str, limit: Option<&Concu
 /// Prints a queue's limits and their use.
 pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
     if output == Output::Json {
-        return print_line(format_args!("{:#}", queue_json(queue)));
+        return print_json(&queue_json(queue));
     }
     let mut fields = limit_fields(&queue.task_queue, &queue.limit.clone().unwrap_or_default());
     fields.push(("State", state_text(queue.status.as_ref())));
@@ -71,7 +69,7 @@ pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
 /// Prints one line for each queue.
 pub(super) fn print_list(output: Output, queues: &[LimitedQueue]) {
     if output == Output::Json {
-        return print_line(format_args!("{:#}", queues.iter().map(queue_json).collect::<Value>()));
+        return print_json(&queues.iter().map(queue_json).collect::<Value>());
     }
     let mut rows =
         table(&["TASK QUEUE", "MAX", "PER KEY", "NAMED KEYS", "RUNNING", "WAITING", "KEYS AT LIMIT", "STATE"]);

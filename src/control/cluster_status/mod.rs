@@ -20,7 +20,7 @@ use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 pub use checks::{REMOVABLE_AFTER, silence};
 pub use moves::MoveView;
 pub use summary::summarize;
-pub use view::{ClusterView, GroupView, NodeView, ReplicaView, RestoreView, shard_status};
+pub use view::{ClusterView, GroupView, NodeView, ReplicaView, RestoreView, is_development_server, shard_status};
 
 /// The flags that decide what counts as a problem.
 #[derive(Debug, Default, Clone, Copy, clap::Args)]

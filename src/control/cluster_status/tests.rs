@@ -91,15 +91,9 @@ fn reports_diverged_replicas() {
 #[test]
 fn reports_shedding_unready_and_stopping_nodes() {
     let mut status = three_nodes();
-    let node = |status: &mut ClusterStatusResponse, id| {
-        status.nodes.get(&id).and_then(|reply| reply.node.clone()).expect("the node responded")
-    };
-    let shedding = NodeStatus { shedding: "the disk is nearly full".into(), ..node(&mut status, 1) };
-    let starting = NodeStatus { ready: false, unready_reason: "it is behind".into(), ..node(&mut status, 2) };
-    let stopping = NodeStatus { ready: false, stopping: true, ..node(&mut status, 3) };
-    for (id, changed) in [(1, shedding), (2, starting), (3, stopping)] {
-        status.nodes.get_mut(&id).expect("the node responded").node = Some(changed);
-    }
+    change_node(&mut status, 1, |node| node.shedding = "the disk is nearly full".into());
+    change_node(&mut status, 2, |node| (node.ready, node.unready_reason) = (false, "it is behind".into()));
+    change_node(&mut status, 3, |node| (node.ready, node.stopping) = (false, true));
     assert_eq!(
         problems_of(status),
         [

@@ -387,7 +387,7 @@ fn redundancy(
 }
 
 /// Returns whether the only member is a development server.
-fn is_development_server(status: &ClusterStatusResponse) -> bool {
+pub fn is_development_server(status: &ClusterStatusResponse) -> bool {
     let members = status.members.iter().filter(|member| member.state() != State::Removed);
     members.count() == 1 && status.nodes.values().flat_map(|reply| &reply.node).any(|node| node.is_development)
 }

@@ -92,11 +92,8 @@ impl Queues {
         self.claim_all(work.matches);
         let subscriptions =
             work.released.into_iter().map(|key| notice::Kind::Subscribe(Subscribe { queue: Some(key) }));
-        let members = self.inner.members.read().live.clone();
         for kind in work.requests.into_iter().map(notice::Kind::CountPermits).chain(subscriptions) {
-            for node in &members {
-                self.send_notice(*node, kind.clone());
-            }
+            self.broadcast(&kind);
         }
         work.request_at
     }

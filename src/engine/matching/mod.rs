@@ -257,13 +257,7 @@ impl Queues {
     /// Notifies all brokers that a local shard has evicted queues of these namespaces. Each broker then requests new
     /// offers for its queues that have waiting polls.
     pub fn announce_evicted(&self, namespace_ids: &[String]) {
-        let members = self.inner.members.read().live.clone();
-        for node in members {
-            self.send_notice(
-                node,
-                notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }),
-            );
-        }
+        self.broadcast(&notice::Kind::QueuesEvicted(QueuesEvicted { namespace_ids: namespace_ids.to_vec() }));
     }
 
     /// Sends a task that a local shard has started to node `to`, where its poll waits. If the task cannot be sent, its
@@ -308,6 +302,14 @@ impl Queues {
             self.notice(node, kind);
         } else {
             drop(self.inner.peers.notify(node, notice(kind)));
+        }
+    }
+
+    /// Sends a notice to every live member, including this node.
+    fn broadcast(&self, kind: &notice::Kind) {
+        let members = self.inner.members.read().live.clone();
+        for node in members {
+            self.send_notice(node, kind.clone());
         }
     }
 
@@ -427,10 +429,7 @@ impl Queues {
                 );
             }
             Some(broker::Followup::RequestOffers(queue)) => {
-                let members = self.inner.members.read().live.clone();
-                for node in members {
-                    self.send_notice(node, notice::Kind::Subscribe(Subscribe { queue: Some(queue.clone()) }));
-                }
+                self.broadcast(&notice::Kind::Subscribe(Subscribe { queue: Some(queue) }));
             }
             None => {}
         }

@@ -1,4 +1,4 @@
-//! Decides changes to the backup settings, and records the coordinator's progress (`jobs/backup`).
+//! Decides changes to the backup settings, and records the coordinator's progress (`src/backup/coordinator`).
 //!
 //! # Contract
 //! Progress describes what one target holds, so it is discarded when the destination or the key changes. It is saved

@@ -162,11 +162,8 @@ fn initialize(rows: &mut BatchBuilder, founding: record::Founding) -> record::Cl
 /// Returns the metadata rows of a cluster with one member, for tests.
 pub fn bootstrap_rows(cluster: &record::Cluster, first: &record::Member, shards: &[record::Shard]) -> BatchBuilder {
     let mut rows = BatchBuilder::new();
-    rows.put_row(META_SLOT, &Key::Cluster, cluster);
-    rows.put_row(META_SLOT, &Key::Member { node: first.node_id }, first);
-    for shard in shards {
-        rows.put_row(META_SLOT, &Key::Shard { group: shard.group_id }, shard);
-    }
+    let (cluster, members, shards) = (Some(cluster.clone()), vec![first.clone()], shards.to_vec());
+    initialize(&mut rows, record::Founding { cluster, members, shards, ..record::Founding::default() });
     rows
 }
 
@@ -243,7 +240,7 @@ fn undelete_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Res
     put_named(view, rows, namespace, former.name)
 }
 
-fn known_namespace(view: &MetaView, id: &str) -> Result<record::Namespace, Rejection> {
+pub(super) fn known_namespace(view: &MetaView, id: &str) -> Result<record::Namespace, Rejection> {
     view.namespace_by_id(id).map(|known| known.record.clone()).ok_or_else(|| reply::not_found("Namespace not found."))
 }
 

@@ -19,7 +19,7 @@ use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
 use prost::Message;
 
-use super::decide::put_next_version;
+use super::decide::{known_namespace, put_next_version};
 use super::view::MetaView;
 
 /// Largest encoded size of one rule. All rules of a namespace are stored in one row.
@@ -38,7 +38,7 @@ pub fn create(
     create: CreateRule,
     now: UnixNanos,
 ) -> Result<record::Namespace, Rejection> {
-    let mut namespace = namespace(view, &create.namespace_id)?;
+    let mut namespace = known_namespace(view, &create.namespace_id)?;
     let mut created = create.rule.unwrap_or_default();
     let rule = created.rule.get_or_insert_default();
     rule.create_time = Some(timestamp(now));
@@ -78,7 +78,7 @@ pub fn create(
 /// # Errors
 /// Fails if the namespace or the rule does not exist.
 pub fn delete(view: &MetaView, rows: &mut BatchBuilder, delete: &DeleteRule) -> Result<record::Namespace, Rejection> {
-    let mut namespace = namespace(view, &delete.namespace_id)?;
+    let mut namespace = known_namespace(view, &delete.namespace_id)?;
     namespace.workflow_rules.remove(&delete.rule_id).ok_or_else(not_found)?;
     Ok(put_next_version(rows, namespace))
 }
@@ -86,11 +86,6 @@ pub fn delete(view: &MetaView, rows: &mut BatchBuilder, delete: &DeleteRule) -> 
 /// Returns the rejection for an unknown rule id.
 pub fn not_found() -> Rejection {
     reply::invalid_argument("Workflow Rule with this ID not Found.")
-}
-
-fn namespace(view: &MetaView, id: &str) -> Result<record::Namespace, Rejection> {
-    let known = view.namespace_by_id(id).ok_or_else(|| reply::not_found("Namespace not found."))?;
-    Ok(known.record.clone())
 }
 
 /// Removes the rule that expired first, if any has expired.

@@ -35,6 +35,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedResponse, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
 use bristlecone_storage::runtime::{Entropy, Tasks};
+use bristlecone_transport::PeerError;
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
@@ -181,6 +182,20 @@ impl TaskDispatcher {
     /// Returns whether any member is shutting down and has begun to withdraw from matching.
     pub fn is_member_departing(&self) -> bool {
         self.queues.is_member_departing()
+    }
+
+    /// Sends a worker's result to the node on which the task's caller waits. Returns `None` if the call failed for a
+    /// reason other than overload or a late response.
+    async fn forward_result(
+        &self,
+        node: u64,
+        result: request::Kind,
+        deadline: Instant,
+    ) -> Result<Option<response::Kind>> {
+        match self.router.peers().ask(node, result, deadline).await {
+            Err(error @ (PeerError::Busy(_) | PeerError::TimedOut { sent: true })) => Err(peer_failure(&error)),
+            response => Ok(response.ok().flatten()),
+        }
     }
 
     async fn poll(

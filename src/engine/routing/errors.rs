@@ -5,7 +5,6 @@ use std::fmt::Display;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
-use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use bristlecone_transport::PeerError;
 
 use crate::shard::CallError;
@@ -17,11 +16,7 @@ pub fn deadline_exceeded() -> Rejection {
 
 /// Returns `RESOURCE_EXHAUSTED` with the cause `SYSTEM_OVERLOADED`, which SDKs retry.
 pub fn overloaded(message: &str) -> Rejection {
-    let detail = ResourceExhaustedFailure {
-        cause: ResourceExhaustedCause::SystemOverloaded.into(),
-        scope: ResourceExhaustedScope::System.into(),
-    };
-    reply::with_detail(reply::code::RESOURCE_EXHAUSTED, message, &detail)
+    reply::exhausted(ResourceExhaustedCause::SystemOverloaded, ResourceExhaustedScope::System, message)
 }
 
 /// Returns `UNAVAILABLE`, which clients retry.

@@ -60,11 +60,7 @@ impl ShardSender {
         if let Some(input::Kind::Reset(reset)) = &mut input.kind
             && let Err(rejection) = self.workflows.read_histories(entity, reset, deadline).await
         {
-            let is_transient = matches!(
-                rejection.code,
-                reply::code::UNAVAILABLE | reply::code::DEADLINE_EXCEEDED | reply::code::RESOURCE_EXHAUSTED
-            );
-            return if is_transient { Err(rejection) } else { Ok(reply::rejected(rejection)) };
+            return if reply::is_transient(&rejection) { Err(rejection) } else { Ok(reply::rejected(rejection)) };
         }
         let mut reply = self.router.ask(entity, Ask::Input(Box::new(input)), deadline).await?;
         if let Some(ReplyKind::ChildOutcome(outcome)) = &mut reply.kind {

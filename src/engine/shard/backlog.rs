@@ -321,9 +321,8 @@ impl Backlog {
     }
 
     fn level_of(&mut self, namespace_id: &str, key: &TaskKey) -> &mut Level {
-        let kind = task_kind(key.kind).into();
-        let level = LevelKey { version: key.version.clone(), priority: key.priority };
-        self.level(QueueKey { namespace_id: namespace_id.to_string(), name: key.queue.clone(), kind }, level)
+        let (queue, level) = locate(namespace_id, key);
+        self.level(queue, level)
     }
 
     /// Returns a level for modification, and marks its queue as changed.
@@ -398,6 +397,13 @@ impl TaskPosition {
     fn of(key: &TaskKey) -> Self {
         Self { scheduled: key.scheduled, run_id: key.run_id.as_str().into(), event: key.scheduled_event_id }
     }
+}
+
+/// Returns the queue and the level that a task belongs to.
+fn locate(namespace_id: &str, key: &TaskKey) -> (QueueKey, LevelKey) {
+    let kind = task_kind(key.kind).into();
+    let queue = QueueKey { namespace_id: namespace_id.to_string(), name: key.queue.clone(), kind };
+    (queue, LevelKey { version: key.version.clone(), priority: key.priority })
 }
 
 fn route(meta: &MetaView, queue: &QueueKey, level: &LevelKey) -> Route {

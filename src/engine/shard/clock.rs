@@ -1,5 +1,7 @@
 //! The time that a shard's decisions use.
 
+use std::time::Duration;
+
 use bristlecone_storage::runtime::UnixNanos;
 use tokio::time::Instant;
 
@@ -31,10 +33,13 @@ impl ShardTime {
     }
 }
 
+/// Converts a duration to nanoseconds, saturating.
+pub fn nanos(duration: Duration) -> UnixNanos {
+    UnixNanos::try_from(duration.as_nanos()).unwrap_or(UnixNanos::MAX)
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]

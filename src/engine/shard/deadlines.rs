@@ -22,6 +22,7 @@ use metrics::{Histogram, histogram};
 use near::{Near, Row};
 
 use super::EntityKey;
+use super::clock::nanos;
 
 /// How far ahead deadline rows are loaded into memory.
 const HORIZON: Duration = Duration::from_secs(60);
@@ -233,10 +234,6 @@ impl Scan {
         }
         Ok(found)
     }
-}
-
-fn nanos(duration: Duration) -> UnixNanos {
-    UnixNanos::try_from(duration.as_nanos()).unwrap_or(UnixNanos::MAX)
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@ use bristlecone_storage::runtime::{Clock, UnixNanos};
 use bristlecone_storage::state::keys::Slot;
 use tokio::time::Instant;
 
+use super::clock::nanos;
 use super::mailbox::{Mailbox, ShardMessage};
 use super::start_rate::StartRateLimiter;
 use super::{EntityKey, ShardContext, start_rate};
@@ -189,10 +190,6 @@ impl Sender {
         // Do not extend the validity if the clocks were set back in the meantime.
         Some(self.led_at.min(now).saturating_add(nanos(ATTEMPT_TIMEOUT)))
     }
-}
-
-fn nanos(duration: Duration) -> UnixNanos {
-    UnixNanos::try_from(duration.as_nanos()).unwrap_or(UnixNanos::MAX)
 }
 
 /// Sends one message until it gets a reply, then puts the reply into the sender's mailbox.

@@ -114,9 +114,7 @@ impl CachedEntity {
     pub fn quarantine_reason(&self) -> Option<&str> {
         self.faults.corrupt.as_deref().or_else(|| stored_reason(&self.entity))
     }
-}
 
-impl CachedEntity {
     /// Adds the quarantine to `batch`, and fails the entity's waiting callers.
     pub fn enter_quarantine(&mut self, key: &EntityKey, reason: &str, limits: BatchLimits, batch: &mut BatchBuilder) {
         tracing::error!(

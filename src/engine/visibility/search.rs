@@ -299,7 +299,7 @@ impl<'a> Search<'a> {
     /// Places a row of a start time index relative to the current page. Ties in start time are broken by close time,
     /// which such a row may lack. A row with the same start time as a page boundary therefore remains a candidate.
     fn place_by_start(&self, start: i64) -> Placement {
-        let key = self.sort_values_of_start(start);
+        let key = sort_values_of_start(self.filter, start);
         let before = |other: &[u8]| key.as_slice() < other.get(..key.len()).unwrap_or(other);
         let after = |other: &[u8]| other.get(..key.len()).is_some_and(|other| key.as_slice() > other);
         if before(&self.list.after) {
@@ -330,16 +330,11 @@ impl<'a> Search<'a> {
         last.map(|(key, (run, _))| (key, run)).or(self.cut.as_ref().map(|(key, run)| (key, run)))
     }
 
-    fn sort_values_of_start(&self, start: i64) -> Vec<u8> {
-        let start_time = Some(bristlecone_machine::time::timestamp(start));
-        self.filter.sort_values(&Visibility { start_time, ..Visibility::default() })
-    }
-
     /// Places an index row relative to the current page.
     fn place(&self, close: i64, start: i64, run: &Id<'_>, sorted: Sorted) -> Placement {
         let mut key = match self.order {
             Order::Default => Vec::with_capacity(64),
-            Order::StartTime { .. } => self.sort_values_of_start(start),
+            Order::StartTime { .. } => sort_values_of_start(self.filter, start),
             Order::Other => return Placement::Candidate,
         };
         default_sort_key(close, start, run, &mut key);
@@ -435,14 +430,16 @@ fn default_sort_key(close: i64, start: i64, run: &Id<'_>, key: &mut Vec<u8>) {
     run.write(key);
 }
 
+fn sort_values_of_start(filter: &Filter, start: i64) -> Vec<u8> {
+    let start_time = Some(bristlecone_machine::time::timestamp(start));
+    filter.sort_values(&Visibility { start_time, ..Visibility::default() })
+}
+
 /// Decodes the page token `after` into an index position, if the sort order has one.
 fn position(filter: &Filter, order: Order, after: &[u8]) -> Option<Position> {
     let sort_values = match order {
         Order::Default => 0,
-        Order::StartTime { .. } => {
-            let start_time = Some(bristlecone_machine::time::timestamp(0));
-            filter.sort_values(&Visibility { start_time, ..Visibility::default() }).len()
-        }
+        Order::StartTime { .. } => sort_values_of_start(filter, 0).len(),
         Order::Other => return None,
     };
     let (close, rest) = after.get(sort_values..)?.split_first_chunk()?;

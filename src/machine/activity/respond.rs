@@ -145,26 +145,7 @@ pub(super) fn fail_attempt(
     } else {
         retry::schedule_retry(draft, run_id, activity, failure.as_ref())
     };
-    let retry_state = match next {
-        Ok(()) => return,
-        Err(state) => state,
-    };
-    close_failed(draft, found, failure, retry_state, identity, worker_version);
-}
-
-fn is_application_failure(failure: Option<&Failure>) -> bool {
-    matches!(failure.and_then(|failure| failure.failure_info.as_ref()), Some(FailureInfo::ApplicationFailureInfo(_)))
-}
-
-fn close_failed(
-    draft: &mut Draft<'_>,
-    found: &FoundActivity,
-    failure: Option<Failure>,
-    retry_state: RetryState,
-    identity: &str,
-    worker_version: Option<&WorkerVersionStamp>,
-) {
-    let FoundActivity { run_id, activity } = found;
+    let Err(retry_state) = next else { return };
     add_started_event(draft, run_id, activity, worker_version);
     let attributes = ActivityTaskFailedEventAttributes {
         failure,
@@ -175,4 +156,8 @@ fn close_failed(
     };
     draft.add(run_id, Attributes::ActivityTaskFailedEventAttributes(attributes));
     draft.schedule_workflow_task(run_id);
+}
+
+fn is_application_failure(failure: Option<&Failure>) -> bool {
+    matches!(failure.and_then(|failure| failure.failure_info.as_ref()), Some(FailureInfo::ApplicationFailureInfo(_)))
 }

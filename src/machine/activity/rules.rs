@@ -16,7 +16,7 @@ use bristlecone_proto::record;
 use crate::activity::is_started;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
-use crate::time::{self, UnixNanos, nanos};
+use crate::time::{self, SECOND, UnixNanos, nanos};
 
 /// A parsed workflow rule.
 #[derive(Debug, Clone, PartialEq)]
@@ -224,7 +224,6 @@ fn state(activity: &record::Activity) -> &'static str {
 }
 
 fn backoff_seconds(activity: &record::Activity) -> Option<i64> {
-    const SECOND: i64 = 1_000_000_000;
     let (scheduled, ended) = (activity.scheduled_time.as_ref()?, activity.last_attempt_complete_time.as_ref()?);
     (activity.attempt > 1).then(|| nanos(scheduled).saturating_sub(nanos(ended)) / SECOND)
 }

@@ -27,7 +27,7 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::command::v1::ScheduleActivityTaskCommandAttributes;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::enums::v1::{
-    ActivityIdConflictPolicy as Conflict, ActivityIdReusePolicy as Reuse, EventType, WorkflowExecutionStatus as Status,
+    ActivityIdConflictPolicy as Conflict, ActivityIdReusePolicy as Reuse, WorkflowExecutionStatus as Status,
 };
 use bristlecone_proto::temporal::api::errordetails::v1::ActivityExecutionAlreadyStartedFailure;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -44,6 +44,7 @@ use crate::time::{duration_nanos, timestamp};
 use crate::validate;
 use crate::workflow::fold;
 use crate::workflow::new_run::{self, NewRun};
+use crate::workflow::start::policy::start_request_id;
 use crate::{Step, reply};
 
 pub(crate) use describe::describe;
@@ -152,13 +153,6 @@ fn decide(record: &record::Entity, request: &StartActivityExecutionRequest) -> R
         run_id: record.current_run_id.clone(),
     };
     Err(reply::with_detail(reply::code::ALREADY_EXISTS, "activity execution already started", &detail))
-}
-
-/// Returns the id of the request that started the current run.
-pub(crate) fn start_request_id(record: &record::Entity) -> String {
-    let mut ids = record.request_ids.iter();
-    let started = ids.find(|(_, info)| info.event_type == EventType::WorkflowExecutionStarted as i32);
-    started.map(|(id, _)| id.clone()).unwrap_or_default()
 }
 
 fn new_run(

@@ -32,8 +32,7 @@ pub(crate) enum Subject {
 /// callback carries too.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` if a callback or link is invalid or over a limit, `UNIMPLEMENTED` if a callback has no variant,
-/// and `FAILED_PRECONDITION` if the cluster's feature level does not allow callbacks for `subject`.
+/// `INVALID_ARGUMENT` if a callback or link is invalid or over a limit, or `UNIMPLEMENTED` if a callback has no variant.
 pub(crate) fn check(
     callbacks: &mut [Callback],
     links: &mut Vec<Link>,

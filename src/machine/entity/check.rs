@@ -64,7 +64,6 @@ fn check_deadline(entity: &Entity, record: &record::Entity) -> Result<(), Violat
 
 fn check_run(run: &Run) -> Result<(), String> {
     let head = &run.head;
-    let ensure = |holds: bool, text: &str| if holds { Ok(()) } else { Err(String::from(text)) };
     ensure(head.next_event_id > 1, "history has no first event")?;
     ensure(head.last_batch_id < head.next_event_id, "last batch starts after the last event")?;
     ensure(head.buffered_count == count(run.buffered.len()), "buffered event count does not match the buffer")?;
@@ -87,7 +86,6 @@ fn check_run(run: &Run) -> Result<(), String> {
 }
 
 fn check_task(run: &Run) -> Result<(), String> {
-    let ensure = |holds: bool, text: &str| if holds { Ok(()) } else { Err(String::from(text)) };
     ensure(run.buffered.is_empty() || run.has_started_task(), "events are buffered without a started workflow task")?;
     let Some(task) = &run.head.workflow_task else {
         let task = run.speculative.is_some();
@@ -117,7 +115,6 @@ fn check_task(run: &Run) -> Result<(), String> {
 }
 
 fn check_speculative(run: &Run) -> Result<(), String> {
-    let ensure = |holds: bool, text: &str| if holds { Ok(()) } else { Err(String::from(text)) };
     if let Some(task) = &run.speculative {
         ensure(task.scheduled_event_id == run.head.next_event_id, "speculative task's event id was taken")?;
         ensure(
@@ -183,6 +180,10 @@ fn check_indexes(run: &Run) -> Result<(), String> {
         return Err("timer id index does not match the timers".into());
     }
     Ok(())
+}
+
+fn ensure(holds: bool, text: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(text.into()) }
 }
 
 fn count(len: usize) -> i64 {

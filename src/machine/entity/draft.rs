@@ -35,7 +35,7 @@ use core::cell::Cell;
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::reply::Kind;
-use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send};
+use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send, input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::{Link, Principal, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -300,6 +300,11 @@ impl<'a> Draft<'a> {
         self.add_event(run_id, HistoryEvent { links: links.to_vec(), ..event::new(self.now(), attributes) })
     }
 
+    /// Like [`Draft::add`], and sets `worker_may_ignore`, so that SDKs that do not know the event's type skip it.
+    pub fn add_ignorable(&mut self, run_id: &str, attributes: Attributes) -> i64 {
+        self.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event::new(self.now(), attributes) })
+    }
+
     /// Like [`Draft::add`], and attaches the user metadata of the command that caused the event.
     pub fn add_command_event(
         &mut self,
@@ -393,7 +398,8 @@ impl<'a> Draft<'a> {
     }
 
     /// Adds a message to the outbox. Returns its sequence number, which the reply will carry.
-    pub fn send(&mut self, run_id: &str, target: EntityId, input: Input) -> u64 {
+    pub fn send(&mut self, run_id: &str, target: EntityId, kind: input::Kind) -> u64 {
+        let input = Input { kind: Some(kind), origin: None };
         let record = self.record_mut();
         let sequence = record.next_send;
         record.next_send += 1;
@@ -486,11 +492,15 @@ impl<'a> Draft<'a> {
         self.entity.current().map_or(0, Run::last_task_id).max(recorded)
     }
 
-    /// Adds a run that already has a history. The batches are written unchanged.
-    pub fn insert_run(&mut self, mut run: Arc<Run>, batches: Vec<Vec<HistoryEvent>>) {
-        Arc::make_mut(&mut run).head.namespace_id.clone_from(&self.entity.id.namespace_id);
+    /// Inserts a run rebuilt from another run's history and makes it current. The batches are written unchanged. The
+    /// previous current run must already be closed, at the latest in this step.
+    pub fn adopt_run(&mut self, mut run: Run, batches: Vec<Vec<HistoryEvent>>) {
+        let record = self.record_mut();
+        record.current_run_id.clone_from(&run.id);
+        record.first_run_id.clone_from(&run.started.first_execution_run_id);
+        run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
         self.writing.insert(run.id.clone(), PendingHistory { finished: batches, ..PendingHistory::default() });
-        self.entity.runs.insert(run.id.clone(), run);
+        self.entity.runs.insert(run.id.clone(), Arc::new(run));
     }
 
     /// Makes the step emit [`crate::Row::DropRunCounts`].

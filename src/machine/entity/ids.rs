@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 
 use crate::context::StepContext;
-use crate::time::UnixNanos;
+use crate::time::{NANOS_PER_MS, UnixNanos};
 
 /// Returns the `n`-th version 4 UUID for this seed.
 pub fn uuid(seed: u128, n: u64) -> String {
@@ -14,7 +14,6 @@ pub fn uuid(seed: u128, n: u64) -> String {
 
 /// Returns the `n`-th run id for this seed: a version 7 UUID, which starts with the time.
 pub fn run_id(now: UnixNanos, seed: u128, n: u64) -> String {
-    const NANOS_PER_MS: i64 = 1_000_000;
     const MS_BITS: u64 = (1 << 48) - 1;
     let (high, low) = bits(seed, n);
     let ms = u64::try_from(now / NANOS_PER_MS).unwrap_or(0) & MS_BITS;

@@ -5,7 +5,6 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::Priority;
-use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use prost_types::Timestamp;
 
 use crate::context::Limits;
@@ -74,7 +73,7 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
         scheduled_time,
         fairness_key,
         fairness_weight,
-        sticky: task.queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky),
+        sticky: workflow_task::response::is_sticky(task),
     };
     (key, value)
 }

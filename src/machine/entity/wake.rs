@@ -6,7 +6,6 @@
 //! workflow, one workflow task is scheduled at the end. A wake that finds nothing due corrects the deadline row. One
 //! step handles at most [`DUE_PER_STEP_MAX`] items, and the deadline stays due if more remain.
 
-use bristlecone_proto::entity::Wake;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -16,13 +15,14 @@ use bristlecone_proto::temporal::api::history::v1::{
 use crate::budget::DUE_PER_STEP_MAX;
 use crate::entity::deadline::{self, DueItem};
 use crate::entity::draft::Draft;
+use crate::time::NANOS_PER_MS;
 use crate::validate::failure;
 use crate::workflow::workflow_task::timeout;
 use crate::workflow::{close, event, successor, time_skipping};
 use crate::{Step, activity, nexus, reply, schedule};
 
 /// Handles the entity's due timers and timeouts.
-pub(crate) fn wake(mut draft: Draft<'_>, _: &Wake) -> Step {
+pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     let now = draft.now();
     if draft.entity().schedule.is_some() {
         return schedule::wake(draft);
@@ -117,7 +117,6 @@ fn fire(draft: &mut Draft<'_>, run_id: &str, started_event_id: i64) -> bool {
 /// Closes the run as timed out. If only the run timed out and not the whole execution, a retry or the next cron run
 /// may follow.
 fn time_out(draft: &mut Draft<'_>, run_id: &str, whole_execution: bool) {
-    const NANOS_PER_MS: i64 = 1_000_000;
     let now = draft.now();
     let timeout = failure::timeout("workflow timeout".into(), TimeoutType::StartToClose);
     let run = draft.run(run_id);

@@ -176,7 +176,7 @@ fn end_cancel_call(mut draft: Draft<'_>, run_id: &str, operation: &NexusOperatio
         }
     };
     // Old SDKs do not know these two events.
-    draft.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event::new(now, attributes) });
+    draft.add_ignorable(run_id, attributes);
     draft.schedule_workflow_task(run_id);
     draft.finish(reply::done())
 }

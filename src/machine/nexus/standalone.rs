@@ -30,7 +30,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use super::request::{self, BadHeader, Timeouts};
 use crate::activity::standalone::attach::{self, Attachment};
-use crate::activity::standalone::{check_length, start_request_id};
+use crate::activity::standalone::check_length;
 use crate::callback::{self, Subject};
 use crate::context::Limits;
 use crate::entity::draft::Draft;
@@ -38,6 +38,7 @@ use crate::entity::{Run, ids};
 use crate::time::NANOS_PER_MS;
 use crate::workflow::fold;
 use crate::workflow::new_run::{self, NewRun};
+use crate::workflow::start::policy::start_request_id;
 use crate::{Step, payload, reply, validate};
 
 pub(crate) use describe::describe;

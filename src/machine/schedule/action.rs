@@ -13,10 +13,10 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{
-    EntityId, Input, Rejection, ScheduledClosed, ScheduledStart, ScheduledWatch, input, reply::Kind as ReplyKind,
+    EntityId, Rejection, ScheduledClosed, ScheduledStart, ScheduledWatch, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::common::v1::{SearchAttributes, WorkflowExecution};
+use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{
     WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy, WorkflowIdReusePolicy,
 };
@@ -30,12 +30,12 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use jiff::Timestamp;
 use prost::Message;
 
-use super::{Missed, SECOND, advance, describe};
+use super::{Missed, advance};
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, nanos, timestamp};
+use crate::time::{SECOND, UnixNanos, nanos, timestamp};
 use crate::workflow::start as workflow_start;
 use crate::workflow::start::policy::{self, Decision};
-use crate::{Step, reply};
+use crate::{Step, payload, reply};
 
 const RECENT_ACTIONS: usize = 10;
 /// A result or failure is passed to the next run only if it is at least this far below the blob size limit.
@@ -67,7 +67,7 @@ pub(super) fn send_start(
         ("TemporalScheduledStartTime", "Datetime", format!("{time:?}")),
         ("TemporalScheduledById", "Keyword", json_text(&schedule.definition.schedule_id)),
     ] {
-        attributes.indexed_fields.insert(name.to_string(), describe::json_payload(kind, value));
+        attributes.indexed_fields.insert(name.to_string(), payload::search_attribute(kind, value));
     }
     let last = if overlapping { Default::default() } else { (*schedule.result).clone() };
     let request = StartWorkflowExecutionRequest {
@@ -84,7 +84,7 @@ pub(super) fn send_start(
         workflow_id_reuse_policy: reuse_policy.into(),
         retry_policy: workflow.retry_policy.clone(),
         memo: workflow.memo.clone(),
-        search_attributes: Some(SearchAttributes { indexed_fields: attributes.indexed_fields }),
+        search_attributes: Some(attributes),
         header: workflow.header.clone(),
         last_completion_result: last.last_completion_result,
         continued_failure: last.continued_failure,
@@ -166,7 +166,7 @@ fn latest_run(workflow_id: &str) -> WorkflowExecution {
 
 fn send(draft: &mut Draft<'_>, workflow_id: &str, kind: input::Kind) {
     let target = EntityId { encoded_id: workflow_id.to_string(), ..draft.id().clone() };
-    draft.send("", target, Input { kind: Some(kind), ..Input::default() });
+    draft.send("", target, kind);
 }
 
 fn own_identity(draft: &Draft<'_>) -> String {
@@ -253,8 +253,7 @@ pub(crate) fn notify_closed(draft: &mut Draft<'_>, run_id: &str, event_id: i64) 
         failure: failure.filter(|failure| failure.encoded_len() <= limit),
     };
     let target = EntityId { encoded_id: by.workflow_id, ..draft.id().clone() };
-    let input = Input { kind: Some(input::Kind::ScheduledClosed(message)), ..Input::default() };
-    draft.send(run_id, target, input);
+    draft.send(run_id, target, input::Kind::ScheduledClosed(message));
 }
 
 /// Tells a schedule whether the chain of runs that it started is still open.

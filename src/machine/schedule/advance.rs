@@ -8,10 +8,10 @@ use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
 use prost::Message;
 
 use super::describe::{FutureTimes, future_times};
-use super::{ActionTime, BUFFER_MAX, SECOND, action, overlap, seed, spend, start_workflow};
+use super::{ActionTime, BUFFER_MAX, action, overlap, seed, spend, start_workflow};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, duration_nanos, nanos, timestamp};
+use crate::time::{SECOND, UnixNanos, duration_nanos, nanos, timestamp};
 
 /// Maximum number of due times that one step processes. The next step handles the rest.
 const TIMES_MAX: usize = 10_000;

@@ -14,9 +14,8 @@ use jiff::civil::DateTime;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::time::{Units, UnixNanos, parse_duration};
-
-const SECOND: i64 = 1_000_000_000;
+use super::calendar::has;
+use crate::time::{SECOND, Units, UnixNanos, parse_duration};
 
 /// A parsed cron schedule.
 #[derive(Debug, Clone)]
@@ -175,10 +174,6 @@ impl Fields {
     }
 }
 
-fn has(bits: u64, value: i8) -> bool {
-    u32::try_from(value).is_ok_and(|value| bits >> value & 1 == 1)
-}
-
 fn seconds_into_hour(local: DateTime) -> i64 {
     i64::from(local.minute()) * 60 + i64::from(local.second())
 }
@@ -191,21 +186,25 @@ pub(crate) fn zone(name: &str) -> Option<TimeZone> {
     TimeZoneDatabase::bundled().get(name).ok()
 }
 
-fn descriptor(text: &str) -> Option<Spec> {
-    let fields_of = |text| fields(text).map(Spec::Fields);
+/// Returns the five fields that a shorthand such as `@hourly` stands for.
+pub(super) fn expand_shorthand(text: &str) -> Option<&'static str> {
     match text {
-        "@yearly" | "@annually" => fields_of("0 0 1 1 *"),
-        "@monthly" => fields_of("0 0 1 * *"),
-        "@weekly" => fields_of("0 0 * * 0"),
-        "@daily" | "@midnight" => fields_of("0 0 * * *"),
-        "@hourly" => fields_of("0 * * * *"),
-        _ => {
-            let text = text.strip_prefix("@every ").filter(|text| !text.starts_with('-'))?;
-            let interval = parse_duration(text, Units::Go)?;
-            let whole = interval.max(SECOND);
-            Some(Spec::Every(whole - whole % SECOND))
-        }
+        "@yearly" | "@annually" => Some("0 0 1 1 *"),
+        "@monthly" => Some("0 0 1 * *"),
+        "@weekly" => Some("0 0 * * 0"),
+        "@daily" | "@midnight" => Some("0 0 * * *"),
+        "@hourly" => Some("0 * * * *"),
+        _ => None,
     }
+}
+
+fn descriptor(text: &str) -> Option<Spec> {
+    if let Some(expanded) = expand_shorthand(text) {
+        return fields(expanded).map(Spec::Fields);
+    }
+    let text = text.strip_prefix("@every ").filter(|text| !text.starts_with('-'))?;
+    let whole = parse_duration(text, Units::Go)?.max(SECOND);
+    Some(Spec::Every(whole - whole % SECOND))
 }
 
 fn fields(text: &str) -> Option<Fields> {

@@ -1,11 +1,11 @@
 //! Builds a schedule's `DescribeSchedule` response and its visibility record.
 
-use alloc::string::{String, ToString};
+use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{EntityId, ScheduleDescription, reply::Kind};
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::common::v1::{Memo, Payload, SearchAttributes, WorkflowExecution};
+use bristlecone_proto::temporal::api::common::v1::{Payload, WorkflowExecution};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus;
 use bristlecone_proto::temporal::api::schedule::v1::{
     Schedule as ApiSchedule, ScheduleInfo, ScheduleListInfo, ScheduleSpec,
@@ -20,14 +20,14 @@ use super::{
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
 use crate::time::{UnixNanos, nanos, timestamp};
+use crate::validate::INTERNAL_TASK_QUEUE;
 use crate::validate::search_attributes::with_registered_types;
-use crate::{Step, reply};
+use crate::{Step, payload, reply};
 
 /// The memo field of the visibility record that holds the encoded `ScheduleListInfo`.
 pub const LIST_INFO: &str = "ScheduleInfo";
 /// The workflow type in a schedule's visibility record.
 pub const WORKFLOW_TYPE: &str = "temporal-sys-scheduler-workflow";
-const TASK_QUEUE: &str = "temporal-sys-per-ns-tq";
 
 const FUTURE_TIMES: usize = 10;
 const LISTED_TIMES: usize = 5;
@@ -139,18 +139,18 @@ fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) ->
         ("TemporalNamespaceDivision", "Keyword", alloc::format!("{NAMESPACE_DIVISION:?}")),
         ("TemporalSchedulePaused", "Bool", paused.to_string()),
     ] {
-        attributes.indexed_fields.insert(name.to_string(), json_payload(kind, value));
+        attributes.indexed_fields.insert(name.to_string(), payload::search_attribute(kind, value));
     }
     record::Visibility {
         workflow_id: entity.encoded_id.clone(),
         run_id: definition.run_id.clone(),
         workflow_type: WORKFLOW_TYPE.to_string(),
-        task_queue: TASK_QUEUE.to_string(),
+        task_queue: INTERNAL_TASK_QUEUE.to_string(),
         status: WorkflowExecutionStatus::Running.into(),
         start_time: head.create_time,
         execution_time: head.create_time,
-        memo: Some(Memo { fields: memo.fields }),
-        search_attributes: Some(SearchAttributes { indexed_fields: attributes.indexed_fields }),
+        memo: Some(memo),
+        search_attributes: Some(attributes),
         root_workflow_id: entity.encoded_id.clone(),
         root_run_id: definition.run_id.clone(),
         ..record::Visibility::default()
@@ -190,14 +190,4 @@ fn first<T: Clone>(all: &[T]) -> Vec<T> {
 fn bytes_payload(message: &impl Message) -> Payload {
     let encoding = ("encoding".to_string(), Bytes::from_static(b"binary/plain"));
     Payload { metadata: [encoding].into(), data: message.encode_to_vec().into(), ..Payload::default() }
-}
-
-/// Builds a search attribute payload from its type name and JSON value.
-pub(super) fn json_payload(kind: &'static str, value: String) -> Payload {
-    let metadata = [("encoding", "json/plain"), ("type", kind)];
-    Payload {
-        metadata: metadata.map(|(key, value)| (key.to_string(), Bytes::from_static(value.as_bytes()))).into(),
-        data: value.into(),
-        ..Payload::default()
-    }
 }

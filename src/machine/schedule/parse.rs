@@ -10,10 +10,10 @@ use bristlecone_proto::temporal::api::schedule::v1::{
 };
 
 use super::calendar::YEARS;
-use crate::time::{Units, duration, duration_nanos, parse_duration};
+use super::cron::expand_shorthand;
+use crate::time::{SECOND, Units, duration, duration_nanos, parse_duration};
 
 const COMMENT_BYTES_MAX: usize = 200;
-const SECOND: i64 = 1_000_000_000;
 /// Maximum total number of calendars, cron strings, intervals and exclusions in a spec.
 const ENTRIES_MAX: usize = 1_000;
 /// Maximum total number of ranges in a spec's calendars.
@@ -312,14 +312,7 @@ fn cron_string(text: &str) -> Result<CronString, String> {
         // Intervals do not depend on the time zone.
         return Ok(CronString { calendar: None, interval: Some(every(fields)?), zone: String::new() });
     }
-    let fields = match fields {
-        "@yearly" | "@annually" => "0 0 1 1 *",
-        "@monthly" => "0 0 1 * *",
-        "@weekly" => "0 0 * * 0",
-        "@daily" | "@midnight" => "0 0 * * *",
-        "@hourly" => "0 * * * *",
-        fields => fields,
-    };
+    let fields = expand_shorthand(fields).unwrap_or(fields);
     let mut words: Vec<&str> = fields.split_whitespace().take(8).collect();
     match words.len() {
         5 => words = [vec![""], words, vec![""]].concat(),

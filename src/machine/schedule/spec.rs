@@ -22,9 +22,8 @@ use jiff::tz::TimeZone;
 use super::calendar::{Calendar, Scan, Times, YEARS};
 use crate::entity::ids;
 use crate::schedule::cron;
-use crate::time::{UnixNanos, duration_nanos, nanos};
+use crate::time::{SECOND, UnixNanos, duration_nanos, nanos};
 
-const SECOND: i64 = 1_000_000_000;
 const DAY_SECONDS: i64 = 86_400;
 /// Probes spent on one calendar before moving on to the next.
 const SCAN_PROBES: usize = 32;

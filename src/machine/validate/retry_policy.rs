@@ -44,13 +44,12 @@ pub(crate) fn complete(policy: &RetryPolicy, defaults: &RetryDefaults) -> Result
 }
 
 fn with_defaults(policy: &RetryPolicy, defaults: &RetryDefaults) -> RetryPolicy {
-    const MILLISECOND: i64 = 1_000_000;
     let mut policy = policy.clone();
     if policy.maximum_attempts == 0 {
         policy.maximum_attempts = defaults.attempts_max;
     }
     if time::duration_nanos(policy.initial_interval.as_ref()) == 0 {
-        policy.initial_interval = Some(time::duration(defaults.initial_interval_ms.saturating_mul(MILLISECOND)));
+        policy.initial_interval = Some(time::duration(defaults.initial_interval_ms.saturating_mul(time::NANOS_PER_MS)));
     }
     if time::duration_nanos(policy.maximum_interval.as_ref()) == 0 {
         let initial = time::duration_nanos(policy.initial_interval.as_ref());

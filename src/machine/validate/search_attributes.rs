@@ -212,17 +212,6 @@ fn has_type(value: &Value<'_>, value_type: IndexedValueType) -> bool {
     }
 }
 
-/// Returns a JSON payload like those that SDKs send.
-#[cfg(test)]
-pub(crate) fn json_payload(text: &str) -> Payload {
-    let encoding = (String::from("encoding"), Bytes::from_static(b"json/plain"));
-    Payload {
-        metadata: [encoding].into_iter().collect(),
-        data: Bytes::copy_from_slice(text.as_bytes()),
-        ..Payload::default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -235,6 +224,24 @@ mod tests {
         fn id_of(&self, _: &str) -> Option<String> {
             None
         }
+    }
+
+    fn context<'a>(limits: &'a Limits, namespace: &'a Namespace) -> StepContext<'a> {
+        StepContext {
+            now: time::RealTime(0),
+            seed: 0,
+            limits,
+            namespace,
+            namespaces: &NoNamespaces,
+            caller_timeout_ms: 0,
+            schedule_starts_max: usize::MAX,
+            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
+            request_id_version: 0,
+        }
+    }
+
+    fn json_payload(text: &str) -> Payload {
+        crate::payload::json(text.to_string())
     }
 
     fn check_one(name: &str, text: &str) -> Result<(), String> {
@@ -250,17 +257,7 @@ mod tests {
             search_attributes.into_iter().map(|(name, t)| (name.to_string(), t.into())).collect();
         let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
         let limits = Limits::default();
-        let ctx = StepContext {
-            now: time::RealTime(0),
-            seed: 0,
-            limits: &limits,
-            namespace: &namespace,
-            namespaces: &NoNamespaces,
-            caller_timeout_ms: 0,
-            schedule_starts_max: usize::MAX,
-            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
-            request_id_version: 0,
-        };
+        let ctx = context(&limits, &namespace);
         let indexed_fields = [(name.to_string(), json_payload(text))].into_iter().collect();
         check(Some(&SearchAttributes { indexed_fields }), &ctx)
     }
@@ -312,17 +309,7 @@ mod tests {
         let search_attributes = [("Whole".to_string(), IndexedValueType::Int.into())].into_iter().collect();
         let namespace = Namespace { name: "default".into(), search_attributes, ..Namespace::default() };
         let limits = Limits::default();
-        let ctx = StepContext {
-            now: time::RealTime(0),
-            seed: 0,
-            limits: &limits,
-            namespace: &namespace,
-            namespaces: &NoNamespaces,
-            caller_timeout_ms: 0,
-            schedule_starts_max: usize::MAX,
-            feature_level: bristlecone_proto::FEATURE_LEVEL_MAX,
-            request_id_version: 0,
-        };
+        let ctx = context(&limits, &namespace);
         let with = |text: &str| SearchAttributes { indexed_fields: [("Whole".to_string(), json_payload(text))].into() };
         let is_kept = |now: &str, inherited: &str| {
             let mut attributes = with(now);

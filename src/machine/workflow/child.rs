@@ -27,7 +27,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 
 use bristlecone_proto::entity::{
-    ChildClosed, ChildStarted, EntityId, Input, ParentClosed, ParentRecorded, Rejection, RunRef, StartChild, input,
+    ChildClosed, ChildStarted, EntityId, ParentClosed, ParentRecorded, Rejection, RunRef, StartChild, input,
     reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
@@ -274,8 +274,7 @@ fn send_parent_recorded(
 ) {
     let parent = RunRef { entity: Some(draft.id().clone()), run_id: run_id.into() };
     let message = ParentRecorded { parent: Some(parent), run_id: child_run_id.into(), initiated_event_id };
-    let input = Input { kind: Some(input::Kind::ParentRecorded(message)), ..Input::default() };
-    draft.send(run_id, target.clone(), input);
+    draft.send(run_id, target.clone(), input::Kind::ParentRecorded(message));
 }
 
 fn add_started(draft: &mut Draft<'_>, run_id: &str, child: &record::Child, child_run_id: &str, header: Option<Header>) {

@@ -8,7 +8,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::entity::{ChildClosed, EntityId, Input, ParentClosed, RunRef, input};
+use bristlecone_proto::entity::{ChildClosed, EntityId, ParentClosed, RunRef, input};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::ParentClosePolicy;
@@ -37,7 +37,7 @@ pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) ->
     for (initiated_event_id, target, first_run_id, policy) in children {
         let parent = Some(parent.clone());
         let message = ParentClosed { parent, policy: policy.into(), first_run_id, initiated_event_id };
-        draft.send(run_id, target, to_input(input::Kind::ParentClosed(message)));
+        draft.send(run_id, target, input::Kind::ParentClosed(message));
     }
     event_id
 }
@@ -78,9 +78,5 @@ fn notify_parent(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
         encoded_id: parent.workflow_id.clone(),
         namespace: started.parent_workflow_namespace.clone(),
     };
-    draft.send(run_id, target, to_input(input::Kind::ChildClosed(message)));
-}
-
-fn to_input(kind: input::Kind) -> Input {
-    Input { kind: Some(kind), origin: None }
+    draft.send(run_id, target, input::Kind::ChildClosed(message));
 }

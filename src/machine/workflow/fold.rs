@@ -23,6 +23,7 @@ mod time_skipping;
 mod update;
 pub(crate) mod workflow_task;
 
+use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
@@ -106,12 +107,20 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits
         A::WorkflowExecutionTimeSkippingTransitionedEventAttributes(a) => time_skipping::transitioned(run, event, a),
         A::MarkerRecordedEventAttributes(_) => {}
 
-        A::WorkflowExecutionCompletedEventAttributes(a) => close::completed(run, event, a),
-        A::WorkflowExecutionFailedEventAttributes(a) => close::failed(run, event, a),
-        A::WorkflowExecutionTimedOutEventAttributes(a) => close::timed_out(run, event, a),
-        A::WorkflowExecutionTerminatedEventAttributes(_) => close::terminated(run, event),
-        A::WorkflowExecutionCanceledEventAttributes(_) => close::canceled(run, event),
-        A::WorkflowExecutionContinuedAsNewEventAttributes(a) => close::continued_as_new(run, event, a),
+        A::WorkflowExecutionCompletedEventAttributes(a) => {
+            close::closed(run, event, Status::Completed, &a.new_execution_run_id);
+        }
+        A::WorkflowExecutionFailedEventAttributes(a) => {
+            close::closed(run, event, Status::Failed, &a.new_execution_run_id);
+        }
+        A::WorkflowExecutionTimedOutEventAttributes(a) => {
+            close::closed(run, event, Status::TimedOut, &a.new_execution_run_id);
+        }
+        A::WorkflowExecutionTerminatedEventAttributes(_) => close::closed(run, event, Status::Terminated, ""),
+        A::WorkflowExecutionCanceledEventAttributes(_) => close::closed(run, event, Status::Canceled, ""),
+        A::WorkflowExecutionContinuedAsNewEventAttributes(a) => {
+            close::closed(run, event, Status::ContinuedAsNew, &a.new_execution_run_id);
+        }
 
         A::WorkflowExecutionUpdateAdmittedEventAttributes(a) => update::admitted(run, event, a),
         A::WorkflowExecutionUpdateAcceptedEventAttributes(a) => update::accepted(run, event, a),

@@ -10,7 +10,7 @@ use prost_types::{Duration, Timestamp};
 
 use crate::context::Limits;
 use crate::entity::draft::Draft;
-use crate::time::{UnixNanos, duration, duration_nanos, timestamp};
+use crate::time::{NANOS_PER_MS, UnixNanos, duration, duration_nanos, timestamp};
 use crate::workflow::fold;
 
 /// The arguments of [`Draft::create_run`].
@@ -43,7 +43,6 @@ pub(crate) fn run_timeout(run: Option<&Duration>, execution: Option<&Duration>) 
 
 /// Returns the workflow task timeout, or the default if unset, capped by the configured maximum and the run timeout.
 pub(crate) fn task_timeout(task: Option<&Duration>, run: Option<&Duration>, limits: &Limits) -> Option<Duration> {
-    const NANOS_PER_MS: i64 = 1_000_000;
     let requested = match duration_nanos(task) {
         0 => limits.workflow_task_timeout_ms_default.saturating_mul(NANOS_PER_MS),
         requested => requested,
@@ -58,7 +57,6 @@ pub(crate) fn task_timeout(task: Option<&Duration>, run: Option<&Duration>, limi
 
 /// Returns when an execution that starts at `now` times out, rounded to the nearest millisecond.
 pub(crate) fn expiration(now: UnixNanos, execution_timeout: Option<&Duration>) -> Option<Timestamp> {
-    const NANOS_PER_MS: i64 = 1_000_000;
     let timeout = duration_nanos(execution_timeout);
     if timeout <= 0 {
         return None;

@@ -12,8 +12,8 @@ use bristlecone_proto::entity::{Rejection, reply::Kind as ReplyKind};
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_proto::temporal::api::enums::v1::VersioningBehavior;
+use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionOptionsUpdatedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes};
 use bristlecone_proto::temporal::api::workflow::v1::versioning_override::{
     Override, PinnedOverride, PinnedOverrideBehavior,
 };
@@ -28,7 +28,7 @@ use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
 use crate::time::timestamp;
 use crate::versioning::{legacy_string, of_override, parse_legacy, version_string};
-use crate::workflow::{event, routing, time_skipping};
+use crate::workflow::{routing, time_skipping};
 use crate::{Step, reply, validate};
 
 const NOT_IN_QUEUE: &str = "is not present in task queue";
@@ -111,8 +111,7 @@ pub(crate) fn apply(
         time_skipping_config_updated: fast_forwards || merged.time_skipping_config != current.time_skipping_config,
         ..WorkflowExecutionOptionsUpdatedEventAttributes::default()
     };
-    let event = event::new(draft.now(), Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes));
-    draft.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event });
+    draft.add_ignorable(run_id, Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes));
     Ok((merged, true))
 }
 

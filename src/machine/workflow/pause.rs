@@ -18,7 +18,7 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
-    HistoryEvent, WorkflowExecutionPausedEventAttributes, WorkflowExecutionUnpausedEventAttributes,
+    WorkflowExecutionPausedEventAttributes, WorkflowExecutionUnpausedEventAttributes,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PauseWorkflowExecutionRequest, UnpauseWorkflowExecutionRequest,
@@ -26,7 +26,6 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 
 use crate::context::Limits;
 use crate::entity::draft::Draft;
-use crate::workflow::event;
 use crate::{Step, reply};
 
 /// Handles PauseWorkflowExecution. A retry with the same request id succeeds without a change.
@@ -52,7 +51,7 @@ pub(crate) fn pause(mut draft: Draft<'_>, request: &PauseWorkflowExecutionReques
         reason: request.reason.clone(),
         request_id: request.request_id.clone(),
     };
-    add(&mut draft, &run_id, Attributes::WorkflowExecutionPausedEventAttributes(attributes));
+    draft.add_ignorable(&run_id, Attributes::WorkflowExecutionPausedEventAttributes(attributes));
     draft.finish(reply::done())
 }
 
@@ -73,19 +72,13 @@ pub(crate) fn unpause(mut draft: Draft<'_>, request: &UnpauseWorkflowExecutionRe
         reason: request.reason.clone(),
         request_id: request.request_id.clone(),
     };
-    add(&mut draft, &run_id, Attributes::WorkflowExecutionUnpausedEventAttributes(attributes));
+    draft.add_ignorable(&run_id, Attributes::WorkflowExecutionUnpausedEventAttributes(attributes));
     let run = draft.run(&run_id);
     // The first workflow task still has to wait for its backoff, or for the parent to record the child's start.
     if !run.is_backing_off() && !run.head.awaits_parent {
         draft.schedule_workflow_task(&run_id);
     }
     draft.finish(reply::done())
-}
-
-/// Adds the event with `worker_may_ignore` set, so that SDKs that do not know its type skip it.
-fn add(draft: &mut Draft<'_>, run_id: &str, attributes: Attributes) {
-    let event = event::new(draft.now(), attributes);
-    draft.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event });
 }
 
 fn find(draft: &Draft<'_>, workflow_id: &str, run_id: &str) -> Result<alloc::string::String, Rejection> {

@@ -19,7 +19,6 @@ mod resend;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, Reset, RunHistory, reply::Kind};
@@ -116,22 +115,16 @@ fn operations(request: &ResetWorkflowExecutionRequest) -> Result<Vec<&UpdateWork
         let message = format!("the reset has {count} post-reset operations; the limit is {RESET_OPERATIONS_MAX}");
         return Err(reply::invalid_argument(message));
     }
-    let of = |operation: &'_ Option<Variant>| match operation {
-        Some(Variant::UpdateWorkflowOptions(_)) => Ok(()),
-        Some(Variant::SignalWorkflow(_)) => Err("*workflow.PostResetOperation_SignalWorkflow_"),
-        None => Err("<nil>"),
-    };
-    for operation in &request.post_reset_operations {
-        of(&operation.variant)
-            .map_err(|name| reply::invalid_argument(format!("unsupported post reset operation: {name}")))?;
-    }
-    let variants = request.post_reset_operations.iter().map(|operation| operation.variant.as_ref());
-    Ok(variants
-        .filter_map(|variant| match variant {
-            Some(Variant::UpdateWorkflowOptions(options)) => Some(options),
-            _ => None,
+    let unsupported = |name: &str| reply::invalid_argument(format!("unsupported post reset operation: {name}"));
+    request
+        .post_reset_operations
+        .iter()
+        .map(|operation| match &operation.variant {
+            Some(Variant::UpdateWorkflowOptions(options)) => Ok(options),
+            Some(Variant::SignalWorkflow(_)) => Err(unsupported("*workflow.PostResetOperation_SignalWorkflow_")),
+            None => Err(unsupported("<nil>")),
         })
-        .collect())
+        .collect()
 }
 
 /// The events of one run, by batch.
@@ -407,16 +400,4 @@ fn add_options(draft: &mut Draft<'_>, run_id: &str, operation: &UpdateWorkflowOp
     let options = operation.workflow_execution_options.clone().unwrap_or_default();
     let paths = operation.update_mask.as_ref().map(|mask| mask.paths.as_slice()).unwrap_or_default();
     options::apply(draft, run_id, options, paths, "").map(|_| ())
-}
-
-impl Draft<'_> {
-    /// Inserts a run rebuilt from another run's history and makes it current. The previous current run must already be
-    /// closed, at the latest in this step.
-    fn adopt_run(&mut self, run: Run, batches: Vec<Vec<HistoryEvent>>) {
-        let first_run_id = run.started.first_execution_run_id.clone();
-        let record = self.record_mut();
-        record.current_run_id.clone_from(&run.id);
-        record.first_run_id = first_run_id;
-        self.insert_run(Arc::new(run), batches);
-    }
 }

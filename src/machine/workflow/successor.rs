@@ -19,7 +19,7 @@ use crate::entity::Run;
 use crate::entity::deadline;
 use crate::entity::draft::Draft;
 use crate::schedule::cron;
-use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
+use crate::time::{NANOS_PER_MS, UnixNanos, duration, duration_nanos, nanos, timestamp};
 use crate::workflow::new_run::{self, NewRun};
 use crate::workflow::routing::{self, inherit};
 use crate::workflow::{retry, time_skipping};
@@ -197,7 +197,6 @@ pub(crate) fn first_backoff(run: &Run) -> i64 {
 
 /// Extends the backoff if needed to keep the minimum interval between consecutive runs.
 fn with_minimum_spacing(draft: &Draft<'_>, run: &Run, backoff: Option<Duration>) -> Option<Duration> {
-    const NANOS_PER_MS: i64 = 1_000_000;
     let lifetime = draft.now().saturating_sub(execution_time(run));
     let minimum = draft.ctx().limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
     if lifetime.saturating_add(duration_nanos(backoff.as_ref())) < minimum {

@@ -17,17 +17,14 @@ use bristlecone_proto::record::{self, TimeSkipping};
 use bristlecone_proto::temporal::api::common::v1::{
     TimeSkippingConfig, TimeSkippingFastForwardInfo, TimeSkippingInfo, TimeSkippingStatePropagation,
 };
+use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionTimeSkippingTransitionedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
-use bristlecone_proto::temporal::api::history::v1::{
-    HistoryEvent, WorkflowExecutionTimeSkippingTransitionedEventAttributes,
-};
 use bristlecone_proto::temporal::api::workflowservice::v1::PollWorkflowExecutionTimeSkippingRequest;
 
 use crate::context::{Limits, StepContext};
 use crate::entity::draft::Draft;
 use crate::entity::{Run, deadline};
 use crate::time::{UnixNanos, duration, duration_nanos, nanos, timestamp};
-use crate::workflow::event;
 use crate::{Step, activity, reply};
 
 /// No clock skips beyond the start of the year 2160. The longest timer, of 100 years, then still fits into 64 bits.
@@ -200,7 +197,7 @@ fn add_transition(draft: &mut Draft<'_>, run_id: &str, target: Option<UnixNanos>
         wall_clock_time: Some(timestamp(draft.ctx().now.0)),
     };
     let attributes = Attributes::WorkflowExecutionTimeSkippingTransitionedEventAttributes(attributes);
-    draft.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event::new(draft.now(), attributes) });
+    draft.add_ignorable(run_id, attributes);
     draft.set_time_offset(draft.run(run_id).time_offset());
 }
 

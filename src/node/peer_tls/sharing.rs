@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use bristlecone_engine::metadata::{Meta, MetaView};
+use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_machine::reply;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{FetchAuthority, Notice, Request, Response, request, response};
@@ -164,8 +165,4 @@ fn is_converting(keyring: &Keyring, view: &MetaView, node_id: u64) -> bool {
 
 fn started(shared: &Shared) -> Result<&Meta, Rejection> {
     shared.meta.get().ok_or_else(|| unavailable("the node is starting; retry"))
-}
-
-fn unavailable(message: &str) -> Rejection {
-    reply::plain(reply::code::UNAVAILABLE, message)
 }

@@ -102,7 +102,7 @@ async fn monitor(ctx: Arc<ReconcilerContext>, env: Env) {
 
 /// Compares `range` at a limited rate. Returns `None` if the comparison did not finish.
 async fn compare(ctx: &ReconcilerContext, group_id: u64, range: KeyRange) -> Option<CheckReplicasResponse> {
-    // This fails only while the feature level is too low.
+    // This fails only for a group that no longer exists.
     let mut comparison = ctx.control.compare_replicas(group_id, range).ok()?;
     while !comparison.is_done() && comparison.replicas() > 1 {
         if ctx.health.is_stopping() {

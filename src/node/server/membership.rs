@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use anyhow::{Context, ensure};
 use bristlecone_base::listen::host_of;
 
+use super::settings::Settings;
 use crate::Role;
 use crate::config::FIRST_MEMBERS_MAX;
 
@@ -16,21 +17,12 @@ const LABELS_MAX: usize = 8;
 /// Limit on the key and on the value of a locality label, as for a Kubernetes label.
 const LABEL_BYTES_MAX: usize = 63;
 
-/// The settings that determine a node's [`Role`].
-#[derive(Debug)]
-pub(super) struct RoleFlags {
-    pub bootstrap: Option<bool>,
-    pub expect: Option<u32>,
-    pub shards: Option<u32>,
-    pub replication_factor: Option<u32>,
-    pub seeds: Vec<String>,
-}
-
 /// Returns the role that the flags describe, or an error if they are invalid or in conflict.
-pub(super) fn role(flags: RoleFlags) -> anyhow::Result<Role> {
-    let RoleFlags { bootstrap, expect, shards, replication_factor, seeds } = flags;
+pub(super) fn role(settings: &Settings) -> anyhow::Result<Role> {
+    let Settings { bootstrap, bootstrap_expect: expect, shards, replication_factor, .. } = *settings;
     // An empty variable or a trailing comma gives an empty item.
-    let seeds: Vec<String> = seeds.iter().map(|seed| seed.trim().to_string()).filter(|seed| !seed.is_empty()).collect();
+    let seeds: Vec<String> =
+        settings.join.iter().flatten().map(|seed| seed.trim().to_string()).filter(|seed| !seed.is_empty()).collect();
     for seed in &seeds {
         check_address("--join", seed)?;
     }

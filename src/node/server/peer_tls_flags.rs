@@ -1,12 +1,13 @@
 //! Turns the flags for TLS between nodes into [`PeerTlsOptions`].
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_transport::tls::token;
 use serde::Deserialize;
 
+use super::settings::Settings;
 use crate::{PeerCertificates, PeerTlsOptions};
 
 /// The value of `--join-token`, which `Debug` hides.
@@ -14,24 +15,14 @@ use crate::{PeerCertificates, PeerTlsOptions};
 #[serde(transparent)]
 pub(crate) struct Token(String);
 
-/// The values of the flags with these names.
-#[derive(Debug)]
-pub(super) struct PeerTlsFlags {
-    pub join_token: Option<Token>,
-    pub join_token_file: Option<PathBuf>,
-    pub peer_cert: Option<PathBuf>,
-    pub peer_key: Option<PathBuf>,
-    pub peer_ca: Option<PathBuf>,
-    pub peer_name: Option<String>,
-}
-
-impl PeerTlsFlags {
-    /// Returns the options, or `None` if no flag is set.
+impl Settings {
+    /// Returns the settings of TLS between nodes without reading their files, or `None` if no flag is set.
     ///
     /// # Errors
     /// The flags are incomplete or conflict, or the token is too short.
-    pub(super) fn into_options(self) -> anyhow::Result<Option<PeerTlsOptions>> {
-        let external = match (self.peer_cert, self.peer_key, self.peer_ca, self.peer_name) {
+    pub fn peer_tls_options(&self) -> anyhow::Result<Option<PeerTlsOptions>> {
+        let Self { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name, .. } = self.clone();
+        let external = match (peer_cert, peer_key, peer_ca, peer_name) {
             (None, None, None, None) => None,
             (Some(cert), Some(key), Some(ca), name) => {
                 let name = name.unwrap_or_else(|| PeerCertificates::NAME_DEFAULT.into());
@@ -40,7 +31,7 @@ impl PeerTlsFlags {
             }
             _ => bail!("external node certificates need all of --peer-cert, --peer-key and --peer-ca"),
         };
-        Ok(match (self.join_token, self.join_token_file, external) {
+        Ok(match (join_token, join_token_file, external) {
             (None, None, external) => external.map(PeerTlsOptions::External),
             (Some(Token(text)), None, None) => {
                 // A long path would pass as a token, which anybody could guess.

@@ -23,13 +23,13 @@ use serde::Deserialize;
 
 use super::archival_flags::{ArchivalFlags, ArchivePart};
 use super::console_flags::{ConsoleFlags, parse_ip};
-use super::membership::{self, RoleFlags};
+use super::membership;
 use super::namespace_flags;
-use super::peer_tls_flags::{PeerTlsFlags, Token};
+use super::peer_tls_flags::Token;
 use super::tls_flags::TlsFlags;
 use super::trace_flags::{OtelVariables, TraceFlags};
+use crate::NodeConfig;
 use crate::config::REPLACE_AFTER_DEFAULT;
-use crate::{NodeConfig, PeerTlsOptions, Role};
 
 const API_PORT_DEFAULT: u16 = 7233;
 const HTTP_PORT_DEFAULT: u16 = 7243;
@@ -414,15 +414,6 @@ impl Settings {
         TlsFlags { tls_dir, tls_cert, tls_key, tls_client_ca, tls_client_auth, tls_min_version }.into_options()
     }
 
-    /// Returns the settings of TLS between nodes, without reading their files.
-    ///
-    /// # Errors
-    /// The settings are incomplete or conflict.
-    pub fn peer_tls_options(&self) -> anyhow::Result<Option<PeerTlsOptions>> {
-        let Self { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name, .. } = self.clone();
-        PeerTlsFlags { join_token, join_token_file, peer_cert, peer_key, peer_ca, peer_name }.into_options()
-    }
-
     /// Returns whether a data directory is set.
     pub fn has_data_dir(&self) -> bool {
         self.data_dir.is_some()
@@ -465,7 +456,7 @@ impl Settings {
         let console = self.console(listen)?;
         let tls = self.tls_options()?;
         let tracing = self.trace_options()?;
-        let role = self.role()?;
+        let role = membership::role(&self)?;
         let peer_tls = self.peer_tls_options()?;
         let given: Result<Vec<config::Setting>, String> =
             self.set.iter().flatten().map(|setting| setting.parse()).collect();
@@ -566,16 +557,6 @@ impl Settings {
             otlp_key: given.otlp_key,
         };
         flags.into_options(given.otel_variables)
-    }
-
-    fn role(&self) -> anyhow::Result<Role> {
-        membership::role(RoleFlags {
-            bootstrap: self.bootstrap,
-            expect: self.bootstrap_expect,
-            shards: self.shards,
-            replication_factor: self.replication_factor,
-            seeds: self.join.clone().unwrap_or_default(),
-        })
     }
 }
 

@@ -174,12 +174,12 @@ impl Running {
         let info = ServerInfo {
             node_id: node.info().node_id,
             node_name: node.info().name.clone(),
-            cluster_id: node.cluster_id().to_string(),
-            api_address: node.api_address().to_string(),
-            internal_address: node.internal_address().to_string(),
-            http_address: node.http_address(),
-            console_address: node.console_address(),
-            metrics_address: node.metrics_address(),
+            cluster_id: node.cluster_id.clone(),
+            api_address: node.info().api_address.clone(),
+            internal_address: node.info().internal_address.clone(),
+            http_address: node.http_address,
+            console_address: node.console_address,
+            metrics_address: node.metrics_address,
         };
         let (dynamic, guard) = (Arc::clone(node.dynamic()), Arc::downgrade(node.guard()));
         Self { info, health: node.internals().health, dynamic, guard }

@@ -138,7 +138,7 @@ async fn a_node_that_ends_abruptly_is_released() {
     let config = NodeConfig::development("127.0.0.22:0".parse().unwrap());
     let namespaces = vec![RequestedNamespace::named("shop")];
     let config = NodeConfig { data_dir: Some(dir.path().into()), namespaces, ..config };
-    let address = crate::launch(config, &resources).await.unwrap().api_address().to_string();
+    let address = crate::launch(config, &resources).await.unwrap().info().api_address.clone();
     assert!(resources.release().await);
     let again = Server::builder().data_dir(dir.path()).listen(address).internal_listen("127.0.0.22:0").start().unwrap();
     within(again.ready()).await.unwrap();

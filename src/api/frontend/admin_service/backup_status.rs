@@ -2,13 +2,9 @@
 
 use bristlecone_proto::admin::BackupStatusResponse;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn backup_status(admin: &Admin) -> Result<BackupStatusResponse> {
-    // A node that has just joined has no metadata yet, and would report that backups are off.
-    if !admin.meta.view().is_initialized() {
-        admin.meta.catch_up().await?;
-    }
+    admin.await_first_metadata().await?;
     Ok(admin.backup.status().await)
 }

@@ -7,8 +7,7 @@ use bristlecone_proto::admin::{CheckVisibilityRequest, CheckVisibilityResponse};
 use bristlecone_storage::state::keys::{SLOTS, Slot};
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 /// Working time per call, short enough for the client to update a progress bar.
 const WORK_PER_CALL: Duration = Duration::from_secs(1);

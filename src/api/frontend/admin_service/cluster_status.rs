@@ -24,9 +24,8 @@ use futures::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::super::Result;
 use super::shared_rounds::SharedRounds;
-use super::{Admin, STATUS_TIMEOUT};
+use super::{Admin, Result, STATUS_TIMEOUT};
 
 /// How long a round serves periodic calls. With a whole second, a viewer that asks every second would get each result
 /// twice.
@@ -51,10 +50,7 @@ struct Report {
 }
 
 pub(crate) async fn cluster_status(admin: &Admin, request: ClusterStatusRequest) -> Result<ClusterStatusResponse> {
-    // A node that has just joined has no metadata yet, and would report a cluster without members.
-    if !admin.meta.view().is_initialized() {
-        admin.meta.catch_up().await?;
-    }
+    admin.await_first_metadata().await?;
     let StatusReports { ordinary, periodic, history } = &*admin.reports;
     let report: Arc<Report> = if request.overview || request.statistics_since.is_some() {
         periodic.recent(PERIODIC_AGE_MAX, collect(admin, Some(history))).await

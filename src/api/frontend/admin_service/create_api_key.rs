@@ -11,9 +11,8 @@ use bristlecone_proto::node::{CreateApiKey, meta_call};
 use bristlecone_proto::record::ApiKey;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
 use super::list_api_keys::describe;
+use super::{Admin, Result};
 use crate::auth::{Claims, api_key};
 
 const SECOND_NANOS: i64 = 1_000_000_000;

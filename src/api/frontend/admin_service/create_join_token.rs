@@ -11,8 +11,7 @@ use bytes::Bytes;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 const TTL_DAYS_MAX: i64 = 365;
 

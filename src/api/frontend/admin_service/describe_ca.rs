@@ -5,8 +5,7 @@ use bristlecone_proto::admin::DescribeCaResponse;
 use bristlecone_proto::admin::describe_ca_response::Member;
 use futures::future::join_all;
 
-use super::super::Result;
-use super::{Admin, STATUS_TIMEOUT};
+use super::{Admin, Result, STATUS_TIMEOUT};
 
 pub(crate) async fn describe_ca(admin: &Admin) -> Result<DescribeCaResponse> {
     let view = admin.meta.view();

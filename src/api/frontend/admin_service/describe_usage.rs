@@ -7,8 +7,7 @@ use bristlecone_machine::reply;
 use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{DescribeUsageRequest, DescribeUsageResponse, NamespaceUsage};
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn describe_usage(admin: &Admin, request: DescribeUsageRequest) -> Result<DescribeUsageResponse> {
     let view = admin.meta.view();

@@ -3,14 +3,10 @@
 use bristlecone_proto::admin::{CollectDetailsRequest, CollectDetailsResponse, DiagnoseResponse};
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn diagnose(admin: &Admin, deadline: Instant) -> Result<DiagnoseResponse> {
-    // A node that has just joined has no metadata yet, and would report a cluster without members.
-    if !admin.meta.view().is_initialized() {
-        admin.meta.catch_up().await?;
-    }
+    admin.await_first_metadata().await?;
     Ok(admin.diagnoser.measure_all(deadline).await)
 }
 

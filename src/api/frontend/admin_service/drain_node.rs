@@ -5,8 +5,7 @@ use bristlecone_proto::admin::{DrainNodeRequest, DrainNodeResponse};
 use bristlecone_proto::record::member::State;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::{Admin, POLL_INTERVAL, STATUS_TIMEOUT};
+use super::{Admin, POLL_INTERVAL, Result, STATUS_TIMEOUT};
 
 pub(crate) async fn drain_node(
     admin: &Admin,
@@ -28,11 +27,10 @@ pub(crate) async fn drain_node(
         }
     }
     loop {
-        // An unresponsive node loses any leadership after one election.
-        let left = match admin.control.status_of(node_id, STATUS_TIMEOUT).await {
-            Some(status) => status.groups.iter().filter(|group| group.leader == node_id).count(),
-            None => 0,
-        };
+        // A node that does not respond may only be busy, so go by what this node's replicas know of their leaders.
+        let status = admin.control.status_of(node_id, STATUS_TIMEOUT).await;
+        let replicas = status.unwrap_or_else(|| admin.control.local_status()).groups;
+        let left = replicas.iter().filter(|group| group.leader == node_id).count();
         if left == 0 || Instant::now() + POLL_INTERVAL >= deadline {
             return Ok(DrainNodeResponse { leaderships_left: u32::try_from(left).unwrap_or(u32::MAX) });
         }

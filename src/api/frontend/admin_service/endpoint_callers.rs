@@ -11,9 +11,8 @@ use bristlecone_proto::record::EndpointCallers;
 use bristlecone_proto::temporal::api::nexus::v1::Endpoint;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
 use super::create_api_key::namespace_id;
+use super::{Admin, Result};
 
 const NAMESPACES_MAX: usize = 100;
 

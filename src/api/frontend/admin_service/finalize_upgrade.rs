@@ -16,8 +16,7 @@ use bristlecone_storage::planted;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::{Admin, upgrade_status};
+use super::{Admin, Result, upgrade_status};
 
 pub(crate) async fn finalize_upgrade(admin: &Admin, deadline: Instant) -> Result<FinalizeUpgradeResponse> {
     admin.meta.catch_up().await?;

@@ -7,8 +7,7 @@ use bristlecone_proto::record::Hold;
 use bristlecone_storage::planted;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn hold_cluster(
     admin: &Admin,

@@ -3,8 +3,7 @@
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::JoinNodeResponse;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn join_node(admin: &Admin) -> Result<JoinNodeResponse> {
     let node = admin.control.node().node_id;

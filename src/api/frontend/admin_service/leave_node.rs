@@ -9,10 +9,9 @@ use bristlecone_proto::record::member::State;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::super::Result;
 use super::quorum::Survey;
 use super::remove_node::check_silence;
-use super::{Admin, POLL_INTERVAL, STATUS_TIMEOUT};
+use super::{Admin, POLL_INTERVAL, Result, STATUS_TIMEOUT};
 
 /// Handles `LeaveNode`. If the node cannot be removed before the deadline, the response reports the remaining work.
 pub(crate) async fn leave_node(

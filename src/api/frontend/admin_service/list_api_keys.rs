@@ -6,8 +6,7 @@ use bristlecone_machine::time::nanos;
 use bristlecone_proto::admin::{ApiKeyInfo, ListApiKeysResponse};
 use bristlecone_proto::record::ApiKey;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn list_api_keys(admin: &Admin) -> Result<ListApiKeysResponse> {
     admin.meta.catch_up().await?;

@@ -6,8 +6,7 @@ use bristlecone_base::tls::unix_now;
 use bristlecone_proto::admin::{JoinTokenInfo, ListJoinTokensResponse};
 use bristlecone_transport::tls::token;
 
-use super::super::Result;
-use super::{Admin, describe_ca};
+use super::{Admin, Result, describe_ca};
 
 pub(crate) async fn list_join_tokens(admin: &Admin) -> Result<ListJoinTokensResponse> {
     admin.meta.catch_up().await?;

@@ -148,6 +148,14 @@ impl Admin {
         }
     }
 
+    /// A node that has just joined has no metadata yet, and would report a cluster without members or backups.
+    async fn await_first_metadata(&self) -> Result<()> {
+        if !self.meta.view().is_initialized() {
+            self.meta.catch_up().await?;
+        }
+        Ok(())
+    }
+
     async fn set_state(&self, node_id: u64, state: State, deadline: Instant) -> Result<()> {
         let change = SetMemberState { node_id, state: state.into(), ..SetMemberState::default() };
         self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())

@@ -5,8 +5,7 @@ use bristlecone_proto::admin::{ReleaseWorkflowRequest, ReleaseWorkflowResponse};
 use bristlecone_proto::entity::Release;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 use crate::frontend::namespaces::entity_id;
 
 pub(crate) async fn release_workflow(

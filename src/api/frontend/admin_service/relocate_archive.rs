@@ -14,10 +14,9 @@ use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Namespace;
 use tokio::time::Instant;
 
-use super::super::Result;
 use super::super::archival_settings::parse;
-use super::Admin;
 use super::archive_status::settings;
+use super::{Admin, Result};
 
 pub(crate) async fn relocate_archive(
     admin: &Admin,

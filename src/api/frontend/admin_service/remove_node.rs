@@ -6,9 +6,8 @@ use bristlecone_machine::reply;
 use bristlecone_proto::admin::{RemoveNodeRequest, RemoveNodeResponse};
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
 use super::quorum::Survey;
+use super::{Admin, Result};
 
 /// On what grounds a node is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

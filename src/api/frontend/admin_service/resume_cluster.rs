@@ -12,8 +12,7 @@ use bristlecone_proto::node::{Done, meta_call};
 use bristlecone_proto::record::Restore;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 /// The source counts as stopped once it has missed this many points of a continuous backup.
 const MISSED_POINTS: u32 = 3;

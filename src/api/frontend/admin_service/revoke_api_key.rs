@@ -5,9 +5,8 @@ use bristlecone_proto::admin::{RevokeApiKeyRequest, RevokeApiKeyResponse};
 use bristlecone_proto::node::meta_call;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
 use super::list_api_keys::describe;
+use super::{Admin, Result};
 use crate::auth::api_key;
 
 pub(crate) async fn revoke_api_key(

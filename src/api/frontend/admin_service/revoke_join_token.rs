@@ -5,8 +5,7 @@ use bristlecone_proto::admin::{RevokeJoinTokenRequest, RevokeJoinTokenResponse};
 use bristlecone_proto::node::peer_credentials_change;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::{Admin, list_join_tokens};
+use super::{Admin, Result, list_join_tokens};
 
 pub(crate) async fn revoke_join_token(
     admin: &Admin,

@@ -4,8 +4,7 @@ use bristlecone_proto::admin::{RotateCaRequest, RotateCaResponse};
 use bristlecone_proto::node::peer_credentials_change;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn rotate_ca(admin: &Admin, request: RotateCaRequest, deadline: Instant) -> Result<RotateCaResponse> {
     admin.change_peer_credentials(peer_credentials_change::Kind::StartRotation(request.keep_tokens), deadline).await?;

@@ -10,8 +10,7 @@ use bristlecone_proto::node::{ChangeTokenKey, meta_call};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::super::Result;
-use super::{Admin, POLL_INTERVAL, STATUS_TIMEOUT};
+use super::{Admin, POLL_INTERVAL, Result, STATUS_TIMEOUT};
 
 const KEEP_DAYS_MAX: u64 = 3_650;
 /// How long a member may take to apply the first step.

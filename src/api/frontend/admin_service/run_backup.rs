@@ -5,8 +5,7 @@ use bristlecone_proto::admin::{RunBackupRequest, RunBackupResponse};
 use bristlecone_proto::backup::{RequestRun, change};
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn run_backup(
     admin: &Admin,

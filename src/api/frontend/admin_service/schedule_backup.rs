@@ -10,8 +10,7 @@ use bristlecone_proto::backup::{Schedule, SetSchedule, Target, change};
 use futures::TryStreamExt;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 const EVERY_SECONDS_DEFAULT: u64 = 24 * 3_600;
 /// A hundred years.

@@ -9,8 +9,7 @@ use bristlecone_proto::record::Shard;
 use bristlecone_proto::record::member::State;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn transfer_leader(
     admin: &Admin,

@@ -5,8 +5,7 @@ use bristlecone_proto::admin::{UndeleteNamespaceRequest, UndeleteNamespaceRespon
 use bristlecone_proto::node::meta_call;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn undelete_namespace(
     admin: &Admin,

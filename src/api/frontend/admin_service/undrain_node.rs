@@ -5,8 +5,7 @@ use bristlecone_proto::admin::{UndrainNodeRequest, UndrainNodeResponse};
 use bristlecone_proto::record::member::State;
 use tokio::time::Instant;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 
 pub(crate) async fn undrain_node(
     admin: &Admin,

@@ -6,8 +6,7 @@ use bristlecone_proto::record::Member;
 use bristlecone_storage::planted;
 use futures::future::join_all;
 
-use super::super::Result;
-use super::{Admin, STATUS_TIMEOUT};
+use super::{Admin, Result, STATUS_TIMEOUT};
 
 pub(crate) async fn upgrade_status(admin: &Admin) -> Result<UpgradeStatusResponse> {
     let view = admin.meta.view();

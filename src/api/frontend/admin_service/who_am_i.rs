@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use bristlecone_proto::admin::WhoAmIResponse;
 
-use super::super::Result;
-use super::Admin;
+use super::{Admin, Result};
 use crate::auth::Claims;
 
 pub(crate) async fn who_am_i(_: &Admin, caller: Option<Arc<Claims>>) -> Result<WhoAmIResponse> {

@@ -17,6 +17,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::StartBatchOperationRe
 use bristlecone_proto::temporal::api::workflowservice::v1::start_batch_operation_request::Operation;
 use bristlecone_query::{Check, Filter, FilterError, Query, Standalone, Value};
 
+const NO_TYPE: &str = "Either activity type must be set, or match all should be set to true";
+
 /// Validates the request to start a job.
 ///
 /// # Errors
@@ -81,7 +83,6 @@ fn check_targets(request: &StartBatchOperationRequest, operation: &Operation) ->
 }
 
 fn check_operation(operation: &Operation) -> Result<(), Rejection> {
-    const NO_TYPE: &str = "Either activity type must be set, or match all should be set to true";
     match operation {
         Operation::SignalOperation(signal) if signal.signal.is_empty() => Err(unknown("must provide signal name")),
         Operation::UpdateWorkflowOptionsOperation(update) if update.workflow_execution_options.is_none() => {
@@ -128,7 +129,6 @@ fn check_reset(reset: &BatchOperationReset) -> Result<(), Rejection> {
 
 fn check_activity_options(update: &BatchOperationUpdateActivityOptions) -> Result<(), Rejection> {
     use batch_operation_update_activity_options::Activity as A;
-    const NO_TYPE: &str = "Either activity type must be set, or match all should be set to true";
     if update.activity_options.is_some() && update.restore_original {
         return Err(invalid_argument("cannot set both activity options and restore original"));
     }

@@ -48,7 +48,7 @@ impl LongPollRequest for api::PollWorkflowExecutionTimeSkippingRequest {
 
 impl LongPollRequest for api::UpdateWorkflowExecutionRequest {
     fn begin(&mut self, frontend: &Frontend, call: &Call) -> Option<Wait> {
-        fill_id(frontend, &mut self.request.as_mut()?.meta.as_mut()?.update_id);
+        frontend.fill_id(&mut self.request.as_mut()?.meta.as_mut()?.update_id);
         Some(update_wait(frontend, call, &self.namespace))
     }
 
@@ -87,7 +87,7 @@ impl LongPollRequest for api::ExecuteMultiOperationRequest {
     fn begin(&mut self, frontend: &Frontend, call: &Call) -> Option<Wait> {
         for operation in self.operations.iter_mut().take(2).filter_map(|operation| operation.operation.as_mut()) {
             match operation {
-                Operation::StartWorkflow(start) => fill_id(frontend, &mut start.request_id),
+                Operation::StartWorkflow(start) => frontend.fill_id(&mut start.request_id),
                 Operation::UpdateWorkflow(update) => _ = update.begin(frontend, call),
             }
         }
@@ -177,10 +177,4 @@ fn update_wait(frontend: &Frontend, call: &Call, namespace: &str) -> Wait {
 fn task_wait(frontend: &Frontend, call: &Call, namespace: &str) -> Option<Wait> {
     let longest = Duration::from_millis(frontend.settings_of(namespace).frontend.poll_ms.unsigned_abs());
     Some(Wait::Task(call.poll_until().ok()?.min(call.started + longest)))
-}
-
-fn fill_id(frontend: &Frontend, id: &mut String) {
-    if id.is_empty() {
-        *id = frontend.new_id();
-    }
 }

@@ -9,9 +9,8 @@ use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_proto::temporal::api::operatorservice::v1::{AddSearchAttributesRequest, AddSearchAttributesResponse};
 use bristlecone_query as query;
 
-use crate::frontend::call::Call;
 use crate::frontend::search_attributes::{check_name, max_of_type};
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Call, Frontend, Result, errors};
 
 pub async fn handle(
     frontend: Frontend,

@@ -10,8 +10,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{CreateNexusEndpointR
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use prost::Message;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

@@ -10,8 +10,7 @@ use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceRequest, DeleteNamespaceResponse};
 use bristlecone_storage::planted;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors, namespaces};
+use crate::frontend::{Call, Frontend, Result, errors, namespaces};
 
 pub async fn handle(
     frontend: Frontend,

@@ -6,8 +6,7 @@ use bristlecone_proto::node::meta_call;
 use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNexusEndpointRequest, DeleteNexusEndpointResponse};
 
 use super::get_nexus_endpoint::id_issue;
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

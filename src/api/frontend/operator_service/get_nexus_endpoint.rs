@@ -5,8 +5,7 @@ use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::operatorservice::v1::{GetNexusEndpointRequest, GetNexusEndpointResponse};
 use uuid::Uuid;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(frontend: Frontend, _: Call, request: GetNexusEndpointRequest) -> Result<GetNexusEndpointResponse> {
     let id = &request.id;

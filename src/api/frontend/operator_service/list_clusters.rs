@@ -4,9 +4,8 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{
     ClusterMetadata, ListClustersRequest, ListClustersResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::namespaces::CLUSTER_NAME;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(frontend: Frontend, _: Call, _: ListClustersRequest) -> Result<ListClustersResponse> {
     let meta = frontend.meta();

@@ -9,8 +9,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{ListNexusEndpointsRe
 use bytes::Bytes;
 use prost::Message;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

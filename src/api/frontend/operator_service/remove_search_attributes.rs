@@ -8,8 +8,7 @@ use bristlecone_proto::temporal::api::operatorservice::v1::{
 };
 use bristlecone_query as query;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Call, Frontend, Result, errors};
 
 pub async fn handle(
     frontend: Frontend,

@@ -5,8 +5,7 @@ use bristlecone_proto::temporal::api::nexus::v1::Endpoint;
 use bristlecone_proto::temporal::api::operatorservice::v1::{UpdateNexusEndpointRequest, UpdateNexusEndpointResponse};
 
 use super::create_nexus_endpoint::check;
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

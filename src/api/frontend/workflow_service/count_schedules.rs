@@ -2,8 +2,7 @@
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{CountSchedulesRequest, CountSchedulesResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, schedules};
+use crate::frontend::{Call, Frontend, Result, schedules};
 
 pub async fn handle(frontend: Frontend, call: Call, request: CountSchedulesRequest) -> Result<CountSchedulesResponse> {
     frontend.check_schedules(&request.namespace)?;

@@ -2,8 +2,7 @@
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{CountWorkersRequest, CountWorkersResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, workers};
+use crate::frontend::{Call, Frontend, Result, workers};
 
 pub async fn handle(frontend: Frontend, _: Call, request: CountWorkersRequest) -> Result<CountWorkersResponse> {
     let namespace = frontend.namespace(&request.namespace)?;

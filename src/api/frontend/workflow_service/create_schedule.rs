@@ -3,8 +3,7 @@
 use bristlecone_machine::reply as rejections;
 use bristlecone_proto::temporal::api::workflowservice::v1::{CreateScheduleRequest, CreateScheduleResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check, schedules};
+use crate::frontend::{Call, Frontend, Result, check, schedules};
 
 pub async fn handle(
     frontend: Frontend,

@@ -8,9 +8,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     CreateWorkerDeploymentRequest, CreateWorkerDeploymentResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::deployments::deployment_change;
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Call, Frontend, Result, errors};
 
 pub async fn handle(
     frontend: Frontend,

@@ -6,8 +6,7 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::rules::v1::WorkflowRule;
 use bristlecone_proto::temporal::api::workflowservice::v1::{CreateWorkflowRuleRequest, CreateWorkflowRuleResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Call, Frontend, Result, errors};
 
 pub async fn handle(
     frontend: Frontend,

@@ -4,17 +4,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteActivityExecutionRequest, DeleteActivityExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, activities};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: DeleteActivityExecutionRequest,
 ) -> Result<DeleteActivityExecutionResponse> {
-    frontend.check_standalone_activities(&request.namespace)?;
-    let namespace = frontend.namespace(&request.namespace)?;
-    let entity = activities::entity(&namespace.record, &request.activity_id);
+    let entity = frontend.activity_entity(&request.namespace, &request.activity_id)?;
     frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(DeleteActivityExecutionResponse {})
 }

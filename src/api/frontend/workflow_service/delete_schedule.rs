@@ -2,8 +2,7 @@
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{DeleteScheduleRequest, DeleteScheduleResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(frontend: Frontend, call: Call, request: DeleteScheduleRequest) -> Result<DeleteScheduleResponse> {
     let (_, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;

@@ -5,9 +5,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteWorkerDeploymentRequest, DeleteWorkerDeploymentResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::deployments::deployment_change;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

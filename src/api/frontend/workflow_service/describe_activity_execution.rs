@@ -5,18 +5,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, DescribeActivityExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, activities};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: DescribeActivityExecutionRequest,
 ) -> Result<DescribeActivityExecutionResponse> {
-    frontend.check_standalone_activities(&request.namespace)?;
     let frontend = if request.long_poll_token.is_empty() { frontend } else { frontend.into_long_poll() };
-    let namespace = frontend.namespace(&request.namespace)?;
-    let entity = activities::entity(&namespace.record, &request.activity_id);
+    let entity = frontend.activity_entity(&request.namespace, &request.activity_id)?;
     if request.long_poll_token.is_empty() {
         return frontend.describe_standalone(&entity, request, call.work_deadline()).await;
     }

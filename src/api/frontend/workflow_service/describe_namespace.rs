@@ -3,8 +3,7 @@
 use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, DescribeNamespaceResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors};
+use crate::frontend::{Call, Frontend, Result, errors};
 
 /// The double space matches Temporal's message.
 const BOTH_SET: &str = "GetNamespace operation failed.  Both ID and Name specified in request.";

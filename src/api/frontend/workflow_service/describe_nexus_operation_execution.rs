@@ -6,19 +6,18 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeNexusOperationExecutionRequest, DescribeNexusOperationExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: DescribeNexusOperationExecutionRequest,
 ) -> Result<DescribeNexusOperationExecutionResponse> {
+    let frontend = if request.long_poll_token.is_empty() { frontend } else { frontend.into_long_poll() };
     let entity = frontend.operation_entity(&request.namespace, &request.operation_id)?;
     if request.long_poll_token.is_empty() {
         return frontend.describe_operation(&entity, request, call.work_deadline()).await;
     }
-    let frontend = frontend.into_long_poll();
     check_ids(&request.operation_id, &request.run_id, &frontend.settings().core)?;
     if request.run_id.is_empty() {
         return Err(reply::invalid_argument("run_id is required when long_poll_token is provided"));

@@ -11,8 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use tokio::time::Instant;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, schedules};
+use crate::frontend::{Call, Frontend, Result, schedules};
 
 /// How long to wait for pending actions to finish, so that a caller sees the action that it just triggered.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,7 +25,8 @@ pub async fn handle(
     let (namespace, entity) = frontend.schedule(&request.namespace, &request.schedule_id)?;
     let give_up = call.work_deadline().min(Instant::now() + SETTLE_TIMEOUT);
     let mut response = loop {
-        let ScheduleDescription { response, unsettled } = describe(&frontend, &call, &entity, &request).await?;
+        let ScheduleDescription { response, unsettled } =
+            *frontend.router().call(&entity, request.clone(), call.work_deadline()).await?;
         if !unsettled || Instant::now() + PAUSE >= give_up {
             break response.unwrap_or_default();
         }
@@ -43,16 +43,6 @@ pub async fn handle(
         info.running_workflows = open;
     }
     Ok(response)
-}
-
-async fn describe(
-    frontend: &Frontend,
-    call: &Call,
-    entity: &EntityId,
-    request: &DescribeScheduleRequest,
-) -> Result<ScheduleDescription> {
-    let description = frontend.router().call(entity, request.clone(), call.work_deadline()).await?;
-    Ok(*description)
 }
 
 /// Returns whether the chain of runs that starts with `first` is open. Assumes so if the state cannot be read.

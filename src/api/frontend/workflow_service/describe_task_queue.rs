@@ -18,8 +18,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::describe_task_queue_r
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeTaskQueueRequest, DescribeTaskQueueResponse};
 use prost_types::{Duration, Timestamp};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check};
 
 /// Maximum number of build ids in a request for task reachability.
 const BUILDS_MAX: usize = 5;
@@ -51,12 +50,13 @@ pub async fn handle(
         let text = "DescribeTaskQueue stats are only supported for the root partition";
         return Err(reply::invalid_argument(text));
     }
-    let mut described = describe(&frontend, &call, &namespace.record, &queue.name, request.task_queue_type()).await?;
+    let kind = kind_of(request.task_queue_type());
+    let mut described =
+        frontend.dispatcher().describe_queue(&namespace.record.id, &queue.name, kind, call.work_deadline()).await?;
     if is_partition {
         // Queues are not partitioned here, so a non-root partition has no pollers and no backlog.
         described = QueueDescription { pollers: Vec::new(), stats: None, ..described };
     }
-    let kind = kind_of(request.task_queue_type());
     let key = QueueKey { namespace_id: namespace.record.id.clone(), name: queue.name, kind: kind.into() };
     let meta = frontend.meta();
     let config = meta.queue_config(&key).map(|config| (**config).clone());
@@ -201,16 +201,6 @@ fn build_of(poller: &PollerInfo) -> &str {
 
 fn empty_stats() -> TaskQueueStats {
     TaskQueueStats { approximate_backlog_age: Some(Duration::default()), ..TaskQueueStats::default() }
-}
-
-async fn describe(
-    frontend: &Frontend,
-    call: &Call,
-    namespace: &record::Namespace,
-    queue: &str,
-    queue_type: TaskQueueType,
-) -> Result<QueueDescription> {
-    frontend.dispatcher().describe_queue(&namespace.id, queue, kind_of(queue_type), call.work_deadline()).await
 }
 
 /// Converts the API's task queue type. An unspecified type means the workflow queue.

@@ -4,8 +4,7 @@ use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::worker::v1::WorkerInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeWorkerRequest, DescribeWorkerResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(frontend: Frontend, _: Call, request: DescribeWorkerRequest) -> Result<DescribeWorkerResponse> {
     let namespace = frontend.namespace(&request.namespace)?;

@@ -8,9 +8,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use futures::TryStreamExt;
 
-use crate::frontend::call::Call;
 use crate::frontend::deployments::{describe, parse_version};
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

@@ -11,10 +11,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionRequest,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
 use crate::frontend::updates::{StartedRuns, no_wait, prepare_update, start_and_update, update_ref};
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
 pub async fn handle(
     frontend: Frontend,

@@ -3,10 +3,9 @@
 use bristlecone_proto::temporal::api::version::v1::{ReleaseInfo, VersionInfo};
 use bristlecone_proto::temporal::api::workflowservice::v1::{GetClusterInfoRequest, GetClusterInfoResponse};
 
-use crate::frontend::call::Call;
 use crate::frontend::namespaces::CLUSTER_NAME;
 use crate::frontend::version::{self, CLIENTS};
-use crate::frontend::{Frontend, Result, SERVER_VERSION};
+use crate::frontend::{Call, Frontend, Result, SERVER_VERSION};
 
 pub async fn handle(frontend: Frontend, _: Call, _: GetClusterInfoRequest) -> Result<GetClusterInfoResponse> {
     // A node that has just joined has no metadata yet.

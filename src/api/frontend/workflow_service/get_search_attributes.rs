@@ -4,8 +4,7 @@
 use bristlecone_proto::temporal::api::workflowservice::v1::{GetSearchAttributesRequest, GetSearchAttributesResponse};
 use bristlecone_query::{PREDEFINED, SYSTEM};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, search_attributes};
+use crate::frontend::{Call, Frontend, Result, search_attributes};
 
 pub async fn handle(_: Frontend, _: Call, _: GetSearchAttributesRequest) -> Result<GetSearchAttributesResponse> {
     let own = SYSTEM.iter().chain(&PREDEFINED).map(|(name, kind)| ((*name).to_owned(), (*kind).into()));

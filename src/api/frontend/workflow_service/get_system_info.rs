@@ -3,8 +3,7 @@
 use bristlecone_proto::temporal::api::workflowservice::v1::get_system_info_response::Capabilities;
 use bristlecone_proto::temporal::api::workflowservice::v1::{GetSystemInfoRequest, GetSystemInfoResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, SERVER_VERSION};
+use crate::frontend::{Call, Frontend, Result, SERVER_VERSION};
 
 pub async fn handle(_: Frontend, _: Call, _: GetSystemInfoRequest) -> Result<GetSystemInfoResponse> {
     Ok(GetSystemInfoResponse {

@@ -1,13 +1,11 @@
 //! `ListActivityExecutions` lists the standalone activities that match a query, newest first.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListActivityExecutionsRequest, ListActivityExecutionsResponse,
 };
 use bristlecone_query::Standalone;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, activities};
+use crate::frontend::{Call, Frontend, Result, activities};
 
 pub async fn handle(
     frontend: Frontend,
@@ -17,9 +15,6 @@ pub async fn handle(
     frontend.check_standalone_activities(&request.namespace)?;
     let namespace = frontend.namespace(&request.namespace)?;
     let filter = frontend.standalone_filter(Standalone::Activities, &request.query, &namespace.record)?;
-    if filter.group_by_status {
-        return Err(reply::invalid_argument("invalid query: operation is not supported: 'GROUP BY' clause"));
-    }
     let (size, token) = (request.page_size, &request.next_page_token);
     let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, token).await?;
     let executions = page.executions.into_iter().map(activities::list_entry).collect();

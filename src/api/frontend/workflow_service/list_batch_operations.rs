@@ -3,8 +3,7 @@
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListBatchOperationsRequest, ListBatchOperationsResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, batch};
+use crate::frontend::{Call, Frontend, Result, batch};
 
 pub async fn handle(
     frontend: Frontend,

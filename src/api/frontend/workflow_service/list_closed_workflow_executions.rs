@@ -9,8 +9,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_query::{Check, Condition, Filter, Value};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, visibility};
+use crate::frontend::{Call, Frontend, Result, visibility};
 
 pub async fn handle(
     frontend: Frontend,

@@ -1,13 +1,11 @@
 //! `ListNexusOperationExecutions` lists the standalone Nexus operations that match a query, newest first.
 
-use bristlecone_machine::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ListNexusOperationExecutionsRequest, ListNexusOperationExecutionsResponse,
 };
 use bristlecone_query::Standalone;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, nexus_operations};
+use crate::frontend::{Call, Frontend, Result, nexus_operations};
 
 pub async fn handle(
     frontend: Frontend,
@@ -17,9 +15,6 @@ pub async fn handle(
     frontend.check_standalone_operations(&request.namespace)?;
     let namespace = frontend.namespace(&request.namespace)?;
     let filter = frontend.standalone_filter(Standalone::NexusOperations, &request.query, &namespace.record)?;
-    if filter.group_by_status {
-        return Err(reply::invalid_argument("invalid query: operation is not supported: 'GROUP BY' clause"));
-    }
     let (size, token) = (request.page_size, &request.next_page_token);
     let page = frontend.list_by_filter(&call, &namespace.record, &filter, size, token).await?;
     let operations = page.executions.into_iter().map(nexus_operations::list_entry).collect();

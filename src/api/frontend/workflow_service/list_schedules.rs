@@ -2,8 +2,7 @@
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListSchedulesRequest, ListSchedulesResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, schedules};
+use crate::frontend::{Call, Frontend, Result, schedules};
 
 pub async fn handle(frontend: Frontend, call: Call, request: ListSchedulesRequest) -> Result<ListSchedulesResponse> {
     frontend.check_schedules(&request.namespace)?;

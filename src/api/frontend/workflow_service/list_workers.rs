@@ -7,8 +7,7 @@ use bristlecone_proto::temporal::api::worker::v1::WorkerInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::{ListWorkersRequest, ListWorkersResponse};
 use prost::Message;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, workers};
+use crate::frontend::{Call, Frontend, Result, workers};
 
 pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) -> Result<ListWorkersResponse> {
     let namespace = frontend.namespace(&request.namespace)?;

@@ -6,17 +6,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeActivityExecutionRequest, PollActivityExecutionRequest, PollActivityExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, activities, standalone};
+use crate::frontend::{Call, Frontend, Result, standalone};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: PollActivityExecutionRequest,
 ) -> Result<PollActivityExecutionResponse> {
-    frontend.check_standalone_activities(&request.namespace)?;
-    let namespace = frontend.namespace(&request.namespace)?;
-    let entity = activities::entity(&namespace.record, &request.activity_id);
+    let entity = frontend.activity_entity(&request.namespace, &request.activity_id)?;
     let mut describe = DescribeActivityExecutionRequest {
         activity_id: request.activity_id,
         run_id: request.run_id,

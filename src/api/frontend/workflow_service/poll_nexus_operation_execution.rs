@@ -10,8 +10,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollNexusOperationExecutionRequest, PollNexusOperationExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, standalone};
+use crate::frontend::{Call, Frontend, Result, standalone};
 
 pub async fn handle(
     frontend: Frontend,

@@ -11,10 +11,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost_types::Timestamp;
 use tokio::time::Instant;
 
-use crate::frontend::call::Call;
 use crate::frontend::history::HistorySource;
-use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
 /// Longest wait between two reads. Each change adds an event, but a buffered event does not end a wait on the history.
 const READ_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,10 +5,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowExecutionUpdateRequest, PollWorkflowExecutionUpdateResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
 use crate::frontend::updates::no_wait;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
 pub async fn handle(
     frontend: Frontend,

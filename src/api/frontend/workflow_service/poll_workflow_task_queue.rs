@@ -7,9 +7,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::poll::PollFields;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

@@ -4,9 +4,7 @@ use bristlecone_machine::reply::{code, invalid_argument, plain};
 use bristlecone_machine::validate;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, QueryWorkflowResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check, errors};
+use crate::frontend::{Call, Frontend, Result, check, entity_id, errors};
 
 pub async fn handle(frontend: Frontend, call: Call, request: QueryWorkflowRequest) -> Result<QueryWorkflowResponse> {
     let namespace = frontend.namespace(&request.namespace)?;

@@ -8,8 +8,7 @@ use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::{RegisterNamespaceRequest, RegisterNamespaceResponse};
 
 use crate::frontend::archival_settings::Setting;
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors, namespaces};
+use crate::frontend::{Call, Frontend, Result, errors, namespaces};
 
 pub async fn handle(
     frontend: Frontend,

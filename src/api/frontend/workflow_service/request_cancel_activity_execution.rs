@@ -4,20 +4,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RequestCancelActivityExecutionRequest, RequestCancelActivityExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, activities};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     mut request: RequestCancelActivityExecutionRequest,
 ) -> Result<RequestCancelActivityExecutionResponse> {
-    frontend.check_standalone_activities(&request.namespace)?;
-    let namespace = frontend.namespace(&request.namespace)?;
-    if request.request_id.is_empty() {
-        request.request_id = frontend.new_id();
-    }
-    let entity = activities::entity(&namespace.record, &request.activity_id);
+    let entity = frontend.activity_entity(&request.namespace, &request.activity_id)?;
+    frontend.fill_id(&mut request.request_id);
     frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(RequestCancelActivityExecutionResponse {})
 }

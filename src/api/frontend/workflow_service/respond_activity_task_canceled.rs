@@ -5,8 +5,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondActivityTaskCanceledRequest, RespondActivityTaskCanceledResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,

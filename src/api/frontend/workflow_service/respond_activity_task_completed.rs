@@ -6,8 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_storage::planted;
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check};
 
 pub async fn handle(
     frontend: Frontend,

@@ -11,9 +11,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondNexusTaskCompletedRequest, RespondNexusTaskCompletedResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::nexus_gateway::{check_failure_details, check_operation_token};
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

@@ -8,9 +8,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondNexusTaskFailedRequest, RespondNexusTaskFailedResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::nexus_gateway::check_failure_details;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

@@ -6,9 +6,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bytes::Bytes;
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
 pub async fn handle(
     frontend: Frontend,

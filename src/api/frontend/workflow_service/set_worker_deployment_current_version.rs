@@ -5,9 +5,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     SetWorkerDeploymentCurrentVersionRequest, SetWorkerDeploymentCurrentVersionResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::deployments::{RoutingRequest, routing_target};
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

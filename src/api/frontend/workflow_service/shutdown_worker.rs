@@ -3,9 +3,8 @@
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{ShutdownWorkerRequest, ShutdownWorkerResponse};
 
-use crate::frontend::call::Call;
 use crate::frontend::poll::check_worker_names;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(frontend: Frontend, _: Call, mut request: ShutdownWorkerRequest) -> Result<ShutdownWorkerResponse> {
     let namespace = frontend.namespace(&request.namespace)?;

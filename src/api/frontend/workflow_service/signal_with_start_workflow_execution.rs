@@ -4,10 +4,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     SignalWithStartWorkflowExecutionRequest, SignalWithStartWorkflowExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
 use crate::frontend::starts::Start;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
 pub async fn handle(
     frontend: Frontend,
@@ -18,9 +16,7 @@ pub async fn handle(
     let start = frontend.admit_start(&request.namespace, &call).await?;
     check::workflow_id(&request.workflow_id, &frontend.settings().core)?;
     check::start_task_queue(request.task_queue.as_ref())?;
-    if request.request_id.is_empty() {
-        request.request_id = frontend.new_id();
-    }
+    frontend.fill_id(&mut request.request_id);
     check::annotate_types(request.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &request.workflow_id);
     let pinned_to = frontend.version_to_reactivate(&namespace.record, request.versioning_override.as_ref());

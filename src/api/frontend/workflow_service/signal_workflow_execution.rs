@@ -4,21 +4,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     SignalWorkflowExecutionRequest, SignalWorkflowExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     mut request: SignalWorkflowExecutionRequest,
 ) -> Result<SignalWorkflowExecutionResponse> {
-    let namespace = frontend.namespace(&request.namespace)?;
-    let execution = check::execution(request.workflow_execution.as_ref(), &frontend.settings().core)?;
-    let entity = entity_id(&namespace.record, &execution.workflow_id);
+    let entity = frontend.workflow_entity(&request.namespace, request.workflow_execution.as_ref())?;
     // The request id makes the signal idempotent, so it can be retried after a lost response.
-    if request.request_id.is_empty() {
-        request.request_id = frontend.new_id();
-    }
+    frontend.fill_id(&mut request.request_id);
     frontend.router().call(&entity, request, call.work_deadline()).await
 }

@@ -8,9 +8,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{StartBatchOperationR
 use bristlecone_query as query;
 use bristlecone_query::{FilterError, Query};
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, batch, check, errors};
+use crate::frontend::{Call, Frontend, Result, batch, check, entity_id, errors};
 
 pub async fn handle(
     frontend: Frontend,

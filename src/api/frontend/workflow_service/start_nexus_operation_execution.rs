@@ -4,9 +4,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartNexusOperationExecutionRequest, StartNexusOperationExecutionResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::starts::Start;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
@@ -16,8 +15,6 @@ pub async fn handle(
     let entity = frontend.operation_entity(&request.namespace, &request.operation_id)?;
     frontend.check_load()?;
     let start = frontend.admit_start(&request.namespace, &call).await?;
-    if request.request_id.is_empty() {
-        request.request_id = frontend.new_id();
-    }
+    frontend.fill_id(&mut request.request_id);
     Start::finish(start, frontend.router().call(&entity, request, call.work_deadline()).await)
 }

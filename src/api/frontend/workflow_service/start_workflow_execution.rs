@@ -4,10 +4,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
 use crate::frontend::starts::Start;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
 pub async fn handle(
     frontend: Frontend,
@@ -21,9 +19,7 @@ pub async fn handle(
     if !frontend.settings_of(&request.namespace).frontend.eager_start {
         request.request_eager_execution = false;
     }
-    if request.request_id.is_empty() {
-        request.request_id = frontend.new_id();
-    }
+    frontend.fill_id(&mut request.request_id);
     check::annotate_types(request.search_attributes.as_mut(), &namespace.record);
     let entity = entity_id(&namespace.record, &request.workflow_id);
     let pinned_to = frontend.version_to_reactivate(&namespace.record, request.versioning_override.as_ref());

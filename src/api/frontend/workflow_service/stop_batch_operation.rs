@@ -7,8 +7,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::terminate_workflow_execution;
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, batch};
+use crate::frontend::{Call, Frontend, Result, batch};
 
 pub async fn handle(
     frontend: Frontend,

@@ -4,8 +4,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     TerminateNexusOperationExecutionRequest, TerminateNexusOperationExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
@@ -13,9 +12,7 @@ pub async fn handle(
     mut request: TerminateNexusOperationExecutionRequest,
 ) -> Result<TerminateNexusOperationExecutionResponse> {
     let entity = frontend.operation_entity(&request.namespace, &request.operation_id)?;
-    if request.request_id.is_empty() {
-        request.request_id = frontend.new_id();
-    }
+    frontend.fill_id(&mut request.request_id);
     frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(TerminateNexusOperationExecutionResponse {})
 }

@@ -4,18 +4,14 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     TerminateWorkflowExecutionRequest, TerminateWorkflowExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: TerminateWorkflowExecutionRequest,
 ) -> Result<TerminateWorkflowExecutionResponse> {
-    let namespace = frontend.namespace(&request.namespace)?;
-    let execution = check::execution(request.workflow_execution.as_ref(), &frontend.settings().core)?;
-    let entity = entity_id(&namespace.record, &execution.workflow_id);
+    let entity = frontend.workflow_entity(&request.namespace, request.workflow_execution.as_ref())?;
     frontend.router().call(&entity, request, call.work_deadline()).await?;
     Ok(TerminateWorkflowExecutionResponse {})
 }

@@ -5,16 +5,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     update_activity_options_request,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,
     call: Call,
     request: UpdateActivityExecutionOptionsRequest,
 ) -> Result<UpdateActivityExecutionOptionsResponse> {
-    let ids = (&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id);
-    let (entity, execution) = frontend.resolve_activity(ids.0, ids.1, ids.2, ids.3)?;
+    let (entity, execution) =
+        frontend.resolve_activity(&request.namespace, &request.workflow_id, &request.activity_id, &request.run_id)?;
     let translated = UpdateActivityOptionsRequest {
         execution: Some(execution),
         activity: Some(update_activity_options_request::Activity::Id(request.activity_id)),

@@ -9,8 +9,7 @@ use bristlecone_proto::temporal::api::namespace::v1::{NamespaceConfig, UpdateNam
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateNamespaceRequest, UpdateNamespaceResponse};
 
 use crate::frontend::archival_settings::Setting;
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, errors, namespaces, search_attributes};
+use crate::frontend::{Call, Frontend, Result, errors, namespaces, search_attributes};
 
 pub async fn handle(
     frontend: Frontend,

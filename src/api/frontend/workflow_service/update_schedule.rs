@@ -2,8 +2,7 @@
 
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateScheduleRequest, UpdateScheduleResponse};
 
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check, schedules};
+use crate::frontend::{Call, Frontend, Result, check, schedules};
 
 pub async fn handle(
     frontend: Frontend,

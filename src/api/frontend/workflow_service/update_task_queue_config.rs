@@ -11,8 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 
 use super::describe_task_queue::kind_of;
-use crate::frontend::call::Call;
-use crate::frontend::{Frontend, Result, check};
+use crate::frontend::{Call, Frontend, Result, check};
 
 /// Maximum length of the reason for a rate limit, in bytes.
 const REASON_MAX: usize = 1_000;

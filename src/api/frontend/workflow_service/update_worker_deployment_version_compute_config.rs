@@ -6,9 +6,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkerDeploymentVersionComputeConfigRequest, UpdateWorkerDeploymentVersionComputeConfigResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::deployments::{required_version, version_change};
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

@@ -6,9 +6,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkerDeploymentVersionMetadataRequest, UpdateWorkerDeploymentVersionMetadataResponse,
 };
 
-use crate::frontend::call::Call;
 use crate::frontend::deployments::{parse_version, version_change};
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result};
 
 pub async fn handle(
     frontend: Frontend,

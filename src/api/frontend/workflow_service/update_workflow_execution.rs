@@ -8,10 +8,8 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     UpdateWorkflowExecutionRequest, UpdateWorkflowExecutionResponse,
 };
 
-use crate::frontend::call::Call;
-use crate::frontend::namespaces::entity_id;
 use crate::frontend::updates::{no_wait, prepare_update, update_ref};
-use crate::frontend::{Frontend, Result};
+use crate::frontend::{Call, Frontend, Result, entity_id};
 
 pub async fn handle(
     frontend: Frontend,

@@ -10,8 +10,6 @@ use prost_reflect::DynamicMessage;
 
 use super::*;
 
-const FULL: Format = Format { is_pretty: false, has_shorthand: false };
-
 fn descriptor<M: Name>() -> MessageDescriptor {
     bristlecone_base::proto_json::pool().get_message_by_name(&M::full_name()).expect("a message of the API")
 }
@@ -55,7 +53,7 @@ fn null_protobuf_and_spelled_out_payloads_are_recognized() {
     let typed: Payload = read(r#"{"a":1, "_protoMessageType":"shop.Order", "b":[]}"#).expect("valid");
     assert_eq!((&*typed.data, &*typed.metadata[MESSAGE_TYPE]), (&br#"{"a":1,"b":[]}"#[..], &b"shop.Order"[..]));
     assert_eq!(write(&typed, Format::DEFAULT), r#"{"_protoMessageType":"shop.Order","a":1,"b":[]}"#);
-    assert_eq!(read(&write(&typed, FULL)), Ok(typed));
+    assert_eq!(read(&write(&typed, Format::CANONICAL)), Ok(typed));
     assert_eq!(write(&Payloads::default(), Format::DEFAULT), "[]");
 }
 
@@ -75,7 +73,7 @@ fn without_shorthand_the_json_is_canonical() {
         let message: M = read(json).expect("valid");
         let canonical = DynamicMessage::decode(descriptor::<M>(), &*message.encode_to_vec()).expect("valid");
         for is_pretty in [false, true] {
-            let written = write(&message, Format { is_pretty, ..FULL });
+            let written = write(&message, Format { is_pretty, ..Format::CANONICAL });
             assert_eq!(written.contains('\n'), is_pretty);
             let parsed: serde_json::Value = serde_json::from_str(&written).expect("JSON");
             assert_eq!(parsed, serde_json::to_value(&canonical).expect("JSON"));

@@ -1,10 +1,9 @@
 //! Rejections that concern worker deployments. Most messages match Temporal's.
 
-use bristlecone_machine::reply::{code, not_found, plain, with_detail};
+use bristlecone_machine::reply::{code, exhausted, not_found, plain};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
-use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 
 /// Returns `NOT_FOUND` for an unknown deployment.
 pub fn deployment_not_found(name: &str) -> Rejection {
@@ -21,9 +20,5 @@ pub(super) fn deployment_exists(known: &record::Deployment) -> Rejection {
 }
 
 pub(super) fn limit_reached(message: String) -> Rejection {
-    let detail = ResourceExhaustedFailure {
-        cause: ResourceExhaustedCause::WorkerDeploymentLimits.into(),
-        scope: ResourceExhaustedScope::Namespace.into(),
-    };
-    with_detail(code::RESOURCE_EXHAUSTED, message, &detail)
+    exhausted(ResourceExhaustedCause::WorkerDeploymentLimits, ResourceExhaustedScope::Namespace, message)
 }

@@ -14,14 +14,12 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::nexus::v1::Request;
 use bristlecone_proto::temporal::api::nexus::v1::request::Variant;
 use bristlecone_proto::temporal::api::workflowservice::v1::PollNexusTaskQueueResponse;
-use bristlecone_transport::PeerError;
 use tokio::time::{Instant, timeout_at};
 
 use super::{TaskDispatcher, scaling};
 use crate::matching::NexusTask;
 use crate::metadata::MetaView;
 use crate::nexus::{self, HandlerError, Reply, header};
-use crate::routing::errors::peer_failure;
 use crate::routing::{Result, new_id};
 
 /// Longest time that a task waits, whatever its caller's deadline. It is Temporal's matching timeout.
@@ -97,12 +95,7 @@ impl TaskDispatcher {
         let response = if node == self.router.node_id() {
             Some(self.serve_nexus_result(result))
         } else {
-            match self.router.peers().ask(node, request::Kind::NexusTaskResult(Box::new(result)), deadline).await {
-                Err(error @ (PeerError::Busy(_) | PeerError::TimedOut { sent: true })) => {
-                    return Err(peer_failure(&error));
-                }
-                response => response.ok().flatten(),
-            }
+            self.forward_result(node, request::Kind::NexusTaskResult(Box::new(result)), deadline).await?
         };
         match response {
             Some(response::Kind::Done(_)) => Ok(()),

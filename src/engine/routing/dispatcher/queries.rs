@@ -4,12 +4,11 @@ use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, QueryTaskToken, Rejection, Reply, reply::Kind as ReplyKind};
 use bristlecone_proto::node::{QueryTaskResult, request, response};
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondQueryTaskCompletedRequest;
-use bristlecone_transport::PeerError;
 use tokio::time::Instant;
 
 use super::TaskDispatcher;
 use crate::routing::Result;
-use crate::routing::errors::{overloaded, peer_failure};
+use crate::routing::errors::overloaded;
 use crate::shard::CallError;
 
 impl TaskDispatcher {
@@ -30,12 +29,7 @@ impl TaskDispatcher {
         let response = if token.node_id == self.router.node_id() {
             Some(self.serve_query_result(result).await)
         } else {
-            match self.router.peers().ask(token.node_id, request::Kind::QueryTaskResult(result), deadline).await {
-                Err(error @ (PeerError::Busy(_) | PeerError::TimedOut { sent: true })) => {
-                    return Err(peer_failure(&error));
-                }
-                response => response.ok().flatten(),
-            }
+            self.forward_result(token.node_id, request::Kind::QueryTaskResult(result), deadline).await?
         };
         match response {
             Some(

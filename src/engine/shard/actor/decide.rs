@@ -29,7 +29,7 @@ use crate::shard::due_calls::{Destination, NewCall};
 use crate::shard::due_runs::DueChange;
 use crate::shard::erase::Target;
 use crate::shard::freshness::Lookup;
-use crate::shard::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage, is_wake, reject};
+use crate::shard::mailbox::{Body, QueryEvent, ReplyTo, ShardMessage, explicit_run, is_wake, reject};
 use crate::shard::metrics::{BatchMetrics, Transition};
 use crate::shard::queries::{HistoryWaiter, WaitingQuery};
 use crate::shard::traced::RequestTrace;
@@ -131,9 +131,7 @@ impl Actor {
         let record = cached.entity.record.as_ref();
         let needed = match &message.body {
             Body::Input { input, .. } => machine::entity::load::runs_needed(input, record),
-            Body::Query { request, .. } => named_run(request.execution.as_ref()),
-            Body::AwaitHistory { head, .. } => named_run(head.head.as_ref().and_then(|head| head.execution.as_ref())),
-            Body::AnswerQuery { .. } | Body::QueryEvent { .. } | Body::Reindex { .. } => Vec::new(),
+            body => Vec::from_iter(explicit_run(body)),
         };
         let missing: Vec<String> = needed
             .iter()
@@ -441,10 +439,6 @@ impl Actor {
         }
         outcome
     }
-}
-
-fn named_run(execution: Option<&bristlecone_proto::temporal::api::common::v1::WorkflowExecution>) -> Vec<String> {
-    execution.map(|execution| execution.run_id.clone()).into_iter().collect()
 }
 
 fn closes_task(attributes: Option<&Attributes>) -> bool {

@@ -26,8 +26,7 @@ use bytes::Bytes;
 
 use super::level::added_bytes;
 use super::read::decode;
-use super::{Backlog, LevelKey, REOFFER_QUEUES, TaskPosition};
-use crate::shard::rows::task_kind;
+use super::{Backlog, LevelKey, REOFFER_QUEUES, TaskPosition, locate};
 use crate::shard::table_scan::TableScan;
 
 /// Rows per page. The actor takes a few milliseconds to add them.
@@ -149,10 +148,8 @@ impl Backlog {
 impl Recovery {
     /// Records that a task row was written or deleted.
     pub fn on_row(&mut self, namespace_id: &str, key: &TaskKey) {
-        let (namespace_id, kind) = (namespace_id.to_string(), task_kind(key.kind).into());
-        let queue = QueueKey { namespace_id, name: key.queue.clone(), kind };
-        let level = LevelKey { version: key.version.clone(), priority: key.priority };
-        self.changes += usize::from(self.changed.entry((queue, level)).or_default().insert(TaskPosition::of(key)));
+        let changed = self.changed.entry(locate(namespace_id, key)).or_default();
+        self.changes += usize::from(changed.insert(TaskPosition::of(key)));
     }
 }
 

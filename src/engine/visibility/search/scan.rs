@@ -11,15 +11,16 @@ use std::time::{Duration, Instant};
 
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::node::{ListPage, Scan, ScanPosition, VisibilityQuery, list_page};
-use bristlecone_proto::record::{self, Visibility};
+use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_query::{Attribute, Check, Filter, Order, Sort, Value};
-use bristlecone_storage::state::keys::{self, EntityRow, Id, Key, Slot};
+use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Error, Read, StateStore};
 use bytes::Bytes;
-use prost::Message;
 
 use super::{Lookup, Search, SearchError, choose};
+use crate::loader;
+use crate::visibility::audit;
 
 /// Returns one page of the scan, starting at the requested position. The page ends when it is full, when the shard's
 /// slots or the scan's range are exhausted, or when `time_max` has passed. If the position is outside the shard's
@@ -127,18 +128,12 @@ impl SlotScan<'_> {
         if in_time(run) {
             return Ok(true);
         }
-        let entity: Option<record::Entity> =
-            self.get(&Key::entity(self.namespace_id, &run.workflow_id, EntityRow::Record))?;
+        let entity = loader::record(self.rows, self.slot, &audit::entity_id(self.namespace_id, &run.workflow_id))?;
         let Some(first_run_id) = entity.map(|entity| entity.first_run_id).filter(|id| !id.is_empty()) else {
             return Ok(false);
         };
-        let first =
-            self.get(&Key::Visibility { namespace: Id::new(self.namespace_id), run: Id::new(&first_run_id) })?;
+        let first = audit::record(self.rows, self.slot, self.namespace_id, &first_run_id)?;
         // If the first run is missing, it has passed its retention or this job deleted it.
         Ok(first.as_ref().is_none_or(in_time))
-    }
-
-    fn get<M: Message + Default>(&self, key: &Key<'_>) -> Result<Option<M>, Error> {
-        Ok(self.rows.get(&key.encode(self.slot))?.and_then(|row| M::decode(&row[..]).ok()))
     }
 }

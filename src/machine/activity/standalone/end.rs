@@ -24,10 +24,9 @@ use crate::{Step, payload, reply, validate};
 /// Requests cancellation. A started attempt is notified in its next heartbeat response. Otherwise the activity is
 /// canceled immediately.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivityExecutionRequest) -> Step {
-    let (reason, limits) = (&request.reason, draft.ctx().limits);
-    let run_id = match validate_request(&draft, (&request.activity_id, &request.run_id), limits, |limits| {
-        check_lengths(&request.request_id, &request.identity, reason, limits)
-    }) {
+    let reason = &request.reason;
+    let lengths = check_lengths(&request.request_id, &request.identity, reason, draft.ctx().limits);
+    let run_id = match validate_request(&draft, &request.activity_id, &request.run_id, lengths) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -66,10 +65,9 @@ pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivi
 
 /// Terminates the run. A retry with the same request id succeeds without effect.
 pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateActivityExecutionRequest) -> Step {
-    let (reason, limits) = (&request.reason, draft.ctx().limits);
-    let run_id = match validate_request(&draft, (&request.activity_id, &request.run_id), limits, |limits| {
-        check_lengths(&request.request_id, &request.identity, reason, limits)
-    }) {
+    let reason = &request.reason;
+    let lengths = check_lengths(&request.request_id, &request.identity, reason, draft.ctx().limits);
+    let run_id = match validate_request(&draft, &request.activity_id, &request.run_id, lengths) {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
@@ -111,15 +109,15 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteActivityExecutionRequ
 
 fn validate_request(
     draft: &Draft<'_>,
-    (activity_id, run_id): (&str, &str),
-    limits: &Limits,
-    check_lengths: impl Fn(&Limits) -> Result<(), Rejection>,
+    activity_id: &str,
+    run_id: &str,
+    lengths: Result<(), Rejection>,
 ) -> Result<String, Rejection> {
     let found = find(draft, activity_id, run_id);
     // Report an invalid argument in preference to a missing run.
     match &found {
         Err(rejection) if rejection.code == reply::code::INVALID_ARGUMENT => found,
-        _ => check_lengths(limits).and(found),
+        _ => lengths.and(found),
     }
 }
 

@@ -22,7 +22,7 @@ use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 
 use super::Draft;
 use super::task::{current_queue, start_to_close_timeout};
-use crate::time::{duration, timestamp};
+use crate::time::{NANOS_PER_MS, duration, timestamp};
 use crate::workflow::workflow_task::response;
 
 impl Draft<'_> {
@@ -41,7 +41,6 @@ impl Draft<'_> {
     }
 
     fn schedule_speculative_task(&mut self, run_id: &str) {
-        const NANOS_PER_MS: i64 = 1_000_000;
         let now = timestamp(self.now());
         let limits = self.ctx().limits;
         let run = self.run(run_id);

@@ -16,7 +16,7 @@ use prost_types::{Duration, Timestamp};
 use super::Draft;
 use crate::context::Limits;
 use crate::entity::{Run, SoftStart};
-use crate::time::{duration, duration_nanos, timestamp};
+use crate::time::{NANOS_PER_MS, duration, duration_nanos, timestamp};
 use crate::workflow::{event, fold, routing, workflow_task};
 
 impl Draft<'_> {
@@ -177,7 +177,6 @@ pub(crate) fn normal_queue(run: &Run) -> &str {
 pub(super) fn start_to_close_timeout(run: &Run, attempt: i32, limits: &Limits) -> Duration {
     const FREE_ATTEMPTS: i32 = 3;
     const FIRST_EXTRA_MS: i64 = 5_000;
-    const NANOS_PER_MS: i64 = 1_000_000;
     let base = duration_nanos(run.started.workflow_task_timeout.as_ref());
     if attempt <= FREE_ATTEMPTS {
         return duration(base);

@@ -25,9 +25,7 @@ use bristlecone_machine::schedule::Missed;
 use bristlecone_machine::{
     Deadlines, Entity, Limits, Namespace, Row, StepContext, UpdateStateChange, check, deadline, step,
 };
-use bristlecone_proto::entity::{
-    DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, RunHistory, Wake, input, reply,
-};
+use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, RunHistory, input, reply};
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -79,8 +77,7 @@ impl Default for Shell {
         let search_attributes = [("Word", 2), ("Number", 3), ("Words", 7)];
         Self {
             now: START,
-            // Off by default, but enabled here so that it is tested.
-            limits: Limits { eager_activities: true, ..Limits::default() },
+            limits: Limits::default(),
             namespace: Namespace {
                 id: "namespace-id".into(),
                 name: "default".into(),
@@ -147,11 +144,6 @@ impl Shell {
             changed,
             deadlines: deadline(&slot.entity),
         }
-    }
-
-    /// Wakes the entity.
-    pub fn wake(&mut self, workflow_id: &str) -> Outcome {
-        self.send(workflow_id, of(input::Kind::Wake(Wake {})))
     }
 
     /// Simulates a leader failover by dropping all state that is only in memory.

@@ -19,16 +19,6 @@ use super::ops::StartOptions;
 use super::{World, commands, execution};
 use commands::name;
 
-const DEFAULT_OPTIONS: StartOptions = StartOptions {
-    run_timeout_s: 0,
-    execution_timeout_s: 0,
-    retries: false,
-    cron: false,
-    delay_s: 0,
-    eager: false,
-    attach: false,
-};
-
 impl World {
     pub(super) fn update(&mut self, workflow: u8, update: u8) {
         self.send(&name(workflow), input::Kind::Update(request(workflow, update)));
@@ -36,7 +26,7 @@ impl World {
 
     pub(super) fn update_with_start(&mut self, workflow: u8, update: u8, start: u8, conflict: i32) {
         let both = UpdateWithStart {
-            start: Some(commands::start(workflow, start, conflict, 0, &DEFAULT_OPTIONS)),
+            start: Some(commands::start(workflow, start, conflict, 0, &StartOptions::default())),
             update: Some(request(workflow, update)),
         };
         self.send(&name(workflow), input::Kind::UpdateWithStart(both));

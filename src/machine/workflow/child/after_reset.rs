@@ -15,7 +15,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{
-    AwaitChild, ChildOutcome, EntityId, Input, Rejection, RunRef, input, reply::Kind as ReplyKind,
+    AwaitChild, ChildOutcome, EntityId, Rejection, RunRef, input, reply::Kind as ReplyKind,
 };
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -108,7 +108,7 @@ fn send_await_child(draft: &mut Draft<'_>, run_id: &str, child: record::Child, c
         first_run_id: child.first_run_id,
         run_id: child_run_id,
     };
-    draft.send(run_id, target, Input { kind: Some(input::Kind::AwaitChild(message)), ..Input::default() });
+    draft.send(run_id, target, input::Kind::AwaitChild(message));
 }
 
 /// Returns where a closed run's outcome is stored, or which run to check next. The next run is the one that replaced

@@ -26,7 +26,7 @@ pub(crate) fn apply(
         return Err(CommandFailure::new(CAUSE, message));
     }
     let pending = draft.run(&ctx.run_id).activities.get(&id);
-    let (is_pending, not_started) = (pending.is_some(), pending.is_some_and(|a| !activity::is_started(a)));
+    let not_started = pending.is_some_and(|a| !activity::is_started(a));
     let can_cancel = match pending {
         Some(activity) => !activity.cancel_requested,
         None => {
@@ -50,7 +50,7 @@ pub(crate) fn apply(
     };
     let requested = Attributes::ActivityTaskCancelRequestedEventAttributes(requested);
     draft.add_command_event(&ctx.run_id, requested, command.user_metadata.as_ref());
-    if is_pending && not_started {
+    if not_started {
         activity::cancel_not_started(draft, &ctx.run_id, id, &ctx.identity);
         ctx.activity_canceled = true;
         if let Some(closed) = &mut ctx.cache.closed_activities {

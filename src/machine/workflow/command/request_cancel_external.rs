@@ -4,7 +4,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::entity::{CancelExternal, Input, RunRef, input};
+use bristlecone_proto::entity::{CancelExternal, RunRef, input};
 use bristlecone_proto::temporal::api::command::v1::{Command, RequestCancelExternalWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
@@ -53,8 +53,7 @@ pub(crate) fn apply(
         reason: attributes.reason.clone(),
         request_id: ids::derived(draft.ctx(), &ctx.run_id, initiated_event_id),
     };
-    let input = Input { kind: Some(input::Kind::CancelExternal(message)), ..Input::default() };
-    draft.send(&ctx.run_id, entity, input);
+    draft.send(&ctx.run_id, entity, input::Kind::CancelExternal(message));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use bristlecone_proto::temporal::api::history::v1::ActivityTaskScheduledEventAtt
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 
 use super::{CommandContext, CommandFailure, check_pending_limit};
-use crate::entity::draft::Draft;
+use crate::entity::draft::{Draft, normal_queue};
 use crate::time::duration_nanos;
 use crate::validate;
 
@@ -23,7 +23,7 @@ pub(crate) fn apply(
     let run = draft.run(&ctx.run_id);
     let bad = |message| CommandFailure::new(Cause::BadScheduleActivityAttributes, message);
     let run_timeout = duration_nanos(run.started.workflow_run_timeout.as_ref());
-    let workflow_queue = run.started.task_queue.as_ref().map_or("", |queue| queue.name.as_str());
+    let workflow_queue = normal_queue(run);
 
     let requested = with_fairness_from_id(attributes);
     let activity = validate::activity::complete(&requested, run_timeout, workflow_queue, limits).map_err(bad)?;

@@ -4,7 +4,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::entity::{Input, RunRef, SignalExternal, input};
+use bristlecone_proto::entity::{RunRef, SignalExternal, input};
 use bristlecone_proto::temporal::api::command::v1::{Command, SignalExternalWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
 use bristlecone_proto::temporal::api::history::v1::SignalExternalWorkflowExecutionInitiatedEventAttributes;
@@ -63,8 +63,7 @@ pub(crate) fn apply(
         child_workflow_only: attributes.child_workflow_only,
         request_id: ids::derived(draft.ctx(), &ctx.run_id, initiated_event_id),
     };
-    let input = Input { kind: Some(input::Kind::SignalExternal(message)), ..Input::default() };
-    draft.send(&ctx.run_id, entity, input);
+    draft.send(&ctx.run_id, entity, input::Kind::SignalExternal(message));
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
 
-use bristlecone_proto::entity::{EntityId, Input, RunRef, StartChild, input};
+use bristlecone_proto::entity::{EntityId, RunRef, StartChild, input};
 use bristlecone_proto::temporal::api::command::v1::{Command, StartChildWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::{
@@ -18,7 +18,7 @@ use prost_types::Duration;
 
 use super::{CommandContext, CommandFailure, check_pending_limit, resolve_target};
 use crate::context::{Namespace, StepContext};
-use crate::entity::draft::Draft;
+use crate::entity::draft::{Draft, normal_queue};
 use crate::entity::{ids, tasks};
 use crate::schedule::cron;
 use crate::validate;
@@ -78,7 +78,7 @@ pub(crate) fn send(
         inherited: inherit::for_child(draft, run, &initiated),
         attributes: Some(initiated),
     };
-    draft.send(run_id, target, Input { kind: Some(input::Kind::StartChild(message.into())), ..Input::default() });
+    draft.send(run_id, target, input::Kind::StartChild(message.into()));
 }
 
 fn initiated(
@@ -161,7 +161,7 @@ fn check(
     validate::priority(command.priority.as_ref()).map_err(|error| bad(error.into()))?;
 
     let run = draft.run(&ctx.run_id);
-    let own_queue = run.started.task_queue.as_ref().map_or("", |queue| queue.name.as_str());
+    let own_queue = normal_queue(run);
     let requested = command.task_queue.clone().unwrap_or_default();
     let queue = validate::inherited_queue(Some(&requested), own_queue, step_ctx.limits)
         .map_err(|error| bad(format!("{} TaskQueue={}", invalid("TaskQueue", error), requested.name)))?;

@@ -3,7 +3,6 @@
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bristlecone_proto::record;
@@ -12,6 +11,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     ActivityTaskStartedEventAttributes, HistoryEvent,
 };
 
+use super::fields::set_attribute;
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::tasks;
@@ -101,15 +101,7 @@ pub(crate) fn update_pause_info(run: &mut Run) {
     entries.extend(types);
     let entries: Vec<&str> = entries.iter().map(String::as_str).collect();
     let value = (!entries.is_empty()).then(|| payload::keyword_list(&entries));
-    let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(PAUSE_INFO));
-    if known == value.as_ref() {
-        return;
-    }
-    let attributes = Arc::make_mut(&mut run.fields).search_attributes.get_or_insert_default();
-    match value {
-        Some(value) => attributes.indexed_fields.insert(PAUSE_INFO.into(), value),
-        None => attributes.indexed_fields.remove(PAUSE_INFO),
-    };
+    set_attribute(run, PAUSE_INFO, value);
 }
 
 /// Increments the stamp of the selected activities, which invalidates their outstanding offers.

@@ -7,13 +7,13 @@
 use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::{String, ToString};
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes, WorkerVersionStamp};
 use bristlecone_proto::temporal::api::enums::v1::VersioningBehavior;
 use bristlecone_proto::temporal::api::history::v1::WorkflowTaskCompletedEventAttributes;
 
+use super::fields::{attribute, set_attribute};
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::payload;
@@ -78,16 +78,16 @@ impl Builds {
     pub(super) fn store(&mut self, run: &mut Run) {
         for (name, list) in [(BUILD_IDS, &mut self.build_ids), (USED_VERSIONS, &mut self.used_versions)] {
             if let Some(KeywordList { entries, is_changed: true, .. }) = list.take() {
-                put(run, name, (!entries.is_empty()).then(|| encode(&entries)));
+                set_attribute(run, name, (!entries.is_empty()).then(|| encode(&entries)));
             }
         }
         if let Some(entries) = self.deployment.take() {
             for (name, entry) in [DEPLOYMENT, DEPLOYMENT_VERSION, BEHAVIOR].into_iter().zip(entries) {
-                put(run, name, (!entry.is_empty()).then(|| payload::keyword(&entry)));
+                set_attribute(run, name, (!entry.is_empty()).then(|| payload::keyword(&entry)));
             }
         }
         if let Some(checksums) = self.checksums.take() {
-            put(run, BINARY_CHECKSUMS, Some(encode(&checksums)));
+            set_attribute(run, BINARY_CHECKSUMS, Some(encode(&checksums)));
         }
     }
 
@@ -116,8 +116,7 @@ impl Builds {
 
 /// Returns the name of the run's deployment. Unversioned workers may report one too.
 pub fn deployment_name(run: &Run) -> String {
-    let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(DEPLOYMENT));
-    known.and_then(|name| payload::words(name).pop()).unwrap_or_default()
+    attribute(run, DEPLOYMENT).and_then(|name| payload::words(name).pop()).unwrap_or_default()
 }
 
 /// A decoded keyword list, oldest entry first.
@@ -131,8 +130,7 @@ struct KeywordList {
 
 impl KeywordList {
     fn of(run: &Run, name: &str) -> Self {
-        let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(name));
-        let entries = known.map(payload::words).unwrap_or_default();
+        let entries = attribute(run, name).map(payload::words).unwrap_or_default();
         let bytes = 1 + entries.iter().map(|entry| payload::list_entry_len(entry)).sum::<usize>();
         Self { entries: entries.into(), bytes, is_changed: false }
     }
@@ -181,17 +179,4 @@ fn build_entry(stamp: &WorkerVersionStamp) -> String {
 
 fn encode<'a>(entries: impl IntoIterator<Item = &'a String>) -> Payload {
     payload::keyword_list(&entries.into_iter().map(String::as_str).collect::<Vec<_>>())
-}
-
-/// Sets a search attribute, or removes it if `value` is `None`.
-fn put(run: &mut Run, name: &str, value: Option<Payload>) {
-    let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(name));
-    if known == value.as_ref() {
-        return;
-    }
-    let attributes = Arc::make_mut(&mut run.fields).search_attributes.get_or_insert_default();
-    match value {
-        Some(value) => attributes.indexed_fields.insert(name.into(), value),
-        None => attributes.indexed_fields.remove(name),
-    };
 }

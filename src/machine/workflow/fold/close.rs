@@ -8,45 +8,13 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
-use bristlecone_proto::temporal::api::history::v1::{
-    HistoryEvent, WorkflowExecutionCompletedEventAttributes, WorkflowExecutionContinuedAsNewEventAttributes,
-    WorkflowExecutionFailedEventAttributes, WorkflowExecutionTimedOutEventAttributes,
-};
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 
 use crate::entity::Run;
 use crate::entity::rows::Rows;
 
-/// Closes the run as completed.
-pub fn completed(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionCompletedEventAttributes) {
-    close(run, event, Status::Completed, &a.new_execution_run_id);
-}
-
-/// Closes the run as failed.
-pub fn failed(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionFailedEventAttributes) {
-    close(run, event, Status::Failed, &a.new_execution_run_id);
-}
-
-/// Closes the run as timed out.
-pub fn timed_out(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionTimedOutEventAttributes) {
-    close(run, event, Status::TimedOut, &a.new_execution_run_id);
-}
-
-/// Closes the run as terminated.
-pub fn terminated(run: &mut Run, event: &HistoryEvent) {
-    close(run, event, Status::Terminated, "");
-}
-
-/// Closes the run as canceled.
-pub fn canceled(run: &mut Run, event: &HistoryEvent) {
-    close(run, event, Status::Canceled, "");
-}
-
-/// Closes the run as continued-as-new.
-pub fn continued_as_new(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionContinuedAsNewEventAttributes) {
-    close(run, event, Status::ContinuedAsNew, &a.new_execution_run_id);
-}
-
-fn close(run: &mut Run, event: &HistoryEvent, status: Status, successor_run_id: &str) {
+/// Closes the run. `successor_run_id` is empty if no run follows.
+pub fn closed(run: &mut Run, event: &HistoryEvent, status: Status, successor_run_id: &str) {
     run.head.status = status.into();
     run.head.close_time = event.event_time;
     run.head.successor_run_id = successor_run_id.into();

@@ -61,6 +61,23 @@ pub fn search_attributes(run: &mut Run, a: &UpsertWorkflowSearchAttributesEventA
     merge(&mut current.indexed_fields, &upserted.indexed_fields);
 }
 
+/// Returns one of the run's search attributes.
+pub fn attribute<'a>(run: &'a Run, name: &str) -> Option<&'a Payload> {
+    run.fields.search_attributes.as_ref()?.indexed_fields.get(name)
+}
+
+/// Sets a search attribute, or removes it if `value` is `None`. The run's fields are copied only if they change.
+pub fn set_attribute(run: &mut Run, name: &str, value: Option<Payload>) {
+    if attribute(run, name) == value.as_ref() {
+        return;
+    }
+    let attributes = Arc::make_mut(&mut run.fields).search_attributes.get_or_insert_default();
+    match value {
+        Some(value) => attributes.indexed_fields.insert(name.into(), value),
+        None => attributes.indexed_fields.remove(name),
+    };
+}
+
 /// Merges upserted memo fields into the run's.
 pub fn memo(run: &mut Run, a: &WorkflowPropertiesModifiedEventAttributes) {
     let Some(upserted) = &a.upserted_memo else { return };

@@ -1,11 +1,9 @@
 //! Folds workflow task events: scheduled, started, and then completed, failed or timed out.
 
 use alloc::format;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bristlecone_proto::record;
-use bristlecone_proto::temporal::api::common::v1::SearchAttributes;
 use bristlecone_proto::temporal::api::enums::v1::{
     TaskQueueKind, TimeoutType, VersioningBehavior, WorkflowTaskFailedCause,
 };
@@ -17,10 +15,11 @@ use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
 use bristlecone_proto::temporal::api::workflow::v1::versioning_override::Override;
 
 use super::builds::Builds;
+use super::fields::set_attribute;
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::payload;
-use crate::workflow::command::camel;
+use crate::workflow::command::cause_name;
 
 /// Sets the run's pending workflow task.
 pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &WorkflowTaskScheduledEventAttributes) {
@@ -71,7 +70,7 @@ pub fn completed(
     head.previous_started_event_id = a.started_event_id;
     head.worker_version.clone_from(&a.worker_version);
     copy_versioning(head, a);
-    clear_reported_problem(run);
+    set_attribute(run, REPORTED_PROBLEMS, None);
     let is_new_build = add_reset_point(run, event, a, limits);
     builds.record_build(run, a, limits);
     if is_new_build && !a.binary_checksum.is_empty() {
@@ -143,7 +142,7 @@ fn add_reset_point(
 
 /// Folds a WorkflowTaskFailed event.
 pub fn failed_event(run: &mut Run, a: &WorkflowTaskFailedEventAttributes, limits: &Limits) {
-    let cause = camel(a.cause().as_str_name().trim_start_matches("WORKFLOW_TASK_FAILED_CAUSE_"));
+    let cause = cause_name(a.cause());
     run.head.last_problem = format!("category=WorkflowTaskFailed,cause=WorkflowTaskFailedCause{cause}");
     failed(run, a.cause(), limits);
 }
@@ -197,20 +196,7 @@ const REPORTED_PROBLEMS: &str = "TemporalReportedProblems";
 fn report_problem(run: &mut Run) {
     let words: Vec<&str> = run.head.last_problem.split(',').collect();
     let problems = payload::keyword_list(&words);
-    let known = run.fields.search_attributes.as_ref().and_then(|a| a.indexed_fields.get(REPORTED_PROBLEMS));
-    if known != Some(&problems) {
-        let attributes = Arc::make_mut(&mut run.fields).search_attributes.get_or_insert_default();
-        attributes.indexed_fields.insert(REPORTED_PROBLEMS.into(), problems);
-    }
-}
-
-fn clear_reported_problem(run: &mut Run) {
-    let reported = |a: &SearchAttributes| a.indexed_fields.contains_key(REPORTED_PROBLEMS);
-    if run.fields.search_attributes.as_ref().is_some_and(reported)
-        && let Some(attributes) = &mut Arc::make_mut(&mut run.fields).search_attributes
-    {
-        attributes.indexed_fields.remove(REPORTED_PROBLEMS);
-    }
+    set_attribute(run, REPORTED_PROBLEMS, Some(problems));
 }
 
 #[cfg(test)]

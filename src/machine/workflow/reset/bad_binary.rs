@@ -6,7 +6,7 @@
 //! be read outside the state machine. The reset is skipped if, when the request arrives, the run is no longer current
 //! or has children.
 
-use bristlecone_proto::entity::{Input, Reset, input::Kind};
+use bristlecone_proto::entity::{Reset, input::Kind};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflow::v1::ResetPointInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
@@ -38,7 +38,7 @@ impl Draft<'_> {
         };
         let reset = Reset { request: Some(request), bad_run_id: run_id.into(), ..Reset::default() };
         let itself = self.id().clone();
-        self.send(run_id, itself, Input { kind: Some(Kind::Reset(reset)), ..Input::default() });
+        self.send(run_id, itself, Kind::Reset(reset));
     }
 
     fn is_reset_in_flight(&self, run_id: &str) -> bool {

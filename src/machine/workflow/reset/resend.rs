@@ -3,7 +3,7 @@
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 
-use bristlecone_proto::entity::{CancelExternal, EntityId, Input, RunRef, SignalExternal, input};
+use bristlecone_proto::entity::{CancelExternal, EntityId, RunRef, SignalExternal, input};
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as A;
 
 use crate::entity::draft::Draft;
@@ -38,7 +38,7 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
                     request_id: ids::derived(draft.ctx(), run_id, id),
                 };
                 let entity = entity_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
-                send(draft, run_id, entity, input::Kind::SignalExternal(message));
+                draft.send(run_id, entity, input::Kind::SignalExternal(message));
             }
             Some(A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(a)) => {
                 let target = a.workflow_execution.clone().unwrap_or_default();
@@ -51,7 +51,7 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
                     request_id: ids::derived(draft.ctx(), run_id, id),
                 };
                 let entity = entity_id(draft, &a.namespace_id, &a.namespace, target.workflow_id);
-                send(draft, run_id, entity, input::Kind::CancelExternal(message));
+                draft.send(run_id, entity, input::Kind::CancelExternal(message));
             }
             _ => {}
         }
@@ -62,8 +62,4 @@ pub(super) fn resend(draft: &mut Draft<'_>, run_id: &str) {
 fn entity_id(draft: &Draft<'_>, namespace_id: &str, namespace: &str, workflow_id: String) -> EntityId {
     let namespace = if namespace.is_empty() { draft.id().namespace.as_str() } else { namespace };
     EntityId { namespace_id: namespace_id.into(), encoded_id: workflow_id, namespace: namespace.into() }
-}
-
-fn send(draft: &mut Draft<'_>, run_id: &str, target: EntityId, kind: input::Kind) {
-    draft.send(run_id, target, Input { kind: Some(kind), ..Input::default() });
 }

@@ -12,7 +12,7 @@ use bristlecone_proto::temporal::api::enums::v1::{
 
 use crate::entity::draft::Draft;
 use crate::reply;
-use crate::time::nanos;
+use crate::time::{NANOS_PER_MS, nanos};
 
 /// The action to take for a start request. Each run id is that of the open run.
 #[derive(Debug, Clone, PartialEq)]
@@ -84,7 +84,6 @@ pub(crate) fn decide(
 
 /// Checks that the minimum interval between starts of one workflow id has passed.
 fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Result<(), Rejection> {
-    const NANOS_PER_MS: i64 = 1_000_000;
     let limits = draft.ctx().limits;
     let interval_min = limits.successor_spacing_ms_min.saturating_mul(NANOS_PER_MS);
     let elapsed = draft.ctx().now.0.saturating_sub(record.current_start_time.as_ref().map_or(0, nanos));
@@ -98,8 +97,12 @@ fn check_spacing(draft: &Draft<'_>, record: &record::Entity, what: &str) -> Resu
 }
 
 fn already_started(record: &record::Entity, message: String) -> Rejection {
-    let create =
-        record.request_ids.iter().find(|(_, info)| info.event_type == EventType::WorkflowExecutionStarted as i32);
-    let request_id = create.map_or("", |(request_id, _)| request_id);
-    reply::already_started(message, request_id, &record.current_run_id, &record.first_run_id)
+    reply::already_started(message, &start_request_id(record), &record.current_run_id, &record.first_run_id)
+}
+
+/// Returns the id of the request that started the current run.
+pub(crate) fn start_request_id(record: &record::Entity) -> String {
+    let mut ids = record.request_ids.iter();
+    let started = ids.find(|(_, info)| info.event_type == EventType::WorkflowExecutionStarted as i32);
+    started.map(|(id, _)| id.clone()).unwrap_or_default()
 }

@@ -6,7 +6,6 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::{Rejection, UpdateStatus, reply::Kind};
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
-use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
 use bristlecone_proto::temporal::api::update::v1::Request;
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecutionRequest;
 use prost::Message;
@@ -109,9 +108,5 @@ pub(super) fn check_total(run: &Run, limits: &Limits) -> Result<(), Rejection> {
 }
 
 fn too_many(message: alloc::string::String) -> Rejection {
-    let detail = ResourceExhaustedFailure {
-        cause: ResourceExhaustedCause::ConcurrentLimit.into(),
-        scope: ResourceExhaustedScope::Namespace.into(),
-    };
-    reply::with_detail(reply::code::RESOURCE_EXHAUSTED, message, &detail)
+    reply::exhausted(ResourceExhaustedCause::ConcurrentLimit, ResourceExhaustedScope::Namespace, message)
 }

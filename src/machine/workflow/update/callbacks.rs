@@ -10,15 +10,14 @@ use alloc::vec::Vec;
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::temporal::api::common::v1::Link;
+use bristlecone_proto::temporal::api::history::v1::WorkflowExecutionOptionsUpdatedEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::workflow_execution_options_updated_event_attributes::WorkflowUpdateOptionsUpdate;
-use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionOptionsUpdatedEventAttributes};
 use bristlecone_proto::temporal::api::update::v1::Request;
 
 use crate::callback::{self, Subject};
 use crate::context::StepContext;
 use crate::entity::draft::Draft;
-use crate::workflow::event;
 use crate::{reply, validate};
 
 /// Validates the request's callbacks and links, and returns the request as it is stored.
@@ -72,8 +71,7 @@ pub(super) fn record(draft: &mut Draft<'_>, run_id: &str, attachment: WorkflowUp
         ..WorkflowExecutionOptionsUpdatedEventAttributes::default()
     };
     draft.begin_transition(run_id);
-    let event = event::new(draft.now(), Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes));
-    draft.add_event(run_id, HistoryEvent { worker_may_ignore: true, ..event });
+    draft.add_ignorable(run_id, Attributes::WorkflowExecutionOptionsUpdatedEventAttributes(attributes));
 }
 
 /// Returns the links of the event that accepts `request`.

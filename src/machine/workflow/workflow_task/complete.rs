@@ -33,7 +33,7 @@ use super::{pages, response, start, timeout, token};
 use crate::context::Limits;
 use crate::entity::Run;
 use crate::entity::draft::{Draft, normal_queue};
-use crate::time::nanos;
+use crate::time::{NANOS_PER_MS, nanos};
 use crate::validate::{self, failure};
 use crate::workflow::command::{self, CommandContext, CommandFailure};
 use crate::workflow::{routing, terminate, update};
@@ -189,7 +189,6 @@ fn check_build_names(request: &Request, limits: &Limits) -> Result<(), String> {
 
 /// Returns whether the worker has kept the workflow task alive with heartbeats for longer than the limit.
 fn heartbeat_limit_exceeded(draft: &Draft<'_>, task: &record::WorkflowTask) -> bool {
-    const NANOS_PER_MS: i64 = 1_000_000;
     let limit = draft.ctx().limits.workflow_task_heartbeat_ms_max.saturating_mul(NANOS_PER_MS);
     let original = task.original_scheduled_time.as_ref().map_or(0, nanos);
     original > 0 && draft.now() > original.saturating_add(limit)

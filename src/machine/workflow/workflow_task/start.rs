@@ -21,7 +21,7 @@ use super::undo;
 use crate::context::StepContext;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, SoftStart};
-use crate::time::duration_nanos;
+use crate::time::{NANOS_PER_MS, duration_nanos};
 use crate::workflow::{event, routing, update};
 use crate::{Step, reply};
 
@@ -125,7 +125,6 @@ fn start_in_memory(mut draft: Draft<'_>, input: &StartWorkflowTask, poll: &Poll)
 /// Starts the pending workflow task in memory only, unless the namespace has durable starts. Returns the worker's
 /// response, or `None` if no task is pending.
 pub(crate) fn soft_start(draft: &mut Draft<'_>, run_id: &str, worker: Worker<'_>) -> Option<WorkflowTaskStarted> {
-    const NANOS_PER_MS: i64 = 1_000_000;
     let now = draft.now();
     let run = draft.run(run_id);
     // A speculative task is persisted as late as possible, so its start stays soft until it times out.

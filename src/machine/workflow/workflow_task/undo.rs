@@ -7,7 +7,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::ResetStickyTaskQueueR
 
 use super::response;
 use crate::entity::draft::{Draft, current_queue, normal_queue};
-use crate::time::duration;
+use crate::time::{NANOS_PER_MS, duration};
 use crate::validate::failure;
 use crate::workflow::event;
 use crate::{Step, reply};
@@ -83,7 +83,6 @@ pub(crate) fn move_to_normal_queue(draft: &mut Draft<'_>, run_id: &str) {
 
 /// Moves the speculative task in memory only. The run keeps its sticky queue.
 fn offer_speculative_on_normal_queue(draft: &mut Draft<'_>, run_id: &str) {
-    const NANOS_PER_MS: i64 = 1_000_000;
     let wait = draft.ctx().limits.speculative_wait_ms_max.saturating_mul(NANOS_PER_MS);
     let name = normal_queue(draft.run(run_id)).into();
     if let Some(task) = &mut draft.soft_mut(run_id).speculative {

@@ -3,6 +3,7 @@
 use clap::Parser;
 
 use super::*;
+use crate::Role;
 
 #[derive(Debug, Parser)]
 struct Line {

@@ -43,28 +43,23 @@ pub async fn point(
         execution.run_id =
             frontend.history().history_end(&entity, head, None, Call::internal().work_deadline()).await?.run_id;
     }
-    let execution = &execution;
-    let target = operation.options.as_ref().map(|options| options.target.clone());
-    let event_id = match target {
-        Some(Some(Target::FirstWorkflowTask(()))) => {
-            find_workflow_task(frontend, namespace, execution, Which::First).await?
-        }
-        Some(Some(Target::LastWorkflowTask(()))) => {
-            find_workflow_task(frontend, namespace, execution, Which::Last).await?
-        }
-        Some(Some(Target::WorkflowTaskId(event_id))) => event_id,
+    let which = match operation.options.as_ref().map(|options| options.target.clone()) {
+        Some(Some(Target::FirstWorkflowTask(()))) => Which::First,
+        Some(Some(Target::LastWorkflowTask(()))) => Which::Last,
+        Some(Some(Target::WorkflowTaskId(event_id))) => return Ok(Point { execution, event_id }),
         Some(Some(Target::BuildId(build_id))) => {
             let current_run_only = operation.options.as_ref().is_some_and(|options| options.current_run_only);
-            return find_build_point(frontend, namespace, execution, &build_id, current_run_only).await;
+            return find_build_point(frontend, namespace, &execution, &build_id, current_run_only).await;
         }
         Some(None) => return Err(OperationError::Permanent("the reset has no target".into())),
         None => match operation.reset_type() {
-            ResetType::FirstWorkflowTask => find_workflow_task(frontend, namespace, execution, Which::First).await?,
-            ResetType::LastWorkflowTask => find_workflow_task(frontend, namespace, execution, Which::Last).await?,
+            ResetType::FirstWorkflowTask => Which::First,
+            ResetType::LastWorkflowTask => Which::Last,
             ResetType::Unspecified => return Err(OperationError::Permanent("the reset has no type".into())),
         },
     };
-    Ok(Point { execution: execution.clone(), event_id })
+    let event_id = find_workflow_task(frontend, namespace, &execution, which).await?;
+    Ok(Point { execution, event_id })
 }
 
 /// Returns the id of the first or last `WorkflowTaskCompleted` event. If there is none, returns the id that follows the

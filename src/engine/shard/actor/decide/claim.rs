@@ -23,13 +23,11 @@ impl Actor {
         }
         if self.is_held {
             // An earlier epoch made the offer. This one offers the task again when the hold ends.
-            let outcome = Outcome::Stale;
-            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+            return self.defer_claim(key, claim, Outcome::Stale, None);
         }
         self.backlog.on_poll(&claim.queue);
         if !self.admit_claim(key, &claim, &mut input) {
-            let outcome = Outcome::NoPermit;
-            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+            return self.defer_claim(key, claim, Outcome::NoPermit, None);
         }
         let reply = match self.step(key, &entity, &input, 0) {
             Ok((reply, _)) => reply,
@@ -37,10 +35,7 @@ impl Actor {
                 let body = Body::Input { input: Box::new(input), respond: ReplyTo::Claim(Box::new(claim)) };
                 return self.await_barrier(key, ShardMessage { entity, body, deadline: None });
             }
-            Err(_) => {
-                let outcome = Outcome::Retry;
-                return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
-            }
+            Err(_) => return self.defer_claim(key, claim, Outcome::Retry, None),
         };
         self.redeem_ticket(&claim, &input);
         let (outcome, delivery) = match reply.kind {
@@ -59,8 +54,7 @@ impl Actor {
                 (Outcome::Stale, None)
             }
         };
-        let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
-        self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
+        self.defer_claim(key, claim, outcome, delivery);
     }
 
     /// Takes a started workflow task off its queue, and builds its delivery without the events.
@@ -84,11 +78,15 @@ impl Actor {
         let target = self.queries.target_version(id, &self.ctx.meta.borrow());
         if !claim.task.sticky && target.is_some_and(|target| target != claim.poll.worker_version) {
             self.pending.defer(PostCommit::OfferQuery(id));
-            let outcome = Outcome::Misrouted;
-            return self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery: None });
+            return self.defer_claim(key, claim, Outcome::Misrouted, None);
         }
         let delivery = self.queries.claim(id, self.ctx.me).map(|task| Delivery::Query(Box::new(task)));
         let outcome = if delivery.is_some() { Outcome::Started } else { Outcome::Stale };
+        self.defer_claim(key, claim, outcome, delivery);
+    }
+
+    /// Finishes a claim when the batch commits. The delivery takes its events from the cache, if they are there.
+    fn defer_claim(&mut self, key: &EntityKey, claim: Claim, outcome: Outcome, delivery: Option<Delivery>) {
         let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
         self.pending.defer(PostCommit::Claim { claim: Box::new(claim), outcome, delivery });
     }

@@ -225,7 +225,7 @@ impl Commands {
             links: links(line),
             on_conflict_options: on_conflict,
             time_skipping_config: time_skipping::config(line),
-            priority: line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() }),
+            priority: priority(line),
             ..StartWorkflowExecutionRequest::default()
         }
     }
@@ -261,7 +261,7 @@ fn activity_options(execution: Option<WorkflowExecution>, line: &Line) -> Update
         start_to_close_timeout: duration(line.nanos("start-to-close")),
         heartbeat_timeout: duration(line.nanos("heartbeat")),
         retry_policy: retry_policy(line),
-        priority: line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() }),
+        priority: priority(line),
         ..ActivityOptions::default()
     };
     UpdateActivityOptionsRequest {
@@ -277,7 +277,7 @@ fn activity_options(execution: Option<WorkflowExecution>, line: &Line) -> Update
 fn workflow_options(execution: Option<WorkflowExecution>, line: &Line) -> UpdateWorkflowExecutionOptionsRequest {
     let options = WorkflowExecutionOptions {
         versioning_override: versions::versioning_override(line),
-        priority: line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() }),
+        priority: priority(line),
         time_skipping_config: time_skipping::config(line),
     };
     UpdateWorkflowExecutionOptionsRequest {
@@ -287,6 +287,10 @@ fn workflow_options(execution: Option<WorkflowExecution>, line: &Line) -> Update
         identity: "operator".into(),
         ..UpdateWorkflowExecutionOptionsRequest::default()
     }
+}
+
+pub fn priority(line: &Line) -> Option<Priority> {
+    line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() })
 }
 
 pub fn retry_policy(line: &Line) -> Option<RetryPolicy> {

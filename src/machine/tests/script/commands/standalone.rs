@@ -3,7 +3,7 @@
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::input::Kind;
-use bristlecone_proto::temporal::api::common::v1::{ActivityType, OnConflictOptions, Priority};
+use bristlecone_proto::temporal::api::common::v1::{ActivityType, OnConflictOptions};
 use bristlecone_proto::temporal::api::enums::v1::{ActivityIdConflictPolicy, ActivityIdReusePolicy};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -11,7 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     StartActivityExecutionRequest, TerminateActivityExecutionRequest,
 };
 
-use super::clients::{links, retry_policy};
+use super::clients::{links, priority, retry_policy};
 use super::{Commands, Line, duration, payloads};
 
 /// Returns the workflow, standalone activity or standalone Nexus operation that a command targets.
@@ -83,7 +83,7 @@ impl Commands {
             input: payloads(line.value("input")),
             id_reuse_policy: reuse.into(),
             id_conflict_policy: conflict.into(),
-            priority: line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() }),
+            priority: priority(line),
             start_delay: duration(line.nanos("delay")),
             links: links(line),
             on_conflict_options: line.value("attach").map(|what| OnConflictOptions {

@@ -26,7 +26,7 @@ use bristlecone_proto::temporal::api::command::v1::{
     UpsertWorkflowSearchAttributesCommandAttributes,
 };
 use bristlecone_proto::temporal::api::common::v1::{
-    ActivityType, Memo, Priority, SearchAttributes, WorkerVersionStamp, WorkflowExecution, WorkflowType,
+    ActivityType, Memo, SearchAttributes, WorkerVersionStamp, WorkflowExecution, WorkflowType,
 };
 use bristlecone_proto::temporal::api::enums::v1::{CommandType, ParentClosePolicy, WorkflowTaskFailedCause};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
@@ -43,7 +43,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use prost::{Message as _, Name};
 use prost_types::Any;
 
-use super::clients::{retry_policy, reuse};
+use super::clients::{priority, retry_policy, reuse};
 use super::{Commands, Line, Step, duration, payload, payloads, update_request, versions};
 
 impl Commands {
@@ -341,7 +341,7 @@ fn schedule_activity(line: &Line) -> ScheduleActivityTaskCommandAttributes {
         heartbeat_timeout: duration(line.nanos("heartbeat")),
         retry_policy: retry_policy(line),
         request_eager_execution: line.has("eager"),
-        priority: line.number("priority").map(|key| Priority { priority_key: key as i32, ..Priority::default() }),
+        priority: priority(line),
         ..ScheduleActivityTaskCommandAttributes::default()
     }
 }
