@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::balancer::Balancer;
 use bristlecone_cluster_tests::mode::{is_full, tool};
 use bristlecone_cluster_tests::node::server_binary;
@@ -68,6 +69,38 @@ async fn rolling_upgrade_behind_haproxy() {
     cluster.start_all();
     cluster.replace(3);
     assert_refused(&mut cluster, 3, &old, "the joining node supports feature levels").await;
+}
+
+/// Only the long form runs it.
+#[tokio::test(flavor = "multi_thread")]
+async fn upgrade_by_restoring_a_backup_of_the_previous_version() {
+    let mut source = Cluster::unstarted("previous-backup", 1);
+    source.node(1).binary = Some(tool("BRISTLECONE_PREVIOUS_BIN"));
+    source.start_all();
+    source.wait_healthy().await;
+    let dir = source.node(1).dir.join("backups");
+    std::fs::create_dir(&dir).expect("writable");
+    let backups = Backups { uri: format!("file://{}", dir.display()), key_file: None, environment: Vec::new() };
+    let (api, mut runs) = (Api::new(&source.addresses()), Vec::new());
+    for part in ["base", "log"] {
+        for id in (0..20).map(|number| format!("{part}-{number}")) {
+            let run_id = api.start(&id, "W", "backlog", &id, &id).await.expect("started");
+            runs.push((api.history(&id, &run_id).await.expect("a history"), id, run_id));
+        }
+        backups.run(&source, &[]).await;
+    }
+    source.kill_all();
+    backups.verify_all();
+
+    let mut cluster = Cluster::restored("previous-backup-restored", 3, &["--from", &backups.uri]).await;
+    cluster.resume().await;
+    let api = Api::new(&cluster.addresses());
+    for (history, id, run_id) in &runs {
+        assert_eq!(&api.history(id, run_id).await.expect("a history"), history);
+    }
+    api.start("after", "W", "backlog", &(), "after").await.expect("started");
+    assert_eq!(api.count("ExecutionStatus = 'Running'").await.expect("counted"), 41);
+    cluster.assert_equal_replicas().await;
 }
 
 /// Three nodes behind HAProxy, under load.

@@ -32,7 +32,8 @@ pub(crate) enum Subject {
 /// callback carries too.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` if a callback or link is invalid or over a limit, or `UNIMPLEMENTED` if a callback has no variant.
+/// `INVALID_ARGUMENT` if a callback or link is invalid or over a limit, or `UNIMPLEMENTED` if a callback has no
+/// variant.
 pub(crate) fn check(
     callbacks: &mut [Callback],
     links: &mut Vec<Link>,
