@@ -26,4 +26,5 @@ def test_quick_start(tmp_path):
 
 def test_first_workflow_with_and_without_tls(tmp_path):
     headings = ["Your first workflow", "Python", "With TLS and an API key"]
-    assert run_page("start/first-workflow.md", headings, tmp_path).count("Hello, Python!") == 2
+    # A reader may go on in the same shell, for example with another language.
+    assert run_page("start/first-workflow.md", headings + headings[:2], tmp_path).count("Hello, Python!") == 3
