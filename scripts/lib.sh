@@ -187,7 +187,7 @@ build_bristlecone() {
     return
   fi
   need_build_tools
-  [ -x "$target/release/bristlecone" ] || say "building the server (about twelve minutes on two cores, the first time)"
+  [ -x "$target/release/bristlecone" ] || say "building the server (10 to 25 minutes on two cores, the first time)"
   # Only this package: with --workspace, the simulation's features would be enabled in the server.
   (cd "$root" && cargo build --release --package bristlecone --bin bristlecone)
   bristlecone=$target/release/bristlecone
@@ -203,7 +203,7 @@ build_previous_bristlecone() {
   git -C "$root" cat-file -e "$previous_commit" 2>/dev/null || return 0
   local dir=$tools/previous-$previous_commit
   if [ ! -x "$dir/bristlecone" ]; then
-    say "building the previous version (about twelve minutes on two cores)"
+    say "building the previous version (10 to 25 minutes on two cores)"
     need_build_tools
     rm -rf "$dir/source"
     git -C "$root" worktree add --quiet --force --detach "$dir/source" "$previous_commit"
