@@ -370,13 +370,16 @@ client_exports() {
 
 node_pid() { cat "$(node_dir "$1")/pid" 2>/dev/null || echo 0; }
 
+# Succeeds unless the Linux process PID has exited. A zombie (state Z) may still have other threads, which hold its
+# ports and locks.
+has_live_thread() { grep -qs $'^State:\t[^Z]' "/proc/$1"/task/*/status; }
+
 is_running() {
   local pid
   pid=$(node_pid "$1")
-  # A zombie (state Z) has exited, unless it still has other threads, which hold its ports and locks. Minimal Linux
-  # systems have no ps.
+  # Minimal Linux systems have no ps.
   if [ -d /proc/self ]; then
-    grep -qs bristlecone "/proc/$pid/comm" && grep -qs $'^State:\t[^Z]' "/proc/$pid"/task/*/status
+    grep -qs bristlecone "/proc/$pid/comm" && has_live_thread "$pid"
   else
     [ "$pid" != 0 ] && ps -o stat=,comm= -p "$pid" | grep -q '^[^Z].*bristlecone'
   fi
