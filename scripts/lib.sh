@@ -194,7 +194,7 @@ build_bristlecone() {
 }
 
 # The version from which the rolling upgrade test starts. It must have a lower feature level than this one.
-previous_commit=c6adf80da7b1038f0910e75a807d7a0204eaf583
+previous_commit=90074b20838af8633578c79372d94751c04ecfda
 
 # Builds the previous version, once, and exports its path as BRISTLECONE_PREVIOUS_BIN, unless that is set already. In a
 # clone that lacks the commit the variable stays unset, and the test reports itself as skipped.

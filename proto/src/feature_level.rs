@@ -5,7 +5,7 @@ use std::fmt;
 /// The lowest feature level at which this binary can run.
 pub const FEATURE_LEVEL_MIN: u32 = 1;
 /// The highest feature level that this binary understands. A new cluster starts at this level.
-pub const FEATURE_LEVEL_MAX: u32 = 2;
+pub const FEATURE_LEVEL_MAX: u32 = 3;
 
 /// A format change that older binaries do not understand. It may be used only once the cluster has reached its level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +25,14 @@ pub enum Feature {
     LeastPrivilege,
     /// Counters of the bytes that each namespace stores, and the reports from which nodes enforce quotas.
     Quotas,
+    /// Splitting a shard, and responses and reports that name the slots which they cover.
+    Splits,
+    /// The cluster's placement settings, moves that an operator requested, and rebuilding a silent node's replicas.
+    Placement,
+    /// Idle Raft groups that send no heartbeats, and snapshots with several chunks in flight.
+    SleepingGroups,
+    /// Batches of claims, digests instead of repeated offers, and the rule that assigns brokers to nodes.
+    BrokerScaling,
 }
 
 impl Feature {
@@ -38,6 +46,7 @@ impl Feature {
             | Self::DeliveryChecks
             | Self::LeastPrivilege
             | Self::Quotas => 2,
+            Self::Splits | Self::Placement | Self::SleepingGroups | Self::BrokerScaling => 3,
         }
     }
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 
 /// The highest feature level of any release. Raise it when a release with a new level is made.
-const LEVEL_RELEASED: u32 = 1;
+const LEVEL_RELEASED: u32 = 2;
 /// The item that stands for all messages of Temporal's API. Unlike the others, it may change with a new level.
 const API_DIGEST: &str = "digest of temporal.api";
 const HEADER: &str = "\

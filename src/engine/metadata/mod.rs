@@ -14,6 +14,7 @@ pub mod deployments;
 pub mod endpoints;
 pub mod feature_level;
 pub mod hold;
+pub mod locality;
 mod namespaces;
 pub mod peer_credentials;
 pub mod placement;
