@@ -1,0 +1,124 @@
+//! The dry run: plans round after round on a copy of the metadata, as if every step succeeded at once.
+
+use std::time::Duration;
+
+use bristlecone_proto::Feature;
+use bristlecone_proto::admin::rebalance_step::Kind;
+use bristlecone_proto::admin::{PlanRebalanceResponse, RebalanceStep};
+use bristlecone_proto::record::{Move, Shard, Split};
+use bristlecone_storage::state::BatchBuilder;
+use bristlecone_storage::state::keys::{Key, META_SLOT};
+
+use super::moves::{Plan, width};
+use super::settings::{is_frozen, rebuild_after};
+use super::{Observed, changes, outage, planned_voters, sizing};
+use crate::metadata::MetaView;
+
+/// The limits of a forecast. Growing from 3 to 50 nodes stays well within them.
+const ROUNDS_MAX: usize = 500;
+const STEPS_MAX: usize = 4_000;
+
+/// Returns the steps that placement would take if it were not frozen and did not wait for the members to be stable,
+/// and what it waits for now.
+pub fn forecast(view: &MetaView, observed: &Observed) -> PlanRebalanceResponse {
+    let (mut copy, mut steps) = (Rehearsal { view: view.clone(), observed: observed.clone() }, Vec::new());
+    copy.view.cluster.placement.get_or_insert_default().is_frozen = false;
+    copy.observed.stable_for = Duration::MAX;
+    for shard in view.shards() {
+        let leader = observed.shards.get(&shard.group_id).map_or(shard.preferred_leader, |actual| actual.leader);
+        copy.carry_out(Shard::clone(shard), leader, true, &mut steps);
+    }
+    for _ in 0..ROUNDS_MAX {
+        let round = changes(&copy.view, &copy.observed);
+        if (round.shards.is_empty() && round.splits.is_empty()) || steps.len() >= STEPS_MAX {
+            break;
+        }
+        let splits = round.splits.into_iter().zip(copy.view.cluster.next_group_id..).map(|((shard, _), child)| {
+            let cut = shard.first_slot + width(&shard) / 2;
+            Shard { current_split: Some(Split { child_group_id: child, cut }), ..shard }
+        });
+        for shard in round.shards.into_iter().chain(splits) {
+            let leader = copy.view.shard(shard.group_id).map_or(0, |known| known.preferred_leader);
+            copy.carry_out(shard, leader, false, &mut steps);
+        }
+    }
+    PlanRebalanceResponse { obstacle: obstacle(view, observed, &copy, &steps).unwrap_or_default(), steps }
+}
+
+/// Returns the most serious reason why placement waits.
+fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[RebalanceStep]) -> Option<String> {
+    if let Some(outage) = outage(view, observed) {
+        return Some(format!("{outage}, so no replica is rebuilt"));
+    }
+    if let Some(shard) = view.shards().find(|shard| !observed.shards.contains_key(&shard.group_id)) {
+        return Some(format!("shard {} has no leader, or is changing its voters", shard.group_id));
+    }
+    let (plan, _) = Plan::new(view, observed);
+    let left_behind = end.view.shards().find_map(|shard| {
+        let node = shard.replicas.iter().find(|node| !plan.is_live(**node) || !view.keeps_replicas(**node))?;
+        Some((shard.group_id, *node))
+    });
+    if let Some((group, node)) = left_behind {
+        return Some(if plan.lost.contains(&node) || !view.keeps_replicas(node) {
+            format!("no running node with enough disk space can take the replica of shard {group} from node {node}")
+        } else if view.has_feature(Feature::Placement) {
+            let delay = rebuild_after(&view.cluster).as_secs();
+            format!("node {node} is down, and its replicas are rebuilt once it has been silent for {delay} s")
+        } else {
+            format!("node {node} is down, and no replica is rebuilt until the upgrade is finalized")
+        });
+    }
+    if is_frozen(view) {
+        return steps.iter().any(|step| !step.is_in_progress).then(|| "placement is frozen".to_string());
+    }
+    let wait = sizing::wait_for_nodes(&plan).filter(|_| steps.iter().all(|step| !step.is_in_progress))?;
+    Some(format!("shards split once the members have not changed for {} s", wait.as_secs()))
+}
+
+/// A cluster in which every step succeeds at once.
+struct Rehearsal {
+    view: MetaView,
+    observed: Observed,
+}
+
+impl Rehearsal {
+    /// Completes what a shard's record asks for, and appends the steps. `leader` is the node that leads it so far.
+    fn carry_out(&mut self, mut shard: Shard, leader: u64, is_in_progress: bool, steps: &mut Vec<RebalanceStep>) {
+        let group_id = shard.group_id;
+        let transfer = (shard.preferred_leader != leader).then_some(Kind::TransferLeader(shard.preferred_leader));
+        let kinds = [shard.current_split.map(Kind::Split), shard.current_move.map(Kind::MoveReplica), transfer];
+        steps.extend(kinds.into_iter().flatten().map(|kind| RebalanceStep { group_id, kind: Some(kind), is_in_progress }));
+
+        shard.replicas = planned_voters(&shard).into_iter().collect();
+        let Move { source, target } = shard.current_move.take().unwrap_or_default();
+        let split = shard.current_split.take();
+        if let Some(actual) = self.observed.shards.get_mut(&group_id) {
+            let bytes = actual.data_bytes;
+            self.observed.nodes.entry(source).and_modify(|node| node.free_bytes = node.free_bytes.saturating_add(bytes));
+            self.observed.nodes.entry(target).and_modify(|node| node.free_bytes = node.free_bytes.saturating_sub(bytes));
+            actual.voters = shard.replicas.iter().copied().collect();
+            actual.holders.clear();
+            actual.leader = shard.preferred_leader;
+            if let Some(split) = split {
+                (actual.data_bytes, actual.load) = (bytes / 2, actual.load / 2.0);
+                let half = actual.clone();
+                self.observed.shards.insert(split.child_group_id, half);
+            }
+        }
+        if let Some(Split { child_group_id, cut }) = split {
+            self.store(&Shard { group_id: child_group_id, first_slot: cut, ..shard.clone() });
+            self.view.cluster.next_group_id = self.view.cluster.next_group_id.max(child_group_id + 1);
+            shard.end_slot = cut;
+        }
+        self.store(&shard);
+    }
+
+    fn store(&mut self, shard: &Shard) {
+        let mut rows = BatchBuilder::new();
+        rows.put_row(META_SLOT, &Key::Shard { group: shard.group_id }, shard);
+        // A shard's record is always a valid row.
+        if let Some(view) = rows.finish().ok().and_then(|batch| self.view.after(self.view.index, &batch).ok()) {
+            self.view = view;
+        }
+    }
+}

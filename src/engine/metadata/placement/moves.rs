@@ -1,0 +1,433 @@
+//! Chooses the moves of replicas.
+//!
+//! # Contract
+//! `Plan::needed_move` says which replicas must move, and `Plan::improving_move` which others should. Both rank the
+//! targets by the spread of the voters, then free disk, then slots, then load. Only a needed move may worsen the
+//! spread, and only if no better node can take the replica.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::{BTreeMap, BTreeSet};
+
+use bristlecone_machine::reply;
+use bristlecone_proto::Feature;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::record::member::State;
+use bristlecone_proto::record::{Move, Shard};
+
+use super::spread::{Crowding, Domains};
+use super::{Observed, ObservedShard, new_move, planned_voters, rebuild, remaining_move, settings};
+use crate::metadata::MetaView;
+
+/// How many replicas a node may receive at once, and how many it may send. More would only wait for one of Raft's
+/// snapshot transfers.
+pub(super) const MOVES_PER_NODE_MAX: usize = 2;
+/// A node with less than this percentage of its disk free gives replicas to nodes that have room.
+const DISK_SHORT_PERCENT: u64 = 15;
+/// A node has room if this percentage stays free. It is preferred to one that has not.
+const DISK_ROOMY_PERCENT: u64 = 25;
+/// A replica fits on a disk that has twice its size free, plus a tenth of the disk or this much, whichever is less.
+const DISK_RESERVE_BYTES: u64 = 2 << 30;
+/// The weight of the shards with the most slots.
+pub(super) const WEIGHT_MAX: usize = 1_024;
+
+/// A move and its reason.
+type Choice = Option<(Move, &'static str)>;
+
+/// Returns the record that starts the move which an operator asks for, or `None` if that is under way or done.
+///
+/// The record pins the shard: until another node joins, its replicas do not move just to even out the slots.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` with the reason if the move is impossible or unsafe, `NOT_FOUND` for an unknown shard, or
+/// `UNAVAILABLE` if the move may be possible in a moment.
+pub fn requested_move(
+    view: &MetaView,
+    observed: &Observed,
+    group: u64,
+    wanted: Move,
+) -> Result<Option<Shard>, Rejection> {
+    view.require(Feature::Placement, "moving a replica")?;
+    let shard = view.shard(group).ok_or_else(|| reply::not_found(format!("there is no shard {group}")))?;
+    let planned = planned_voters(shard);
+    let is_repeated = shard.pinned_until_node != 0 && !planned.contains(&wanted.source);
+    if is_repeated && planned.contains(&wanted.target) && view.member(wanted.source).is_some() {
+        return Ok(None);
+    }
+    let unavailable = |message: String| reply::plain(reply::code::UNAVAILABLE, message);
+    let actual =
+        observed.shards.get(&group).ok_or_else(|| unavailable(format!("shard {group} has no leader; retry")))?;
+    let Move { source, target } = wanted;
+    if let Some(reason) = Plan::new(view, observed).0.objection(shard, actual, wanted) {
+        let message = format!("shard {group} cannot move from node {source} to node {target}: {reason}");
+        return Err(reply::failed_precondition(message));
+    }
+    if actual.holders.contains(&target) {
+        return Err(unavailable(format!("node {target} is deleting an old replica of shard {group}; retry")));
+    }
+    Ok(Some(Shard { current_move: Some(wanted), pinned_until_node: view.cluster.next_node_id, ..Shard::clone(shard) }))
+}
+
+/// One round of planning.
+pub(super) struct Plan<'a> {
+    pub view: &'a MetaView,
+    pub observed: &'a Observed,
+    pub domains: Domains,
+    pub is_frozen: bool,
+    /// The slots of the shard that has the most.
+    pub widest: u32,
+    pub lost: BTreeSet<u64>,
+    pub started: BTreeMap<u64, &'static str>,
+    pub abandoned: BTreeMap<u64, &'static str>,
+    loads: BTreeMap<u64, Load>,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Load {
+    /// The weight of the node's replicas once all moves have ended.
+    weight: usize,
+    /// The load of the shards that it leads, in tenths of a core.
+    busy: u32,
+    sending: usize,
+    receiving: usize,
+    receiving_bytes: u64,
+    /// Whether it still stores a replica that is moving away or has moved, so its disk is about to gain space.
+    is_releasing: bool,
+    /// Whether a move to this node makes no progress.
+    is_stuck: bool,
+}
+
+impl<'a> Plan<'a> {
+    /// Begins a round. Also returns the shards with their actual voters, and with the moves that should continue.
+    pub fn new(view: &'a MetaView, observed: &'a Observed) -> (Self, Vec<Shard>) {
+        let mut plan = Self {
+            view,
+            observed,
+            domains: Domains::of(view),
+            is_frozen: settings::is_frozen(view),
+            widest: view.shards().map(|shard| width(shard)).max().unwrap_or(1),
+            lost: rebuild::lost(view, observed),
+            started: BTreeMap::new(),
+            abandoned: BTreeMap::new(),
+            loads: BTreeMap::new(),
+        };
+        let shards: Vec<Shard> = view.shards().map(|shard| plan.revised(shard)).collect();
+        for shard in &shards {
+            plan.count(shard);
+        }
+        for actual in observed.shards.values() {
+            plan.loads.entry(actual.leader).or_default().busy += (actual.load * 10.0) as u32;
+            for node in actual.holders.difference(&actual.voters) {
+                plan.loads.entry(*node).or_default().is_releasing = true;
+            }
+        }
+        (plan, shards)
+    }
+
+    /// Returns the state of a shard, unless it must be left as it is.
+    pub fn actual(&self, shard: &Shard) -> Option<&'a ObservedShard> {
+        self.observed.shards.get(&shard.group_id).filter(|_| shard.current_split.is_none())
+    }
+
+    /// Returns a shard's slots relative to the widest shard's, rounded to a power of two. Shards that differ only by
+    /// the rounding of their bounds then weigh the same, and nothing moves for the sake of one slot.
+    pub fn weight(&self, shard: &Shard) -> usize {
+        WEIGHT_MAX >> (self.widest * 3 / 2 / width(shard)).max(1).ilog2()
+    }
+
+    /// Records a shard's actual voters, and completes, abandons or adjusts its move.
+    fn revised(&mut self, stored: &Shard) -> Shard {
+        let Some(actual) = self.actual(stored) else { return stored.clone() };
+        let replicas = actual.voters.iter().copied().collect();
+        let mut shard = Shard { replicas, current_move: None, ..stored.clone() };
+        if let Some(remaining) = remaining_move(self.view, stored, &actual.voters) {
+            match self.continued(&shard, actual, remaining) {
+                Ok(current) => shard.current_move = Some(current),
+                Err(reason) => {
+                    self.abandoned.insert(shard.group_id, reason);
+                }
+            }
+        }
+        shard
+    }
+
+    /// Returns the form in which a move continues, or the reason to abandon it.
+    fn continued(&self, shard: &Shard, actual: &ObservedShard, current: Move) -> Result<Move, &'static str> {
+        let (Move { source, target }, Observed { live, expected, full, .. }) = (current, self.observed);
+        if target == 0 {
+            return if self.is_surplus(shard, source) { Ok(current) } else { Err("obsolete") };
+        }
+        if !self.view.keeps_replicas(target) {
+            return Err("target_leaving");
+        }
+        if !(live.contains(&target) || expected.contains(&target)) || actual.suspended.contains(&target) {
+            return Err("target_down");
+        }
+        if actual.is_stuck && full.contains(&target) {
+            return Err("target_full");
+        }
+        // If a voter has been lost since, or is leaving, the copy in progress replaces that one.
+        if shard.replicas.len() < self.factor() {
+            return Ok(Move { source: 0, target });
+        }
+        let departing = self.departing(shard, actual).map(|source| Move { source, target });
+        if let Some(urgent) = departing.filter(|urgent| !self.worsens_spread(shard, *urgent)) {
+            return Ok(urgent);
+        }
+        // The replication factor was lowered, or a source for which a worse spread was accepted stays after all.
+        let is_obsolete = source == 0 || (self.may_lead(source) && self.worsens_spread(shard, current));
+        if is_obsolete { Err("obsolete") } else { Ok(current) }
+    }
+
+    /// Gives each shard that has no move the one that `choose` returns, within the limits of the nodes.
+    pub fn start_moves(&mut self, shards: &mut [Shard], choose: impl Fn(&Self, &Shard, &ObservedShard) -> Choice) {
+        for shard in shards.iter_mut().filter(|shard| shard.current_move.is_none()) {
+            let Some(actual) = self.actual(shard) else { continue };
+            let Some((chosen, reason)) = choose(self, shard, actual) else { continue };
+            let busiest = self.load(actual.leader).sending.max(self.load(chosen.target).receiving);
+            if chosen.target == 0 || busiest < MOVES_PER_NODE_MAX {
+                let weight = self.weight(shard);
+                for node in &shard.replicas {
+                    self.loads.entry(*node).or_default().weight -= weight;
+                }
+                shard.current_move = Some(chosen);
+                self.count(shard);
+                self.started.insert(shard.group_id, reason);
+            }
+        }
+    }
+
+    /// Returns the move that brings a shard closer to having enough voters that stay, one of which may lead.
+    pub fn needed_move(&self, shard: &Shard, actual: &ObservedShard) -> Choice {
+        let departing = self.departing(shard, actual);
+        // An addition or a swap should suit the voters that stay.
+        let best_target = |is_eligible: &dyn Fn(u64) -> bool| self.best_target(shard, actual, departing, is_eligible);
+        let choice = |source, target, reason| new_move(source, target).map(|chosen| (chosen, reason));
+        match (shard.replicas.len().cmp(&self.factor()), departing) {
+            (Ordering::Greater, _) => choice(departing.or_else(|| self.least_useful(shard, actual, 0)), None, "factor"),
+            (Ordering::Less, _) => choice(None, best_target(&|_| true), "factor")
+                .or_else(|| choice(departing.filter(|node| self.is_surplus(shard, *node)), None, "leave")),
+            (Ordering::Equal, Some(source)) if self.is_surplus(shard, source) => choice(departing, None, "leave"),
+            (Ordering::Equal, Some(source)) if self.view.keeps_replicas(source) => {
+                choice(departing, Some(best_target(&|node| self.fits(node, actual))?), "rebuild")
+            }
+            (Ordering::Equal, Some(_)) => choice(departing, Some(best_target(&|_| true)?), "leave"),
+            (Ordering::Equal, None) if shard.replicas.iter().any(|node| self.is_active(*node)) => None,
+            (Ordering::Equal, None) => {
+                let target = best_target(&|node| self.is_active(node) && self.fits(node, actual))?;
+                choice(self.least_useful(shard, actual, target), Some(target), "drain")
+            }
+        }
+    }
+
+    /// Returns the move that improves a sound shard's spread the most, or else keeps it and has another benefit.
+    pub fn improving_move(&self, shard: &Shard, actual: &ObservedShard, may_move_leader: bool) -> Choice {
+        if shard.replicas.len() != self.factor() || !self.is_sound(shard, actual) {
+            return None;
+        }
+        // A node with a dropped replica may be deleting it right now.
+        let is_free = |node: &u64| !actual.voters.contains(node) && !actual.holders.contains(node);
+        let mut targets: Vec<u64> = self.observed.live.iter().copied().filter(is_free).collect();
+        targets.retain(|node| self.is_active(*node) && self.fits(*node, actual) && !self.load(*node).is_stuck);
+        targets.sort_by_cached_key(|node| self.burden(*node, actual));
+        let mut places = BTreeSet::new();
+        targets.retain(|node| places.insert(self.domains.place(*node)));
+
+        let before = self.domains.crowding(shard.replicas.iter().copied());
+        let all = shard.replicas.iter().flat_map(|&source| targets.iter().map(move |&target| Move { source, target }));
+        let useful = all.filter_map(|candidate| {
+            let after = self.crowding_after(shard, candidate);
+            match after.cmp(&before) {
+                Ordering::Less => Some((after, candidate, "spread")),
+                Ordering::Equal => Some((after, candidate, self.benefit(shard, actual, candidate)?)),
+                Ordering::Greater => None,
+            }
+        });
+        let leads = |node: u64| node == actual.leader || node == shard.preferred_leader;
+        let (_, best, reason) = useful.min_by_key(|&(after, Move { source, .. }, reason)| {
+            // Among equals, take the node after the leader, so that shards with different leaders relieve different
+            // nodes.
+            let rank = (self.load(source).weight, !leads(source), actual.leader.wrapping_sub(source));
+            (after, reason != "disk", Reverse(rank))
+        })?;
+        (may_move_leader || !leads(best.source)).then_some((best, reason))
+    }
+
+    /// Returns why a move that keeps the spread is worth making, if it is.
+    fn benefit(&self, shard: &Shard, actual: &ObservedShard, Move { source, target }: Move) -> Option<&'static str> {
+        let (from, to) = (self.free_percent(source, 0), self.free_percent(target, actual.data_bytes));
+        let makes_a_difference = self.free_percent(source, actual.data_bytes) < from || from == 0;
+        if from < DISK_SHORT_PERCENT && to >= DISK_ROOMY_PERCENT {
+            return (makes_a_difference && !self.load(source).is_releasing).then_some("disk");
+        }
+        // Slots never flow from a roomy disk to one that is not, or this would undo the relief of a disk.
+        let suits_disks = to >= DISK_ROOMY_PERCENT || (from < DISK_ROOMY_PERCENT && to + 1 >= from);
+        let is_pinned = shard.pinned_until_node != 0 && self.view.cluster.next_node_id <= shard.pinned_until_node;
+        let is_more_even = self.load(source).weight > self.load(target).weight + self.weight(shard);
+        (suits_disks && !is_pinned && is_more_even).then_some("balance")
+    }
+
+    /// Returns why an operator's move must not start.
+    fn objection(&self, shard: &Shard, actual: &ObservedShard, wanted: Move) -> Option<String> {
+        let Move { source, target } = wanted;
+        let remaining = || shard.replicas.iter().copied().filter(|node| *node != source);
+        let able = remaining().filter(|node| self.is_live(*node) && !actual.suspended.contains(node)).count() + 1;
+        let (before, after) = (self.domains.crowding(shard.replicas.iter().copied()), self.crowding_after(shard, wanted));
+        let reason = if shard.current_split.is_some() {
+            "the shard is splitting".to_string()
+        } else if shard.current_move.is_some() || !actual.voters.iter().eq(&shard.replicas) {
+            "the shard is already moving".to_string()
+        } else if !shard.replicas.contains(&source) {
+            format!("node {source} has no replica of it")
+        } else if shard.replicas.contains(&target) {
+            format!("node {target} already has a replica of it")
+        } else if !self.is_active(target) {
+            format!("node {target} is not an active member")
+        } else if !self.is_live(target) {
+            format!("node {target} is down")
+        } else if !self.fits(target, actual) {
+            format!("node {target} has too little free disk space")
+        } else if able <= shard.replicas.len() / 2 {
+            "too few of its new voters are running to form a quorum".to_string()
+        } else if after <= before {
+            return None;
+        } else if after.region_pairs > before.region_pairs {
+            "more of its replicas would share a region".to_string()
+        } else if after.lacks_home && !before.lacks_home {
+            "it would have no replica in the preferred region".to_string()
+        } else {
+            "more of its replicas would share a zone".to_string()
+        };
+        Some(reason)
+    }
+
+    /// Returns the node on which a shard's new replica belongs, which takes the place of `source`. If that node is
+    /// restarting, or is still deleting a dropped replica, the shard waits for it.
+    fn best_target(
+        &self,
+        shard: &Shard,
+        actual: &ObservedShard,
+        source: Option<u64>,
+        is_eligible: &dyn Fn(u64) -> bool,
+    ) -> Option<u64> {
+        // A shard that lacks a voter does not wait for a restart.
+        let is_urgent = shard.replicas.len() < self.factor() || source.is_some_and(|node| !self.is_live(node));
+        let nodes = self.observed.live.union(&self.observed.expected).copied();
+        let candidates = nodes.filter(|node| {
+            let is_near = self.is_live(*node) || (!is_urgent && !self.lost.contains(node));
+            is_near && self.view.keeps_replicas(*node) && !actual.voters.contains(node) && is_eligible(*node)
+        });
+        let must_wait = |node: u64| !self.is_live(node) || actual.holders.contains(&node);
+        let rank = |&target: &u64| {
+            let is_last_resort = !self.fits(target, actual) || self.load(target).is_stuck;
+            let crowding = self.crowding_after(shard, Move { source: source.unwrap_or(0), target });
+            (is_last_resort, crowding, !self.is_active(target), must_wait(target), self.burden(target, actual))
+        };
+        candidates.min_by_key(rank).filter(|node| !must_wait(*node))
+    }
+
+    /// Ranks the nodes that are equally good for the spread. Less is better.
+    fn burden(&self, node: u64, actual: &ObservedShard) -> (bool, usize, u32) {
+        let load = self.load(node);
+        (self.free_percent(node, actual.data_bytes) < DISK_ROOMY_PERCENT, load.weight, load.busy)
+    }
+
+    /// Returns the voter that is next to go because its node is leaving or lost. The leader goes last.
+    fn departing(&self, shard: &Shard, actual: &ObservedShard) -> Option<u64> {
+        let departs = |node: &u64| !self.view.keeps_replicas(*node) || self.lost.contains(node);
+        shard.replicas.iter().copied().filter(departs).min_by_key(|node| (self.is_live(*node), *node == actual.leader))
+    }
+
+    /// Returns the voter that a shard misses least, once it has gained `target`, which may be 0.
+    fn least_useful(&self, shard: &Shard, actual: &ObservedShard, target: u64) -> Option<u64> {
+        shard.replicas.iter().copied().max_by_key(|&source| {
+            let is_broken = !self.is_live(source) || actual.suspended.contains(&source);
+            let crowding = self.crowding_after(shard, Move { source, target });
+            (is_broken, Reverse(crowding), source != actual.leader, self.load(source).weight)
+        })
+    }
+
+    /// Returns whether `voter` can go without a replacement. A leaving one can only if no other member could ever
+    /// take its replica, so a member that is merely down costs no redundancy.
+    fn is_surplus(&self, shard: &Shard, voter: u64) -> bool {
+        let mut staying =
+            self.view.members().map(|member| member.node_id).filter(|node| self.view.keeps_replicas(*node));
+        shard.replicas.len() > self.factor()
+            || (!self.view.keeps_replicas(voter) && staying.all(|node| shard.replicas.contains(&node)))
+    }
+
+    /// Returns whether all of a shard's voters work and stay.
+    pub fn is_sound(&self, shard: &Shard, actual: &ObservedShard) -> bool {
+        let works = |node: &u64| self.is_live(*node) && !actual.suspended.contains(node);
+        shard.replicas.iter().all(|node| works(node) && self.view.keeps_replicas(*node))
+    }
+
+    fn worsens_spread(&self, shard: &Shard, change: Move) -> bool {
+        self.crowding_after(shard, change) > self.domains.crowding(shard.replicas.iter().copied())
+    }
+
+    fn crowding_after(&self, shard: &Shard, Move { source, target }: Move) -> Crowding {
+        self.domains.crowding(shard.replicas.iter().copied().chain([target]).filter(|node| ![0, source].contains(node)))
+    }
+
+    /// Returns whether a node's disk can take a replica of a shard.
+    fn fits(&self, node: u64, actual: &ObservedShard) -> bool {
+        let has_space = self.disk(node).is_none_or(|(free, size)| {
+            free >= actual.data_bytes.saturating_mul(2).saturating_add((size / 10).min(DISK_RESERVE_BYTES))
+        });
+        has_space && !self.observed.full.contains(&node)
+    }
+
+    /// Returns the percentage of a node's disk that is free once it has also stored `bytes`.
+    fn free_percent(&self, node: u64, bytes: u64) -> u64 {
+        self.disk(node).map_or(100, |(free, size)| free.saturating_sub(bytes) / size.div_ceil(100))
+    }
+
+    /// Returns the bytes that are free once a node's moves have ended, and the size of its disk.
+    fn disk(&self, node: u64) -> Option<(u64, u64)> {
+        let known = self.observed.nodes.get(&node).filter(|known| known.disk_bytes > 0)?;
+        Some((known.free_bytes.saturating_sub(self.load(node).receiving_bytes), known.disk_bytes))
+    }
+
+    /// Adds a shard to the loads of its nodes.
+    fn count(&mut self, shard: &Shard) {
+        let weight = self.weight(shard);
+        for node in planned_voters(shard) {
+            self.loads.entry(node).or_default().weight += weight;
+        }
+        let Some(Move { source, target }) = shard.current_move.filter(|current| current.target != 0) else { return };
+        // A shard without a leader copies nothing, and must not delay the others.
+        let Some(actual) = self.actual(shard) else { return };
+        let load = self.loads.entry(target).or_default();
+        load.receiving += 1;
+        load.receiving_bytes = load.receiving_bytes.saturating_add(actual.data_bytes);
+        load.is_stuck |= actual.is_stuck;
+        self.loads.entry(source).or_default().is_releasing = true;
+        self.loads.entry(actual.leader).or_default().sending += usize::from(!actual.is_stuck);
+    }
+
+    fn load(&self, node: u64) -> Load {
+        self.loads.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Returns whether a node is active and live.
+    pub fn may_lead(&self, node: u64) -> bool {
+        self.is_active(node) && self.is_live(node)
+    }
+
+    pub fn is_active(&self, node: u64) -> bool {
+        self.view.state_of(node) == State::Active
+    }
+
+    pub fn is_live(&self, node: u64) -> bool {
+        self.observed.live.contains(&node)
+    }
+
+    fn factor(&self) -> usize {
+        usize::try_from(self.view.cluster.replication_factor.max(1)).unwrap_or(1)
+    }
+}
+
+/// Returns the number of a shard's slots, which is at least 1.
+pub(super) fn width(shard: &Shard) -> u32 {
+    shard.end_slot.saturating_sub(shard.first_slot).max(1)
+}

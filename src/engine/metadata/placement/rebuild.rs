@@ -1,0 +1,42 @@
+//! Decides when a silent member is *lost*, so that its replicas are rebuilt on other nodes.
+//!
+//! # Contract
+//! A lost member remains a member. If it returns, it deletes the replicas that were rebuilt, and gets new ones. No
+//! member is lost during a larger outage, which is likely to end, and whose data the remaining nodes might not hold.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bristlecone_proto::Feature;
+
+use super::Observed;
+use super::settings::rebuild_after;
+use crate::metadata::{MetaView, locality};
+
+/// Returns the members whose replicas should be rebuilt.
+pub fn lost(view: &MetaView, observed: &Observed) -> BTreeSet<u64> {
+    if !view.has_feature(Feature::Placement) || outage(view, observed).is_some() {
+        return BTreeSet::new();
+    }
+    let delay = rebuild_after(&view.cluster);
+    observed.silent.iter().filter(|(_, silence)| **silence >= delay).map(|(node, _)| *node).collect()
+}
+
+/// Describes the outage that prevents rebuilds, if there is one: more than a third of the members are silent, or all
+/// of a zone that has several.
+pub fn outage(view: &MetaView, observed: &Observed) -> Option<String> {
+    let mut zones: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();
+    for member in view.members().filter(|member| view.keeps_replicas(member.node_id)) {
+        let (nodes, silent) = zones.entry(locality::zone(member)).or_default();
+        *nodes += 1;
+        *silent += usize::from(observed.silent.contains_key(&member.node_id));
+    }
+    if let Some(((region, zone), _)) = zones.iter().find(|(_, (nodes, silent))| *nodes > 1 && silent == nodes) {
+        return Some(match (*region, *zone) {
+            ("", "") => "all nodes without a zone are silent".to_string(),
+            (region, "") => format!("all nodes of region {region} are silent"),
+            (_, zone) => format!("all nodes of zone {zone} are silent"),
+        });
+    }
+    let (nodes, silent) = zones.values().fold((0, 0), |sum, zone| (sum.0 + zone.0, sum.1 + zone.1));
+    (silent * 3 > nodes).then(|| format!("{silent} of {nodes} nodes are silent, which is more than a third"))
+}

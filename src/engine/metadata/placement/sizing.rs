@@ -1,0 +1,139 @@
+//! Decides which shards split: for the number of nodes and their cores, for size, and for sustained load.
+//!
+//! # Contract
+//! There is no merge, so every rule errs on the side of waiting. Splits for nodes and cores halve all of the widest
+//! shards, which keeps the shards equal: three shards become 6 on six nodes, and 12 on four, five or seven.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use bristlecone_proto::Feature;
+use bristlecone_proto::record::member::State;
+use bristlecone_proto::record::{Cluster, Shard, Split};
+use bristlecone_storage::state::BatchBuilder;
+use bristlecone_storage::state::keys::{Key, META_SLOT, SLOTS};
+
+use super::ObservedShard;
+use super::moves::{Plan, WEIGHT_MAX, width};
+use crate::metadata::MetaView;
+
+/// How long the members must stay the same before shards split for their number or their cores.
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The same if the cluster has grown by only one node, which may be about to replace another.
+pub(super) const SPARE_NODE_TIME: Duration = Duration::from_secs(300);
+/// Up to this many nodes, their number causes no split. A new cluster has as many shards, unless it asked for fewer.
+const NODES_MIN: u32 = 3;
+/// Shards split until no node needs to lead more than this percentage of an equal share of the slots.
+const SHARE_PERCENT_MAX: u32 = 125;
+/// Each node should lead one shard for this many cores of the smallest node, and at least one.
+const CORES_PER_LEADER: u32 = 4;
+/// The most shards per node that cores ask for.
+const LEADERS_PER_NODE_MAX: u32 = 4;
+/// A shard splits above this size, which bounds the time of a move.
+pub(super) const SHARD_BYTES_MAX: u64 = 16 << 30;
+/// A shard splits if its actor decides for this share of the time, while the cluster has more cores than shards. The
+/// actor also waits for its commits, so this is close to its limit.
+const LOAD_MAX: f32 = 0.4;
+/// That is only if each half has this share of the work, because a split cannot divide one busy workflow.
+const HALF_SHARE_MIN: f32 = 0.25;
+/// How many shards may be splitting at once.
+pub(super) const SPLITS_MAX: usize = 2;
+/// No shard splits automatically once there are this many.
+const SHARDS_MAX: usize = 256;
+
+/// The splits of one round.
+#[derive(Debug, Default)]
+pub(super) struct Sizing {
+    pub splits: Vec<(Shard, &'static str)>,
+    pub sized_for_nodes: Option<u32>,
+    /// Whether splits are imminent or under way, so that balancing should wait for the smaller shards.
+    pub holds_balancing: bool,
+}
+
+/// Chooses the shards to split, and marks them as splitting in `shards`.
+pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
+    if !is_enabled(plan) {
+        return Sizing::default();
+    }
+    let (stable_for, wait) = (plan.observed.stable_for, wait_for_nodes(plan));
+    let (count, running) = (shards.len(), shards.iter().filter(|shard| shard.current_split.is_some()).count());
+    let cores: usize = plan.observed.nodes.values().map(|node| node.cores as usize).sum();
+    let reason = |shard: &Shard, actual: &ObservedShard| {
+        if shard.current_move.is_some() || actual.cannot_split || width(shard) < 2 || !plan.is_sound(shard, actual) {
+            None
+        } else if wait.is_some_and(|wait| stable_for >= wait) && plan.weight(shard) == WEIGHT_MAX {
+            Some("nodes")
+        } else if actual.data_bytes > SHARD_BYTES_MAX {
+            Some("size")
+        } else {
+            let is_busy = actual.load >= LOAD_MAX && actual.quieter_half_share >= HALF_SHARE_MIN;
+            (is_busy && count + running < cores).then_some("load")
+        }
+    };
+    let mut due: Vec<(&'static str, &mut Shard)> =
+        shards.iter_mut().filter_map(|shard| Some((reason(shard, plan.actual(shard)?)?, shard))).collect();
+    due.sort_by_key(|(_, shard)| Reverse(width(shard)));
+    due.truncate(SPLITS_MAX.min(SHARDS_MAX.saturating_sub(count)).saturating_sub(running));
+
+    let is_imminent = !due.is_empty() || (wait.is_some() && stable_for < SETTLE_TIME);
+    let is_under_way = plan.view.shards().any(|shard| {
+        shard.current_split.is_some() && plan.observed.shards.contains_key(&shard.group_id)
+    });
+    let is_blocked = plan.observed.shards.values().any(|actual| actual.cannot_split);
+    let mut splits = Vec::new();
+    for (reason, shard) in due {
+        // If this round corrects the shard's record, the split follows in the next.
+        if plan.view.shard(shard.group_id).is_some_and(|known| **known == *shard) {
+            splits.push((shard.clone(), reason));
+            shard.current_split = Some(Split::default());
+        }
+    }
+    let is_sized = |nodes: &u32| wait.is_none() && stable_for >= SETTLE_TIME && *nodes > sized_for(plan.view);
+    Sizing {
+        splits,
+        sized_for_nodes: steady_nodes(plan).filter(is_sized),
+        holds_balancing: (is_imminent || is_under_way) && !is_blocked,
+    }
+}
+
+/// If the nodes need more shards, returns how long the members must be stable before those are created.
+pub(super) fn wait_for_nodes(plan: &Plan<'_>) -> Option<Duration> {
+    let nodes = steady_nodes(plan).filter(|nodes| *nodes > 1 && is_enabled(plan))?;
+    // The number of shards, if all were as wide as the widest.
+    let shares = (u32::from(SLOTS) + plan.widest / 2) / plan.widest;
+    let is_uneven = shares < nodes || shares.div_ceil(nodes) * nodes * 100 > shares * SHARE_PERCENT_MAX;
+    let leading = plan.observed.nodes.iter().filter(|(node, _)| plan.may_lead(**node));
+    let cores = leading.map(|(_, node)| node.cores).min().unwrap_or(0);
+    let per_node = (cores / CORES_PER_LEADER).min(LEADERS_PER_NODE_MAX);
+    let growth = nodes.saturating_sub(sized_for(plan.view));
+    let is_needed = (growth > 0 && is_uneven) || (per_node > 1 && shares < nodes * per_node);
+    is_needed.then_some(if growth == 1 { SPARE_NODE_TIME } else { SETTLE_TIME })
+}
+
+/// Records that the shards suit `nodes` nodes, so that no smaller number of nodes splits them.
+pub(in crate::metadata) fn record_size(view: &MetaView, rows: &mut BatchBuilder, nodes: u32) {
+    if view.has_feature(Feature::Splits) && nodes > view.cluster.sized_for_nodes {
+        rows.put_row(META_SLOT, &Key::Cluster, &Cluster { sized_for_nodes: nodes, ..view.cluster.clone() });
+    }
+}
+
+fn is_enabled(plan: &Plan<'_>) -> bool {
+    // Time skipping needs a development server to keep its single shard.
+    let is_alone = plan.view.present_members().count() == 1;
+    let is_development = is_alone && plan.observed.nodes.values().any(|node| node.is_development);
+    plan.view.has_feature(Feature::Splits) && !plan.is_frozen && !plan.view.is_held() && !is_development
+}
+
+/// Returns the number of nodes that may lead, or `None` while a member is leaving or restarting.
+fn steady_nodes(plan: &Plan<'_>) -> Option<u32> {
+    let members = || plan.view.present_members().map(|member| member.node_id);
+    let is_restarting = |node: u64| !plan.is_live(node) && plan.observed.expected.contains(&node);
+    if members().any(|node| plan.view.state_of(node) == State::Leaving || is_restarting(node)) {
+        return None;
+    }
+    u32::try_from(members().filter(|node| plan.may_lead(*node)).count()).ok()
+}
+
+fn sized_for(view: &MetaView) -> u32 {
+    view.cluster.sized_for_nodes.max(NODES_MIN)
+}
