@@ -7,6 +7,7 @@
 //! | --- | --- | --- |
 //! | `Begin` of epoch e | e > cursor's epoch | (e, 0, same time, next hash) |
 //! | decision (e, n, t) | e = cursor's epoch, n = cursor's number + 1, t ≥ cursor's time | (e, n, t, next hash) |
+//! | `Split` (e, n, t) | as a decision | the same, but in the next epoch, which nobody has opened |
 //!
 //! In the table, e is the epoch, n the sequence number and t the shard time. Each entry also names the log index of
 //! the meta group that it depends on, and the cursor records the highest such index of all accepted entries.
@@ -49,7 +50,7 @@ pub enum RejectReason {
     Number,
     /// The entry's time is earlier than the shard time.
     Time,
-    /// The entry writes outside the group's extent.
+    /// The entry writes or cuts outside the group's extent.
     Extent,
     /// The entry's feature level is lower than that of an earlier entry.
     FeatureLevel,
@@ -71,7 +72,7 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
             }
             (0, cursor.time)
         }
-        Kind::Decision => {
+        Kind::Decision | Kind::Split(_) => {
             if planted!(LostMemoryApplied) {
                 let hash_chain = xxh3_64_with_seed(raw, cursor.hash_chain);
                 return Ok(record::Cursor { number: entry.number, time: entry.time, hash_chain, ..*cursor });
@@ -94,7 +95,7 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
     };
     Ok(record::Cursor {
         term: entry.epoch.term,
-        restart: entry.epoch.restart,
+        restart: entry.epoch.restart.saturating_add(u64::from(matches!(entry.kind, Kind::Split(_)))),
         number,
         time,
         hash_chain: xxh3_64_with_seed(raw, cursor.hash_chain),

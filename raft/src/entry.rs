@@ -7,7 +7,7 @@
 //! | offset | bytes | content |
 //! | --- | --- | --- |
 //! | 0 | 1 | format, 1 |
-//! | 1 | 1 | kind: 1 begin, 2 decision |
+//! | 1 | 1 | kind: 1 begin, 2 decision, 3 split |
 //! | 2 | 2 | feature level of the mutations, 0 for a begin |
 //! | 4 | 4 | id of the key that encrypts the mutations, 0 for none |
 //! | 8 | 8 | epoch: Raft term |
@@ -15,7 +15,9 @@
 //! | 24 | 8 | sequence number of the decision in its epoch, 0 for a begin |
 //! | 32 | 8 | shard time, Unix nanoseconds |
 //! | 40 | 8 | log index of the meta group that the decision depends on |
-//! | 48 | 4 | CRC32C over bytes 0..48 and the mutations |
+//! | 48 | 4 | CRC32C over bytes 0..48 and all that follows the header |
+//!
+//! A split has 12 more bytes before its mutations: the child's group id (8) and first slot (4).
 //!
 //! In the encoded entry, the envelope comes first and the log id last. This lets the proposer encode everything else
 //! in advance; the log id is appended when the leader assigns it.
@@ -29,16 +31,18 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
 use crate::cursor::EpochId;
+use crate::split::Split;
 use crate::types::{self, CommittedLeaderId, LogId, Member, Membership};
 
 const FORMAT: u8 = 1;
 const HEADER: usize = 52;
 const CRC_OFFSET: usize = 48;
+const SPLIT_BYTES: usize = 12;
 /// Field numbers of `raft.v1.Entry`.
 const LOG_ID_FIELD: u32 = 1;
 const NORMAL_FIELD: u32 = 4;
 /// Maximum size of an entry in addition to its mutations, in bytes.
-pub(crate) const ENTRY_OVERHEAD: usize = HEADER + LOG_ID_RESERVE + 8;
+pub(crate) const ENTRY_OVERHEAD: usize = HEADER + SPLIT_BYTES + LOG_ID_RESERVE + 8;
 /// Bytes reserved after the payload for the log id, including its protobuf key and length.
 const LOG_ID_RESERVE: usize = 40;
 
@@ -49,6 +53,8 @@ pub enum Kind {
     Begin,
     /// Carries a batch of mutations.
     Decision,
+    /// A decision that also splits the group and ends the epoch.
+    Split(Split),
 }
 
 /// A decoded envelope. The module documentation describes the fields.
@@ -113,19 +119,21 @@ impl Envelope {
     /// # Errors
     /// Fails if the envelope is truncated, has a wrong checksum, or uses an unknown format.
     pub fn decode(raw: &Bytes) -> Result<Self, EntryError> {
-        let (header, mutations) = raw.split_at_checked(HEADER).ok_or(EntryError::Malformed)?;
+        let (header, mut body) = raw.split_at_checked(HEADER).ok_or(EntryError::Malformed)?;
         let (checked, mut crc) = header.split_at(CRC_OFFSET);
         let mut rest = checked;
         if rest.get_u8() != FORMAT {
             return Err(EntryError::Unknown);
         }
         let kind = rest.get_u8();
-        if crc32c::crc32c_append(crc32c::crc32c(checked), mutations) != crc.get_u32_le() {
+        if crc32c::crc32c_append(crc32c::crc32c(checked), body) != crc.get_u32_le() {
             return Err(EntryError::Corrupt);
         }
         let kind = match kind {
             1 => Kind::Begin,
             2 => Kind::Decision,
+            3 if body.len() < SPLIT_BYTES => return Err(EntryError::Malformed),
+            3 => Kind::Split(Split { child: body.get_u64_le(), cut: body.get_u32_le() }),
             _ => return Err(EntryError::Unknown),
         };
         let feature_level = rest.get_u16_le();
@@ -139,17 +147,19 @@ impl Envelope {
             number: rest.get_u64_le(),
             time: rest.get_i64_le(),
             meta_index: rest.get_u64_le(),
-            mutations: raw.slice(HEADER..),
+            mutations: raw.slice(raw.len() - body.len()..),
         })
     }
 
-    fn header(&self) -> [u8; HEADER] {
+    /// Returns the header for a body that consists of `prefix` and the mutations.
+    fn header(&self, prefix: &[u8]) -> [u8; HEADER] {
         let mut header = [0; HEADER];
         let mut to = &mut header[..];
         to.put_u8(FORMAT);
         to.put_u8(match self.kind {
             Kind::Begin => 1,
             Kind::Decision => 2,
+            Kind::Split(_) => 3,
         });
         to.put_u16_le(self.feature_level);
         to.put_u32_le(0);
@@ -159,7 +169,7 @@ impl Envelope {
         to.put_i64_le(self.time);
         to.put_u64_le(self.meta_index);
         let (checked, crc) = header.split_at_mut(CRC_OFFSET);
-        let sum = crc32c::crc32c_append(crc32c::crc32c(checked), &self.mutations);
+        let sum = crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(checked), prefix), &self.mutations);
         crc.copy_from_slice(&sum.to_le_bytes());
         header
     }
@@ -168,12 +178,18 @@ impl Envelope {
 impl Proposal {
     /// Encodes `envelope`, leaving spare capacity for the log id.
     pub fn new(envelope: &Envelope) -> Self {
-        let len = HEADER + envelope.mutations.len();
+        let mut prefix: Vec<u8> = Vec::new();
+        if let Kind::Split(split) = envelope.kind {
+            prefix.put_u64_le(split.child);
+            prefix.put_u32_le(split.cut);
+        }
+        let len = HEADER + prefix.len() + envelope.mutations.len();
         let mut encoded = BytesMut::with_capacity(len + LOG_ID_RESERVE + 8);
         encode_key(NORMAL_FIELD, WireType::LengthDelimited, &mut encoded);
         encode_varint(len as u64, &mut encoded);
         let start = encoded.len();
-        encoded.put_slice(&envelope.header());
+        encoded.put_slice(&envelope.header(&prefix));
+        encoded.put_slice(&prefix);
         encoded.put_slice(&envelope.mutations);
         Self { encoded, start }
     }

@@ -1,6 +1,7 @@
 //! This node's replica of one Raft group: epochs, proposals, read barriers and status.
 //!
 //! Membership changes and leadership transfers are in `membership.rs`. Backups use `gate.rs` and `shipping.rs`.
+//! Splits are in `split.rs`.
 //!
 //! # Contract
 //! - [`Group::begin`] opens an epoch. When it returns, every entry that was ever acknowledged is applied on this node.
@@ -138,6 +139,11 @@ impl Group {
         self.inner.shared.with_applied(|applied| applied.extent)
     }
 
+    /// Returns whether both handles refer to the same opening of a replica. A split reopens an empty one.
+    pub fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.inner, &other.inner)
+    }
+
     /// Returns a receiver of leadership changes. The channel closes when the group stops.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.clone()
@@ -203,8 +209,17 @@ impl Group {
     /// - [`ProposeError::Rejected`]: committed as a no-op, for example because of a stale epoch.
     /// - [`ProposeError::Unknown`]: may still commit. Drop cached state and open a new epoch.
     pub async fn propose(&self, epoch: &Epoch, decision: Decision) -> Result<Applied, ProposeError> {
+        self.propose_as(Kind::Decision, epoch, decision).await
+    }
+
+    pub(crate) async fn propose_as(
+        &self,
+        kind: Kind,
+        epoch: &Epoch,
+        decision: Decision,
+    ) -> Result<Applied, ProposeError> {
         let envelope = Envelope {
-            kind: Kind::Decision,
+            kind,
             feature_level: u16::try_from(decision.feature_level).unwrap_or(u16::MAX),
             epoch: epoch.id,
             number: decision.number,

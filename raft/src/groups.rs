@@ -11,6 +11,7 @@
 //! | remove: rows deleted | the vote and a tombstone | none needed: both are kept |
 //!
 //! A vote is never deleted. A replica that is added again honours its old vote and its tombstone (`tombstone.rs`).
+//! A split also creates a group (`split.rs`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,6 +46,7 @@ use crate::purge::{LogGrowth, Purger, limited_by_disk};
 use crate::runtime::NodeContext;
 use crate::shared::{AppliedState, Shared, group_rows, slots, storage};
 use crate::snapshot::Snapshots;
+use crate::split::open_children;
 use crate::state_machine::StateMachine;
 use crate::tombstone;
 use crate::transport::Transport;
@@ -81,21 +83,26 @@ pub struct Groups {
 }
 
 pub(crate) struct Node {
-    env: Env,
+    pub env: Env,
     context: NodeContext,
     settings: Arc<Config>,
     pub snapshots: Arc<Snapshots>,
     growth: Arc<LogGrowth>,
     is_starved: Arc<AtomicBool>,
-    groups: RwLock<BTreeMap<GroupId, Group>>,
+    pub groups: RwLock<BTreeMap<GroupId, Group>>,
+    /// Signals that a group was opened.
+    opened: watch::Sender<()>,
     /// Held while a group is created, opened or removed.
-    changing: tokio::sync::Mutex<()>,
+    pub changing: tokio::sync::Mutex<()>,
     /// Background tasks, which are aborted at shutdown.
     background_tasks: Mutex<Vec<AbortHandle>>,
 }
 
 /// The log id of an empty replica. It precedes the first entry of every group.
 const EMPTY_LOG_ID: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };
+
+/// The log id of a new group's first state. No log has this entry, so an empty replica needs a snapshot.
+pub(crate) const FIRST_LOG_ID: LogId = LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: 1 };
 
 /// The members of a new group: internal addresses by node id.
 pub type Members = BTreeMap<NodeId, String>;
@@ -118,6 +125,7 @@ impl Groups {
             growth,
             is_starved: Arc::default(),
             groups: RwLock::new(BTreeMap::new()),
+            opened: watch::Sender::new(()),
             changing: tokio::sync::Mutex::new(()),
             background_tasks: Mutex::default(),
         };
@@ -142,6 +150,7 @@ impl Groups {
         let background_tasks =
             [tasks.spawn(flush_and_purge(self.clone())), tasks.spawn(run_ticker(self.clone(), config.heartbeat))];
         self.node.background_tasks.lock().extend(background_tasks);
+        self.node.background_tasks.lock().push(tasks.spawn(open_children(self.clone())));
         Ok(())
     }
 
@@ -177,15 +186,14 @@ impl Groups {
         voters: Members,
         learners: Members,
     ) -> Result<Group, Error> {
-        let first = LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: 1 };
         let members = voters.iter().chain(&learners);
         let members: BTreeMap<NodeId, Member> =
             members.map(|(node, address)| (*node, Member { address: address.clone() })).collect();
         let membership = Membership::new(vec![voters.into_keys().collect()], members)
             .map_err(|error| Error::Rejected(error.to_string()))?;
-        let membership = StoredMembership::new(Some(first), membership);
+        let membership = StoredMembership::new(Some(FIRST_LOG_ID), membership);
         let extent = record::Extent { group_id: id, ..extent };
-        self.create_replica(id, AppliedState::new(Some(first), membership, cursor, Some(extent))).await
+        self.create_replica(id, AppliedState::new(Some(FIRST_LOG_ID), membership, cursor, Some(extent))).await
     }
 
     /// Creates an empty replica of an existing group. It is filled by a snapshot once the leader adds it as a learner.
@@ -219,6 +227,20 @@ impl Groups {
         self.node.groups.read().values().cloned().collect()
     }
 
+    /// Returns a receiver that is notified whenever a group has been opened, such as the child of a split.
+    pub fn watch_opened(&self) -> watch::Receiver<()> {
+        self.node.opened.subscribe()
+    }
+
+    /// Flushes the rows of all groups. The child of a split waits for a flush, which is short if another precedes it.
+    ///
+    /// # Errors
+    /// [`Error::Busy`] if the disk cannot take the rows, or [`Error::Storage`] if the flush fails.
+    pub async fn flush(&self) -> Result<(), Error> {
+        self.node.require_room_to_flush()?;
+        self.node.flush().await
+    }
+
     /// Deletes this node's replica, including its rows and log entries. Its vote and last log id are kept.
     ///
     /// Remove this node from the group's membership first.
@@ -233,7 +255,8 @@ impl Groups {
         let group = removed.ok_or(Error::NoSuchGroup(id))?;
         group.inner.shared.mark_removed();
         group.shutdown().await;
-        let extent = group.extent();
+        let _group_rows = self.node.snapshots.splits.group_rows.lock().await;
+        let extent = self.node.snapshots.claimed(id);
         let mut batch = BatchBuilder::new();
         if let Some(extent) = &extent {
             batch.delete_range(&slots(extent));
@@ -267,14 +290,13 @@ impl Groups {
         }
         let groups = std::mem::take(&mut *self.node.groups.write());
         futures::future::join_all(groups.values().map(Group::shutdown)).await;
-        self.node.require_room_to_flush()?;
-        let store = self.node.env.state.clone();
-        self.node.env.tasks.blocking(move || store.flush()).await.map_err(storage)
+        self.flush().await
     }
 
     async fn create_replica(&self, id: GroupId, applied: AppliedState) -> Result<Group, Error> {
         let _changing = self.node.changing.lock().await;
         let node = &self.node;
+        let own_rows = node.snapshots.splits.group_rows.lock().await;
         if AppliedState::read(id, &*node.env.state)?.is_some() {
             return Err(Error::AlreadyExists(id));
         }
@@ -288,6 +310,7 @@ impl Groups {
         let (store, rows) = (node.env.state.clone(), group_rows(id, &applied));
         let write = move || store.write(&[rows]).and_then(|()| store.flush());
         node.env.tasks.blocking(write).await.map_err(storage)?;
+        drop(own_rows);
         node.open(id).await
     }
 }
@@ -304,6 +327,11 @@ impl Node {
             return Err(Error::Busy("no space left to flush the state store".to_string()));
         }
         Ok(())
+    }
+
+    async fn flush(&self) -> Result<(), Error> {
+        let store = self.env.state.clone();
+        self.env.tasks.blocking(move || store.flush()).await.map_err(storage)
     }
 
     fn stored_groups(&self) -> Result<Vec<GroupId>, Error> {
@@ -329,14 +357,21 @@ impl Node {
         Err(Error::RowsLost(format!("the log has entries of groups {lost:?}, but their rows are missing")))
     }
 
-    async fn open(&self, id: GroupId) -> Result<Group, Error> {
+    /// Opens a stored group. The caller holds `changing`.
+    pub async fn open(&self, id: GroupId) -> Result<Group, Error> {
         let env = &self.env;
+        let own_rows = self.snapshots.splits.group_rows.lock().await;
         let shared = Shared::load(id, env.state.clone(), env.observer.clone())?.ok_or(Error::NoSuchGroup(id))?;
         let shared = Arc::new(shared);
         let applied = shared.applied();
         UnsupportedLevel::check(applied.cursor.feature_level, env.config.feature_level_max)
             .map_err(|error| Error::Unsupported(id, error))?;
         self.snapshots.claim(id, applied.extent).map_err(Error::ExtentTaken)?;
+        drop(own_rows);
+        // The child of a split is not durable yet. A crash must not leave its log without its rows.
+        if shared.persisted()?.last_log_id < applied.log_id {
+            self.flush().await?;
+        }
         self.align_log(id, &applied).await?;
         let (transport, snapshots) = (env.transport.clone(), self.snapshots.clone());
         let link = Link::new(env.node_id, shared.clone(), transport, snapshots, env.config.clone(), env.log.clone());
@@ -374,6 +409,7 @@ impl Node {
         };
         let group = Group { inner: Arc::new(inner) };
         self.groups.write().insert(id, group.clone());
+        self.opened.send_replace(());
         Ok(group)
     }
 

@@ -181,6 +181,7 @@ async fn snapshot_done(node: &Node, group: &Group, body: Bytes) -> Result<Bytes,
 
 /// Installs a complete transfer, or discards it if there is no `room` for the flush that an installation begins with.
 async fn install_snapshot(group: &Group, transfer: u64, room: Result<(), Error>) -> Result<Bytes, Status> {
+    let _installing = group.inner.link.snapshots.installing.lock().await;
     let received = group.inner.link.snapshots.done(group.id(), transfer).await;
     let (vote, meta, snapshot) = match room.map_err(|error| error.to_string()).and(received) {
         Ok(complete) => complete,

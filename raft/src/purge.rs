@@ -99,6 +99,8 @@ impl Purger {
             true => group.applied(),
             false => group.inner.shared.persisted()?.last_log_id.map_or(0, |id| id.index),
         };
+        // The rows of an empty replica are ahead of it from its split until it is reopened.
+        let durable = durable.min(group.applied());
         let marks = self.marks.entry(group.id()).or_default();
         let now = Mark { index: durable, bytes: group.inner.shared.appended_bytes(), at: Instant::now() };
         record_mark(marks, now);

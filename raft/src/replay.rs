@@ -5,16 +5,19 @@ use bristlecone_storage::state::{Batch, KeyRange, Malformed};
 use bytes::Bytes;
 
 use crate::cursor::{RejectReason, advance};
-use crate::entry::{Entry, EntryError, Envelope, Payload};
+use crate::entry::{Entry, EntryError, Envelope, Kind, Payload};
 use crate::error::UnsupportedLevel;
+use crate::gate::Position;
 use crate::shared::slots;
+use crate::split::Halves;
 
 /// Follows one group's log without running the group. It accepts and rejects the same entries as a replica.
 #[derive(Debug, Clone)]
 pub struct Replay {
     index: u64,
     cursor: record::Cursor,
-    writable: KeyRange,
+    writable: Writable,
+    child: Option<Position>,
     feature_level_max: u32,
 }
 
@@ -42,11 +45,11 @@ pub enum ReplayError {
 impl Replay {
     /// Starts after entry `index`, at which the group's cursor was `cursor`.
     pub fn new(extent: &record::Extent, index: u64, cursor: record::Cursor, feature_level_max: u32) -> Self {
-        Self { index, cursor, writable: slots(extent), feature_level_max }
+        Self { index, cursor, writable: Writable::new(*extent), child: None, feature_level_max }
     }
 
     /// Applies the next entry, an encoded `raft.v1.Entry`, and returns its mutations. They are empty if the entry is
-    /// blank, changes the membership, begins an epoch, or is rejected.
+    /// blank, changes the membership, begins an epoch, or is rejected. Those of a split may write to both halves.
     ///
     /// # Errors
     /// See [`ReplayError`].
@@ -63,9 +66,23 @@ impl Replay {
                 validate(&self.cursor, raw, Some(&self.writable), self.feature_level_max).map_err(unreadable)?.ok()
             }
         };
-        let (cursor, mutations) = accepted.unwrap_or_else(|| (self.cursor, Batch::default()));
-        (self.index, self.cursor) = (index, cursor);
+        let Accepted { cursor, mutations, halves } =
+            accepted.unwrap_or_else(|| Accepted { cursor: self.cursor, mutations: Batch::default(), halves: None });
+        (self.index, self.cursor, self.child) = (index, cursor, halves.map(|halves| halves.child));
+        if let Some(halves) = halves {
+            self.writable = Writable::new(halves.parent);
+        }
         Ok(mutations)
+    }
+
+    /// If the last applied entry split the group, returns the position after which the child's own log continues.
+    pub fn child(&self) -> Option<Position> {
+        self.child
+    }
+
+    /// Returns the group's slots after the last applied entry.
+    pub fn extent(&self) -> record::Extent {
+        self.writable.extent
     }
 
     /// Returns the index of the last applied entry.
@@ -95,13 +112,34 @@ pub(crate) enum Unreadable {
     Mutations(#[from] Malformed),
 }
 
-/// Validates a normal entry. Returns the next cursor and the mutations, or the reason for rejecting the entry.
+/// A group's extent, with the keys that its entries may write.
+#[derive(Debug, Clone)]
+pub(crate) struct Writable {
+    extent: record::Extent,
+    keys: KeyRange,
+}
+
+impl Writable {
+    pub fn new(extent: record::Extent) -> Self {
+        Self { extent, keys: slots(&extent) }
+    }
+}
+
+/// The effects of an accepted entry.
+pub(crate) struct Accepted {
+    pub cursor: record::Cursor,
+    pub mutations: Batch,
+    /// Set if the entry splits the group.
+    pub halves: Option<Halves>,
+}
+
+/// Validates a normal entry. Returns its effects, or the reason for rejecting it.
 pub(crate) fn validate(
     cursor: &record::Cursor,
     raw: &Bytes,
-    writable: Option<&KeyRange>,
+    writable: Option<&Writable>,
     feature_level_max: u32,
-) -> Result<Result<(record::Cursor, Batch), RejectReason>, Unreadable> {
+) -> Result<Result<Accepted, RejectReason>, Unreadable> {
     let envelope = Envelope::decode(raw)?;
     UnsupportedLevel::check(envelope.feature_level.into(), feature_level_max)?;
     let next = match advance(cursor, &envelope, raw) {
@@ -110,8 +148,15 @@ pub(crate) fn validate(
     };
     let mutations = Batch::decode(envelope.mutations)?;
     let within = match writable {
-        Some(range) => mutations.iter().all(|op| op.is_within(range)),
+        Some(writable) => mutations.iter().all(|op| op.is_within(&writable.keys)),
         None => mutations.is_empty(),
     };
-    Ok(if within { Ok((next, mutations)) } else { Err(RejectReason::Extent) })
+    let halves = match envelope.kind {
+        Kind::Begin | Kind::Decision => None,
+        Kind::Split(split) => match writable.and_then(|writable| split.halves(&writable.extent, &next)) {
+            None => return Ok(Err(RejectReason::Extent)),
+            halves => halves,
+        },
+    };
+    Ok(if within { Ok(Accepted { cursor: next, mutations, halves }) } else { Err(RejectReason::Extent) })
 }

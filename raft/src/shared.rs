@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bristlecone_raft_proto::record;
+use bristlecone_storage::planted;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Read, StateStore, keys};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -173,8 +174,12 @@ impl Shared {
         self.is_removed.store(true, Ordering::SeqCst);
     }
 
-    /// Fails if the replica is being removed. Rows that were read before a successful call are complete.
-    pub fn require_not_removed(&self) -> Result<(), Error> {
+    /// Fails if the replica is being removed, or has lost some of `extent` to a child, which may be removed too. The
+    /// rows of `extent` that were read before a successful call are complete.
+    pub fn require_holds(&self, extent: Option<record::Extent>) -> Result<(), Error> {
+        if extent.is_some() && self.with_applied(|applied| applied.extent) != extent {
+            return Err(Error::Busy("the group was split during the export".to_string()));
+        }
         if self.is_removed.load(Ordering::SeqCst) { Err(Error::NoSuchGroup(self.group)) } else { Ok(()) }
     }
 
@@ -270,7 +275,7 @@ pub(crate) fn slots(extent: &record::Extent) -> KeyRange {
 
 /// Returns whether two extents have a slot in common.
 pub(crate) fn overlap(a: &record::Extent, b: &record::Extent) -> bool {
-    a.first_slot < b.end_slot && b.first_slot < a.end_slot
+    a.first_slot < b.end_slot && b.first_slot < a.end_slot && !planted!(ParentKeepsSlots)
 }
 
 /// Returns a batch that writes a group's `State` and `Extent` rows.

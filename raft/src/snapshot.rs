@@ -24,7 +24,7 @@ use std::time::Duration;
 use bristlecone_raft_proto::record;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Entropy, Tasks};
-use bristlecone_storage::state::{Batch, KeyRange, SnapshotFile, StateStore, keys};
+use bristlecone_storage::state::{BatchBuilder, KeyRange, SnapshotFile, StateStore, keys};
 use bristlecone_storage::vfs::{FileType, Open, Space, Vfs, VfsFile};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -36,6 +36,7 @@ use crate::config::RaftConfig;
 use crate::error::Error;
 use crate::frame::{SnapshotChunk, SnapshotFileHead, SnapshotOpen};
 use crate::shared::{AppliedState, Shared, overlap, slots, storage};
+use crate::split::Splits;
 use crate::types::{self, SnapshotMeta, Vote};
 
 /// Maximum number of files in one snapshot.
@@ -79,6 +80,10 @@ pub(crate) struct Snapshots {
     installs: Mutex<BTreeMap<GroupId, Install>>,
     /// The slots that each group on this node owns.
     extents: Mutex<BTreeMap<GroupId, record::Extent>>,
+    /// Held from the last check of a received snapshot's slots until it is installed. Snapshots from before and after a
+    /// split can be in transfer at the same time, and only one of them may claim the slots.
+    pub installing: tokio::sync::Mutex<()>,
+    pub splits: Splits,
 }
 
 /// A snapshot that is being received.
@@ -149,6 +154,8 @@ impl Snapshots {
             incoming: Mutex::new(BTreeMap::new()),
             installs: Mutex::new(BTreeMap::new()),
             extents: Mutex::new(BTreeMap::new()),
+            installing: tokio::sync::Mutex::new(()),
+            splits: Splits::default(),
         })
     }
 
@@ -167,11 +174,30 @@ impl Snapshots {
         }
     }
 
+    /// Returns the slots that a group owns. An empty replica owns them as soon as its split is applied.
+    pub fn claimed(&self, group: GroupId) -> Option<record::Extent> {
+        self.extents.lock().get(&group).copied()
+    }
+
+    /// Passes the upper slots of a parent to its child.
+    pub fn divide(&self, parent: record::Extent, child: record::Extent) {
+        self.extents.lock().extend([(parent.group_id, parent), (child.group_id, child)]);
+    }
+
+    /// Fails if another group owns some of the slots of a snapshot.
+    pub fn require_free(&self, group: GroupId, applied: &AppliedState) -> Result<(), String> {
+        let Some(extent) = &applied.extent else { return Ok(()) };
+        match self.extents.lock().iter().find(|(other, held)| **other != group && overlap(held, extent)) {
+            Some((other, _)) => Err(format!("group {other} holds some of its slots")),
+            None => Ok(()),
+        }
+    }
+
     /// Exports all of the group's current rows to files.
     pub async fn export(&self, shared: &Arc<Shared>) -> Result<Files, Error> {
         self.require_disk_space(shared.group, self.estimate_bytes(shared)?)?;
         let files = self.export_from(shared.store.clone(), shared.group).await?;
-        shared.require_not_removed()?;
+        shared.require_holds(files.applied.extent)?;
         Ok(files)
     }
 
@@ -219,12 +245,7 @@ impl Snapshots {
         let vote = open.vote.as_ref().map(types::vote_from).ok_or("no vote")?;
         let state = open.state.as_ref().ok_or("no state")?;
         let applied = AppliedState::from_records(state, open.extent).ok_or("state cannot be decoded")?;
-        if let Some(extent) = &applied.extent {
-            let extents = self.extents.lock();
-            if let Some((other, _)) = extents.iter().find(|(other, held)| **other != group && overlap(held, extent)) {
-                return Err(format!("group {other} holds some of its slots"));
-            }
-        }
+        self.require_free(group, &applied)?;
         if open.files.len() > FILES_MAX {
             return Err(format!("more than {FILES_MAX} files"));
         }
@@ -305,6 +326,7 @@ impl Snapshots {
             }
             incoming.remove(&group).ok_or("no such transfer")?
         };
+        self.require_free(group, &taken.applied)?;
         let (vfs, path) = (self.vfs.clone(), taken.staging.path.clone());
         self.tasks.blocking(move || vfs.sync_dir(&path)).await.map_err(|error| error.to_string())?;
         let meta = taken.applied.meta();
@@ -321,14 +343,21 @@ impl Snapshots {
         if snapshot.applied.log_id != meta.last_log_id {
             return Err(Error::Rejected("the snapshot's log id differs from the announced one".to_string()));
         }
-        self.claim(shared.group, snapshot.applied.extent).map_err(Error::ExtentTaken)?;
+        let extent = snapshot.applied.extent;
+        let mut extra = BatchBuilder::new();
+        match self.claimed(shared.group).zip(extent).filter(|(old, new)| new.end_slot < old.end_slot) {
+            // The group was split meanwhile. The slots that it lost stay claimed until their stale rows are gone.
+            Some((old, new)) => extra.delete_range(&slots(&record::Extent { first_slot: new.end_slot, ..old })),
+            None => self.claim(shared.group, extent).map_err(Error::ExtentTaken)?,
+        }
+        let extra = extra.finish().map_err(|error| Error::Rejected(error.to_string()))?;
         let (store, files) = (shared.store.clone(), snapshot.files.clone());
-        self.tasks.blocking(move || store.ingest(&files, &Batch::default())).await.map_err(storage)?;
+        self.tasks.blocking(move || store.ingest(&files, &extra)).await.map_err(storage)?;
         let index = snapshot.applied.index();
         shared.observer.installed(shared.group, index);
         shared.meters.snapshots_installed.increment(1);
         shared.set_applied(snapshot.applied);
-        Ok(())
+        self.claim(shared.group, extent).map_err(Error::ExtentTaken)
     }
 
     /// Aborts the incoming transfer of a removed group and releases its slots.

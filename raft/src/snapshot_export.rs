@@ -5,7 +5,7 @@
 //!   They are therefore the rows at one log id, however long the transfer takes.
 //! - A file is deleted when the next one is requested.
 //! - Open views need not keep the rows of a removed replica. So a file counts only if the replica still
-//!   exists after the file was written.
+//!   exists, with the same slots, after the file was written.
 //! - The view and the retained log use more disk space over time. The export fails before the disk is full, which
 //!   releases both.
 
@@ -88,6 +88,7 @@ async fn run(
     let mut view = shared.store.view();
     let applied = AppliedState::read(group, &*view)?.ok_or(Error::NoSuchGroup(group))?;
     let mut ranges = snapshot_ranges(group, &applied).into_iter().peekable();
+    let extent = applied.extent;
     opened.send(applied).map_err(|_| Error::Stopped)?;
     suspend_once().await;
     let (mut number, mut total) = (0, 0);
@@ -100,7 +101,7 @@ async fn run(
             snapshots.require_disk_space(group, bytes)?;
             let part = SnapshotPart { directory: &staging.path, number, bytes };
             let (file, rest) = view.export_part(&range, part).map_err(storage)?;
-            shared.require_not_removed()?;
+            shared.require_holds(extent)?;
             (range, number, total) = (rest, number + 1, total + file.bytes);
             let is_last = range.is_empty() && ranges.peek().is_none();
             exported.send(Part { file: file.clone(), is_last }).map_err(|_| Error::Stopped)?;

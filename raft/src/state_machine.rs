@@ -5,6 +5,7 @@
 //!   membership and cursor), so the rows always match the applied log id.
 //! - An entry that fails the checks in `cursor.rs`, or writes outside the extent, only advances the applied log id
 //!   and yields [`Outcome::Rejected`].
+//! - A split ends the write, which then also stores both extents and the child's state (`split.rs`).
 //! - An `Err` means that storage failed, or that an entry is corrupt or not understood. openraft stops the group. Such
 //!   an entry must not be rejected instead: a newer binary would apply it, and the replicas would diverge.
 //! - `build_snapshot` produces only metadata: the durable applied state, up to which the log may be purged.
@@ -15,7 +16,7 @@ use std::sync::Arc;
 
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::Tasks;
-use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, keys};
+use bristlecone_storage::state::{Batch, BatchBuilder, keys};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
@@ -24,9 +25,10 @@ use tokio::time::Instant;
 
 use crate::config::RaftConfig;
 use crate::entry::{Entry, Payload};
-use crate::replay::{Unreadable, validate};
-use crate::shared::{AppliedState, Shared};
+use crate::replay::{Accepted, Unreadable, Writable, validate};
+use crate::shared::{AppliedState, Shared, group_rows};
 use crate::snapshot::{SnapshotData, Snapshots};
+use crate::split::Halves;
 use crate::types::{LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig};
 
 type Snapshot = openraft::Snapshot<crate::types::CommittedLeaderId, u64, crate::types::Member, SnapshotData>;
@@ -46,7 +48,7 @@ pub struct StateMachine {
     feature_level_max: u32,
     state_key: Vec<u8>,
     /// The keys that entries may write, derived from the extent.
-    writable: Option<KeyRange>,
+    writable: Option<Writable>,
     /// Dropped together with the state machine, which closes the channel. openraft stops the state machine some time
     /// after it stops the group's core task.
     running: watch::Sender<()>,
@@ -61,11 +63,13 @@ struct PendingWrite {
     responders: Vec<(ApplyResponder<TypeConfig>, Outcome)>,
     /// The index and mutations of each accepted entry, for the observer.
     accepted: Vec<(u64, Batch)>,
+    /// Set if the last entry splits the group.
+    halves: Option<Halves>,
 }
 
 impl StateMachine {
     pub(crate) fn new(shared: Arc<Shared>, snapshots: Arc<Snapshots>, tasks: Tasks, config: &RaftConfig) -> Self {
-        let writable = shared.with_applied(AppliedState::writable);
+        let writable = shared.with_applied(|applied| applied.extent.map(Writable::new));
         let state_key = keys::group_state(shared.group);
         let (entries_max, bytes_max) = (config.apply_entries_max, config.apply_bytes_max);
         let running = watch::Sender::new(());
@@ -95,11 +99,12 @@ impl StateMachine {
             entries: 0,
             responders: Vec::new(),
             accepted: Vec::new(),
+            halves: None,
         }
     }
 
     fn add_entry(
-        &self,
+        &mut self,
         pending: &mut PendingWrite,
         entry: Entry,
         responder: Option<ApplyResponder<TypeConfig>>,
@@ -116,8 +121,12 @@ impl StateMachine {
             Payload::Normal(raw) => {
                 let verdict = validate(&pending.next.cursor, &raw, self.writable.as_ref(), self.feature_level_max);
                 match verdict.map_err(|error| self.unreadable(&entry.log_id, &error))? {
-                    Ok((cursor, mutations)) => {
+                    Ok(Accepted { cursor, mutations, halves }) => {
                         pending.next.cursor = cursor;
+                        if let Some(halves) = halves {
+                            (pending.next.extent, pending.halves) = (Some(halves.parent), Some(halves));
+                            self.writable = Some(Writable::new(halves.parent));
+                        }
                         if !mutations.is_empty() {
                             pending.batches.push(mutations.clone());
                         }
@@ -147,6 +156,13 @@ impl StateMachine {
         let mut own = BatchBuilder::new();
         own.put(&self.state_key, &pending.next.to_row());
         pending.batches.push(own.finish().map_err(io::Error::other)?);
+        let mut _group_rows = None;
+        if let Some(halves) = &pending.halves {
+            _group_rows = Some(self.snapshots.splits.group_rows.lock().await);
+            let child = halves.child_state(&pending.next.membership);
+            pending.batches.push(group_rows(self.shared.group, &pending.next));
+            pending.batches.push(group_rows(halves.child.extent.group_id, &child));
+        }
         let is_long = pending.batches.iter().map(Batch::len).sum::<usize>() > INLINE_ROWS_MAX;
         if is_long || !self.shared.store.try_write(&pending.batches).map_err(|error| self.failed(error))? {
             let store = self.shared.store.clone();
@@ -158,6 +174,11 @@ impl StateMachine {
             self.shared.observer.applied(self.shared.group, *index, batch);
         }
         self.shared.set_applied(pending.next);
+        // Only now may a snapshot of the child be installed, which the write would otherwise have overwritten.
+        if let Some(Halves { parent, child }) = pending.halves {
+            self.snapshots.divide(parent, child.extent);
+            self.snapshots.splits.open_later(child.extent.group_id, self.shared.group);
+        }
         for (responder, outcome) in pending.responders {
             responder.send(outcome);
         }
@@ -182,7 +203,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let (entry, responder) = item.map_err(|error| self.failed(error))?;
             let is_hashed = self.shared.hashes.waits_for(entry.log_id.index);
             self.add_entry(&mut pending, entry, responder).map_err(|error| self.failed(error))?;
-            if is_hashed || pending.entries >= self.entries_max || pending.bytes >= self.bytes_max {
+            let must_end = is_hashed || pending.halves.is_some();
+            if must_end || pending.entries >= self.entries_max || pending.bytes >= self.bytes_max {
                 self.commit(pending).await?;
                 pending = self.begin_write();
             }
@@ -200,7 +222,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
         self.snapshots.install(&self.shared, meta, snapshot).await.map_err(|error| self.failed(error))?;
-        self.writable = self.shared.with_applied(AppliedState::writable);
+        self.writable = self.shared.with_applied(|applied| applied.extent.map(Writable::new));
         Ok(())
     }
 

@@ -126,6 +126,8 @@ bugs! {
     SnapshotViewReopened,
     /// A leader that is to lose its replica hands over at once, even to a voter that will do the same.
     OutgoingLeadersAlternate,
+    /// The parent of a split keeps the child's slots, so both write them.
+    ParentKeepsSlots,
     /// Shards follow wall clock jumps immediately.
     WallClock,
     /// A run that skips time advances the clock of its whole shard.

@@ -14,6 +14,7 @@ mod network;
 mod pacing;
 mod purging;
 mod snapshots;
+mod splits;
 mod tombstones;
 
 pub(crate) use cluster::{Cluster, Driver};

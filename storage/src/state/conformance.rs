@@ -423,6 +423,13 @@ fn ingest_persists_itself_and_earlier_writes(subject: &mut dyn Subject) {
     assert!(subject.crash());
     assert_eq!(all_rows(subject.store()), map(&[("b1", "1"), ("b2", "on top"), ("other", "before")]));
 
+    let Some(directory) = subject.scratch() else { return };
+    let files = subject.store().view().export(&[range("b", "c")], &directory).expect("the export succeeds");
+    let clear = batch(|batch| batch.delete_range(&range("c", "p")));
+    subject.store().ingest(&files, &clear).expect("the ingest succeeds");
+    assert!(subject.crash());
+    assert_eq!(all_rows(subject.store()), map(&[("b1", "1"), ("b2", "on top")]));
+
     subject.store().ingest(&[], &put("x", "alone")).expect("a batch alone can be ingested");
     assert!(subject.crash());
     assert_eq!(get(subject.store(), "x"), Some("alone".into()));

@@ -384,8 +384,8 @@ impl StateStore for RocksStore {
         }
         files.iter().try_for_each(sst::check_file)?;
         let directory = files.first().and_then(|file| file.path.parent());
-        if let (Some(directory), false) = (directory, puts.is_empty()) {
-            paths.push(sst::write_extra(self, &puts, directory)?);
+        if let (Some(directory), false) = (directory, extra.is_empty()) {
+            paths.push(sst::write_extra(self, extra, &puts, directory)?);
         }
         let mut how = IngestExternalFileOptions::default();
         how.set_move_files(true);

@@ -65,14 +65,16 @@ pub(super) fn export_part(
     Ok((file, KeyRange::new(end, range.end.clone())))
 }
 
-/// Validates the extra batch of an ingest and returns its rows sorted by key.
+/// Validates the extra batch of an ingest and returns its rows sorted by key. Range deletions must come first,
+/// because within one file they do not cover its rows.
 pub(super) fn puts_in_order(extra: &Batch) -> Result<Vec<(&[u8], &[u8])>> {
     let mut puts = Vec::with_capacity(extra.len());
     for op in extra {
         match op {
             Op::Put { key, value } => puts.push((key, value)),
+            Op::DeleteRange { .. } if puts.is_empty() => {}
             Op::Delete { .. } | Op::SingleDelete { .. } | Op::DeleteRange { .. } | Op::Add { .. } => {
-                return Err(Error::Invalid("the extra batch of an ingest may contain only puts".into()));
+                return Err(Error::Invalid("the extra batch of an ingest may only delete ranges, then put".into()));
             }
         }
     }

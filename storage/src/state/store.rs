@@ -211,7 +211,7 @@ pub trait StateStore: Read + Sync + 'static {
     ///
     /// # Errors
     /// - [`Corrupt`](super::Error::Corrupt): a file failed verification. The store is unchanged and not poisoned.
-    /// - [`Invalid`](super::Error::Invalid): `extra` contains a duplicate key or an operation other than a put.
+    /// - [`Invalid`](super::Error::Invalid): `extra` has a duplicate key, or is not range deletions followed by puts.
     /// - [`Unsupported`](super::Error::Unsupported): the store is an in-memory RocksDB store.
     /// - Any error of [`StateStore::write`].
     fn ingest(&self, files: &[SnapshotFile], extra: &Batch) -> Result<()>;

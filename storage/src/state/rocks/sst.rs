@@ -47,13 +47,23 @@ impl Sink for SstSink<'_> {
     }
 }
 
-/// Writes the extra rows that are ingested together with a snapshot to a separate file.
-pub(super) fn write_extra(store: &RocksStore, puts: &[(&[u8], &[u8])], directory: &Path) -> Result<PathBuf> {
+/// Writes the batch that is ingested together with a snapshot to a separate file. `puts` are its rows in order.
+pub(super) fn write_extra(
+    store: &RocksStore,
+    extra: &Batch,
+    puts: &[(&[u8], &[u8])],
+    directory: &Path,
+) -> Result<PathBuf> {
     let path = directory.join("extra.sst");
     let write = || {
         let mut file = SstFileWriter::create(&store.sst);
         file.open(&path)?;
         puts.iter().try_for_each(|(key, value)| file.put(key, value))?;
+        for op in extra {
+            if let Op::DeleteRange { start, end } = op {
+                file.delete_range(start, end)?;
+            }
+        }
         file.finish()
     };
     write().map_err(|error| store.write_failed(error))?;

@@ -1,0 +1,184 @@
+//! Splits: one entry gives the upper slots of a group, the *parent*, to a new group on the same nodes, the *child*.
+//!
+//! # Contract
+//! - A split moves no rows. One write stores the entry's mutations, both extents and the child's state.
+//! - It is accepted like a decision, and ends the parent's epoch. Both halves get the parent's generation plus one.
+//! - The child's log begins after [`FIRST_LOG_ID`]. It inherits the members and the cursor, but has no epoch yet.
+//! - The result depends only on the entry, the cursor and the extent, so a replay without a membership agrees with the
+//!   replicas. A split is not proposed during a change of voters. If one overtakes it, the child's leader completes
+//!   that change as it would after a crash.
+//! - A slot never has two owners on a node. A child's snapshot is refused until the local parent has applied the split,
+//!   or has installed a later snapshot, whose ingest also deletes the rows of the slots that it lost. So the child is
+//!   absent or empty when its split is applied. An empty one is adopted, and keeps its vote and its tombstone.
+//! - A split passes the backup's gate. If it is part of a cut, the parent's position has the narrower extent, so the
+//!   cut covers all slots only if the child's gate was closed too.
+//!
+//! | crash after | state on disk | recovery |
+//! | --- | --- | --- |
+//! | the write | the parent before the split; no child, or an empty one | the parent applies the entry again |
+//! | the flush | both halves; the child has no log, or an empty one | the child opens and its log is reset |
+//! | the child has voted, appended or been removed | both halves, as the flush came first | none needed |
+//! | the ingest of a later snapshot of the parent | the parent alone | the child is created empty, and gets a snapshot |
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bristlecone_raft_proto::record;
+use bristlecone_storage::planted;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::GroupId;
+use crate::entry::Kind;
+use crate::error::{Error, ProposeError};
+use crate::gate::Position;
+use crate::group::{Applied, Decision, Epoch, Group};
+use crate::groups::{FIRST_LOG_ID, Groups, Node};
+use crate::shared::AppliedState;
+use crate::types::StoredMembership;
+
+/// How often the parent's leader asks whether a quorum has opened the child.
+const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a child that could not be opened waits for the next attempt.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Where a group is split.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Split {
+    /// The id of the child. It must never have been used.
+    pub child: GroupId,
+    /// The first slot of the child.
+    pub cut: u32,
+}
+
+/// The result of an accepted split.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Halves {
+    pub parent: record::Extent,
+    /// The position after which the child's own log continues.
+    pub child: Position,
+}
+
+/// What the state machines of a node share with the task that opens children.
+#[derive(Debug, Default)]
+pub(crate) struct Splits {
+    /// Held while a group's own rows are created, loaded or deleted, because a split creates those of another group.
+    /// Its holder must not wait for a state machine.
+    pub group_rows: tokio::sync::Mutex<()>,
+    /// The parent of each child that is stored but not open yet.
+    unopened: watch::Sender<BTreeMap<GroupId, GroupId>>,
+}
+
+impl Group {
+    /// Proposes the last decision of `epoch`, which also splits the group. Its mutations may write to both halves. The
+    /// child opens shortly afterwards ([`Groups::watch_opened`]), and this node campaigns for it.
+    ///
+    /// # Errors
+    /// As for [`Group::propose`]. The split is also [`ProposeError::Rejected`] if a half would have no slots, or while
+    /// the voters are changing.
+    pub async fn split(&self, epoch: &Epoch, decision: Decision, split: Split) -> Result<Applied, ProposeError> {
+        if self.unfinished_voters().is_some() {
+            return Err(ProposeError::Rejected);
+        }
+        let applied = self.propose_as(Kind::Split(split), epoch, decision).await?;
+        // The child has no quorum until the followers learn of the commit.
+        for node in self.members().into_keys() {
+            self.inner.link.hurry(node);
+        }
+        // This fails only if the core has stopped.
+        drop(self.inner.core.trigger().heartbeat().await);
+        Ok(applied)
+    }
+}
+
+impl Split {
+    /// Divides `extent`, or returns `None` if the split is invalid for it. `cursor` is the parent's, after the entry.
+    pub(crate) fn halves(self, extent: &record::Extent, cursor: &record::Cursor) -> Option<Halves> {
+        if self.cut <= extent.first_slot || self.cut >= extent.end_slot || self.child == extent.group_id {
+            return None;
+        }
+        let generation = extent.generation.saturating_add(1);
+        let end_slot = if planted!(ParentKeepsSlots) { extent.end_slot } else { self.cut };
+        let child = Position {
+            term: FIRST_LOG_ID.leader_id.term,
+            index: FIRST_LOG_ID.index,
+            // The child's terms start over, so the parent's epoch would outrank its first ones.
+            cursor: record::Cursor { term: 0, restart: 0, number: 0, ..*cursor },
+            extent: record::Extent { group_id: self.child, generation, first_slot: self.cut, ..*extent },
+        };
+        Some(Halves { parent: record::Extent { generation, end_slot, ..*extent }, child })
+    }
+}
+
+impl Halves {
+    /// Returns the first state of the child, given the parent's members.
+    pub fn child_state(&self, members: &StoredMembership) -> AppliedState {
+        let members = StoredMembership::new(Some(FIRST_LOG_ID), members.membership().clone());
+        AppliedState::new(Some(FIRST_LOG_ID), members, self.child.cursor, Some(self.child.extent))
+    }
+}
+
+impl Splits {
+    /// Has a child opened, once its rows are written.
+    pub fn open_later(&self, child: GroupId, parent: GroupId) {
+        self.unopened.send_modify(|unopened| {
+            unopened.insert(child, parent);
+        });
+    }
+}
+
+/// Opens the child of each split that this node applies. A state machine cannot do that itself: it would wait for the
+/// lock under which groups are opened and removed, whose holder may be waiting for that state machine.
+pub(crate) async fn open_children(groups: Groups) {
+    let node = &groups.node;
+    let unopened = &node.snapshots.splits.unopened;
+    let mut changes = unopened.subscribe();
+    loop {
+        let next = changes.borrow_and_update().first_key_value().map(|(child, parent)| (*child, *parent));
+        let Some((child, parent)) = next else {
+            // `node` owns the sender, so the channel stays open.
+            drop(changes.changed().await);
+            continue;
+        };
+        match open_child(node, child).await {
+            Ok(group) => {
+                if node.group(parent).is_some_and(|parent| parent.inner.leadership.borrow().is_local) {
+                    node.env.tasks.spawn(campaign(group));
+                }
+            }
+            // The replica was removed meanwhile.
+            Err(Error::NoSuchGroup(_)) => {}
+            Err(Error::Busy(reason)) => {
+                tracing::debug!(group = child, reason, "failed to open the child of a split; will retry");
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
+            Err(error) => return node.env.observer.fatal(Some(child), &error.to_string()),
+        }
+        unopened.send_modify(|unopened| {
+            unopened.remove(&child);
+        });
+    }
+}
+
+async fn open_child(node: &Node, id: GroupId) -> Result<Group, Error> {
+    let _changing = node.changing.lock().await;
+    if let Some(group) = node.group(id).filter(|group| group.extent().is_some()) {
+        return Ok(group);
+    }
+    node.require_room_to_flush()?;
+    let empty = node.groups.write().remove(&id);
+    if let Some(empty) = empty {
+        empty.shutdown().await;
+    }
+    node.open(id).await
+}
+
+/// Starts the child's first election as soon as a quorum would vote. After one lease, the usual timers take over.
+async fn campaign(child: Group) {
+    let until = Instant::now() + child.inner.config.lease();
+    let has_no_election = || child.inner.leadership.borrow().term <= FIRST_LOG_ID.leader_id.term;
+    while Instant::now() < until && has_no_election() && child.elect().await.is_ok() {
+        sleep(CAMPAIGN_INTERVAL).await;
+    }
+}
