@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
-use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
+use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, SplitShardRequest};
+use bristlecone_proto::record::Shard;
 use bristlecone_proto::record::member::State;
 use bristlecone_storage::state::keys::slot_of;
 use tonic::transport::Channel;
@@ -347,6 +348,27 @@ impl Cluster {
                 .ok_or_else(|| anyhow!("the leader is not a known member"))?;
             let position = self.nodes.iter().position(|node| node.location.api == address);
             position.map(|index| index + 1).ok_or_else(|| anyhow!("the leader is not a node of this test"))
+        })
+        .await
+    }
+
+    /// Splits a shard once, and returns the parent and the child. It waits for a move or a backup that is in the way.
+    pub async fn split(&self, group_id: u64) -> (Shard, Shard) {
+        let generation = until("the shard", RECOVERY_TIMEOUT, || async {
+            let shard = self.status().await?.shards.into_iter().find(|shard| shard.group_id == group_id);
+            shard.map(|shard| shard.generation).ok_or_else(|| anyhow!("there is no shard {group_id}"))
+        });
+        let request = SplitShardRequest { group_id, generation: Some(generation.await) };
+        until("a split", RECOVERY_TIMEOUT, || async {
+            let mut failure = anyhow!("no node accepts connections");
+            for address in self.addresses() {
+                let Ok(channel) = connect(&address).await else { continue };
+                match AdminServiceClient::new(channel).split_shard(request).await.map(tonic::Response::into_inner) {
+                    Ok(halves) => return halves.parent.zip(halves.child).ok_or_else(|| anyhow!("a half is missing")),
+                    Err(status) => failure = status.into(),
+                }
+            }
+            Err(failure)
         })
         .await
     }

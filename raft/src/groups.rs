@@ -90,8 +90,8 @@ pub(crate) struct Node {
     growth: Arc<LogGrowth>,
     is_starved: Arc<AtomicBool>,
     pub groups: RwLock<BTreeMap<GroupId, Group>>,
-    /// Signals that a group was opened.
-    opened: watch::Sender<()>,
+    /// Signals that `groups` has changed.
+    listed: watch::Sender<()>,
     /// Held while a group is created, opened or removed.
     pub changing: tokio::sync::Mutex<()>,
     /// Background tasks, which are aborted at shutdown.
@@ -125,7 +125,7 @@ impl Groups {
             growth,
             is_starved: Arc::default(),
             groups: RwLock::new(BTreeMap::new()),
-            opened: watch::Sender::new(()),
+            listed: watch::Sender::new(()),
             changing: tokio::sync::Mutex::new(()),
             background_tasks: Mutex::default(),
         };
@@ -227,9 +227,9 @@ impl Groups {
         self.node.groups.read().values().cloned().collect()
     }
 
-    /// Returns a receiver that is notified whenever a group has been opened, such as the child of a split.
-    pub fn watch_opened(&self) -> watch::Receiver<()> {
-        self.node.opened.subscribe()
+    /// Returns a receiver that is notified when a group is opened, such as the child of a split, or is removed.
+    pub fn watch_list(&self) -> watch::Receiver<()> {
+        self.node.listed.subscribe()
     }
 
     /// Flushes the rows of all groups. The child of a split waits for a flush, which is short if another precedes it.
@@ -253,6 +253,7 @@ impl Groups {
         self.node.require_room_to_flush()?;
         let removed = self.node.groups.write().remove(&id);
         let group = removed.ok_or(Error::NoSuchGroup(id))?;
+        self.node.listed.send_replace(());
         group.inner.shared.mark_removed();
         group.shutdown().await;
         let _group_rows = self.node.snapshots.splits.group_rows.lock().await;
@@ -409,7 +410,7 @@ impl Node {
         };
         let group = Group { inner: Arc::new(inner) };
         self.groups.write().insert(id, group.clone());
-        self.opened.send_replace(());
+        self.listed.send_replace(());
         Ok(group)
     }
 

@@ -71,7 +71,7 @@ pub(crate) struct Splits {
 
 impl Group {
     /// Proposes the last decision of `epoch`, which also splits the group. Its mutations may write to both halves. The
-    /// child opens shortly afterwards ([`Groups::watch_opened`]), and this node campaigns for it.
+    /// child opens shortly afterwards ([`Groups::watch_list`]), and this node campaigns for it.
     ///
     /// # Errors
     /// As for [`Group::propose`]. The split is also [`ProposeError::Rejected`] if a half would have no slots, or while

@@ -289,6 +289,25 @@ impl ClusterControl {
         }
     }
 
+    /// Checks what the metadata cannot know about a shard that is to be split. Members have `time` to respond.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if a member reports that its replicas are in dispute, or the server skips time.
+    pub async fn check_splittable(&self, group_id: u64, time: Duration) -> Result<()> {
+        let refuse = |reason| Err(reply::failed_precondition(format!("shard {group_id} cannot be split: {reason}")));
+        if self.router.local_shards().get(group_id).is_some_and(|shard| shard.skips_time()) {
+            return refuse("a server that can skip time has only one shard");
+        }
+        let mut members: Vec<u64> = self.router.meta().present_members().map(|member| member.node_id).collect();
+        members.retain(|node| *node == self.info.node_id || !self.router.peers().is_silent(*node));
+        let reports = futures::future::join_all(members.into_iter().map(|node| self.status_of(node, time))).await;
+        let mut repairs = reports.into_iter().flatten().filter_map(|report| report.repair);
+        if repairs.any(|repair| repair.disputed_groups.contains(&group_id)) {
+            return refuse("its replicas differ, and no majority agrees; see `bristlecone cluster health`");
+        }
+        Ok(())
+    }
+
     /// Starts a graceful shutdown of this node because it is being removed, and waits until it reaches `phase`.
     pub async fn retire_local(&self, phase: StopPhase) {
         self.health.retire(phase).await;

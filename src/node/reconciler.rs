@@ -10,6 +10,7 @@ mod membership;
 mod moves;
 mod replicas;
 mod space;
+mod splits;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -82,6 +83,8 @@ pub(super) fn spawn(
     tasks.spawn_service("usage reports", space::report_usage(ctx.clone()));
     tasks.spawn_service("quorum monitor", super::quorum::watch(ctx.clone()));
     tasks.spawn_service("readiness", super::readiness::watch(ctx.clone()));
+    tasks.spawn_service("shard hosts", replicas::host_shards(ctx.clone()));
+    tasks.spawn_service("splits", splits::run(ctx.clone()));
     tasks.spawn_service("replica reconciler", replicas::run(ctx.clone()));
     tasks.spawn_service("group reconciler", groups::run(ctx.clone()));
     tasks.spawn_service("eligibility monitor", warn_if_ineligible(ctx.clone()));

@@ -87,6 +87,8 @@ admin_rpcs! {
         revoke_join_token(request, deadline), audit [id];
     DescribeCa(DescribeCaRequest) -> DescribeCaResponse: ClusterAdmin, describe_ca();
     RotateCa(RotateCaRequest) -> RotateCaResponse: ClusterAdmin, rotate_ca(request, deadline), audit [keep_tokens];
+    SplitShard(SplitShardRequest) -> SplitShardResponse: ClusterAdmin,
+        split_shard(request, deadline), audit [group_id, generation];
     TransferLeader(TransferLeaderRequest) -> TransferLeaderResponse: ClusterAdmin,
         transfer_leader(request, deadline), audit [group_id, node_id];
     JoinNode(JoinNodeRequest) -> JoinNodeResponse: ClusterAdmin, join_node(), audit [seed];

@@ -30,6 +30,9 @@ const NAMESPACES_MAX: usize = 12_000;
 /// Returns the rejection for the client if the change is invalid, conflicts with `view`, or exceeds a limit.
 pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<(BatchBuilder, MetaReply), Rejection> {
     hold::check_writable(view, &call)?;
+    if let meta_call::Kind::PutShard(shard) = &call {
+        super::splits::check_replacement(view, shard)?;
+    }
     let queue = match &call {
         meta_call::Kind::UpdateQueueConfig(update) => update.queue.clone(),
         meta_call::Kind::ChangeConcurrencyLimit(change) => change.queue.clone(),
@@ -43,6 +46,8 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::UndeleteNamespace(id) => reply.namespace = Some(undelete_namespace(view, &mut rows, &id)?),
         meta_call::Kind::RemoveNamespace(id) => remove_namespace(view, &mut rows, &id)?,
         meta_call::Kind::ReadBarrier(_) => {}
+        meta_call::Kind::BeginSplit(shard) => super::splits::begin(view, &mut rows, &shard)?,
+        meta_call::Kind::FinishSplit(shard) => super::splits::finish(view, &mut rows, &shard)?,
         meta_call::Kind::RaiseFeatureLevel(raise) => {
             reply.cluster = Some(feature_level::raise(view, &mut rows, &raise)?);
         }

@@ -146,6 +146,12 @@ impl MetaView {
         self.cluster.restore.as_ref().is_some_and(|restore| restore.is_clone && !restore.allows_outbound)
     }
 
+    /// Returns whether the base of a backup is being stored. Splits wait for it, because one would make it start over.
+    pub fn is_storing_base(&self) -> bool {
+        let upload = self.backup.progress.as_ref().and_then(|progress| progress.upload.as_ref());
+        upload.is_some_and(|upload| upload.finished.is_none())
+    }
+
     /// Describes the cluster for its restore points.
     pub fn description(&self) -> ClusterDescription {
         let restore = self.cluster.restore.clone().unwrap_or_default();

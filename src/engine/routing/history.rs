@@ -103,8 +103,9 @@ impl HistoryClient {
         let (me, peers) = (self.router.node_id(), self.router.peers());
         loop {
             let view = self.router.meta();
-            let shard = view.shard_of(slot_of(&entity.namespace_id, &entity.encoded_id));
-            let response = match shard.and_then(|shard| self.router.leader_of(shard)) {
+            let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
+            let shard = view.shard_of(slot);
+            let response = match shard.and_then(|shard| self.router.leader_of_slot(shard, slot)) {
                 Some(node) if node == me => self.read_local(&read).await.ok().map(response::Kind::History),
                 Some(node) => match peers.ask(node, request::Kind::History(read.clone()), deadline).await {
                     Err(error @ PeerError::TimedOut { sent: true }) => return Err(peer_failure(&error)),

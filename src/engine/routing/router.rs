@@ -6,6 +6,9 @@
 //! task token or an outbox origin. A request to a shard that has lost its quorum fails without waiting for a leader.
 //! The frontend retries long polls beyond these limits.
 //!
+//! An entity's request is served by the replica that holds its slot, whichever group the sender's map names. So a map
+//! that lacks a split costs at most a redirect, and routing needs no meta group.
+//!
 //! A shard's error has the same code and text whether this node leads the shard or forwarded the request.
 
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use bristlecone_proto::entity::{EntityId, Input, Origin, Rejection, Reply, input
 use bristlecone_proto::node::{AwaitHistory, EntityCall, NotLeader, StopPhase, request, response};
 use bristlecone_proto::record;
 use bristlecone_storage::planted;
-use bristlecone_storage::state::keys::slot_of;
+use bristlecone_storage::state::keys::{Slot, slot_of};
 use bristlecone_transport::{PeerError, Peers};
 use tokio::time::{Instant, timeout_at};
 
@@ -182,7 +185,7 @@ impl Router {
                 return Err(unavailable(&format!("node {me} has not received the shard map yet; retry")));
             };
             self.inner.meta.lost_quorums().check(shard.group_id)?;
-            let node = hint.take().or_else(|| self.leader_of(shard));
+            let node = hint.take().or_else(|| self.leader_of_slot(shard, slot));
             let asked = Instant::now();
             let attempt = match node {
                 Some(node) => self.attempt(node, shard, entity, ask.clone(), deadline).await,
@@ -314,6 +317,14 @@ impl Router {
         2 * reachable < shard.replicas.len() && self.inner.started.elapsed() > LEADERLESS_MAX
     }
 
+    /// Returns this node's best guess at the leader of a slot that its map gives to `shard`.
+    pub(super) fn leader_of_slot(&self, shard: &record::Shard, slot: Slot) -> Option<u64> {
+        let is_newer = |local: &Shard| local.group.extent().is_some_and(|held| held.generation > shard.generation);
+        let half = self.inner.shards.of_slot(slot, shard.group_id).filter(is_newer);
+        let half = half.filter(|_| shard.replicas.contains(&self.inner.me));
+        half.and_then(|half| half.group.leadership().borrow().leader).or_else(|| self.leader_of(shard))
+    }
+
     /// Returns this node's best guess at the leader of a shard.
     pub(super) fn leader_of(&self, shard: &record::Shard) -> Option<u64> {
         let local = self.inner.shards.get(shard.group_id);
@@ -343,7 +354,8 @@ impl Router {
         deadline: Instant,
     ) -> Attempt {
         if node == self.inner.me {
-            return match self.inner.shards.get(shard.group_id) {
+            let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
+            return match self.inner.shards.of_slot(slot, shard.group_id) {
                 Some(local) => match ask_shard(&local, entity, ask, deadline).await {
                     Some(outcome) => local_outcome(outcome),
                     None => Attempt::Failed(deadline_exceeded()),
@@ -405,8 +417,15 @@ impl Router {
 
     /// Serves a request that another node forwarded because it believes that this node leads the shard.
     pub async fn serve_entity(&self, group_id: u64, entity: &EntityId, ask: Ask, deadline: Instant) -> response::Kind {
-        let Some(local) = self.inner.shards.get(group_id) else {
-            return response::Kind::WrongShard(Default::default());
+        let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
+        let Some(local) = self.inner.shards.of_slot(slot, group_id) else {
+            // The sender may have missed a split whose child has moved away since.
+            let view = self.meta();
+            let leader = view.shard_of(slot).and_then(|owner| self.leader_of(owner));
+            return match leader.filter(|leader| *leader != self.inner.me) {
+                Some(node_id) => response::Kind::NotLeader(NotLeader { node_id }),
+                None => response::Kind::WrongShard(Default::default()),
+            };
         };
         let Some(outcome) = ask_shard(&local, entity, ask, deadline).await else {
             return response::Kind::Failed(deadline_exceeded());

@@ -62,6 +62,7 @@ use super::reindex::ReindexQueue;
 use super::reoffer::ReofferRequests;
 use super::retention::Sweeper;
 use super::sizes::SizeWarnings;
+use super::split::SplitRequest;
 use super::status::{EpochEndReason, Monitor};
 use super::updates::UpdateWaits;
 use super::wakes::WakeThrottle;
@@ -95,6 +96,7 @@ pub struct Actor {
     // Shared with the shard's handle; see `Channels`.
     mailbox: Mailbox,
     reoffer: Arc<ReofferRequests>,
+    split: Arc<SplitRequest>,
     stop: watch::Receiver<bool>,
     monitor: Arc<Monitor>,
 
@@ -137,6 +139,8 @@ pub struct Actor {
     /// The cluster is held, so the actor only responds to callers. It fires no timers, offers no tasks,
     /// sends no messages and purges no runs.
     is_held: bool,
+    /// The actor is about to split the shard, so it makes no more soft starts.
+    is_splitting: bool,
     /// Wakes an idle actor when the metadata changes, which may begin or end a hold, or change the routing of tasks.
     meta_changes: watch::Receiver<Arc<MetaView>>,
     /// When the epoch began.
@@ -162,6 +166,9 @@ impl Actor {
             self.monitor.iteration_began();
             if *self.stop.borrow() && self.inherited_starts.is_empty() {
                 return self.persist_soft_starts().await.err().unwrap_or(EpochEndReason::LeadershipTransfer);
+            }
+            if let Some(split) = self.split.due(self.proposer.group()).filter(|_| self.inherited_starts.is_empty()) {
+                return self.end_with_split(split).await;
             }
             if self.is_newly_held() && self.inherited_starts.is_empty() {
                 return self.persist_soft_starts().await.err().unwrap_or(EpochEndReason::Held);
@@ -287,6 +294,7 @@ impl Actor {
             Ok(()) = self.meta_changes.changed() => {}
             Some(()) = OptionFuture::from(self.ctx.test_clock.as_ref().map(|clock| clock.unblocked())) => {}
             _ = self.stop.changed() => {}
+            () = self.split.arrived.notified() => {}
             changed = leadership.changed() => {
                 if changed.is_err() || !leadership.borrow().is_local {
                     return Err(EpochEndReason::NotLeader);

@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Group;
-use metrics::counter;
+use metrics::{counter, histogram};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::actor::{Actor, Channels, SoftStarts};
 use super::due_calls::CallEpoch;
 use super::freshness::is_behind_fence;
 use super::mailbox::{Mailbox, reject};
+use super::proposer::Proposer;
 use super::reoffer::ReofferRequests;
+use super::split::{self, SplitRequest};
 use super::status::{EpochEndReason, Monitor};
 use super::{CallError, Shard, ShardContext};
 
@@ -25,12 +28,15 @@ pub struct Host {
     soft_starts: SoftStarts,
     /// True while no actor runs and `soft_starts` is empty.
     is_idle: watch::Sender<bool>,
+    /// If this node split the shard off and its slots have had no leader since: when their parent stopped serving them.
+    paused_at: Option<Instant>,
 }
 
 /// Creates a replica's handle and the host that serves it.
-pub fn new(group: Group, ctx: Arc<ShardContext>) -> (Shard, Host) {
+pub fn new(group: Group, ctx: Arc<ShardContext>, paused_at: Option<Instant>) -> (Shard, Host) {
     let mailbox = Mailbox::default();
     let reoffer = Arc::new(ReofferRequests::default());
+    let split = Arc::new(SplitRequest::default());
     let (leads, leading) = watch::channel(false);
     let (stopping, stop) = watch::channel(false);
     let is_idle = watch::Sender::new(true);
@@ -40,6 +46,8 @@ pub fn new(group: Group, ctx: Arc<ShardContext>) -> (Shard, Host) {
         mailbox: mailbox.clone(),
         memory: Arc::clone(&ctx.memory),
         reoffer: Arc::clone(&reoffer),
+        split: Arc::clone(&split),
+        skips_time: ctx.test_clock.is_some(),
         leads: leading,
         stop: Arc::new(stopping),
         pauses: Arc::default(),
@@ -52,10 +60,11 @@ pub fn new(group: Group, ctx: Arc<ShardContext>) -> (Shard, Host) {
         Host {
             ctx,
             group,
-            channels: Channels { mailbox, reoffer, stop, monitor },
+            channels: Channels { mailbox, reoffer, split, stop, monitor },
             leads,
             soft_starts: SoftStarts::new(),
             is_idle,
+            paused_at,
         },
     )
 }
@@ -66,17 +75,23 @@ impl Host {
         let mut leadership = self.group.leadership();
         loop {
             let leads = leadership.borrow_and_update().is_local;
+            let mut has_split = false;
             // A skewed clock would fire timers early. In that case, run no actor and wait for leadership to move.
             if leads && self.wants_epoch() && self.ctx.clock_is_good() && self.has_fenced_metadata() {
-                self.epoch().await;
+                has_split = self.epoch().await == Some(EpochEndReason::Split);
+            } else if leads && self.wants_epoch() {
+                self.split_without_actor().await;
             }
             if leadership.borrow().leader.is_some_and(|leader| leader != self.ctx.me) {
-                self.soft_starts = SoftStarts::new();
+                (self.soft_starts, self.paused_at) = (SoftStarts::new(), None);
             }
             self.is_idle.send_replace(self.soft_starts.is_empty());
             // A sender that saw this node as leader a moment ago may still have queued a message.
             for message in self.channels.mailbox.drain() {
                 reject(message, CallError::NotLeader { hint: None });
+            }
+            if has_split {
+                continue;
             }
             tokio::select! {
                 () = self.channels.mailbox.arrived() => {}
@@ -105,25 +120,39 @@ impl Host {
         !is_behind_fence(&self.group, &self.ctx.metadata)
     }
 
-    async fn epoch(&mut self) {
+    /// A split needs neither a clock nor current metadata, and its intent keeps the shard's replicas from moving.
+    async fn split_without_actor(&mut self) {
+        if self.channels.split.due(&self.group).is_some()
+            && let Ok(epoch) = self.group.begin().await
+            // Only now is the extent guaranteed to be current.
+            && let Some(due) = self.channels.split.due(&self.group)
+        {
+            split::commit(&self.ctx, &mut Proposer::new(self.group.clone(), epoch), due).await;
+        }
+    }
+
+    /// Runs one epoch, and returns why it ended, or `None` if no actor could start.
+    async fn epoch(&mut self) -> Option<EpochEndReason> {
         let epoch = match self.group.begin().await {
             Ok(epoch) => epoch,
             Err(error) => {
                 tracing::debug!(group = self.group.id(), %error, "failed to begin a shard epoch");
-                return;
+                return None;
             }
         };
         // Check again: only now is the cursor guaranteed to be current.
         if !self.has_fenced_metadata() {
-            return;
+            return None;
         }
-        let actor = Actor::recover(Arc::clone(&self.ctx), self.group.clone(), epoch, self.channels.clone());
-        let Some(mut actor) = actor else { return };
+        let mut actor = Actor::recover(Arc::clone(&self.ctx), self.group.clone(), epoch, self.channels.clone())?;
         actor.inherit(std::mem::take(&mut self.soft_starts));
         self.is_idle.send_replace(false);
         self.channels.monitor.epoch_began();
         self.channels.monitor.set_due_runs(actor.due_runs());
         self.leads.send_replace(true);
+        if let Some(paused_at) = self.paused_at.take() {
+            histogram!("shard_split_pause").record(paused_at.elapsed());
+        }
         // The jobs are gone only if the node is stopping.
         drop(self.ctx.archiver.send(actor.due_runs()));
         let (_epoch_lasts, ended) = watch::channel(());
@@ -137,7 +166,7 @@ impl Host {
         counter!("sharditem_created_count", "service_name" => "history").increment(1);
         let reason = actor.run().await;
         counter!("sharditem_removed_count", "service_name" => "history").increment(1);
-        if !matches!(reason, EpochEndReason::LeadershipTransfer | EpochEndReason::Held) {
+        if !matches!(reason, EpochEndReason::LeadershipTransfer | EpochEndReason::Held | EpochEndReason::Split) {
             counter!("shard_closed_count", "service_name" => "history").increment(1);
         }
         self.leads.send_replace(false);
@@ -147,6 +176,7 @@ impl Host {
             EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader | EpochEndReason::Held => {
                 CallError::NotLeader { hint: self.group.leadership().borrow().leader }
             }
+            EpochEndReason::Split => CallError::NotLeader { hint: None },
             EpochEndReason::Unknown | EpochEndReason::Storage => CallError::Unknown,
         };
         // After a completed hand-over, only those starts are left that cannot be persisted.
@@ -154,5 +184,6 @@ impl Host {
             self.soft_starts = actor.take_soft_starts();
         }
         actor.fail(&outcome);
+        Some(reason)
     }
 }

@@ -49,6 +49,7 @@ mod reoffer;
 mod retention;
 pub mod rows;
 mod sizes;
+mod split;
 mod start_rate;
 mod status;
 mod table_scan;
@@ -254,6 +255,8 @@ pub struct Shard {
     mailbox: Mailbox,
     memory: Arc<Budget>,
     reoffer: Arc<reoffer::ReofferRequests>,
+    split: Arc<split::SplitRequest>,
+    skips_time: bool,
     leads: watch::Receiver<bool>,
     stop: Arc<watch::Sender<bool>>,
     /// The number of [`Paused`] guards.
@@ -351,6 +354,11 @@ impl Shard {
         reply.await.unwrap_or(Err(CallError::Unknown)).map(drop)
     }
 
+    /// Returns whether the shard follows a [`TestClock`], which supports only one shard.
+    pub fn skips_time(&self) -> bool {
+        self.skips_time
+    }
+
     /// Returns a watch that is true while this replica's actor is running.
     pub fn leads(&self) -> watch::Receiver<bool> {
         self.leads.clone()
@@ -413,7 +421,8 @@ pub struct Shards {
 impl Shards {
     /// Registers a group's replica and spawns the task that runs its epochs.
     pub fn open(&self, group: Group, shard_context: &Arc<ShardContext>) -> Shard {
-        let (shard, host) = host::new(group, Arc::clone(shard_context));
+        let paused_at = self.by_group.read().values().find_map(|parent| parent.split.paused_for(group.id()));
+        let (shard, host) = host::new(group, Arc::clone(shard_context), paused_at);
         self.by_group.write().insert(shard.group.id(), shard.clone());
         shard_context.tasks.spawn(host.run());
         shard
@@ -436,10 +445,16 @@ impl Shards {
 
     /// Returns the local replica that holds an entity's slot.
     pub fn of_entity(&self, entity: &EntityId) -> Option<Shard> {
-        let slot = u32::from(slot_of(&entity.namespace_id, &entity.encoded_id));
+        self.of_slot(slot_of(&entity.namespace_id, &entity.encoded_id), 0)
+    }
+
+    /// Returns the local replica that holds a slot. That is usually the group `expected`, but a caller's shard map may
+    /// be older or newer than this node's replicas.
+    pub fn of_slot(&self, slot: Slot, expected: u64) -> Option<Shard> {
+        let slot = u32::from(slot);
         let shards = self.by_group.read();
         let holds = |shard: &&Shard| shard.group.extent().is_some_and(|e| e.first_slot <= slot && slot < e.end_slot);
-        shards.values().find(holds).cloned()
+        shards.get(&expected).into_iter().chain(shards.values()).find(holds).cloned()
     }
 }
 
@@ -472,9 +487,11 @@ impl LocalShards for Shards {
 
     /// Asks a shard to start a task that a broker matched with a poll.
     fn submit_claim(&self, claim: Claim) -> Option<oneshot::Receiver<Outcome>> {
-        let (Some(shard), Some(queue), Some(task), Some(poll)) =
-            (self.get(claim.group_id), claim.queue, claim.task, claim.poll)
-        else {
+        // An offer outlives a split, but a ticket is valid only in the shard for which it was issued.
+        let entity = claim.task.as_ref()?.entity.as_ref()?;
+        let shard = self.of_slot(slot_of(&entity.namespace_id, &entity.encoded_id), claim.group_id);
+        let shard = shard.filter(|shard| claim.ticket.is_none() || shard.group.id() == claim.group_id);
+        let (Some(shard), Some(queue), Some(task), Some(poll)) = (shard, claim.queue, claim.task, claim.poll) else {
             return None;
         };
         let (done, outcome) = oneshot::channel();
@@ -501,8 +518,9 @@ impl LocalShards for Shards {
         if result.outcome() != Outcome::NoPollers {
             return;
         }
-        let Some((shard, task)) = self.get(result.group_id).zip(result.task) else { return };
+        let Some(task) = result.task else { return };
         let entity = task.entity.unwrap_or_default();
+        let Some(shard) = self.of_entity(&entity) else { return };
         if task.query_id != 0 {
             drop(shard.send(
                 entity,

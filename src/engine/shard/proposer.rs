@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bristlecone_base::prometheus::Operation;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
-use bristlecone_raft::{Decision, Epoch, Group, ProposeError, ReadError};
+use bristlecone_raft::{Decision, Epoch, Group, ProposeError, ReadError, Split};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
@@ -105,6 +105,16 @@ impl Proposer {
         }
     }
 
+    /// Commits `rows` in the entry that splits the shard, which ends the epoch.
+    ///
+    /// # Errors
+    /// As for [`Proposer::commit`].
+    pub async fn split(&mut self, rows: BatchBuilder, split: Split) -> Result<(), EpochEndReason> {
+        let time = self.group.cursor().time;
+        let decision = self.next_decision(rows, 0, time)?;
+        self.group.split(&self.epoch, decision, split).await.map(drop).map_err(end_reason)
+    }
+
     /// Records that the latest commit, which began at wall time `began_at`, has succeeded.
     pub fn confirmed(&mut self, began_at: UnixNanos) {
         self.led_at = began_at;
@@ -145,9 +155,13 @@ async fn propose(group: &Group, epoch: &Epoch, decision: Decision) -> Result<Opt
     if planted!(HoleApplied) && outcome.is_err() && group.leadership().borrow().is_local {
         return Ok(None);
     }
-    outcome.map(|applied| Some(applied.index)).map_err(|error| match error {
+    outcome.map(|applied| Some(applied.index)).map_err(end_reason)
+}
+
+fn end_reason(error: ProposeError) -> EpochEndReason {
+    match error {
         ProposeError::NotLeader { .. } => EpochEndReason::NotLeader,
         // An oversized batch was not written. The next epoch decides its inputs in smaller batches.
         ProposeError::TooLarge { .. } | ProposeError::Rejected | ProposeError::Unknown => EpochEndReason::Unknown,
-    })
+    }
 }

@@ -104,7 +104,10 @@ impl Monitor {
             due_runs.end();
         }
         match reason {
-            EpochEndReason::NotLeader | EpochEndReason::LeadershipTransfer | EpochEndReason::Held => {}
+            EpochEndReason::NotLeader
+            | EpochEndReason::LeadershipTransfer
+            | EpochEndReason::Held
+            | EpochEndReason::Split => {}
             EpochEndReason::Unknown | EpochEndReason::Storage => {
                 metrics::counter!("shard_epochs_failed", "group" => group_id.to_string()).increment(1);
                 progress.failures.push_back(Instant::now());
@@ -171,6 +174,9 @@ pub enum EpochEndReason {
     /// An operator has held the cluster.
     #[error("cluster held")]
     Held,
+    /// The shard has given half of its slots to a new one.
+    #[error("shard split")]
+    Split,
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //!
 //! # Contract
 //! A replica is deleted only if the metadata does not assign it, and a current leader of its group does not list it.
+//! Both halves of a split are therefore kept until the map has them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use bristlecone_engine::metadata::placement::is_assigned;
 use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::Shard;
+use bristlecone_raft::{Error, Group};
 use tokio::time::Instant;
 
 use super::{Pace, ReconcilerContext, Reports};
@@ -35,15 +37,37 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
 async fn create_assigned(ctx: &ReconcilerContext) {
     let view = ctx.meta.view();
     for shard in view.shards().filter(|shard| is_assigned(shard, ctx.me)) {
-        if ctx.groups.group(shard.group_id).is_none()
-            && let Err(error) = ctx.groups.create_empty(shard.group_id).await
-        {
-            tracing::warn!(group = shard.group_id, %error, "failed to create replica");
+        // A parent that has yet to apply its split creates the child with its rows, which saves a snapshot.
+        let is_parent = |group: &Group| {
+            group.extent().is_some_and(|extent| (extent.first_slot..extent.end_slot).contains(&shard.first_slot))
+        };
+        if ctx.groups.group(shard.group_id).is_some() || ctx.groups.list().iter().any(is_parent) {
+            continue;
+        }
+        match ctx.groups.create_empty(shard.group_id).await {
+            // A split may have stored the replica, which then opens in a moment.
+            Ok(_) | Err(Error::AlreadyExists(_)) => {}
+            Err(error) => tracing::warn!(group = shard.group_id, %error, "failed to create replica"),
         }
     }
-    for group in ctx.groups.list() {
-        if group.id() != META_GROUP && ctx.shards.get(group.id()).is_none() {
-            ctx.shards.open(group, &ctx.shard_context);
+}
+
+/// Keeps one shard open for each local replica. The slots of a split's child are unserved until this has run.
+pub(super) async fn host_shards(ctx: Arc<ReconcilerContext>) {
+    let mut changes = ctx.groups.watch_list();
+    loop {
+        for shard in ctx.shards.all() {
+            if !ctx.groups.group(shard.group.id()).is_some_and(|group| group.is_same(&shard.group)) {
+                ctx.shards.close(shard.group.id());
+            }
+        }
+        for group in ctx.groups.list() {
+            if group.id() != META_GROUP && ctx.shards.get(group.id()).is_none() {
+                ctx.shards.open(group, &ctx.shard_context);
+            }
+        }
+        if changes.changed().await.is_err() {
+            return;
         }
     }
 }
@@ -62,7 +86,6 @@ async fn remove_dropped(ctx: &ReconcilerContext, unassigned: &mut BTreeMap<u64, 
         let (id, view) = (group.id(), ctx.meta.view());
         unassigned.remove(&id);
         if view.shard(id).is_some_and(|shard| is_dropped(ctx.me, shard, &group.status(), reports.of_leader(id))) {
-            ctx.shards.close(id);
             match ctx.groups.remove(id).await {
                 Ok(()) => tracing::info!(group = id, "local replica removed"),
                 Err(error) => tracing::warn!(group = id, %error, "failed to remove replica"),
@@ -76,12 +99,14 @@ fn is_dropped(me: u64, shard: &Shard, own: &GroupStatus, leader: Option<&GroupSt
     // A deposed leader may not know that this replica was added. Terms do not tell, because a dropped replica may
     // have campaigned.
     let current = leader.filter(|leader| leader.applied_index >= own.applied_index);
-    !is_assigned(shard, me) && current.is_some_and(|led| !led.voters.contains(&me) && !led.learners.contains(&me))
+    !is_assigned(shard, me)
+        && shard.current_split.is_none()
+        && current.is_some_and(|led| !led.voters.contains(&me) && !led.learners.contains(&me))
 }
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_proto::record::Move;
+    use bristlecone_proto::record::{Move, Split};
 
     use super::*;
 
@@ -92,6 +117,8 @@ mod tests {
         let own = |applied_index| GroupStatus { applied_index, ..GroupStatus::default() };
         assert_eq!(Vec::from_iter((1..=5).filter(|me| is_dropped(*me, &shard, &own(9), Some(&leader)))), [5]);
         assert!(!is_dropped(5, &shard, &own(9), None));
+        let splitting = Shard { current_split: Some(Split::default()), ..Shard::default() };
+        assert!(!is_dropped(5, &splitting, &own(9), Some(&leader)));
         assert!(!is_dropped(5, &shard, &own(10), Some(&leader)));
     }
 }

@@ -1,12 +1,19 @@
 //! Metrics of the shards that a node leads.
 
-use super::{Metric, counter, gauge};
+use super::Buckets::Seconds;
+use super::{Metric, counter, gauge, histogram};
 
 pub(super) const METRICS: &[Metric] = &[
     gauge("shards_unable_to_commit", "Shards that this node leads and whose commits keep failing.").transient(),
     counter("shard_epochs_failed", "Failed commits after which a shard reloaded its state.")
         .by(&["group"])
         .on_first_use(),
+    counter("shard_splits", "Splits that this node made as a shard's leader."),
+    histogram(
+        "shard_split_pause",
+        Seconds,
+        "Seconds from a shard's pause for a split until this node served the child.",
+    ),
     counter("shard_mailbox_rejections", "Requests that were rejected because too many were waiting.")
         .by(&["limit"])
         .zeroed(&[&["entity", "lane"]]),

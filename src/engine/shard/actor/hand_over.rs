@@ -3,7 +3,7 @@
 //! # Contract
 //! | The epoch ends because | Its soft starts, including those of speculative tasks |
 //! | --- | --- |
-//! | the shard is paused for a transfer or a stop, or a hold begins | are persisted first |
+//! | the shard is paused for a transfer or a stop, is split, or a hold begins | are persisted first |
 //! | a commit failed, and this node leads next | are *inherited*: restored when their entities are loaded, then persisted |
 //! | another node was elected, or this one crashed | are lost. A worker's token stays valid until its run changes |
 
@@ -11,12 +11,13 @@ use std::collections::HashMap;
 
 use bristlecone_machine::{self as machine, Entity, SoftStartedTask};
 use bristlecone_proto::entity::{Input, PersistTaskStart, input};
+use bristlecone_raft::Split;
 use bristlecone_storage::planted;
 
 use super::Actor;
-use crate::shard::EntityKey;
 use crate::shard::mailbox::ShardMessage;
 use crate::shard::status::EpochEndReason;
+use crate::shard::{EntityKey, split};
 
 /// The soft-started tasks that workers may be running. There is at most one for each entity that an epoch had cached.
 pub type SoftStarts = HashMap<EntityKey, SoftStartedTask>;
@@ -24,7 +25,10 @@ pub type SoftStarts = HashMap<EntityKey, SoftStartedTask>;
 impl Actor {
     /// Takes over the soft starts of this node's previous epoch. Call it before [`Actor::run`].
     pub fn inherit(&mut self, starts: SoftStarts) {
-        for (key, task) in starts.into_iter().filter(|_| !planted!(SoftStartsNotInherited)) {
+        // Those of a child's slots would never be loaded.
+        let slots = self.slots.clone();
+        let own = starts.into_iter().filter(|(key, _)| slots.contains(&key.slot()));
+        for (key, task) in own.filter(|_| !planted!(SoftStartsNotInherited)) {
             let persist = ShardMessage::one_way(key.to_id(), persist_start());
             self.inherited_starts.insert(key, task);
             self.admit(persist);
@@ -47,6 +51,16 @@ impl Actor {
             self.backlog.on_speculative(key.namespace_id(), &task_key, task);
         }
         self.deadlines.set_soft(key, machine::deadline(&cached.entity).soft);
+    }
+
+    /// Persists all soft starts, and then splits the shard. Either way, the epoch has ended.
+    pub(super) async fn end_with_split(&mut self, due: Split) -> EpochEndReason {
+        self.is_splitting = true;
+        self.split.note_pause();
+        match self.persist_soft_starts().await {
+            Ok(()) => split::commit(&self.ctx, &mut self.proposer, due).await,
+            Err(reason) => reason,
+        }
     }
 
     /// Persists all soft starts, in as many batches as they need.

@@ -30,6 +30,7 @@ use crate::shard::proposer::Proposer;
 use crate::shard::queries::Queries;
 use crate::shard::reoffer::ReofferRequests;
 use crate::shard::retention::Sweeper;
+use crate::shard::split::SplitRequest;
 use crate::shard::status::Monitor;
 use crate::shard::wakes::WakeThrottle;
 use crate::shard::{EntityKey, ShardContext, quotas};
@@ -41,6 +42,8 @@ pub struct Channels {
     pub mailbox: Mailbox,
     /// Incoming re-offer requests.
     pub reoffer: Arc<ReofferRequests>,
+    /// The split that the metadata intends.
+    pub split: Arc<SplitRequest>,
     /// True while the actor must stop for a leadership transfer.
     pub stop: watch::Receiver<bool>,
     /// Receives the actor's progress.
@@ -59,12 +62,13 @@ impl Actor {
         let mut deadlines = Deadlines::new(CacheShare::new(&ctx.memory.deadlines, group.id()));
         let scan = deadlines.first_scan(slots.clone(), now);
         let outbox = Outbox::unread(slots.clone());
-        let Channels { mailbox, reoffer, stop, monitor } = channels;
+        let Channels { mailbox, reoffer, split, stop, monitor } = channels;
         let is_held = ctx.meta.borrow().is_held();
         let permits_charge = ctx.memory.backlogs.charge(Tenant::numbered(group.id()), 0);
         let mut actor = Self {
             mailbox,
             reoffer,
+            split,
             stop,
             monitor,
             due_calls: Arc::new(DueCalls::new(slots.clone(), now)),
@@ -97,6 +101,7 @@ impl Actor {
             meters: super::Meters::new(),
             meta_changes: ctx.meta.clone(),
             is_held,
+            is_splitting: false,
             began: Instant::now(),
             expire_at: Instant::now(),
             passed_barrier: false,

@@ -5,7 +5,7 @@
 //! - every change of the entity is applied, so the worker sees no event that can be lost except its own soft start;
 //! - the step writes nothing, so there is nothing to acknowledge and the batch in flight is unaffected;
 //! - the task carries no query and no update, whose callers need the latest state;
-//! - the leader has a lease (`Proposer::has_lease`) and is not stopping.
+//! - the leader has a lease (`Proposer::has_lease`) and is not stopping or splitting.
 //!
 //! Any other claim is decided in a batch.
 //!
@@ -48,7 +48,7 @@ impl Actor {
     fn try_soft_start(&mut self, entity: &EntityId, claim: &Claim, input: &Input) -> Option<Delivery> {
         let is_workflow_task =
             claim.task.query_id == 0 && matches!(input.kind, Some(input::Kind::StartWorkflowTask(_)));
-        if !is_workflow_task || self.is_held || *self.stop.borrow() || !self.proposer.has_lease() {
+        if !is_workflow_task || self.is_held || self.is_splitting || *self.stop.borrow() || !self.proposer.has_lease() {
             return None;
         }
         let key = EntityKey::of(entity);

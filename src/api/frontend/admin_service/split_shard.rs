@@ -1,0 +1,57 @@
+//! `SplitShard` records the intent to split a shard in the middle, and waits until the map has both halves.
+
+use bristlecone_engine::metadata::MetaView;
+use bristlecone_machine::reply;
+use bristlecone_proto::admin::{SplitShardRequest, SplitShardResponse};
+use bristlecone_proto::node::meta_call;
+use bristlecone_proto::record::Shard;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Admin, POLL_INTERVAL, Result, STATUS_TIMEOUT};
+
+pub(crate) async fn split_shard(
+    admin: &Admin,
+    request: SplitShardRequest,
+    deadline: Instant,
+) -> Result<SplitShardResponse> {
+    let group_id = request.group_id;
+    let current = || {
+        let shard = admin.meta.view().shard(group_id).cloned();
+        shard.ok_or_else(|| reply::not_found(format!("there is no shard {group_id}")))
+    };
+    admin.meta.catch_up().await?;
+    let latest = current()?.generation;
+    let generation = request.generation.unwrap_or(latest);
+    if generation > latest {
+        return Err(reply::failed_precondition(format!("shard {group_id} is only at generation {latest}")));
+    }
+    loop {
+        let shard = current()?;
+        if shard.generation > generation || shard.current_split.is_some() {
+            break;
+        }
+        admin.control.check_splittable(group_id, STATUS_TIMEOUT).await?;
+        match admin.meta.call(meta_call::Kind::BeginSplit(Shard::clone(&shard)), deadline).await {
+            Ok(_) => break,
+            // Placement changes the record too, and a repeated call splits this generation only once.
+            Err(error) if error.code == reply::code::UNAVAILABLE && Instant::now() + POLL_INTERVAL < deadline => {
+                sleep(POLL_INTERVAL).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let mut views = admin.meta.watch();
+    let published = views.wait_for(|view| view.shard(group_id).is_some_and(|shard| shard.generation > generation));
+    if !timeout_at(deadline, published).await.is_ok_and(|view| view.is_ok()) {
+        let message = format!("shard {group_id} is still being split; the split completes once it has a quorum");
+        return Err(reply::plain(reply::code::DEADLINE_EXCEEDED, message));
+    }
+    Ok(halves(&admin.meta.view(), group_id))
+}
+
+/// Returns a shard and the one that begins at the cut of its latest split.
+fn halves(view: &MetaView, group_id: u64) -> SplitShardResponse {
+    let parent = view.shard(group_id).map(|shard| Shard::clone(shard));
+    let child = view.shards().find(|shard| parent.as_ref().is_some_and(|parent| parent.end_slot == shard.first_slot));
+    SplitShardResponse { child: child.map(|shard| Shard::clone(shard)), parent }
+}

@@ -1,0 +1,162 @@
+//! Records the intent to split a shard, and publishes the halves once the shard has been split.
+//!
+//! # Contract
+//! - An intent names the child and the cut for one generation of a shard. It is never withdrawn, so a leader may act on
+//!   it however stale its view is, and it excludes moves until it is finished.
+//! - The shard's log decides when the split happens (`shard::split`). Until the map follows, the parent's record stands
+//!   for both halves, which are on the same nodes.
+//! - One entry replaces the intent with both halves, so every view gives each slot to exactly one shard.
+
+use bristlecone_machine::reply;
+use bristlecone_proto::Feature;
+use bristlecone_proto::entity::Rejection;
+use bristlecone_proto::record::{Cluster, Shard, Split};
+use bristlecone_storage::state::BatchBuilder;
+use bristlecone_storage::state::keys::{Key, META_SLOT};
+
+use super::view::MetaView;
+
+/// Maximum number of shards in a cluster. There is no merge, and every list and backup cut involves every shard.
+pub const SHARDS_MAX: usize = 256;
+
+/// Returns the slot at which `shard` would be cut now.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` with the reason why it cannot be split.
+pub fn cut_of(view: &MetaView, shard: &Shard) -> Result<u32, Rejection> {
+    view.require(Feature::Splits, "splitting a shard")?;
+    let slots = shard.end_slot.saturating_sub(shard.first_slot);
+    let shards: usize = view.shards().map(|other| 1 + usize::from(other.current_split.is_some())).sum();
+    let reason = if shard.current_split.is_some() {
+        "it is being split already".to_string()
+    } else if slots < 2 {
+        "it has only one slot".to_string()
+    } else if shards >= SHARDS_MAX {
+        format!("the cluster has reached its limit of {SHARDS_MAX} shards")
+    } else if shard.current_move.is_some() {
+        "one of its replicas is moving; retry when `bristlecone cluster status` no longer shows the move".to_string()
+    } else if view.is_storing_base() {
+        "a full backup is being stored; retry when `bristlecone backup status` shows that it has ended".to_string()
+    } else {
+        return Ok(shard.first_slot + slots / 2);
+    };
+    Err(reply::failed_precondition(format!("shard {} cannot be split: {reason}", shard.group_id)))
+}
+
+/// Records the intent to split a shard, provided that the stored version is that of `expected`. It changes nothing if
+/// that generation is being split, or has been.
+pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, expected: &Shard) -> Result<(), Rejection> {
+    let (group, known) = (expected.group_id, known_shard(view, expected.group_id)?);
+    if known.generation > expected.generation || known.current_split.is_some() {
+        return Ok(());
+    }
+    let cut = cut_of(view, known)?;
+    if known.version != expected.version {
+        return Err(reply::plain(reply::code::UNAVAILABLE, format!("shard {group} was changed concurrently; retry")));
+    }
+    let child_group_id = view.cluster.next_group_id;
+    rows.put_row(META_SLOT, &Key::Cluster, &Cluster { next_group_id: child_group_id + 1, ..view.cluster.clone() });
+    put(rows, Shard { current_split: Some(Split { child_group_id, cut }), ..known.clone() });
+    Ok(())
+}
+
+/// Publishes both halves, unless that has been done. The caller has applied the split of `parent`'s generation.
+pub(super) fn finish(view: &MetaView, rows: &mut BatchBuilder, parent: &Shard) -> Result<(), Rejection> {
+    let known = known_shard(view, parent.group_id)?;
+    if let Some(Split { child_group_id, cut }) = known.current_split.filter(|_| known.generation == parent.generation) {
+        let half = Shard { generation: known.generation + 1, current_split: None, ..known.clone() };
+        put(rows, Shard { group_id: child_group_id, first_slot: cut, ..half.clone() });
+        put(rows, Shard { end_slot: cut, ..half });
+    }
+    Ok(())
+}
+
+/// Rejects a replacement of a shard's record that would interfere with a split. One that is based on another version
+/// passes, because its compare-and-set fails.
+pub(super) fn check_replacement(view: &MetaView, shard: &Shard) -> Result<(), Rejection> {
+    let Some(known) = view.shard(shard.group_id).filter(|known| known.version == shard.version) else { return Ok(()) };
+    if known.current_split == shard.current_split && (known.current_split.is_none() || shard.current_move.is_none()) {
+        return Ok(());
+    }
+    Err(reply::failed_precondition(format!("shard {} is being split; retry in a moment", shard.group_id)))
+}
+
+fn known_shard(view: &MetaView, group: u64) -> Result<&Shard, Rejection> {
+    view.shard(group).map(AsRef::as_ref).ok_or_else(|| reply::not_found(format!("there is no shard {group}")))
+}
+
+fn put(rows: &mut BatchBuilder, mut shard: Shard) {
+    shard.version += 1;
+    rows.put_row(META_SLOT, &Key::Shard { group: shard.group_id }, &shard);
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::node::meta_call::Kind;
+    use bristlecone_proto::record::{Member, Move};
+
+    use super::*;
+    use crate::metadata::decide::{bootstrap_rows, decide};
+
+    fn whole() -> Shard {
+        Shard { group_id: 2, generation: 1, end_slot: 1024, replicas: vec![1], ..Shard::default() }
+    }
+
+    fn view_of(feature_level: u32, shards: &[Shard]) -> MetaView {
+        let cluster = Cluster { feature_level, next_group_id: 3, ..Cluster::default() };
+        let rows = bootstrap_rows(&cluster, &Member::default(), shards).finish().expect("small");
+        MetaView::default().after(1, &rows).expect("own rows")
+    }
+
+    fn apply(view: &MetaView, call: Kind) -> Result<MetaView, String> {
+        let (rows, _) = decide(view, call, 0).map_err(|rejection| rejection.message)?;
+        Ok(view.after(view.index + 1, &rows.finish().expect("small")).expect("own rows"))
+    }
+
+    fn record(view: &MetaView, group: u64) -> Shard {
+        known_shard(view, group).expect("a shard").clone()
+    }
+
+    #[test]
+    fn repeated_calls_split_a_generation_once() {
+        let mut view = view_of(3, &[whole()]);
+        let (begin, finish) = (Kind::BeginSplit(whole()), Kind::FinishSplit(whole()));
+        for call in [&finish, &begin, &begin, &finish, &finish, &begin] {
+            view = apply(&view, call.clone()).expect("accepted");
+        }
+        let halves = view.shards().map(|it| (it.group_id, it.generation, it.first_slot, it.end_slot, it.current_split));
+        assert_eq!(Vec::from_iter(halves), [(2, 2, 0, 512, None), (3, 2, 512, 1024, None)]);
+        assert_eq!([511, 512].map(|slot| view.shard_of(slot).map(|shard| shard.group_id)), [Some(2), Some(3)]);
+
+        view = apply(&view, Kind::BeginSplit(record(&view, 2))).expect("the next generation");
+        view = apply(&view, finish).expect("a late repetition");
+        assert_eq!(record(&view, 2).current_split, Some(Split { child_group_id: 4, cut: 256 }));
+    }
+
+    #[test]
+    fn a_refusal_names_its_reason() {
+        let moving = Shard { current_move: Some(Move { source: 1, target: 2 }), ..whole() };
+        let many: Vec<_> = (2..).take(SHARDS_MAX).map(|group_id| Shard { group_id, ..whole() }).collect();
+        for (view, reason) in [
+            (view_of(2, &[whole()]), "feature level 3"),
+            (view_of(3, &[moving]), "is moving"),
+            (view_of(3, &[Shard { end_slot: 1, ..whole() }]), "only one slot"),
+            (view_of(3, &many), "limit of 256 shards"),
+            (view_of(3, &[Shard { version: 1, ..whole() }]), "changed concurrently"),
+        ] {
+            let message = apply(&view, Kind::BeginSplit(whole())).expect_err(reason);
+            assert!(message.contains(reason), "{message}");
+        }
+    }
+
+    #[test]
+    fn an_intent_survives_other_changes_and_excludes_a_move() {
+        let view = apply(&view_of(3, &[whole()]), Kind::BeginSplit(whole())).expect("accepted");
+        let put = |shard| apply(&view, Kind::PutShard(shard));
+        assert!(put(whole()).is_err());
+        assert!(put(Shard { current_split: None, ..record(&view, 2) }).is_err());
+        assert!(put(Shard { current_move: Some(Move { source: 1, target: 0 }), ..record(&view, 2) }).is_err());
+        let changed = put(Shard { preferred_leader: 1, ..record(&view, 2) }).expect("accepted");
+        assert_eq!(record(&apply(&changed, Kind::FinishSplit(whole())).expect("accepted"), 3).preferred_leader, 1);
+    }
+}

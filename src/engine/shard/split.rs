@@ -1,0 +1,97 @@
+//! Ends an epoch with the entry that splits the shard.
+//!
+//! # Contract
+//! - Every replica is told of the metadata's intent, so whichever leads carries it out. The request names a generation,
+//!   and is void once the shard has another.
+//! - The actor persists its soft starts first, as before a transfer. Callers that still wait are redirected, and their
+//!   retries find the half that has their slot. A leader that cannot run an actor splits without one.
+//! - The owners of concurrency limits are the only rows that belong to a shard and not to a slot. The entry copies them
+//!   to the child's first slot, or the child would accept the ballot of a deposed broker.
+
+use std::ops::ControlFlow;
+
+use bristlecone_raft::{Group, Split};
+use bristlecone_storage::state::keys::{self, Key, Slot};
+use bristlecone_storage::state::{BatchBuilder, Direction};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::proposer::Proposer;
+use super::status::EpochEndReason;
+use super::{Shard, ShardContext};
+
+/// The latest split that a shard was asked for.
+#[derive(Debug, Default)]
+pub struct SplitRequest {
+    latest: Mutex<Option<Request>>,
+    pub arrived: Notify,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Request {
+    generation: u64,
+    split: Split,
+    /// When this node last stopped serving the shard in order to split it.
+    paused_at: Option<Instant>,
+}
+
+impl Shard {
+    /// Has this `generation` of the shard split as soon as this node leads it. The metadata must have the intent.
+    pub fn request_split(&self, generation: u64, split: Split) {
+        let mut latest = self.split.latest.lock();
+        if latest.is_none_or(|latest| latest.generation < generation) {
+            *latest = Some(Request { generation, split, paused_at: None });
+        }
+        self.split.arrived.notify_one();
+    }
+}
+
+impl SplitRequest {
+    /// Returns the split that `group` should make now, if there is one.
+    pub fn due(&self, group: &Group) -> Option<Split> {
+        let request = (*self.latest.lock())?;
+        let is_due = group.extent()?.generation == request.generation && group.unfinished_voters().is_none();
+        is_due.then_some(request.split)
+    }
+
+    /// Notes that the shard stops serving for its split.
+    pub fn note_pause(&self) {
+        if let Some(request) = self.latest.lock().as_mut() {
+            request.paused_at = Some(Instant::now());
+        }
+    }
+
+    /// Returns when this node paused the shard for the split that created `child`.
+    pub fn paused_for(&self, child: u64) -> Option<Instant> {
+        self.latest.lock().filter(|request| request.split.child == child)?.paused_at
+    }
+}
+
+/// Commits `split` as the last decision of an epoch that has no batch in flight, and returns why the epoch has ended.
+pub async fn commit(ctx: &ShardContext, proposer: &mut Proposer, split: Split) -> EpochEndReason {
+    let group = proposer.group().id();
+    let first_slot = proposer.group().extent().map_or(0, |extent| extent.first_slot);
+    let (Ok(from), Ok(to)) = (Slot::try_from(first_slot), Slot::try_from(split.cut)) else {
+        return EpochEndReason::Unknown;
+    };
+    let mut rows = BatchBuilder::new();
+    let copied = ctx.store.scan(&keys::limit_owners(from), Direction::Forward, &mut |key, value| {
+        if let Ok((_, owner)) = Key::parse(key) {
+            rows.put(&owner.encode(to), value);
+        }
+        ControlFlow::Continue(())
+    });
+    if let Err(error) = copied {
+        ctx.read_failures.report(&error);
+        return EpochEndReason::Storage;
+    }
+    let level = ctx.meta.borrow().cluster.feature_level;
+    proposer.raise_feature_level(level);
+    if let Err(reason) = proposer.split(rows, split).await {
+        return reason;
+    }
+    metrics::counter!("shard_splits").increment(1);
+    tracing::info!(group, child = split.child, cut = split.cut, "shard split");
+    EpochEndReason::Split
+}
