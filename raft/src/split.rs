@@ -18,7 +18,7 @@
 //! | the write | the parent before the split; no child, or an empty one | the parent applies the entry again |
 //! | the flush | both halves; the child has no log, or an empty one | the child opens and its log is reset |
 //! | the child has voted, appended or been removed | both halves, as the flush came first | none needed |
-//! | the ingest of a later snapshot of the parent | the parent alone | the child is created empty, and gets a snapshot |
+//! | the ingest of a later snapshot of the parent | the parent alone | an empty child is created and gets a snapshot |
 
 use std::collections::BTreeMap;
 use std::time::Duration;

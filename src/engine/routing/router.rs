@@ -320,8 +320,8 @@ impl Router {
     /// Returns this node's best guess at the leader of a slot that its map gives to `shard`.
     pub(super) fn leader_of_slot(&self, shard: &record::Shard, slot: Slot) -> Option<u64> {
         let is_newer = |local: &Shard| local.group.extent().is_some_and(|held| held.generation > shard.generation);
-        let half = self.inner.shards.of_slot(slot, shard.group_id).filter(is_newer);
-        let half = half.filter(|_| shard.replicas.contains(&self.inner.me));
+        let has_replica = shard.replicas.contains(&self.inner.me);
+        let half = has_replica.then(|| self.inner.shards.of_slot(slot, shard.group_id)).flatten().filter(is_newer);
         half.and_then(|half| half.group.leadership().borrow().leader).or_else(|| self.leader_of(shard))
     }
 
@@ -419,9 +419,12 @@ impl Router {
     pub async fn serve_entity(&self, group_id: u64, entity: &EntityId, ask: Ask, deadline: Instant) -> response::Kind {
         let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
         let Some(local) = self.inner.shards.of_slot(slot, group_id) else {
-            // The sender may have missed a split whose child has moved away since.
+            // The replica may be waiting for its snapshot, or the sender may have missed a split whose child has moved.
             let view = self.meta();
-            let leader = view.shard_of(slot).and_then(|owner| self.leader_of(owner));
+            let leader = view.shard_of(slot).and_then(|owner| {
+                let empty = self.inner.shards.get(owner.group_id).filter(|local| local.group.extent().is_none());
+                empty.and_then(|local| local.group.leadership().borrow().leader).or_else(|| self.leader_of(owner))
+            });
             return match leader.filter(|leader| *leader != self.inner.me) {
                 Some(node_id) => response::Kind::NotLeader(NotLeader { node_id }),
                 None => response::Kind::WrongShard(Default::default()),
