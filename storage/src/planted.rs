@@ -192,6 +192,8 @@ bugs! {
     PermitsForgotten,
     /// A broker enforces a concurrency limit before all shards have reported their running attempts.
     SilentShardUncounted,
+    /// A request to all shards trusts the shard map, and does not check which slots the responses cover.
+    FanOutIncomplete,
     /// Continue-as-new drops the receipts that deduplicate incoming messages.
     ReceiptsLost,
     /// Recovery mistakes a lost log tail for one that was never written.

@@ -19,10 +19,10 @@ use serde_json::{Value, json};
 
 use super::{assert_error, status_with_leaders, stdout};
 
-const QUEUE: &str = "exports";
+pub(super) const QUEUE: &str = "exports";
 
 /// The fairness key of each activity that has been scheduled and not terminated, by activity id.
-type Open = BTreeMap<String, &'static str>;
+pub(super) type Open = BTreeMap<String, &'static str>;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
@@ -92,7 +92,7 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
 }
 
 /// Repeats a `task-queue limit` command until it succeeds, and returns its JSON output.
-async fn limit(cluster: &Cluster, number: usize, arguments: &[&str]) -> Value {
+pub(super) async fn limit(cluster: &Cluster, number: usize, arguments: &[&str]) -> Value {
     until(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
         let output = cluster.command(number, "task-queue", &[&["limit"], arguments, &["-o", "json"]].concat());
         ensure!(output.status.success(), "{output:?}");
@@ -112,7 +112,7 @@ async fn describe(cluster: &Cluster, number: usize, holds: impl Fn(&Value) -> bo
 
 /// Waits until the keys `big` and `small` have these numbers of running attempts, and returns their activity ids. No
 /// attempt ends meanwhile, so a higher number is a violation.
-async fn expect_running(api: &Api, open: &Open, expected: [usize; 2]) -> Vec<String> {
+pub(super) async fn expect_running(api: &Api, open: &Open, expected: [usize; 2]) -> Vec<String> {
     until("the running attempts", RECOVERY_TIMEOUT, || async {
         // One pass can see both a start that is then undone, because its poll is gone, and the start that replaces it.
         let running = started(api, open).await?;
@@ -147,7 +147,7 @@ fn queue() -> Option<TaskQueue> {
     Some(TaskQueue { name: QUEUE.into(), ..TaskQueue::default() })
 }
 
-async fn schedule(api: &Api, id: &str, fairness_key: &str) {
+pub(super) async fn schedule(api: &Api, id: &str, fairness_key: &str) {
     let request = StartActivityExecutionRequest {
         namespace: NAMESPACE.into(),
         request_id: id.into(),
@@ -163,7 +163,7 @@ async fn schedule(api: &Api, id: &str, fairness_key: &str) {
     started.await.expect("scheduled");
 }
 
-async fn terminate(api: &Api, id: &str) {
+pub(super) async fn terminate(api: &Api, id: &str) {
     let request = TerminateActivityExecutionRequest {
         namespace: NAMESPACE.into(),
         activity_id: id.into(),
@@ -176,7 +176,7 @@ async fn terminate(api: &Api, id: &str) {
 }
 
 /// Takes every task that it is given, and completes none.
-async fn work(api: Api) {
+pub(super) async fn work(api: Api) {
     let request =
         PollActivityTaskQueueRequest { namespace: NAMESPACE.into(), task_queue: queue(), ..Default::default() };
     while api

@@ -44,6 +44,7 @@ mod release;
 mod repair;
 mod restore;
 mod shutdown;
+mod split_exactness;
 mod stalls;
 mod starvation;
 mod stored_backups;

@@ -79,9 +79,20 @@ impl RepairState {
 
     /// Records that a group's replicas differ within `range`, with no majority.
     pub fn add_dispute(&self, group_id: u64, range: KeyRange) {
+        self.inner.lock().add_dispute(group_id, range);
+    }
+
+    /// Divides the disputes of the shards in `owners` among those that have their keys, so that a dispute follows its
+    /// rows through a split.
+    pub fn reassign_disputes(&self, owners: &[(u64, KeyRange)]) {
         let mut inner = self.inner.lock();
-        let known = inner.disputes.entry(group_id).or_insert_with(|| range.clone());
-        *known = KeyRange::new(range.start.min(known.start.clone()), range.end.max(known.end.clone()));
+        let is_shard = |group_id: &u64, _: &mut KeyRange| owners.iter().any(|(owner, _)| owner == group_id);
+        let disputes: Vec<(u64, KeyRange)> = inner.disputes.extract_if(.., is_shard).collect();
+        for (_, range) in disputes {
+            for (owner, keys) in owners.iter().filter(|(_, keys)| keys.overlaps(&range)) {
+                inner.add_dispute(*owner, range.within(keys));
+            }
+        }
     }
 
     /// Forgets a group's dispute, unless it has grown beyond the `settled` range.
@@ -92,5 +103,27 @@ impl RepairState {
     /// Returns the disputed range of each group that has one.
     pub fn disputes(&self) -> BTreeMap<u64, KeyRange> {
         self.inner.lock().disputes.clone()
+    }
+}
+
+impl Inner {
+    fn add_dispute(&mut self, group_id: u64, range: KeyRange) {
+        let known = self.disputes.entry(group_id).or_insert_with(|| range.clone());
+        *known = KeyRange::new(range.start.min(known.start.clone()), range.end.max(known.end.clone()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_storage::state::keys::slot_range;
+
+    use super::*;
+
+    #[test]
+    fn a_dispute_follows_its_rows_through_a_split() {
+        let state = RepairState::default();
+        state.add_dispute(2, slot_range(500, 600));
+        state.reassign_disputes(&[(2, slot_range(0, 256)), (3, slot_range(512, 1024)), (4, slot_range(256, 512))]);
+        assert_eq!(state.disputes(), BTreeMap::from([(3, slot_range(512, 600)), (4, slot_range(500, 512))]));
     }
 }

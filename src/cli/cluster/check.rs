@@ -42,23 +42,34 @@ struct GroupResult {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let groups = match args.group {
-        Some(group) => vec![group],
-        None => {
-            let status = args.target.status().await?;
-            std::iter::once(META_GROUP).chain(status.shards.iter().map(|shard| shard.group_id)).collect()
-        }
-    };
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} groups, {msg}")?;
-    let bar = ProgressBar::new(groups.len() as u64).with_style(style);
-    let mut results = Vec::new();
-    for group in groups {
-        results.push(check_group(&args.target, group, &bar).await?);
-        bar.inc(1);
+    let bar = ProgressBar::new(0).with_style(style);
+    let mut results: Vec<GroupResult> = Vec::new();
+    // List the groups again after each pass, because a shard may have split before it was checked. Stop at a
+    // difference, which may have made the node restart.
+    while results.iter().all(|group| group.result == "equal") {
+        let mut groups = wanted_groups(&args).await?;
+        groups.retain(|group| results.iter().all(|result| result.group != *group));
+        if groups.is_empty() {
+            break;
+        }
+        bar.inc_length(groups.len() as u64);
+        for group in groups {
+            results.push(check_group(&args.target, group, &bar).await?);
+            bar.inc(1);
+        }
     }
     bar.finish_and_clear();
     print(args.target.output, &results)?;
     Ok(if results.iter().all(|group| group.result == "equal") { Outcome::Done } else { Outcome::Unhealthy })
+}
+
+async fn wanted_groups(args: &Args) -> anyhow::Result<Vec<u64>> {
+    if let Some(group) = args.group {
+        return Ok(vec![group]);
+    }
+    let status = args.target.status().await?;
+    Ok(std::iter::once(META_GROUP).chain(status.shards.iter().map(|shard| shard.group_id)).collect())
 }
 
 async fn check_group(target: &Target, group_id: u64, bar: &ProgressBar) -> anyhow::Result<GroupResult> {

@@ -7,20 +7,22 @@
 //! - A difference counts only if it is found twice in a row, so a transient fault while hashing raises no alarm.
 //! - A replica is repaired only if at least two others agree, among them a majority of the group's voters. Any other
 //!   difference is a *dispute*, which is only reported.
+//! - A comparison fails if the shard has split since the map that it began with, because it would miss the rows that
+//!   the shard has given up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_engine::metadata::{META_GROUP, group_name};
+use bristlecone_engine::metadata::{META_GROUP, group_name, slots};
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_machine::reply;
 use bristlecone_proto::admin::CheckReplicasResponse;
 use bristlecone_proto::node::row_hash::Digest;
 use bristlecone_proto::node::{Done, HashRows, RepairReplica, RowHash, request, response};
-use bristlecone_proto::record::Divergence;
+use bristlecone_proto::record::{Divergence, Shard};
 use bristlecone_raft::RowDigest;
-use bristlecone_storage::state::KeyRange;
+use bristlecone_storage::state::{KeyRange, keys};
 use futures::future::join_all;
 use metrics::counter;
 use tokio::time::Instant;
@@ -42,6 +44,8 @@ const SAMPLES_MAX: usize = 4;
 pub struct Comparison<'a> {
     control: &'a ClusterControl,
     group_id: u64,
+    /// The shard's generation in the map. `None` for the meta group.
+    generation: Option<u64>,
     /// The keys that are left to compare.
     rest: KeyRange,
     /// The replicas that still take part.
@@ -74,12 +78,19 @@ impl ClusterControl {
     /// `NOT_FOUND` if there is no such group.
     pub fn compare_replicas(&self, group_id: u64, range: KeyRange) -> Result<Comparison<'_>> {
         let view = self.router.meta();
-        let nodes = match view.shard(group_id) {
-            Some(shard) => shard.replicas.clone(),
-            None if group_id == META_GROUP => view.present_members().map(|member| member.node_id).collect(),
+        let (nodes, generation, rest) = match view.shard(group_id) {
+            Some(shard) => (shard.replicas.clone(), Some(shard.generation), range.within(&keys_of(shard))),
+            None if group_id == META_GROUP => (view.present_members().map(|it| it.node_id).collect(), None, range),
             None => return Err(reply::not_found(format!("the cluster has no group {group_id}"))),
         };
-        Ok(Comparison { control: self, group_id, rest: range, nodes, margin: 0, report: Default::default() })
+        Ok(Comparison { control: self, group_id, generation, rest, nodes, margin: 0, report: Default::default() })
+    }
+
+    /// Moves each of this node's disputes to the shards that now own its rows.
+    pub fn reassign_disputes(&self) {
+        let view = self.router.meta();
+        let owners: Vec<(u64, KeyRange)> = view.shards().map(|shard| (shard.group_id, keys_of(shard))).collect();
+        self.health.repair.reassign_disputes(&owners);
     }
 
     /// Serves a request for a hash of this node's rows.
@@ -107,7 +118,13 @@ impl ClusterControl {
         let digest = hashed.map_err(|error| unavailable(&error.to_string()))?;
         let digest =
             digest.map(|RowDigest { hash, rows, bytes, next, voters }| Digest { hash, rows, bytes, next, voters });
-        Ok(RowHash { digest, applied_index: group.applied(), incarnation: self.health.repair.incarnation() })
+        let generation = group.extent().map_or(0, |extent| extent.generation);
+        Ok(RowHash {
+            digest,
+            applied_index: group.applied(),
+            incarnation: self.health.repair.incarnation(),
+            generation,
+        })
     }
 }
 
@@ -171,6 +188,9 @@ impl Comparison<'_> {
             let newest = newest.ok_or_else(|| unavailable(&format!("no replica of {name} responds; retry")))?;
             let index = newest.saturating_add(self.margin);
             let replies = self.ask_all(index).await;
+            if self.generation.is_some_and(|known| replies.values().any(|reply| reply.generation > known)) {
+                return Err(unavailable(&format!("{name} has split during the comparison; retry")));
+            }
             if replies.values().any(|reply| reply.digest.is_none() && reply.applied_index >= index) {
                 self.margin = self.margin.saturating_mul(4).max(2);
             } else if replies.values().all(|reply| reply.digest.is_none()) {
@@ -252,6 +272,11 @@ impl Sample {
             None => Verdict::Disputed,
         }
     }
+}
+
+fn keys_of(shard: &Shard) -> KeyRange {
+    let owned = slots::of_shard(shard);
+    keys::slot_range(owned.start, owned.end)
 }
 
 async fn ask(control: &ClusterControl, node: u64, request: HashRows) -> Option<(u64, RowHash)> {

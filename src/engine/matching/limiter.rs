@@ -9,11 +9,16 @@
 //! shard has committed that ballot and reported its counts. A shard never returns to a lower ballot, so by then no
 //! earlier broker can start anything. Clocks only suggest ballots; safety does not depend on them.
 //!
+//! "Every shard" is not taken from the shard map, which may be stale. Reports name their slots, and the counts in use
+//! must cover each slot exactly once. A new shard has a copy of its parent's ballot, and accepts no ticket until it is
+//! counted, so the parent's counts from before the split remain an upper bound for both.
+//!
 //! | Event | Consequence |
 //! | --- | --- |
 //! | A claim's outcome is unknown | Its ticket keeps counting. A *recount* of the shard includes it or voids it |
 //! | A report is lost | The next one reveals the gap, and causes a recount. Shards report at least every ten seconds |
 //! | A shard has a new leader | It says so, and refuses tickets until a recount |
+//! | A shard splits | Both halves say so. No ticket is issued between the count of one and that of the other |
 //! | A shard is silent | It keeps its permits, and gets no more tickets once one has failed. The other shards go on |
 //! | A shard reports a higher ballot | The limiter starts over with a still higher one, after a pause |
 
@@ -22,9 +27,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_proto::node::{CountPermits, KeyStatus, PermitReport, QueueKey, TaskKind, Throttle, Ticket};
+use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{Ballot, ConcurrencyLimit, LimitOwner};
 use bristlecone_storage::planted;
 use tokio::time::Instant;
+
+use crate::metadata::slots;
 
 /// Most running attempts on a limited queue, whatever its limits. It bounds the size of limiters and reports.
 pub const RUNNING_MAX: u32 = 100_000;
@@ -51,7 +59,14 @@ pub struct LimitedQueue {
 pub(crate) struct Limiter {
     limit: Arc<ConcurrencyLimit>,
     ballot: Ballot,
+    /// The shards that are in the map or have sent a report.
     shards: BTreeMap<u64, Shard>,
+    /// No count request is sent before this time.
+    first_ask_at: Instant,
+    /// Whether the counts cover each slot exactly once.
+    is_covered: bool,
+    /// When to ask the shards that are not in `shards`. Set while a split has left the counts incomplete.
+    search_at: Option<Instant>,
     next_ticket: u64,
     /// The tickets that no report has accounted for, each with its shard and its fairness key.
     tickets: BTreeMap<u64, (u64, String)>,
@@ -62,6 +77,8 @@ pub(crate) struct Limiter {
 struct Shard {
     /// The floor and the sequence number of the last report that was applied.
     stream: Option<(u64, u64)>,
+    /// The slots that the stream covers, if its reports name them.
+    extent: Option<Extent>,
     /// The reported counts, by fairness key. None is 0.
     running: BTreeMap<String, u32>,
     /// Set during a recount: the lowest floor that ends it.
@@ -104,14 +121,19 @@ pub fn rank(ballot: Option<Ballot>) -> (u64, u64) {
 impl Limiter {
     /// Creates a limiter that asks the shards `groups` for their counts from `ask_at` on. `ballot` must be unused.
     pub fn new(limit: Arc<ConcurrencyLimit>, ballot: Ballot, groups: &[u64], ask_at: Instant) -> Self {
-        let shard = |id: &u64| {
-            (
-                *id,
-                Shard { stream: None, running: BTreeMap::new(), awaits_floor: Some(0), ask_at, pause: COUNT_PAUSE_MIN },
-            )
-        };
-        let shards = groups.iter().map(shard).collect();
-        Self { limit, ballot, shards, next_ticket: 0, tickets: BTreeMap::new(), used: Used::default() }
+        let shards = groups.iter().map(|id| (*id, Shard::uncounted(ask_at))).collect();
+        let (tickets, used) = (BTreeMap::new(), Used::default());
+        Self {
+            limit,
+            ballot,
+            shards,
+            first_ask_at: ask_at,
+            is_covered: false,
+            search_at: None,
+            next_ticket: 0,
+            tickets,
+            used,
+        }
     }
 
     pub fn limit(&self) -> &Arc<ConcurrencyLimit> {
@@ -122,12 +144,15 @@ impl Limiter {
         self.ballot.term
     }
 
-    /// Applies a changed limit. Returns `false` if a new limiter is needed, because the limit was removed in between or
-    /// the shards have changed.
+    /// Applies a changed limit or shard map. Returns `false` if a new limiter is needed, because the limit was removed
+    /// in between.
     pub fn update(&mut self, limit: &Arc<ConcurrencyLimit>, groups: &[u64]) -> bool {
-        let continues = limit.generation == self.limit.generation && self.shards.keys().eq(groups);
+        let continues = limit.generation == self.limit.generation;
         if continues {
             self.limit = Arc::clone(limit);
+            for group_id in groups {
+                self.shards.entry(*group_id).or_insert_with(|| Shard::uncounted(self.first_ask_at));
+            }
         }
         continues
     }
@@ -146,8 +171,7 @@ impl Limiter {
 
     /// Returns why no task of the queue may start.
     pub fn queue_throttle(&self) -> Throttle {
-        let is_counted = |shard: &Shard| shard.stream.is_some() || planted!(SilentShardUncounted);
-        if self.shards.is_empty() || !self.shards.values().all(is_counted) {
+        if !(self.is_covered || planted!(SilentShardUncounted)) {
             Throttle::Counting
         } else if self.used.total >= self.limit.queue_max.unwrap_or(RUNNING_MAX) {
             Throttle::Queue
@@ -200,36 +224,44 @@ impl Limiter {
             (shard.ask_at, shard.pause) = (now + shard.pause, COUNT_PAUSE_MAX.min(2 * shard.pause));
             group_ids.push(*id);
         }
-        if group_ids.is_empty() {
+        let mut known_group_ids = Vec::new();
+        if self.search_at.is_some_and(|at| at <= now) {
+            self.search_at = Some(now + COUNT_PAUSE_MAX);
+            known_group_ids.extend(self.shards.keys().copied());
+        }
+        if group_ids.is_empty() && known_group_ids.is_empty() {
             return None;
         }
         // Each request has its own floor, which identifies the stream of reports that it begins.
         self.next_ticket += 1;
         let owner =
             LimitOwner { generation: self.limit.generation, ballot: Some(self.ballot), floor: self.next_ticket };
-        Some(CountPermits { queue: Some(queue.key()), owner: Some(owner), group_ids })
+        Some(CountPermits { queue: Some(queue.key()), owner: Some(owner), group_ids, known_group_ids })
     }
 
     /// Returns when [`Limiter::take_request`] has the next request.
     pub fn next_request(&self) -> Option<Instant> {
-        self.shards.values().filter(|shard| shard.awaits_floor.is_some()).map(|shard| shard.ask_at).min()
+        let awaited = self.shards.values().filter(|shard| shard.awaits_floor.is_some());
+        awaited.map(|shard| shard.ask_at).chain(self.search_at).min()
     }
 
     /// Applies a shard's report. Reports may be lost, repeated or out of order.
     pub fn on_report(&mut self, report: PermitReport, now: Instant) {
         let Some(owner) = report.owner.filter(|owner| owner.generation == self.limit.generation) else { return };
+        let group_id = report.group_id;
+        self.shards.entry(group_id).or_insert_with(|| Shard::uncounted(self.first_ask_at));
         if rank(owner.ballot) > rank(Some(self.ballot)) {
             let ballot = Ballot { term: rank(owner.ballot).0.saturating_add(1), ..self.ballot };
             let groups: Vec<u64> = self.shards.keys().copied().collect();
             *self = Self::new(Arc::clone(&self.limit), ballot, &groups, now + TAKEOVER_PAUSE);
             return;
         }
-        let group_id = report.group_id;
         let Some(shard) = self.shards.get(&group_id).filter(|_| owner.ballot == Some(self.ballot)) else { return };
         let (floor, sequence) = shard.stream.unwrap_or_default();
         if owner.floor > floor && report.sequence == 1 {
-            self.begin_stream(group_id, owner.floor, now);
+            self.begin_stream(&report, owner.floor, now);
             self.apply(owner.floor, report);
+            self.check_coverage(now);
         } else if (owner.floor, report.sequence) == (floor, sequence + 1) {
             self.apply(floor, report);
         } else if owner.floor >= floor && (report.sequence == 0 || (owner.floor, report.sequence) > (floor, sequence)) {
@@ -258,9 +290,11 @@ impl Limiter {
         self.limit.key_max.get(key).copied().or(self.limit.key_default_max)
     }
 
-    /// Drops what a full report replaces: the shard's counts, and its tickets below `floor`.
-    fn begin_stream(&mut self, group_id: u64, floor: u64, now: Instant) {
+    /// Drops what a full report replaces: the shard's extent and counts, and its tickets below `floor`.
+    fn begin_stream(&mut self, report: &PermitReport, floor: u64, now: Instant) {
+        let group_id = report.group_id;
         let Some(shard) = self.shards.get_mut(&group_id) else { return };
+        shard.extent = report.extent;
         for (key, count) in std::mem::take(&mut shard.running) {
             self.used.replace(&key, count, 0);
         }
@@ -287,10 +321,41 @@ impl Limiter {
         }
     }
 
+    /// Decides whether the counts cover each slot exactly once, and asks for those that are outdated or missing.
+    fn check_coverage(&mut self, now: Instant) {
+        let mut extents: Vec<Extent> = self.shards.values().filter_map(|shard| shard.extent).collect();
+        if extents.iter().all(|extent| extent.generation <= slots::FIRST_GENERATION) {
+            // All counts are from before the first split, and every map has the shards of that time.
+            self.is_covered = self.shards.values().all(|shard| shard.stream.is_some());
+            return;
+        }
+        extents.sort_by_key(|extent| extent.first_slot);
+        // A shard keeps its lower slots, so of two extents that overlap, the one that starts first is the older.
+        let neighbors = extents.iter().zip(extents.iter().skip(1));
+        let mut outdated: Vec<u64> =
+            neighbors.filter(|(low, high)| low.end_slot > high.first_slot).map(|(low, _)| low.group_id).collect();
+        outdated.extend(self.shards.iter().filter(|(_, shard)| shard.extent.is_none()).map(|(id, _)| *id));
+        for group_id in outdated {
+            self.recount(group_id);
+        }
+        let mut ranges = extents.iter().map(slots::of_extent);
+        let end = ranges.try_fold(slots::ALL.start, |next, range| (range.start == next).then_some(range.end));
+        self.is_covered = end == Some(slots::ALL.end);
+        self.search_at = (!self.is_covered).then(|| self.search_at.unwrap_or(now + COUNT_PAUSE_MIN));
+    }
+
     fn close_ticket(&mut self, number: u64) {
         if let Some((_, key)) = self.tickets.remove(&number) {
             self.used.replace(&key, 1, 0);
         }
+    }
+}
+
+impl Shard {
+    /// Returns a shard that is asked for its counts from `ask_at` on.
+    fn uncounted(ask_at: Instant) -> Self {
+        let running = BTreeMap::new();
+        Self { stream: None, extent: None, running, awaits_floor: Some(0), ask_at, pause: COUNT_PAUSE_MIN }
     }
 }
 

@@ -21,6 +21,7 @@ pub mod placement;
 pub mod rules;
 mod service;
 mod size;
+pub mod slots;
 pub mod token_keys;
 mod view;
 

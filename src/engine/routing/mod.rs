@@ -18,6 +18,7 @@
 
 mod dispatcher;
 pub mod errors;
+mod fan_out;
 mod history;
 mod metrics;
 mod namespace_data;

@@ -1,20 +1,21 @@
 //! Cluster-wide steps of namespace deletion: fencing the shards, and finding the data that is left.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use bristlecone_machine::reply::code;
-use bristlecone_proto::entity::{EntityId, Fence};
+use bristlecone_proto::entity::{EntityId, Fence, SlotRange};
 use bristlecone_proto::node::{ListRemains, Remains, remains, request, response};
-use bristlecone_proto::record::Shard;
 use bristlecone_storage::state::keys::{self, Key, Slot};
-use bristlecone_storage::state::{Direction, Error, StateStore};
+use bristlecone_storage::state::{Direction, Error, Read};
 use tokio::time::Instant;
 
 use super::errors::{unavailable, unexpected_response};
+use super::fan_out::{divide, fan_out, owned_slots};
 use super::{LocalStore, Result, Router};
 use crate::loader;
+use crate::metadata::slots;
 
 /// How long a fence waits for its shard. This is long enough for a failover.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -39,21 +40,31 @@ impl NamespaceData {
     /// # Errors
     /// `UNAVAILABLE` if a shard is unreachable, or its leader cannot catch up with the metadata.
     pub async fn fence_shards(&self, namespace_id: &str, deadline: Instant) -> Result<()> {
-        let (view, deadline) = (self.router.meta(), deadline.min(Instant::now() + FENCE_TIMEOUT));
-        let fences = view.shards().map(|shard| self.fence_shard(shard, namespace_id, deadline));
-        futures::future::try_join_all(fences).await.map(drop)
+        let deadline = deadline.min(Instant::now() + FENCE_TIMEOUT);
+        let parts = divide(&self.router.meta(), slots::ALL);
+        fan_out(parts, usize::MAX, |asked| self.fence_shard(asked, namespace_id, deadline), Ok).await
     }
 
-    async fn fence_shard(&self, shard: &Shard, namespace_id: &str, deadline: Instant) -> Result<()> {
-        let workflow_id = placeholder_id(Slot::try_from(shard.first_slot).unwrap_or_default(), namespace_id);
+    /// Fences the owner of the first slot in `asked`. The shards that are split from it later inherit the fence.
+    async fn fence_shard(
+        &self,
+        asked: Range<Slot>,
+        namespace_id: &str,
+        deadline: Instant,
+    ) -> Result<(Option<SlotRange>, ())> {
+        let workflow_id = placeholder_id(asked.start, namespace_id);
         let entity =
             EntityId { namespace_id: namespace_id.to_string(), encoded_id: workflow_id, namespace: String::new() };
         loop {
-            let Err(rejection) = self.router.call(&entity, Fence {}, deadline).await else {
-                return Ok(());
+            let rejection = match self.router.call(&entity, Fence {}, deadline).await {
+                Ok(fenced) => {
+                    let covered = fenced.map(|owned| asked.start..asked.end.min(slots::of_message(owned).end));
+                    return Ok((covered.as_ref().map(slots::to_message), ()));
+                }
+                Err(rejection) => rejection,
             };
             if rejection.code != code::UNAVAILABLE || Instant::now() + FENCE_RETRY_PAUSE >= deadline {
-                let (group, reason) = (shard.group_id, rejection.message);
+                let (group, reason) = (self.router.owner_of(asked.start)?, rejection.message);
                 return Err(unavailable(&format!("shard {group} has not confirmed the change: {reason}")));
             }
             tokio::time::sleep(FENCE_RETRY_PAUSE).await;
@@ -66,57 +77,66 @@ impl NamespaceData {
     /// # Errors
     /// `UNAVAILABLE` if a shard has no leader or cannot read its store, or `DEADLINE_EXCEEDED`.
     pub async fn remains(&self, namespace_id: &str, limit: u32, deadline: Instant) -> Result<Remains> {
-        let groups: Vec<u64> = self.router.meta().shards().map(|shard| shard.group_id).collect();
-        let requests = groups.into_iter().map(|group_id| {
-            self.remains_of_shard(ListRemains { group_id, namespace_id: namespace_id.to_string(), limit }, deadline)
-        });
         let mut all = Remains::default();
-        for of_shard in futures::future::try_join_all(requests).await? {
+        let take = |of_shard: Remains| -> Result<()> {
             all.items.extend(of_shard.items);
             all.row_count += of_shard.row_count;
             all.has_outbox_rows |= of_shard.has_outbox_rows;
-        }
+            Ok(())
+        };
+        let parts = divide(&self.router.meta(), slots::ALL);
+        fan_out(parts, usize::MAX, |asked| self.remains_of_shard(asked, namespace_id, limit, deadline), take).await?;
         Ok(all)
     }
 
-    async fn remains_of_shard(&self, list: ListRemains, deadline: Instant) -> Result<Remains> {
-        let (group_id, serve) = (list.group_id, |list| self.serve_remains(list));
+    async fn remains_of_shard(
+        &self,
+        asked: Range<Slot>,
+        namespace_id: &str,
+        limit: u32,
+        deadline: Instant,
+    ) -> Result<(Option<SlotRange>, Remains)> {
+        let group_id = self.router.owner_of(asked.start)?;
+        let namespace_id = namespace_id.to_string();
+        let list = ListRemains { group_id, namespace_id, limit, slots: Some(slots::to_message(&asked)) };
+        let serve = |list| self.serve_remains(list);
         match self.router.ask_leader(group_id, list, request::Kind::ListRemains, serve, deadline).await? {
-            response::Kind::Remains(remains) => Ok(remains),
+            response::Kind::Remains(remains) => Ok((remains.slots, remains)),
             _ => Err(unexpected_response(group_id)),
         }
     }
 
     /// Scans a shard that this node leads.
     pub async fn serve_remains(&self, list: ListRemains) -> response::Kind {
-        let not_leader = self.router.not_leader(list.group_id);
-        let Some(shard) = self.router.local_shards().get(list.group_id) else { return not_leader };
-        if shard.group.read_barrier().await.is_err() {
-            return not_leader;
-        }
-        let Some(extent) = shard.group.extent() else { return not_leader };
-        let slots = Slot::try_from(extent.first_slot).unwrap_or(0)..Slot::try_from(extent.end_slot).unwrap_or(0);
+        let asked = list.slots.map(slots::of_message);
+        let first = asked.as_ref().map(|asked| asked.start);
+        let group_id = match self.router.confirm_leader(list.group_id, first).await {
+            Ok(shard) => shard.group.id(),
+            Err(redirect) => return redirect,
+        };
         // A leader that does not know about the deletion could still start runs after this scan.
         if let Err(rejection) = self.router.metadata().catch_up().await {
             return response::Kind::Failed(rejection);
         }
-        match self.store.read(move |store| scan_remains(store, slots, &list)).await {
-            Ok(remains) => response::Kind::Remains(remains),
+        let scanned = self.store.read(move |store| {
+            let view = store.view();
+            let owned = owned_slots(&*view, group_id, asked);
+            owned.and_then(|owned| owned.map(|owned| scan_remains(&*view, owned, &list)).transpose())
+        });
+        match scanned.await {
+            Ok(Some(remains)) => response::Kind::Remains(remains),
+            Ok(None) => self.router.not_leader(group_id),
             Err(error) => response::Kind::Failed(self.store.read_failed(&error)),
         }
     }
 }
 
-/// Collects the data that `slots` still hold for a namespace.
-fn scan_remains(
-    store: &dyn StateStore,
-    slots: std::ops::Range<Slot>,
-    list: &ListRemains,
-) -> std::result::Result<Remains, Error> {
-    let mut found = Remains::default();
+/// Collects the data that the slots `owned` still hold for a namespace.
+fn scan_remains(store: &dyn Read, owned: Range<Slot>, list: &ListRemains) -> std::result::Result<Remains, Error> {
+    let mut found = Remains { slots: Some(slots::to_message(&owned)), ..Remains::default() };
     let limit = usize::try_from(list.limit).unwrap_or(usize::MAX);
     let mut entities = BTreeSet::new();
-    for slot in slots {
+    for slot in owned {
         let mut run_ids = Vec::new();
         store.scan(&keys::visibility(slot, &list.namespace_id), Direction::Forward, &mut |key, _| {
             if let Ok((_, Key::Visibility { run, .. })) = Key::parse(key) {

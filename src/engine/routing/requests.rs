@@ -146,6 +146,10 @@ entity_requests! {
     // Maintenance
     Quarantine(entity::Quarantine);
     Release(entity::Release);
-    Fence(entity::Fence);
+    Fence(entity::Fence) -> {
+        Option<entity::SlotRange>:
+        Kind::Fenced(slots) => Some(slots),
+        Kind::Done(_) => None
+    };
     PurgeEntity(entity::PurgeEntity);
 }

@@ -2,10 +2,12 @@
 //!
 //! # Contract
 //! Each shard responds after a read barrier, so a query sees every acknowledged write. The shards do not share a
-//! snapshot. If a shard does not respond, the query fails with `UNAVAILABLE`; results are never partial.
+//! snapshot. If a shard does not respond, the query fails with `UNAVAILABLE`; results are never partial. A query for
+//! one workflow id involves only that workflow's shard.
 
 mod audit;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,16 +16,18 @@ use bristlecone_base::prometheus::Operation;
 use bristlecone_base::traces::{self, Span, attribute};
 use bristlecone_machine::reply;
 use bristlecone_proto::node::{ListPage, Scan, VisibilityQuery, list_page, request, response};
-use bristlecone_query::Filter;
-use bristlecone_storage::state::keys::Slot;
+use bristlecone_query::{Check, Condition, Filter, Value};
+use bristlecone_storage::state::Read;
+use bristlecone_storage::state::keys::{SLOTS, Slot, slot_of};
 use bytes::Bytes;
-use futures::{Stream, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::errors::{no_owner, unavailable, unexpected_response};
+use super::errors::{unavailable, unexpected_response};
+use super::fan_out::{divide, fan_out, owned_slots};
 use super::{LocalStore, Result, Router};
+use crate::metadata::slots;
 use crate::visibility::{SearchError, page_bytes, rows_in_page, search};
 
 /// Time limit of a search's first attempt. A search that exceeds it is restarted as a long search.
@@ -69,12 +73,14 @@ impl VisibilityClient {
         deadline: Instant,
     ) -> Result<ListPage> {
         measured("ListWorkflowExecutions", async {
-            let mut pages = self.query_shards(namespace_id, filter, page_size, after, false, deadline)?;
             let mut merged = Merged { rows_max: usize::try_from(page_size).unwrap_or(usize::MAX), ..Merged::default() };
-            while let Some(page) = pages.try_next().await? {
+            let take = |page: ListPage| -> Result<()> {
                 merged.add(page);
                 memory::charge_response(merged.rows.iter().map(|(_, bytes)| bytes).sum())?;
-            }
+                Ok(())
+            };
+            let list = VisibilityQuery { page_size, after, ..query(namespace_id, filter) };
+            self.query_shards(list, filter, take, deadline).await?;
             let rows = merged.rows.into_iter().map(|(row, _)| row).collect();
             Ok(ListPage { rows, is_truncated: merged.end.is_some(), ..ListPage::default() })
         })
@@ -87,14 +93,16 @@ impl VisibilityClient {
     /// The same as for [`VisibilityClient::list`].
     pub async fn count(&self, namespace_id: &str, filter: &Filter, deadline: Instant) -> Result<ListPage> {
         measured("CountWorkflowExecutions", async {
-            let mut pages = self.query_shards(namespace_id, filter, 0, Bytes::new(), true, deadline)?;
             let mut total = ListPage::default();
-            while let Some(page) = pages.try_next().await? {
+            let take = |page: ListPage| -> Result<()> {
                 total.count += page.count;
                 for (status, count) in page.groups {
                     *total.groups.entry(status).or_default() += count;
                 }
-            }
+                Ok(())
+            };
+            let list = VisibilityQuery { count_only: true, ..query(namespace_id, filter) };
+            self.query_shards(list, filter, take, deadline).await?;
             Ok(total)
         })
         .await
@@ -115,51 +123,28 @@ impl VisibilityClient {
         deadline: Instant,
     ) -> Result<ListPage> {
         let slot = Slot::try_from(scan.from.as_ref().map_or(0, |from| from.slot)).unwrap_or(Slot::MAX);
-        let group_id = self.router.meta().shard_of(slot).map(|shard| shard.group_id).ok_or_else(|| no_owner(slot))?;
-        let query = filter.to_string();
-        let _charge = self.charge_query(namespace_id, filter, &query, 1)?;
-        let list = VisibilityQuery {
-            namespace_id: namespace_id.to_owned(),
-            query,
-            search_bytes: filter.search_bytes() as u64,
-            page_size,
-            group_id,
-            scan: Some(scan),
-            ..VisibilityQuery::default()
-        };
-        self.query_shard(list, deadline).await
+        let list = VisibilityQuery { page_size, scan: Some(scan), ..query(namespace_id, filter) };
+        let _charge = self.charge_query(namespace_id, filter, &list.query, 1)?;
+        self.query_shard(list, slot..SLOTS, deadline).await
     }
 
-    fn query_shards(
+    /// Sends `list` to the owners of all slots that can hold a match of `filter`, and passes their pages to `take`.
+    async fn query_shards(
         &self,
-        namespace_id: &str,
+        list: VisibilityQuery,
         filter: &Filter,
-        page_size: u32,
-        after: Bytes,
-        count_only: bool,
+        take: impl FnMut(ListPage) -> Result<()>,
         deadline: Instant,
-    ) -> Result<impl Stream<Item = Result<ListPage>>> {
-        let groups: Vec<u64> = self.router.meta().shards().map(|shard| shard.group_id).collect();
-        let query = filter.to_string();
-        let concurrency = (QUERY_FAN_OUT_BYTES / query.len().max(1)).min(groups.len()).max(1);
-        let charge = self.charge_query(namespace_id, filter, &query, concurrency)?;
-        let search_bytes = filter.search_bytes() as u64;
-        let requests = stream::iter(groups).map(move |group_id| {
-            // Moves the charge into the closure, so that it lasts as long as the stream.
-            let _charge = &charge;
-            let list = VisibilityQuery {
-                namespace_id: namespace_id.to_string(),
-                query: query.clone(),
-                page_size,
-                after: after.clone(),
-                count_only,
-                group_id,
-                search_bytes,
-                ..VisibilityQuery::default()
-            };
-            self.query_shard(list, deadline)
-        });
-        Ok(requests.buffer_unordered(concurrency))
+    ) -> Result<()> {
+        let only = filter.condition.as_ref().and_then(only_workflow_id).map(|id| slot_of(&list.namespace_id, id));
+        let parts = divide(&self.router.meta(), only.map_or(slots::ALL, |slot| slot..slot + 1));
+        let concurrency = (QUERY_FAN_OUT_BYTES / list.query.len().max(1)).min(parts.len()).max(1);
+        let _charge = self.charge_query(&list.namespace_id, filter, &list.query, concurrency)?;
+        let ask = |asked: Range<Slot>| {
+            let page = self.query_shard(list.clone(), asked, deadline);
+            async move { page.await.map(|page| (page.slots, page)) }
+        };
+        fan_out(parts, concurrency, ask, take).await
     }
 
     /// Charges the memory of a filter and its text. Each of the `shards` concurrent requests holds two copies of the
@@ -169,8 +154,11 @@ impl VisibilityClient {
         Ok(self.memory.requests.try_charge(Tenant::of(namespace_id), bytes, Priority::Normal)?)
     }
 
-    async fn query_shard(&self, list: VisibilityQuery, deadline: Instant) -> Result<ListPage> {
-        let (group_id, serve) = (list.group_id, |list| self.serve_list(list, deadline));
+    /// Sends `list` to the owner of the first slot in `asked`.
+    async fn query_shard(&self, list: VisibilityQuery, asked: Range<Slot>, deadline: Instant) -> Result<ListPage> {
+        let group_id = self.router.owner_of(asked.start)?;
+        let list = VisibilityQuery { group_id, slots: Some(slots::to_message(&asked)), ..list };
+        let serve = |list| self.serve_list(list, deadline);
         let response = traces::within(
             shard_span("visibility query", group_id),
             self.router.ask_leader(group_id, list, request::Kind::List, serve, deadline),
@@ -188,17 +176,14 @@ impl VisibilityClient {
 
     /// Searches a shard that this node leads.
     pub async fn serve_list(&self, list: VisibilityQuery, deadline: Instant) -> response::Kind {
-        let not_leader = self.router.not_leader(list.group_id);
-        let Some(shard) = self.router.local_shards().get(list.group_id) else { return not_leader };
-        let group_id = list.group_id;
-        let barrier = shard_span("raft read barrier", group_id);
-        if shard.group.read_barrier().await.is_err() {
-            return not_leader;
-        }
+        let barrier = shard_span("raft read barrier", list.group_id);
+        let first = list.slots.map(|asked| slots::of_message(asked).start);
+        let group_id = match self.router.confirm_leader(list.group_id, first).await {
+            Ok(shard) => shard.group.id(),
+            Err(redirect) => return redirect,
+        };
         drop(barrier);
         let _search = shard_span("visibility search", group_id);
-        let Some(extent) = shard.group.extent() else { return not_leader };
-        let slots = Slot::try_from(extent.first_slot).unwrap_or(0)..Slot::try_from(extent.end_slot).unwrap_or(0);
         let busy = || {
             let message =
                 format!("shard {group_id} is busy with slow searches; retry, or filter on an indexed attribute");
@@ -208,13 +193,14 @@ impl VisibilityClient {
         let Ok(reservation) = timeout_at(deadline, self.memory.search(search_bytes)).await else { return busy() };
         let (reservation, list) = (Arc::new(reservation), Arc::new(list));
         let run_search = |time_max, permit: OwnedSemaphorePermit| {
-            let (slots, reservation, list) = (slots.clone(), reservation.clone(), list.clone());
+            let (reservation, list) = (reservation.clone(), list.clone());
             self.store.read(move |store| {
                 // The search keeps running if its caller gives up, so it must keep its permit and memory too.
                 let _held = (permit, reservation);
                 // Parse the query only now that the search runs. Thousands of searches may be queued, and a parsed
                 // filter takes many times more memory than its text.
-                Filter::from_text(&list.query).map(|filter| search(store, slots, &filter, &list, time_max))
+                Filter::from_text(&list.query)
+                    .map(|filter| search_owned(&*store.view(), group_id, &filter, &list, time_max))
             })
         };
         // If more searches ran than there are cores, each would exceed `SHORT_SEARCH_TIMEOUT` and have to be repeated.
@@ -227,12 +213,45 @@ impl VisibilityClient {
             found = run_search(LONG_SEARCH_TIMEOUT.min(left), permit).await;
         }
         match found {
-            Ok(Ok(page)) => response::Kind::List(page),
+            Ok(Ok(Some(page))) => response::Kind::List(page),
+            Ok(Ok(None)) => self.router.not_leader(group_id),
             Ok(Err(SearchError::Store(error))) => response::Kind::Failed(self.store.read_failed(&error)),
             Ok(Err(error)) => response::Kind::Failed(unavailable(&error.to_string())),
             Err(_) => response::Kind::Failed(reply::invalid_argument("invalid query")),
         }
     }
+}
+
+/// Returns the fields that all requests for `filter` share.
+fn query(namespace_id: &str, filter: &Filter) -> VisibilityQuery {
+    VisibilityQuery {
+        namespace_id: namespace_id.to_owned(),
+        query: filter.to_string(),
+        search_bytes: filter.search_bytes() as u64,
+        ..VisibilityQuery::default()
+    }
+}
+
+/// Returns the workflow id that every match of `condition` has, if it requires one.
+fn only_workflow_id(condition: &Condition) -> Option<&str> {
+    match condition {
+        Condition::Test(attribute, Check::Equal(Value::Text(id))) if attribute.name == "WorkflowId" => Some(id),
+        Condition::And(all) => all.iter().find_map(only_workflow_id),
+        Condition::Test(..) | Condition::Or(_) | Condition::Not(_) => None,
+    }
+}
+
+/// Searches the requested slots that a group owns in `view`. Returns `None` if it does not own the first.
+fn search_owned(
+    view: &dyn Read,
+    group_id: u64,
+    filter: &Filter,
+    list: &VisibilityQuery,
+    time_max: Duration,
+) -> std::result::Result<Option<ListPage>, SearchError> {
+    let Some(owned) = owned_slots(view, group_id, list.slots.map(slots::of_message))? else { return Ok(None) };
+    let named = Some(slots::to_message(&owned));
+    Ok(Some(ListPage { slots: named, ..search(view, owned, filter, list, time_max)? }))
 }
 
 /// Runs a search, and records it under the name of Temporal's `operation`.

@@ -26,6 +26,7 @@ use bristlecone_machine as machine;
 use bristlecone_machine::input::Lane;
 use bristlecone_proto::entity::{Wake, input};
 use bristlecone_proto::node::{Offer, VersionFilter};
+use bristlecone_proto::raft::Extent;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Clock, UnixNanos, compute};
@@ -89,6 +90,8 @@ const EXPIRE_INTERVAL: Duration = Duration::from_millis(250);
 /// The owner of a shard during one epoch.
 pub struct Actor {
     ctx: Arc<ShardContext>,
+    /// The shard's extent when the epoch began, and its slots.
+    extent: Extent,
     slots: Range<Slot>,
     time: ShardTime,
 

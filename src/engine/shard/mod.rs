@@ -464,9 +464,10 @@ impl LocalShards for Shards {
     }
 
     fn count_permits(&self, request: &CountPermits) {
-        let shards = request.group_ids.iter().filter_map(|group_id| self.get(*group_id));
-        for shard in shards.filter(|shard| *shard.leads.borrow()) {
-            shard.reoffer.request_count(request);
+        for (group_id, shard) in &*self.by_group.read() {
+            if permits::is_asked_to_count(request, *group_id) && *shard.leads.borrow() {
+                shard.reoffer.request_count(request);
+            }
         }
     }
 

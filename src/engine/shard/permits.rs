@@ -16,6 +16,7 @@ use std::ops::ControlFlow;
 
 use bristlecone_machine::Row;
 use bristlecone_proto::node::{CountPermits, PermitReport, QueueKey, Ticket};
+use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{ConcurrencyLimit, LimitOwner, Permit};
 use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
@@ -212,10 +213,11 @@ impl Permits {
     }
 
     /// Returns the reports to send, each with its receiver. Call this only when all recorded rows have been applied.
-    pub fn take_reports(&mut self, group_id: u64) -> Vec<(u64, PermitReport)> {
+    pub fn take_reports(&mut self, extent: Extent) -> Vec<(u64, PermitReport)> {
         let empty = |id: &LimitedQueue, owner| PermitReport {
             queue: Some(id.key()),
-            group_id,
+            group_id: extent.group_id,
+            extent: Some(extent),
             owner: Some(owner),
             ..PermitReport::default()
         };
@@ -278,6 +280,12 @@ impl Permits {
         }
         Ok(())
     }
+}
+
+/// Returns whether a count request is meant for a shard.
+pub fn is_asked_to_count(request: &CountPermits, group_id: u64) -> bool {
+    let CountPermits { group_ids, known_group_ids, .. } = request;
+    group_ids.contains(&group_id) || !(known_group_ids.is_empty() || known_group_ids.contains(&group_id))
 }
 
 /// Returns the key of a queue's owner row, which belongs in the shard's first slot.

@@ -5,10 +5,13 @@
 //! reports the sums to all nodes. A change is reported at once if it is large compared with what is left of a quota, so
 //! a quota is exceeded by little more than the steps that other leaders decide at the same time.
 //!
+//! Each slot is counted once. When the sums of one half of a split shard arrive, they are taken out of the last sums of
+//! the whole. What is left stands for the other half, until its sums arrive too.
+//!
 //! New work stops first. Running work is slowed to a *trickle* at twice the quota, so it can always finish, and stops
 //! only on a fuller disk. There, a namespace with more than an even share stops before the others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +21,7 @@ use bristlecone_base::node_health::Room;
 use bristlecone_machine::{Usage, reply};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{UsageReport, usage_report};
+use bristlecone_proto::raft::Extent;
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_storage::state::keys::{self, Key, Slot, UsageRow};
 use bristlecone_storage::state::{Direction, Error, Read};
@@ -25,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::metadata::NamespaceEntry;
+use crate::metadata::{NamespaceEntry, slots};
 
 /// A change is reported at once if this many like it would use up the quota.
 const URGENT_ONE_IN: i64 = 64;
@@ -119,17 +123,22 @@ pub struct Quotas {
 
 #[derive(Debug, Default)]
 struct State {
-    shards: BTreeMap<u64, ShardUsage>,
+    /// By group id and generation.
+    shards: BTreeMap<(u64, u64), ShardUsage>,
     /// The sum over `shards`.
     totals: UsageById,
-    /// The room of each shard whose disks are running out, by group id.
-    rooms: BTreeMap<u64, Room>,
+    /// The room of each shard whose disks are running out, with its slots in the shard map.
+    rooms: Vec<(Range<Slot>, Room)>,
     /// The stored bytes that are an even share.
     share_bytes: i64,
 }
 
 #[derive(Debug, Default)]
 struct ShardUsage {
+    /// Unset if the shard's leaders have not named their slots.
+    extent: Option<Extent>,
+    /// The slots that `namespaces` stands for: those of `extent` that no later generation has reported.
+    slots: BTreeSet<Slot>,
     /// The term of the leader that `namespaces` comes from.
     term: u64,
     namespaces: UsageById,
@@ -151,7 +160,7 @@ struct Leading {
 #[derive(Debug)]
 pub struct ShardQuotas {
     quotas: Arc<Quotas>,
-    group_id: u64,
+    extent: Extent,
     /// When each trickle will have earned the bytes that it has used, by namespace id.
     trickles: BTreeMap<(String, Work), Instant>,
 }
@@ -171,12 +180,12 @@ impl Quotas {
     /// Returns the stored bytes of all namespaces in the given shards.
     pub fn stored_bytes(&self, is_wanted: impl Fn(u64) -> bool) -> i64 {
         let state = self.state.lock();
-        let shards = state.shards.iter().filter(|(group_id, _)| is_wanted(**group_id));
+        let shards = state.shards.iter().filter(|((group_id, _), _)| is_wanted(*group_id));
         shards.flat_map(|(_, shard)| shard.namespaces.values()).map(|usage| usage.stored_bytes).sum()
     }
 
     /// Sets the room of the shards whose disks are running out, and the number of namespaces that share them.
-    pub fn set_rooms(&self, rooms: BTreeMap<u64, Room>, namespaces: usize) {
+    pub fn set_rooms(&self, rooms: Vec<(Range<Slot>, Room)>, namespaces: usize) {
         let mut state = self.state.lock();
         let total: i64 = state.totals.values().map(|usage| usage.stored_bytes).sum();
         state.share_bytes = if namespaces > 1 { total / namespaces as i64 } else { i64::MAX };
@@ -185,20 +194,32 @@ impl Quotas {
 
     /// Records another leader's report.
     pub fn record(&self, report: UsageReport) {
-        let State { shards, totals, .. } = &mut *self.state.lock();
-        let shard = shards.entry(report.group_id).or_default();
+        let usage = |it: &usage_report::Namespace| Usage { stored_bytes: it.stored_bytes, open_runs: it.open_runs };
+        let reported: UsageById = report.namespaces.iter().map(|it| (it.id.clone(), usage(it))).collect();
+        let unnamed = Extent { group_id: report.group_id, generation: slots::FIRST_GENERATION, ..Extent::default() };
+        let (extent, mut state) = (report.extent.unwrap_or(unnamed), self.state.lock());
+        let is_outdated = state.overlaps(&extent, |generation| generation > extent.generation);
+        // Only complete sums can be taken out of an ancestor's.
+        if is_outdated || (!report.is_complete && state.overlaps(&extent, |generation| generation < extent.generation))
+        {
+            return;
+        }
+        let shard = state.usage_of(report.group_id, report.extent);
         if shard.leading.is_some() || report.term < shard.term {
             return;
         }
         shard.term = report.term;
-        let usage = |it: &usage_report::Namespace| Usage { stored_bytes: it.stored_bytes, open_runs: it.open_runs };
-        let reported = report.namespaces.iter().map(|it| (it.id.clone(), usage(it))).collect();
-        shard.replace(reported, report.is_complete, totals);
+        state.take_from_ancestors(&extent, &reported);
+        let State { shards, totals, .. } = &mut *state;
+        if let Some(shard) = shards.get_mut(&key_of(&extent)) {
+            shard.replace(reported, report.is_complete, totals);
+        }
     }
 
     /// Returns the reports that are due from the shards that this node leads. With `all`, they list every namespace.
     pub fn take_reports(&self, all: bool) -> Vec<UsageReport> {
-        let report = |(group_id, shard): (&u64, &mut ShardUsage)| {
+        let report = |shard: &mut ShardUsage| {
+            let (extent, term) = (shard.extent?, shard.term);
             let leading = shard.leading.as_mut().filter(|leading| leading.is_exact)?;
             let (is_complete, changed) =
                 (std::mem::take(&mut leading.owes_all) || all, std::mem::take(&mut leading.unreported));
@@ -209,9 +230,15 @@ impl Quotas {
             let namespaces: Vec<_> =
                 if is_complete { &shard.namespaces } else { &changed }.keys().map(describe).collect();
             let is_due = is_complete || !namespaces.is_empty();
-            is_due.then_some(UsageReport { group_id: *group_id, term: shard.term, is_complete, namespaces })
+            is_due.then_some(UsageReport {
+                group_id: extent.group_id,
+                term,
+                is_complete,
+                namespaces,
+                extent: Some(extent),
+            })
         };
-        self.state.lock().shards.iter_mut().filter_map(report).collect()
+        self.state.lock().shards.values_mut().filter_map(report).collect()
     }
 
     /// Waits until a report should not wait for its turn. Supports only one waiter.
@@ -220,11 +247,11 @@ impl Quotas {
     }
 
     /// Makes this node the source of a shard's usage, until the result is dropped.
-    pub fn lead(self: &Arc<Self>, group_id: u64, term: u64) -> ShardQuotas {
+    pub fn lead(self: &Arc<Self>, extent: Extent, term: u64) -> ShardQuotas {
         let mut state = self.state.lock();
-        let shard = state.shards.entry(group_id).or_default();
+        let shard = state.usage_of(extent.group_id, Some(extent));
         (shard.term, shard.leading) = (term, Some(Leading::default()));
-        ShardQuotas { quotas: Arc::clone(self), group_id, trickles: BTreeMap::new() }
+        ShardQuotas { quotas: Arc::clone(self), extent, trickles: BTreeMap::new() }
     }
 }
 
@@ -256,7 +283,8 @@ impl ShardQuotas {
         };
         let state = self.quotas.state.lock();
         let used = state.totals.get(namespace_id).copied().unwrap_or_default();
-        let room = state.rooms.get(&self.group_id).copied().unwrap_or(Room::AMPLE);
+        let first = slots::of_extent(&self.extent).start;
+        let room = state.rooms.iter().find(|(range, _)| range.contains(&first)).map_or(Room::AMPLE, |(_, room)| *room);
         let exceeds = |used: i64, change: i64, max: i64| change > 0 && used + change > max.saturating_mul(factor);
         if room < needed {
             Err(NoRoom::Disk)
@@ -286,7 +314,7 @@ impl ShardQuotas {
     /// Records a change that has been added to the batch.
     pub fn add(&self, namespace_id: &str, quotas: QuotaSettings, change: Usage) {
         let State { shards, totals, .. } = &mut *self.quotas.state.lock();
-        let Some(ShardUsage { namespaces, leading: Some(leading), .. }) = shards.get_mut(&self.group_id) else {
+        let Some(ShardUsage { namespaces, leading: Some(leading), .. }) = shards.get_mut(&key_of(&self.extent)) else {
             return;
         };
         add(namespaces, namespace_id, change);
@@ -300,8 +328,10 @@ impl ShardQuotas {
 
     /// Takes the sums of the counters as they were before this epoch's first step.
     pub fn finish_read(&self, mut stored: UsageById) {
-        let State { shards, totals, .. } = &mut *self.quotas.state.lock();
-        let Some(shard) = shards.get_mut(&self.group_id) else { return };
+        let mut state = self.quotas.state.lock();
+        state.take_from_ancestors(&self.extent, &stored);
+        let State { shards, totals, .. } = &mut *state;
+        let Some(shard) = shards.get_mut(&key_of(&self.extent)).filter(|shard| shard.leading.is_some()) else { return };
         let before = shard.leading.replace(Leading { is_exact: true, unreported: UsageById::new(), owes_all: true });
         for (id, change) in before.into_iter().flat_map(|leading| leading.unreported) {
             add(&mut stored, &id, change);
@@ -313,13 +343,58 @@ impl ShardQuotas {
 
 impl Drop for ShardQuotas {
     fn drop(&mut self) {
-        if let Some(shard) = self.quotas.state.lock().shards.get_mut(&self.group_id) {
+        if let Some(shard) = self.quotas.state.lock().shards.get_mut(&key_of(&self.extent)) {
             shard.leading = None;
         }
     }
 }
 
+impl State {
+    /// Returns the entry of one generation of a shard, which is created if necessary.
+    fn usage_of(&mut self, group_id: u64, extent: Option<Extent>) -> &mut ShardUsage {
+        let generation = extent.map_or(slots::FIRST_GENERATION, |extent| extent.generation);
+        let shard = self.shards.entry((group_id, generation)).or_default();
+        if let (None, Some(extent)) = (shard.extent, extent) {
+            (shard.extent, shard.slots) = (Some(extent), slots::of_extent(&extent).collect());
+        }
+        shard
+    }
+
+    /// Returns whether `is_wanted` accepts the generation of any entry that stands for some of the slots of `extent`.
+    fn overlaps(&self, extent: &Extent, is_wanted: impl Fn(u64) -> bool) -> bool {
+        self.shards.iter().any(|(key, shard)| is_wanted(key.1) && shard.stands_for_part_of(key.0, extent))
+    }
+
+    /// Takes the slots of `extent`, which have `usage`, out of the entries of earlier generations.
+    fn take_from_ancestors(&mut self, extent: &Extent, usage: &UsageById) {
+        let (Self { shards, totals, .. }, taken) = (self, slots::of_extent(extent));
+        shards.retain(|&(group_id, generation), shard| {
+            if generation >= extent.generation || !shard.stands_for_part_of(group_id, extent) {
+                return true;
+            }
+            shard.leading = None;
+            shard.slots.retain(|slot| !taken.contains(slot));
+            let rest = |(id, whole): (&String, &Usage)| {
+                let Usage { stored_bytes, open_runs } = *whole - usage.get(id).copied().unwrap_or_default();
+                (id.clone(), Usage { stored_bytes: stored_bytes.max(0), open_runs: open_runs.max(0) })
+            };
+            let is_needed = !shard.slots.is_empty();
+            let left = if is_needed { shard.namespaces.iter().map(rest).collect() } else { UsageById::new() };
+            shard.replace(left, true, totals);
+            is_needed
+        });
+    }
+}
+
 impl ShardUsage {
+    /// Returns whether this entry of group `group_id` stands for any slot of `extent`.
+    fn stands_for_part_of(&self, group_id: u64, extent: &Extent) -> bool {
+        match self.extent {
+            Some(_) => self.slots.range(slots::of_extent(extent)).next().is_some(),
+            None => group_id == extent.group_id,
+        }
+    }
+
     /// Replaces the usage of the `given` namespaces. If that list `is_complete`, all others have none.
     fn replace(&mut self, given: UsageById, is_complete: bool, totals: &mut UsageById) {
         for (id, old) in self.namespaces.extract_if(.., |id, _| is_complete || given.contains_key(id)) {
@@ -354,6 +429,10 @@ pub fn read(store: &dyn Read, slots: Range<Slot>) -> Result<UsageById, Error> {
     Ok(sums)
 }
 
+fn key_of(extent: &Extent) -> (u64, u64) {
+    (extent.group_id, extent.generation)
+}
+
 /// Adds to a namespace's entry and returns the sum. An entry exists only while it is not zero.
 fn add(map: &mut UsageById, namespace_id: &str, change: Usage) -> Usage {
     let sum = match map.get_mut(namespace_id) {
@@ -381,6 +460,14 @@ mod tests {
         Arc::new(Quotas::new(Arc::new(DynamicConfig::fixed(Settings::default()))))
     }
 
+    fn extent(group_id: u64, generation: u64, range: Range<u32>) -> Extent {
+        Extent { group_id, generation, first_slot: range.start, end_slot: range.end }
+    }
+
+    fn lower() -> Extent {
+        extent(1, 1, 0..512)
+    }
+
     fn runs(open_runs: i64) -> Usage {
         Usage { stored_bytes: open_runs * 100, open_runs }
     }
@@ -388,7 +475,7 @@ mod tests {
     #[test]
     fn a_quota_covers_the_shards_of_all_leaders_and_survives_a_failover() {
         let (one, two) = (node(), node());
-        let (first, mut second) = (one.lead(1, 5), two.lead(2, 5));
+        let (first, mut second) = (one.lead(lower(), 5), two.lead(extent(2, 1, 512..1024), 5));
         // This step is decided while the counters are being read.
         first.add("a", TEN_RUNS, runs(3));
         assert_eq!(one.take_reports(true), []);
@@ -401,7 +488,7 @@ mod tests {
 
         first.add("a", TEN_RUNS, runs(-10));
         let late = one.take_reports(false);
-        let successor = two.lead(1, 6);
+        let successor = two.lead(lower(), 6);
         assert!(check(Work::New, 1).is_err(), "the last report counts until the counters are read");
         successor.finish_read([("a".to_owned(), runs(9))].into());
         drop(successor);
@@ -411,9 +498,39 @@ mod tests {
         assert_eq!((check(Work::New, 1).is_ok(), check(Work::New, 2).is_ok()), (true, false));
     }
 
+    #[test]
+    fn each_slot_is_counted_once_while_shards_split() {
+        let report = |extent: Extent, open_runs: i64| {
+            let leader = node();
+            let shard = leader.lead(extent, 1);
+            shard.finish_read([("a".to_owned(), runs(open_runs))].into());
+            leader.take_reports(true).remove(0)
+        };
+        let whole = report(extent(1, 1, 0..1024), 10);
+        let later = [
+            whole.clone(),
+            report(extent(1, 2, 0..512), 4),
+            report(extent(2, 2, 512..1024), 6),
+            report(extent(2, 3, 512..768), 1),
+            report(extent(3, 3, 768..1024), 5),
+        ];
+        for order in [[1, 2, 3, 4, 0], [4, 2, 0, 3, 1], [2, 4, 1, 0, 3], [3, 1, 4, 2, 0]] {
+            let observer = node();
+            observer.record(whole.clone());
+            for at in order {
+                observer.record(UsageReport { is_complete: false, ..later[at].clone() });
+                assert_eq!(observer.state.lock().totals["a"], runs(10), "{order:?}");
+                observer.record(later[at].clone());
+                assert_eq!(observer.state.lock().totals["a"], runs(10), "{order:?}");
+            }
+            assert_eq!(observer.state.lock().shards.len(), 3, "{order:?}");
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn running_work_and_batch_jobs_trickle_far_above_a_quota() {
-        let (mut shard, quota) = (node().lead(1, 1), QuotaSettings { stored_bytes_max: 1, ..QuotaSettings::default() });
+        let (mut shard, quota) =
+            (node().lead(lower(), 1), QuotaSettings { stored_bytes_max: 1, ..QuotaSettings::default() });
         let mut accepts = |work| shard.check("a", quota, work, Usage { stored_bytes: 1 << 20, open_runs: 0 }).is_ok();
         let all = [Work::New, Work::Running, Work::Running, Work::BatchJob, Work::BatchJob];
         assert_eq!(all.map(&mut accepts), [false, true, false, true, false]);
@@ -424,10 +541,10 @@ mod tests {
     #[test]
     fn the_largest_namespace_runs_out_of_disk_space_first() {
         let (node, unlimited) = (node(), QuotaSettings::default());
-        let mut shard = node.lead(1, 1);
+        let mut shard = node.lead(lower(), 1);
         shard.finish_read([("large".to_owned(), runs(9)), ("small".to_owned(), runs(1))].into());
         let mut accepted = |room, namespaces| {
-            node.set_rooms([(1, Room(room))].into(), namespaces);
+            node.set_rooms(vec![(0..1024, Room(room))], namespaces);
             [("large", Work::New), ("large", Work::Running), ("small", Work::New), ("small", Work::Running)]
                 .map(|(id, work)| u8::from(shard.check(id, unlimited, work, runs(1)).is_ok()))
         };

@@ -25,7 +25,7 @@ use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, Work
 use bristlecone_query as query;
 use bristlecone_query::{Access, Filter, NAMESPACE_DIVISION, Probe, Value, index_value};
 use bristlecone_storage::state::keys::{self, Attribute, Id, IndexValue, Key, OPEN, Part, Slot, Text};
-use bristlecone_storage::state::{Cursor, Direction, Error, KeyRange, Read, StateStore};
+use bristlecone_storage::state::{Cursor, Direction, Error, KeyRange, Read};
 use bytes::Bytes;
 use prost::Message;
 
@@ -59,29 +59,29 @@ pub enum SearchError {
     TooLong,
 }
 
-/// Returns one page of the runs in `slots` that match `filter`, or their count if `list.count_only` is set.
+/// Returns one page of the runs in `slots` that match `filter`, or their count if `list.count_only` is set. `rows` must
+/// be a view, which does not change.
 ///
 /// # Errors
 /// - [`SearchError::TooLong`] if the query takes longer than `time_max`.
 /// - [`SearchError::Store`] if the store cannot be read.
 pub fn search(
-    store: &dyn StateStore,
+    rows: &dyn Read,
     slots: Range<Slot>,
     filter: &Filter,
     list: &VisibilityQuery,
     time_max: Duration,
 ) -> Result<ListPage, SearchError> {
     if let Some(scan) = &list.scan {
-        return scan::scan(store, slots, filter, list, scan, time_max);
+        return scan::scan(rows, slots, filter, list, scan, time_max);
     }
     if list.count_only && filter.is_countable_from_counters() {
-        return Ok(count_by_counters(store, slots, filter, &list.namespace_id)?);
+        return Ok(count_by_counters(rows, slots, filter, &list.namespace_id)?);
     }
     let deadline = Instant::now() + time_max;
-    let rows = store.view();
-    let plan = choose(&*rows, &slots, filter, list, deadline)?;
+    let plan = choose(rows, &slots, filter, list, deadline)?;
     let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
-    let mut search = Search::new(&*rows, filter, list, page_size, deadline);
+    let mut search = Search::new(rows, filter, list, page_size, deadline);
     search.slots(slots.clone(), &slots, &plan)?;
     let row = |(key, (run, _))| list_page::Row { sort_key: Bytes::from(key), visibility: Some(run) };
     search.page.rows = search.best.into_iter().map(row).collect();
@@ -619,7 +619,7 @@ fn all_of_kind(slot: Slot, namespace_id: &str, attribute: &Attribute<'_>, kind: 
 }
 
 fn count_by_counters(
-    store: &dyn StateStore,
+    store: &dyn Read,
     slots: Range<Slot>,
     filter: &Filter,
     namespace_id: &str,

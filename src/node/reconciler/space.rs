@@ -1,12 +1,11 @@
 //! Tells the shards how much room their disks have, and tells all nodes what each namespace uses.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::config::QuotaSettings;
 use bristlecone_base::node_health::{Room, free_min};
-use bristlecone_engine::metadata::{MetaView, SYSTEM_NAMESPACE, placement};
+use bristlecone_engine::metadata::{MetaView, SYSTEM_NAMESPACE, placement, slots};
 use bristlecone_proto::Feature;
 use bristlecone_proto::node::{Notice, notice};
 use bristlecone_proto::record::Shard;
@@ -34,7 +33,7 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
         ctx.health.set_shedding(&shedding.unwrap_or_default());
 
         let (view, mine) = (ctx.meta.view(), ctx.disk.room());
-        let mut rooms = BTreeMap::new();
+        let mut rooms = Vec::new();
         for shard in view.shards() {
             let of_quorum = room_of_quorum(&ctx, shard);
             if let Some(replica) = ctx.groups.group(shard.group_id) {
@@ -43,7 +42,7 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
             }
             // A leader that is short of space hands its shards over, and uses its reserve until then.
             let room = if mine < Room::FOR_RUNNING_WORK { mine } else { of_quorum };
-            rooms.extend((room < Room::AMPLE).then_some((shard.group_id, room)));
+            rooms.extend((room < Room::AMPLE).then_some((slots::of_shard(shard), room)));
         }
         let is_any_short = !rooms.is_empty();
         quotas.set_rooms(

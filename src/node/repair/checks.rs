@@ -84,6 +84,7 @@ async fn monitor(ctx: Arc<ReconcilerContext>, env: Env) {
         if let Some(repairable) = &env.repairable {
             publish_history(&repairable.record, &env, &ctx.health);
         }
+        ctx.control.reassign_disputes();
         gauge!("replica_check_disputed_groups").set(repair.disputes().len() as f64);
         sleep(TICK).await;
         if compared.elapsed() < interval(&ctx).map_or(DISPUTE_INTERVAL, |interval| interval.min(DISPUTE_INTERVAL)) {
@@ -91,6 +92,8 @@ async fn monitor(ctx: Arc<ReconcilerContext>, env: Env) {
         }
         for (group_id, range) in repair.disputes() {
             let report = compare(&ctx, group_id, range.clone()).await;
+            // The comparison has left out the rows that the shard gave up before it began.
+            ctx.control.reassign_disputes();
             if report.is_some_and(|report| !report.is_disputed && report.skipped.is_empty()) {
                 tracing::info!(group = group_id, "the replicas are no longer in dispute");
                 repair.settle_dispute(group_id, &range);

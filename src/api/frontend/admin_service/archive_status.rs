@@ -33,7 +33,9 @@ pub(crate) async fn archive_status(admin: &Admin, request: ArchiveStatusRequest)
             }
         }
     }
-    let groups = cluster.shards.iter().map(|shard| shard.group_id);
+    // A shard splits before the map shows it, and from then on its backlog lacks the child's.
+    let children = cluster.shards.iter().filter_map(|shard| shard.current_split.as_ref());
+    let groups = cluster.shards.iter().map(|shard| shard.group_id).chain(children.map(|split| split.child_group_id));
     let is_counted = |group_id: &u64| leaders.get(group_id).is_some_and(|(_, shard)| shard.archive_backlogs_complete);
     let missing_shards = groups.filter(|group_id| !is_counted(group_id)).collect();
     let default_uri = admin.control.archives().default_uri().map(ToString::to_string).unwrap_or_default();

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::VisibilityClient;
 use crate::routing::Result;
 use crate::routing::errors::{no_owner, unexpected_response};
+use crate::routing::fan_out::owned_slots;
 use crate::shard::Shard;
 use crate::visibility::{REINDEX_RECORDS_MAX, Reindex, Suspect, audit};
 
@@ -57,8 +58,7 @@ impl VisibilityClient {
         rebuild: bool,
         deadline: Instant,
     ) -> Result<VisibilityReport> {
-        let owner = self.router.meta().shard_of(slot).map(|shard| shard.group_id);
-        let group_id = owner.ok_or_else(|| no_owner(slot))?;
+        let group_id = self.router.owner_of(slot)?;
         let namespace_id = namespace_id.to_owned();
         let request = AuditVisibility { group_id, slot: slot.into(), namespace_id, rebuild };
         let serve = |request| self.serve_audit(request, deadline);
@@ -70,22 +70,26 @@ impl VisibilityClient {
 
     /// Audits, and optionally reindexes, one slot of a shard that this node leads.
     pub async fn serve_audit(&self, request: AuditVisibility, deadline: Instant) -> response::Kind {
-        let Some(shard) = self.router.local_shards().get(request.group_id) else {
-            return self.router.not_leader(request.group_id);
-        };
         let Ok(slot) = Slot::try_from(request.slot) else {
             return response::Kind::Failed(no_owner(request.slot));
         };
         let mut report = VisibilityReport::default();
         for round in 0..ROUNDS_MAX {
-            if shard.group.read_barrier().await.is_err() {
-                return self.router.not_leader(request.group_id);
-            }
-            let only = request.namespace_id.clone();
+            let shard = match self.router.confirm_leader(request.group_id, Some(slot)).await {
+                Ok(shard) => shard,
+                Err(redirect) => return redirect,
+            };
+            let (group_id, only) = (shard.group.id(), request.namespace_id.clone());
             let namespaces: Vec<String> =
                 self.router.meta().namespaces().map(|entry| entry.record.id.clone()).collect();
-            let audit = match self.store.read(move |store| audit(&*store.view(), slot, &namespaces, &only)).await {
-                Ok(audit) => audit,
+            let audited = self.store.read(move |store| {
+                let view = store.view();
+                let owned = owned_slots(&*view, group_id, Some(slot..slot.saturating_add(1)));
+                owned.and_then(|owned| owned.map(|_| audit(&*view, slot, &namespaces, &only)).transpose())
+            });
+            let audit = match audited.await {
+                Ok(Some(audit)) => audit,
+                Ok(None) => return self.router.not_leader(group_id),
                 Err(error) => return response::Kind::Failed(self.store.read_failed(&error)),
             };
             if round == 0 {

@@ -1,8 +1,10 @@
 //! Blocks messages on metadata read barriers, and commits fences. The rules are in `shard::freshness`.
 
 use bristlecone_machine::reply;
+use bristlecone_proto::entity::reply::Kind;
 
 use super::Actor;
+use crate::metadata::slots;
 use crate::shard::background::Event;
 use crate::shard::cache::Turn;
 use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, is_wake, reject};
@@ -19,7 +21,10 @@ impl Actor {
         }
         self.pending.fence(self.ctx.metadata.group().applied());
         if let Body::Input { respond: ReplyTo::Caller(respond), .. } = message.body {
-            self.pending.reply(respond, reply::done());
+            // Nodes that cannot split shards understand only `Done`.
+            let has_split = self.extent.generation > slots::FIRST_GENERATION;
+            let fenced = Kind::Fenced(slots::to_message(&self.slots));
+            self.pending.reply(respond, if has_split { reply::of(fenced) } else { reply::done() });
         }
     }
 

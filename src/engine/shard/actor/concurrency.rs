@@ -91,7 +91,7 @@ impl Actor {
     /// Updates the memory charge, and sends the pending reports. Call this only when the batch has no unapplied rows.
     pub(super) fn report_permits(&mut self) {
         self.permits_charge.resize(self.permits.bytes());
-        for (node, report) in self.permits.take_reports(self.proposer.group().id()) {
+        for (node, report) in self.permits.take_reports(self.extent) {
             self.ctx.queues.report_permits(node, report);
         }
     }

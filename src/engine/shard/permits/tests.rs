@@ -1,4 +1,5 @@
-//! Runs two competing limiters against the permits of three shards, over a network that loses and reorders messages.
+//! Runs two competing limiters against the permits of shards that split, over a network that loses and reorders
+//! messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::matching::Limiter;
 
+/// The shard map, which never shows a split.
 const GROUPS: [u64; 3] = [0, 1, 2];
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const QUEUE_MAX: usize = 4;
@@ -29,11 +31,14 @@ struct Cluster {
     queue: LimitedQueue,
     /// By node id.
     limiters: Vec<Limiter>,
+    /// Both by group id.
     shards: Vec<Permits>,
+    extents: Vec<Extent>,
     network: Vec<Message>,
     rng: StdRng,
     now: Instant,
     starts: i64,
+    shards_max: usize,
 }
 
 fn entity() -> EntityKey {
@@ -46,20 +51,26 @@ impl Cluster {
         let limit = Arc::new(ConcurrencyLimit { queue_max, key_default_max, ..ConcurrencyLimit::default() });
         let now = Instant::now();
         let limiter = |node_id| Limiter::new(Arc::clone(&limit), Ballot { term: 1, node_id }, &GROUPS, now);
+        let extent = |(group_id, (first_slot, end_slot))| Extent { group_id, generation: 1, first_slot, end_slot };
         Self {
             limiters: vec![limiter(0), limiter(1)],
             limit,
             queue: LimitedQueue::new("n", "q"),
             shards: GROUPS.iter().map(|_| Permits::default()).collect(),
+            extents: GROUPS.into_iter().zip([(0, 341), (341, 682), (682, 1024)]).map(extent).collect(),
             network: Vec::new(),
             rng: StdRng::seed_from_u64(seed),
             now,
             starts: 0,
+            shards_max: GROUPS.len(),
         }
     }
 
     fn random_step(&mut self) {
-        let (node, group) = (self.rng.random_range(0..2), self.rng.random_range(0..GROUPS.len()));
+        let (node, group) = (self.rng.random_range(0..2), self.rng.random_range(0..self.shards.len()));
+        if self.shards.len() < self.shards_max && self.rng.random_range(0..500) == 0 {
+            self.split(group);
+        }
         match self.rng.random_range(0..100) {
             0..10 => self.ask(node, Duration::from_millis(100)),
             10..30 => {
@@ -86,11 +97,27 @@ impl Cluster {
 
     fn ask(&mut self, node: usize, after: Duration) {
         self.now += after;
-        if let Some(CountPermits { owner: Some(owner), group_ids, .. }) =
-            self.limiters[node].take_request(&self.queue, self.now)
-        {
-            self.network.extend(group_ids.into_iter().map(|group| Message::Count(group as usize, owner)));
+        let Some(request) = self.limiters[node].take_request(&self.queue, self.now) else { return };
+        let asked = (0..self.shards.len()).filter(|group| is_asked_to_count(&request, *group as u64));
+        self.network.extend(asked.map(|group| Message::Count(group, request.owner.unwrap())));
+    }
+
+    /// Gives the upper slots of a shard to a new one, with a copy of the owner and every other running attempt.
+    fn split(&mut self, group: usize) {
+        let (parent, mut child) = (&mut self.shards[group], Permits::default());
+        for ((entity, run_id, event), permit) in parent.granted.clone().into_iter().step_by(2) {
+            parent.on_row(&entity, &run_id, event, None);
+            child.on_row(&entity, &run_id, event, Some(permit));
         }
+        if let Some(queue) = parent.queues.get_mut(&self.queue) {
+            queue.stream = None;
+            child.queues.entry(self.queue.clone()).or_default().owner = queue.owner;
+        }
+        let whole = self.extents[group];
+        let (cut, generation) = (whole.first_slot.midpoint(whole.end_slot), whole.generation + 1);
+        self.extents[group] = Extent { end_slot: cut, generation, ..whole };
+        self.extents.push(Extent { group_id: self.shards.len() as u64, first_slot: cut, generation, ..whole });
+        self.shards.push(child);
     }
 
     fn claim(&mut self, node: usize, group: usize, key: &'static str) {
@@ -123,8 +150,9 @@ impl Cluster {
     }
 
     fn send_reports(&mut self) {
-        for (shard, group) in self.shards.iter_mut().zip(GROUPS) {
-            self.network.extend(shard.take_reports(group).into_iter().map(|(to, report)| Message::Report(to, report)));
+        for (shard, extent) in self.shards.iter_mut().zip(&self.extents) {
+            self.network
+                .extend(shard.take_reports(*extent).into_iter().map(|(to, report)| Message::Report(to, report)));
         }
     }
 
@@ -146,8 +174,9 @@ impl Cluster {
 #[test]
 fn no_start_exceeds_a_limit_and_no_permit_leaks() {
     let mut starts = 0;
-    for seed in 0..100 {
+    for seed in 0..200 {
         let mut cluster = Cluster::new(seed);
+        cluster.shards_max += if seed < 100 { 0 } else { 4 };
         for _ in 0..3_000 {
             cluster.random_step();
             assert!(cluster.running(None) <= QUEUE_MAX, "seed {seed}");
@@ -156,11 +185,11 @@ fn no_start_exceeds_a_limit_and_no_permit_leaks() {
         starts += cluster.starts;
         // Node 0 remains as the broker. It has seen the claims that were lost time out.
         cluster.deliver_all();
-        for group in GROUPS {
-            cluster.limiters[0].recount(group);
-            (0..QUEUE_MAX).for_each(|_| cluster.end_one(group as usize));
+        for group in 0..cluster.shards.len() {
+            cluster.limiters[0].recount(group as u64);
+            (0..QUEUE_MAX).for_each(|_| cluster.end_one(group));
         }
-        for _ in 0..3 {
+        for _ in 0..4 {
             cluster.shards.iter_mut().for_each(|shard| shard.announce(|_| 0));
             cluster.ask(0, Duration::from_secs(2));
             cluster.deliver_all();
@@ -180,13 +209,37 @@ fn a_lost_report_is_noticed_and_frees_its_permit() {
     cluster.claim(0, 1, "a");
     cluster.deliver_all();
     cluster.end_one(1);
-    drop(cluster.shards[1].take_reports(1));
+    drop(cluster.shards[1].take_reports(cluster.extents[1]));
     assert_eq!(cluster.limiters[0].used(), 1);
     cluster.shards[1].announce(|_| 0);
     cluster.deliver_all();
     cluster.ask(0, Duration::from_secs(1));
     cluster.deliver_all();
     assert_eq!(cluster.limiters[0].used(), 0);
+}
+
+#[test]
+fn no_ticket_is_issued_until_both_halves_of_a_split_are_counted() {
+    let mut cluster = Cluster::new(0);
+    cluster.ask(0, Duration::ZERO);
+    cluster.deliver_all();
+    ["a", "b"].into_iter().for_each(|key| cluster.claim(0, 1, key));
+    cluster.deliver_all();
+    cluster.split(1);
+    let state = |cluster: &Cluster| (cluster.limiters[0].queue_throttle(), cluster.limiters[0].used());
+    assert_eq!(state(&cluster), (Throttle::None, 2));
+
+    cluster.shards[1].announce(|_| 0);
+    cluster.deliver_all();
+    cluster.ask(0, Duration::from_secs(1));
+    cluster.deliver_all();
+    assert_eq!(state(&cluster), (Throttle::Counting, 1));
+
+    // The limiter finds the new shard although that has not reported, and is not in the map.
+    cluster.ask(0, Duration::from_secs(1));
+    cluster.deliver_all();
+    assert_eq!(state(&cluster), (Throttle::None, 2));
+    assert_eq!(cluster.limiters[0].next_request(), None);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use bristlecone_proto::record::Visibility;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 use bristlecone_query::{Attribute, Check, Filter, Order, Sort, Value};
 use bristlecone_storage::state::keys::{self, Slot};
-use bristlecone_storage::state::{Error, Read, StateStore};
+use bristlecone_storage::state::{Error, Read};
 use bytes::Bytes;
 
 use super::{Lookup, Search, SearchError, choose};
@@ -26,7 +26,7 @@ use crate::visibility::audit;
 /// slots or the scan's range are exhausted, or when `time_max` has passed. If the position is outside the shard's
 /// `slots`, returns an empty page without `next`.
 pub(super) fn scan(
-    store: &dyn StateStore,
+    rows: &dyn Read,
     slots: Range<Slot>,
     filter: &Filter,
     list: &VisibilityQuery,
@@ -50,9 +50,8 @@ pub(super) fn scan(
     };
     let page_size = usize::try_from(list.page_size).unwrap_or(usize::MAX);
 
-    let rows = store.view();
-    let plan = choose(&*rows, &(first..first + 1), &filter, &list, deadline)?;
-    let new_search = || Search::new(&*rows, &filter, &list, page_size, deadline);
+    let plan = choose(rows, &(first..first + 1), &filter, &list, deadline)?;
+    let new_search = || Search::new(rows, &filter, &list, page_size, deadline);
     let lookup = Lookup::new(&new_search(), &plan);
     let mut cursor = rows.cursor(&keys::slot_range(first, end))?;
     let mut page = ListPage::default();
@@ -65,7 +64,7 @@ pub(super) fn scan(
             searched => searched?,
         }
         let is_full = search.bound().is_some();
-        let slot_scan = SlotScan { rows: &*rows, slot, namespace_id: &list.namespace_id, scan };
+        let slot_scan = SlotScan { rows, slot, namespace_id: &list.namespace_id, scan };
         let last = slot_scan.select(search.best.into_iter().map(|(key, (run, _))| (key, run)), &mut page)?;
         if is_full {
             page.next = Some(last);

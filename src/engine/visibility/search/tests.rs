@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::{Scan, ScanPosition};
-use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore};
+use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 use proptest::prelude::*;
 
 use super::*;
@@ -176,7 +176,7 @@ fn query() -> impl Strategy<Value = String> {
 const LONG: Duration = Duration::from_secs(30);
 
 fn run_search(store: &dyn StateStore, filter: &Filter, list: &VisibilityQuery) -> ListPage {
-    search(store, SLOTS, filter, list, LONG).expect("search succeeds")
+    search(&*store.view(), SLOTS, filter, list, LONG).expect("search succeeds")
 }
 
 fn fill(runs: &[Visibility]) -> RocksStore {
