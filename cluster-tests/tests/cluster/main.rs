@@ -45,6 +45,7 @@ mod repair;
 mod restore;
 mod shutdown;
 mod split_exactness;
+mod splits;
 mod stalls;
 mod starvation;
 mod stored_backups;

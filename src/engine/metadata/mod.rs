@@ -22,6 +22,7 @@ pub mod rules;
 mod service;
 mod size;
 pub mod slots;
+pub mod splits;
 pub mod token_keys;
 mod view;
 
