@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bristlecone_proto::entity::SlotRange;
-use bristlecone_proto::node::response;
+use bristlecone_proto::node::{NotLeader, response};
 use bristlecone_proto::raft::Extent;
 use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::{self, Slot};
@@ -94,8 +94,14 @@ impl Router {
         first: Option<Slot>,
     ) -> std::result::Result<Shard, response::Kind> {
         let shards = self.local_shards();
-        let shard = first.map_or_else(|| shards.get(group_id), |slot| shards.of_slot(slot));
-        let Some(shard) = shard else { return Err(self.not_leader(group_id)) };
+        let shard = first.map_or_else(|| shards.get(group_id), |slot| shards.of_slot(slot, group_id));
+        let Some(shard) = shard else {
+            // The caller may have missed a split whose child has moved away since.
+            let view = self.meta();
+            let leader = first.and_then(|slot| view.shard_of(slot)).and_then(|owner| self.leader_of(owner));
+            let node_id = leader.filter(|leader| *leader != self.node_id()).unwrap_or(0);
+            return Err(response::Kind::NotLeader(NotLeader { node_id }));
+        };
         match shard.group.read_barrier().await {
             Ok(()) => Ok(shard),
             Err(_) => Err(self.not_leader(shard.group.id())),
