@@ -223,6 +223,10 @@ impl Node {
         if let Ok(level) = std::env::var("BRISTLECONE_LOG_LEVEL") {
             command.env("BRISTLECONE_LOG_LEVEL", level);
         }
+        // Nodes with eight cores or more split their shards, and tests must see the same shards on every machine.
+        if std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 7) {
+            command.env("TOKIO_WORKER_THREADS", "7");
+        }
         command.envs(self.environment.iter().map(|(key, value)| (key, value)));
         command
     }

@@ -2,6 +2,7 @@
 
 mod comparison;
 mod level_lock;
+mod reports;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +32,7 @@ use tokio::time::Instant;
 
 pub use comparison::Comparison;
 pub use level_lock::LocalLevels;
+pub use reports::Reports;
 
 /// How long a leadership transfer waits for the shard to commit its last batch.
 const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -54,6 +56,8 @@ pub struct NodeInfo {
     pub internal_address: String,
     /// Whether the node is a development server, which is meant to run alone.
     pub is_development: bool,
+    /// The CPU cores that the node may use.
+    pub cores: u32,
     /// When the node started.
     pub started: Instant,
 }
@@ -86,6 +90,24 @@ pub struct ClusterControl {
     sensors: Sensors,
     archives: Arc<ArchiveLocations>,
     moves: Mutex<Vec<MoveStatus>>,
+    /// The target of each [`AnnouncedTransfer`].
+    transfer_targets: Mutex<Vec<u64>>,
+}
+
+/// Shows a leadership transfer in this node's status until it is dropped, so that a drain of its target waits for it.
+#[derive(Debug)]
+pub struct AnnouncedTransfer<'a> {
+    control: &'a ClusterControl,
+    to: u64,
+}
+
+impl Drop for AnnouncedTransfer<'_> {
+    fn drop(&mut self) {
+        let mut targets = self.control.transfer_targets.lock();
+        if let Some(index) = targets.iter().position(|target| *target == self.to) {
+            targets.swap_remove(index);
+        }
+    }
 }
 
 impl ClusterControl {
@@ -99,7 +121,17 @@ impl ClusterControl {
         sensors: Sensors,
         archives: Arc<ArchiveLocations>,
     ) -> Self {
-        Self { info, router, groups, queues, health, sensors, archives, moves: Mutex::default() }
+        Self {
+            info,
+            router,
+            groups,
+            queues,
+            health,
+            sensors,
+            archives,
+            moves: Mutex::default(),
+            transfer_targets: Mutex::default(),
+        }
     }
 
     /// Sets the moves that this node's status reports.
@@ -195,9 +227,19 @@ impl ClusterControl {
             unreachable_peers: members().filter(|node| self.router.peers().cannot_dial(*node)).collect(),
             last_seen_ms: members().filter_map(last_seen_ms).collect(),
             file_problems: Some(self.health.file_problems()),
+            cores: info.cores,
+            transfer_targets: self.transfer_targets.lock().clone(),
         };
-        let groups = self.groups.list().iter().map(|group| self.group_status(group)).collect();
-        let shards = self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
+        let groups: Vec<GroupStatus> = self.groups.list().iter().map(|group| self.group_status(group)).collect();
+        let mut shards: Vec<_> =
+            self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
+        // Slots are hash buckets, so they are about equal in size.
+        let slots = |group: &GroupStatus| u64::from(group.end_slot.saturating_sub(group.first_slot));
+        let slot_bytes = data_bytes / groups.iter().map(slots).sum::<u64>().max(1);
+        for shard in &mut shards {
+            shard.data_bytes =
+                slot_bytes * groups.iter().find(|group| group.group_id == shard.group_id).map_or(0, slots);
+        }
         StatusReply {
             node: Some(node),
             groups,
@@ -249,6 +291,12 @@ impl ClusterControl {
         }
     }
 
+    /// Announces that this node may be about to transfer a leadership to node `to`.
+    pub fn announce_transfer(&self, to: u64) -> AnnouncedTransfer<'_> {
+        self.transfer_targets.lock().push(to);
+        AnnouncedTransfer { control: self, to }
+    }
+
     /// Transfers the leadership of a group that this node leads, without failing any request. The shard pauses, the
     /// target catches up, and then the target is elected.
     ///
@@ -274,6 +322,7 @@ impl ClusterControl {
         if !group.status().voters.contains(&to) {
             return Err(reply::failed_precondition(format!("node {to} is not a voter of group {group_id}")));
         }
+        let _announced = self.announce_transfer(to);
         let transfer = async {
             // Keep serving until the target is reachable.
             group.wait_following(to).await?;
@@ -298,11 +347,7 @@ impl ClusterControl {
         if self.router.local_shards().get(group_id).is_some_and(|shard| shard.skips_time()) {
             return refuse("a server that can skip time has only one shard");
         }
-        let mut members: Vec<u64> = self.router.meta().present_members().map(|member| member.node_id).collect();
-        members.retain(|node| *node == self.info.node_id || !self.router.peers().is_silent(*node));
-        let reports = futures::future::join_all(members.into_iter().map(|node| self.status_of(node, time))).await;
-        let mut repairs = reports.into_iter().flatten().filter_map(|report| report.repair);
-        if repairs.any(|repair| repair.disputed_groups.contains(&group_id)) {
+        if self.reports(time).await.is_disputed(group_id) {
             return refuse("its replicas differ, and no majority agrees; see `bristlecone cluster health`");
         }
         Ok(())

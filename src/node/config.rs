@@ -62,7 +62,7 @@ pub struct NodeConfig {
     /// How long a node with an empty data directory waits before it replaces a silent member that has its name. With
     /// `None`, it waits until an operator removes that member.
     pub replace_after: Option<Duration>,
-    /// Labels that say where the node runs, such as its zone. They are shown, but do not affect placement yet.
+    /// Labels that say where the node runs. Placement spreads replicas by `region` and `zone`.
     pub locality: BTreeMap<String, String>,
     /// Namespaces to create at every start if they are missing. A new cluster always gets `default`.
     pub namespaces: Vec<RequestedNamespace>,

@@ -5,7 +5,7 @@
 //! its voters, so even the first write needs a quorum, and losing a first member is like losing any other member.
 
 use anyhow::Context;
-use bristlecone_engine::metadata::{META_GROUP, META_VOTERS_MAX};
+use bristlecone_engine::metadata::{META_GROUP, META_VOTERS_MAX, placement};
 use bristlecone_engine::routing::new_id;
 use bristlecone_machine::time::timestamp;
 use bristlecone_proto::node::BootstrapSettings;
@@ -37,14 +37,13 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
             founding.node_ids.insert(key, node_id);
         }
     }
-    let nodes: Vec<u64> = founding.members.iter().map(|member| member.node_id).collect();
-    founding.shards = shard_map(settings, &nodes);
+    founding.shards = shard_map(settings, &founding.members);
     founding.namespaces = namespaces::initial(&*env.entropy, now).into();
     founding.cluster = Some(Cluster {
         cluster_id,
         name: "bristlecone".to_string(),
         created: Some(timestamp(now)),
-        next_node_id: FIRST_NODE_ID + nodes.len() as u64,
+        next_node_id: FIRST_NODE_ID + founding.members.len() as u64,
         next_group_id: META_GROUP + 1 + founding.shards.len() as u64,
         replication_factor: settings.replication_factor,
         token_key: token_key.into(),
@@ -52,6 +51,8 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
         feature_level: founding.members.iter().map(|member| member.feature_level_max).min().unwrap_or_default(),
         restore: None,
         hold: None,
+        placement: None,
+        sized_for_nodes: 0,
     });
     founding
 }
@@ -72,6 +73,7 @@ pub(super) async fn create_groups(
     me: u64,
     restored: &RestoredData,
 ) -> anyhow::Result<()> {
+    // All versions must agree on these. The meta group's leader then spreads its voters, which moves no data.
     let meta_voters: Vec<u64> = founding.members.iter().map(|member| member.node_id).take(META_VOTERS_MAX).collect();
     let first_slot = u32::from(META_SLOT);
     let meta = Extent { group_id: META_GROUP, generation: 1, first_slot, end_slot: first_slot + 1 };
@@ -93,13 +95,12 @@ pub(super) async fn create_groups(
     Ok(())
 }
 
-/// Divides the slots evenly among the shards, and the shards' replicas and leaders among `nodes`.
-fn shard_map(settings: BootstrapSettings, nodes: &[u64]) -> Vec<Shard> {
+/// Divides the slots evenly among the shards, and the shards' replicas and leaders among `members`.
+fn shard_map(settings: BootstrapSettings, members: &[Member]) -> Vec<Shard> {
     let slots = u32::from(SLOTS);
     let shards = settings.shards.clamp(1, slots);
-    let factor = (settings.replication_factor as usize).max(1).min(nodes.len());
-    let shard = |n: u32| {
-        let mut replicas: Vec<u64> = nodes.iter().copied().cycle().skip(n as usize).take(factor).collect();
+    let factor = (settings.replication_factor as usize).max(1);
+    let shard = |(n, mut replicas): (u32, Vec<u64>)| {
         let preferred_leader = replicas.first().copied().unwrap_or_default();
         replicas.sort_unstable();
         let (first_slot, end_slot) = (slots * n / shards, slots * (n + 1) / shards);
@@ -113,7 +114,7 @@ fn shard_map(settings: BootstrapSettings, nodes: &[u64]) -> Vec<Shard> {
             ..Shard::default()
         }
     };
-    (0..shards).map(shard).collect()
+    (0..shards).zip(placement::first_replicas(members, shards as usize, factor)).map(shard).collect()
 }
 
 #[cfg(test)]
@@ -124,10 +125,31 @@ mod tests {
         BootstrapSettings { expect: 1, shards, replication_factor: 3 }
     }
 
+    fn members(zones: &[&str]) -> Vec<Member> {
+        let member = |(node_id, zone): (u64, &&str)| Member {
+            node_id,
+            locality: [("zone".to_string(), (*zone).to_string())].into(),
+            ..Member::default()
+        };
+        (1..).zip(zones).map(member).collect()
+    }
+
+    #[test]
+    fn each_shard_starts_in_all_zones_and_each_node_with_an_equal_share() {
+        let map = shard_map(settings(6), &members(&["a", "a", "b", "b", "c", "c"]));
+        for shard in &map {
+            assert_eq!(Vec::from_iter(shard.replicas.iter().map(|node| node.div_ceil(2))), [1, 2, 3]);
+        }
+        for node in 1..=6 {
+            assert_eq!(map.iter().filter(|shard| shard.replicas.contains(&node)).count(), 3);
+            assert_eq!(map.iter().filter(|shard| shard.preferred_leader == node).count(), 1);
+        }
+    }
+
     #[test]
     fn shards_partition_the_slots() {
         for count in [1, 2, 3, 7, 1024, 5000] {
-            let map = shard_map(settings(count), &[1]);
+            let map = shard_map(settings(count), &members(&[""]));
             let mut next = 0;
             for shard in &map {
                 assert_eq!((shard.first_slot, shard.replicas.as_slice()), (next, [1].as_slice()));
@@ -141,7 +163,7 @@ mod tests {
 
     #[test]
     fn replicas_and_leaders_are_spread() {
-        let map = shard_map(settings(4), &[1, 2, 3, 4]);
+        let map = shard_map(settings(4), &members(&[""; 4]));
         let placed: Vec<_> = map.into_iter().map(|shard| (shard.preferred_leader, shard.replicas)).collect();
         assert_eq!(placed, [(1, vec![1, 2, 3]), (2, vec![2, 3, 4]), (3, vec![1, 3, 4]), (4, vec![1, 2, 4])]);
     }

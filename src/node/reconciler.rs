@@ -3,7 +3,8 @@
 //!
 //! # Contract
 //! The loops are level-triggered: each pass compares the actual state with the desired one, and takes one step per
-//! group. Safety does not depend on them, and the next pass resumes whatever a crash interrupted.
+//! group. Safety does not depend on them, and the next pass resumes whatever a crash interrupted. A loop that has
+//! nothing to do rests until the metadata, its group's leader or the set of live members changes.
 
 mod groups;
 mod membership;
@@ -12,7 +13,7 @@ mod replicas;
 mod space;
 mod splits;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,13 +22,12 @@ use bristlecone_control::node::ClusterControl;
 use bristlecone_engine::matching::Queues;
 use bristlecone_engine::metadata::{Meta, MetaView, placement};
 use bristlecone_engine::shard::{ShardContext, Shards};
-use bristlecone_proto::node::{MetaCall, Notice, Refusal, Request, StatusReply, StopPhase, meta_call, notice, request};
-use bristlecone_proto::raft::GroupStatus;
+use bristlecone_proto::node::{MetaCall, Notice, Refusal, Request, StopPhase, meta_call, notice, request};
 use bristlecone_proto::record::Member;
 use bristlecone_proto::record::member::State;
-use bristlecone_raft::{Group, Groups};
+use bristlecone_raft::{Group, Groups, Leadership};
 use bristlecone_transport::{Peers, ProbeResult};
-use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep_until, timeout};
@@ -37,6 +37,8 @@ use super::identity::removed_message;
 
 /// Interval between reconciliation passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest rest between two passes that find nothing to do.
+const REST_MAX: Duration = Duration::from_secs(10);
 /// Timeout of one reconciliation step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between passes right after a change.
@@ -64,6 +66,10 @@ pub(super) struct ReconcilerContext {
     pub clocks: Arc<Clocks>,
     pub disk: Arc<Disk>,
     pub control: Arc<ClusterControl>,
+    /// The members whose replicas are being rebuilt. Empty unless this node leads the meta group.
+    pub lost: Mutex<BTreeSet<u64>>,
+    /// Signals a change of the live members, or of whether this node may lead.
+    pub liveness: watch::Sender<()>,
 }
 
 /// Starts the background loops. `seeds` are the addresses given with `--join`, and `fatal` receives the reason if the
@@ -127,10 +133,10 @@ async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
     }
 }
 
-/// Keeps peer addresses and the set of brokers up to date, and logs changes of the meta leader.
+/// Keeps peer addresses and the set of brokers up to date, wakes resting loops, and logs changes of the meta leader.
 async fn track_members(ctx: Arc<ReconcilerContext>) {
     let mut ticker = interval(PASS_INTERVAL);
-    let mut meta_leader = None;
+    let (mut meta_leader, mut liveness) = (None, None);
     loop {
         ticker.tick().await;
         let leadership = *ctx.meta.group().leadership().borrow();
@@ -149,6 +155,11 @@ async fn track_members(ctx: Arc<ReconcilerContext>) {
         ctx.queues.set_members(brokers(&ctx, &view));
         if ctx.health.is_caught_up() {
             ctx.clocks.set_members(clock_quorum_members(&ctx, &view));
+        }
+        let current = Some((alive(&ctx, &view), ineligibility(&ctx, &view).is_some()));
+        if liveness != current {
+            liveness = current;
+            ctx.liveness.send_replace(());
         }
     }
 }
@@ -187,12 +198,26 @@ fn brokers(ctx: &ReconcilerContext, view: &MetaView) -> Vec<u64> {
 /// Paces a loop. A move takes several steps on different nodes, so passes follow each other quickly after a change.
 struct Pace {
     view: watch::Receiver<Arc<MetaView>>,
+    liveness: watch::Receiver<()>,
     interval: Duration,
 }
 
 impl Pace {
     fn new(ctx: &ReconcilerContext) -> Self {
-        Self { view: ctx.meta.watch(), interval: PASS_INTERVAL }
+        Self { view: ctx.meta.watch(), liveness: ctx.liveness.subscribe(), interval: PASS_INTERVAL }
+    }
+
+    /// Waits after a pass that found nothing to do: for any change that could matter, and at most `until`.
+    async fn rest(&mut self, leadership: &mut watch::Receiver<Leadership>, until: Instant) {
+        let earliest = Instant::now() + PASS_INTERVAL_MIN;
+        tokio::select! {
+            biased;
+            _ = leadership.changed() => {}
+            _ = self.view.changed() => {}
+            _ = self.liveness.changed() => {}
+            () = sleep_until(until) => {}
+        }
+        sleep_until(earliest).await;
     }
 
     /// Waits for the next pass, which a change of the metadata brings forward.
@@ -201,41 +226,6 @@ impl Pace {
         let earliest = Instant::now() + PASS_INTERVAL_MIN;
         drop(timeout(self.interval, self.view.changed()).await);
         sleep_until(earliest).await;
-    }
-}
-
-/// The status of each member that responded.
-struct Reports {
-    /// By node id, without the groups.
-    nodes: BTreeMap<u64, StatusReply>,
-    /// By group id and node id.
-    groups: BTreeMap<(u64, u64), GroupStatus>,
-}
-
-impl Reports {
-    async fn collect(ctx: &ReconcilerContext) -> Self {
-        let ask = |node| async move { Some((node, ctx.control.status_of(node, REPORT_TIMEOUT).await?)) };
-        Self::new(join_all(alive(ctx, &ctx.meta.view()).into_iter().map(ask)).await.into_iter().flatten().collect())
-    }
-
-    fn new(mut nodes: BTreeMap<u64, StatusReply>) -> Self {
-        let mut groups = BTreeMap::new();
-        for (node, reply) in &mut nodes {
-            groups.extend(reply.groups.drain(..).map(|replica| ((replica.group_id, *node), replica)));
-        }
-        Self { nodes, groups }
-    }
-
-    /// Returns the node id and status of each replica of a group.
-    fn replicas(&self, group: u64) -> impl Iterator<Item = (u64, &GroupStatus)> {
-        self.groups.range((group, 0)..=(group, u64::MAX)).map(|((_, node), status)| (*node, status))
-    }
-
-    /// Returns the report of the latest leader that any replica knows, if that node responded and still leads.
-    fn of_leader(&self, group: u64) -> Option<&GroupStatus> {
-        let known = self.replicas(group).map(|(_, status)| (status.term, status.leader));
-        let (_, leader) = known.filter(|(_, leader)| *leader != 0).max()?;
-        self.groups.get(&(group, leader)).filter(|status| status.leader == leader)
     }
 }
 
@@ -388,6 +378,9 @@ pub(super) fn successor(ctx: &ReconcilerContext, view: &MetaView, group: &Group)
         |node: &u64| *node != ctx.me && live.contains(node) && ctx.peers.stop_phase(*node) == StopPhase::Running;
     // Fall back to a node that declines leadership: that is better than leaving the group without a leader.
     let planned = view.shard(group.id()).map(|shard| placement::planned_voters(shard)).unwrap_or_default();
-    let rank = |node: &u64| (accepts_leadership(ctx, view, *node), status.matched.get(node), planned.contains(node));
+    let rank = |node: &u64| {
+        let is_home = placement::is_home(view, *node);
+        (accepts_leadership(ctx, view, *node), status.matched.get(node), planned.contains(node), is_home)
+    };
     status.voters.iter().copied().filter(stays).max_by_key(rank)
 }

@@ -239,6 +239,8 @@ fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::
             api_address: me.api_address.clone(),
             internal_address: me.internal_address.clone(),
             is_development: config.is_development,
+            // The runtime has a thread for each core that the node may use, and a single one in the simulation.
+            cores: u32::try_from(tokio::runtime::Handle::current().metrics().num_workers()).unwrap_or(u32::MAX),
             started: Instant::now(),
         },
         tokens: Arc::new(Tokens::new(&identity.token_key).on_timeline(identity.timeline)),

@@ -154,6 +154,8 @@ pub(super) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         clocks: clocks.clone(),
         disk: base.sensors.disk.clone(),
         control,
+        lost: Default::default(),
+        liveness: watch::Sender::new(()),
     });
     Components { meta_actor, peer_service, frontend, admin, backup, jobs, reconciler }
 }

@@ -203,16 +203,18 @@ async fn corruption_on_one_node_loses_no_acknowledged_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejects_removal_that_would_break_a_quorum() {
-    let mut cluster = Cluster::start("quorum", 5).await;
+    // With a shard for each node, none splits.
+    let mut cluster = Cluster::unstarted("quorum", 5);
+    cluster.node(1).flags.push("--shards=5".into());
+    cluster.start_all();
+    cluster.wait_healthy().await;
     let started = start_workflows(&cluster.addresses(), "kept", 12, 10).await;
     // Once placement has settled, pick two replicas of one shard.
     let (shard, down) = until("five meta group voters and balanced replicas", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
         let voters = |group| leader_of(&status, group).map(|(_, group)| group.voters.clone()).unwrap_or_default();
         let held = |node: &u64| status.shards.iter().filter(|shard| shard.replicas.contains(node)).count();
-        anyhow::ensure!(
-            voters(META_GROUP).len() == 5 && voters(META_GROUP).iter().all(|node| (1..=2).contains(&held(node)))
-        );
+        anyhow::ensure!(voters(META_GROUP).len() == 5 && voters(META_GROUP).iter().all(|node| held(node) == 3));
         anyhow::ensure!(
             status.shards.iter().all(|shard| shard.replicas.len() == 3 && voters(shard.group_id) == shard.replicas)
         );

@@ -37,6 +37,7 @@ mod nexus_failover;
 mod node_tls;
 mod object_stores;
 mod operations;
+mod placement;
 mod quarantine;
 mod redundancy;
 mod rejections;

@@ -2,9 +2,10 @@
 //!
 //! A row has the method's name, its messages, the caller's [`Requirement`], and the handler in `admin_service` with the
 //! fields of [`Arguments`] that it takes. `audit` lists the request fields that the audit log records, which must never
-//! include a secret, and `created` a function that finds the id of a new object in the response. An RPC that needs a
-//! role in a namespace is authorized in the one that its audited `namespace` field names. An RPC without a row does not
-//! compile, because the service's trait requires all methods.
+//! include a secret, and `created` a function that finds the id of a new object in the response. `settings` is a
+//! function that lists nested fields for the audit log. An RPC that needs a role in a namespace is authorized in the one
+//! that its audited `namespace` field names. An RPC without a row does not compile, because the service's trait
+//! requires all methods.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +42,8 @@ pub(super) fn start_span<B>(tracer: &Tracer, request: &http::Request<B>) -> Opti
 macro_rules! admin_rpcs {
     ($(
         $name:ident($request:ident) -> $response:ident: $requirement:ident,
-        $handler:ident($($argument:ident),*) $(, audit [$($audited:ident),*])? $(, created $created:expr)?;
+        $handler:ident($($argument:ident),*) $(, audit [$($audited:ident),*])? $(, created $created:expr)?
+        $(, settings $settings:expr)?;
     )*) => {
         /// Every RPC of the admin service.
         pub(super) static ADMIN_METHODS: &[Method] = &[$(
@@ -52,6 +54,7 @@ macro_rules! admin_rpcs {
         impl AdminService for Admin {$(
             async fn $handler(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let ids: TargetIds = vec![$($((stringify!($audited), audit_text(&request.get_ref().$audited))),*)?];
+                $(let ids = [ids, $settings(request.get_ref())].concat();)?
                 let _caller = request.extensions().get::<Arc<Caller>>().cloned();
                 authorize_namespace(_caller.clone(), &ids).await?;
                 let _arguments = begin(request, ids).await?;
@@ -91,6 +94,11 @@ admin_rpcs! {
         split_shard(request, deadline), audit [group_id, generation];
     TransferLeader(TransferLeaderRequest) -> TransferLeaderResponse: ClusterAdmin,
         transfer_leader(request, deadline), audit [group_id, node_id];
+    MoveShard(MoveShardRequest) -> MoveShardResponse: ClusterAdmin,
+        move_shard(request, deadline), audit [group_id, source, target];
+    ConfigureCluster(ConfigureClusterRequest) -> ConfigureClusterResponse: ClusterAdmin,
+        configure_cluster(request, deadline), settings changed_settings;
+    PlanRebalance(PlanRebalanceRequest) -> PlanRebalanceResponse: ClusterRead, plan_rebalance();
     JoinNode(JoinNodeRequest) -> JoinNodeResponse: ClusterAdmin, join_node(), audit [seed];
     CreateApiKey(CreateApiKeyRequest) -> CreateApiKeyResponse: ClusterAdmin,
         create_api_key(request, claims, deadline), audit [id, name, role, cluster_wide, namespaces];
@@ -165,6 +173,17 @@ pub(super) async fn begin<Q>(request: Request<Q>, mut ids: TargetIds) -> Result<
 
 fn token_id(response: &CreateJoinTokenResponse) -> Option<String> {
     response.info.as_ref().map(|info| info.id.clone())
+}
+
+fn changed_settings(request: &ConfigureClusterRequest) -> TargetIds {
+    let change = request.change.clone().unwrap_or_default();
+    let settings = [
+        ("replication_factor", change.replication_factor.map(|factor| factor.to_string())),
+        ("is_frozen", change.is_frozen.map(|is_frozen| is_frozen.to_string())),
+        ("preferred_region", change.preferred_region),
+        ("rebuild_after_seconds", change.rebuild_after.map(|time| time.seconds.to_string())),
+    ];
+    settings.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
 /// Formats a request field for the audit log. Anything but a string is formatted as JSON.

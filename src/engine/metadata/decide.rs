@@ -94,6 +94,10 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
             reply.namespace = Some(put_namespace(view, &mut rows, namespace)?);
         }
         meta_call::Kind::PutShard(shard) => super::placement::put(view, &mut rows, shard)?,
+        meta_call::Kind::ConfigurePlacement(change) => {
+            reply.cluster = Some(super::placement::configure(view, &mut rows, change)?);
+        }
+        meta_call::Kind::SizedForNodes(nodes) => super::placement::record_size(view, &mut rows, nodes),
     }
     size::check(view, &reply, queue.as_ref().map(|queue| queue.namespace_id.as_str()))?;
     Ok((rows, reply))

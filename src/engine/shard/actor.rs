@@ -190,7 +190,11 @@ impl Actor {
             self.expire();
             self.sweep_if_due();
             self.trim_cache();
+            let deciding_since = Instant::now();
             self.decide_batch();
+            if self.meters.decisions != [0; 2] {
+                self.monitor.decided(deciding_since.elapsed(), std::mem::take(&mut self.meters.decisions));
+            }
             self.start_fetching();
             let idle = self.pending.is_empty();
             if let Err(reason) = self.commit().await {

@@ -26,6 +26,8 @@ const FAILURES_MAX: usize = 3;
 const FAILURE_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum namespaces whose archival backlog one shard's status lists.
 const ARCHIVE_BACKLOGS_MAX: usize = 200;
+/// The time in which past work loses all but a third of its weight in the shard's load.
+const LOAD_WINDOW: Duration = Duration::from_secs(60);
 
 /// Records the progress of a shard's actor.
 #[derive(Debug, Default)]
@@ -43,6 +45,23 @@ struct Progress {
     quarantined: Quarantined,
     /// `None` between epochs.
     due_runs: Option<Arc<DueRuns>>,
+    work: Work,
+}
+
+/// The decisions of the current epoch, as sums that decay exponentially.
+#[derive(Debug, Default, Clone, Copy)]
+struct Work {
+    updated: Option<Instant>,
+    seconds: f64,
+    /// The decisions in the lower and in the upper half of the slots.
+    decisions: [f64; 2],
+}
+
+impl Work {
+    fn at(self, now: Instant) -> Self {
+        let kept = (-now.duration_since(self.updated.unwrap_or(now)).div_duration_f64(LOAD_WINDOW)).exp();
+        Self { updated: Some(now), seconds: self.seconds * kept, decisions: self.decisions.map(|count| count * kept) }
+    }
 }
 
 impl Shard {
@@ -67,6 +86,7 @@ impl Shard {
         let archive_backlogs_complete = is_counted && archive_backlogs.len() <= ARCHIVE_BACKLOGS_MAX;
         archive_backlogs.sort_by_key(|backlog| Reverse(backlog.oldest_age_ms));
         archive_backlogs.truncate(ARCHIVE_BACKLOGS_MAX);
+        let (load, quieter_half_share) = self.monitor.load();
         Some(ShardStatus {
             group_id: self.group.id(),
             problem,
@@ -74,6 +94,10 @@ impl Shard {
             quarantined,
             archive_backlogs,
             archive_backlogs_complete,
+            // The node adds this, because its shards share one store.
+            data_bytes: 0,
+            load,
+            quieter_half_share,
         })
     }
 
@@ -93,7 +117,7 @@ impl Monitor {
     /// Records that an actor has started.
     pub fn epoch_began(&self) {
         let mut progress = self.0.lock();
-        (progress.has_actor, progress.no_actor_since) = (true, None);
+        (progress.has_actor, progress.no_actor_since, progress.work) = (true, None, Work::default());
     }
 
     /// Records that the actor has stopped, and counts the epoch if it failed.
@@ -121,6 +145,20 @@ impl Monitor {
     /// Records the start of an iteration of the actor's loop.
     pub fn iteration_began(&self) {
         self.0.lock().iteration_began = Some(Instant::now());
+    }
+
+    /// Records that the actor took `time` for these numbers of decisions in the lower and the upper half of its slots.
+    pub fn decided(&self, time: Duration, [lower, upper]: [u32; 2]) {
+        let mut progress = self.0.lock();
+        let Work { updated, seconds, decisions: [below, above] } = progress.work.at(Instant::now());
+        let decisions = [below + f64::from(lower), above + f64::from(upper)];
+        progress.work = Work { updated, seconds: seconds + time.as_secs_f64(), decisions };
+    }
+
+    /// Returns the share of recent time that the actor spent deciding, and the quieter half's share of its decisions.
+    fn load(&self) -> (f32, f32) {
+        let Work { seconds, decisions: [lower, upper], .. } = self.0.lock().work.at(Instant::now());
+        ((seconds / LOAD_WINDOW.as_secs_f64()).min(1.0) as f32, (lower.min(upper) / (lower + upper).max(1.0)) as f32)
     }
 
     /// Records that the actor is waiting for work.
@@ -199,6 +237,22 @@ mod tests {
         monitor.idle();
         advance(Duration::from_secs(60)).await;
         assert_eq!(monitor.problem(true), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_sustained_work_counts_as_load_and_a_new_epoch_has_none() {
+        let monitor = Monitor::default();
+        for second in 0..600 {
+            assert!(second > 30 || monitor.load().0 < 0.25);
+            advance(Duration::from_secs(1)).await;
+            monitor.decided(Duration::from_millis(500), [90, 10]);
+        }
+        let (load, quieter_half_share) = monitor.load();
+        assert!((0.49..0.52).contains(&load) && (0.09..0.11).contains(&quieter_half_share));
+        advance(LOAD_WINDOW * 3).await;
+        assert!(monitor.load().0 < 0.05);
+        monitor.epoch_began();
+        assert_eq!(monitor.load(), (0.0, 0.0));
     }
 
     #[tokio::test(start_paused = true)]

@@ -21,7 +21,8 @@ use tokio::time::{Instant, interval};
 
 use super::membership::{LAG_MAX, Situation, Step, ready_replicas};
 use super::{
-    Ineligible, PASS_INTERVAL, Pace, REPORT_TIMEOUT, ReconcilerContext, accepts_leadership, alive, ineligibility,
+    Ineligible, PASS_INTERVAL, Pace, REPORT_TIMEOUT, REST_MAX, ReconcilerContext, accepts_leadership, alive,
+    ineligibility,
 };
 
 /// A leader keeps a group for at least this long, unless it is ineligible. A node that was down may become a group's
@@ -32,6 +33,16 @@ const TENURE_MIN: Duration = Duration::from_secs(3);
 const STARVED_TENURE_MIN: Duration = Duration::from_secs(60);
 /// A replica that has not responded to its leader for this long is not ready.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// What a pass over a group found.
+enum Pass {
+    /// It took a step.
+    Changed,
+    /// A step is needed, but not possible yet.
+    Waiting,
+    /// No step is needed until the metadata or this node's eligibility changes.
+    Settled,
+}
 
 /// Runs a loop for each group while this node leads it.
 pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
@@ -51,10 +62,12 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
 
 /// Reconciles a group until this node stops leading it, and returns its id.
 async fn lead(ctx: &ReconcilerContext, group: Group) -> u64 {
-    let (mut since, mut pace) = (Instant::now(), Pace::new(ctx));
+    let (mut since, mut pace, mut leadership) = (Instant::now(), Pace::new(ctx), group.leadership());
     while leads(ctx, &group) {
         match reconcile(ctx, &group, &mut since).await {
-            Ok(has_changed) => pace.wait(has_changed).await,
+            Ok(Pass::Changed) => pace.wait(true).await,
+            Ok(Pass::Waiting) => pace.wait(false).await,
+            Ok(Pass::Settled) => pace.rest(&mut leadership, Instant::now() + REST_MAX).await,
             Err(error) => {
                 tracing::info!(group = group.id(), %error, "group reconciliation failed; will retry");
                 tokio::time::sleep(PASS_INTERVAL).await;
@@ -71,21 +84,23 @@ fn leads(ctx: &ReconcilerContext, group: &Group) -> bool {
     is_leader && ctx.health.stop_phase() < StopPhase::TransferringLeadership
 }
 
-/// Takes one step, and returns whether there was one. `since` is when this node began to lead or last tried not to.
-async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) -> anyhow::Result<bool> {
+/// Takes one step, if there is one. `since` is when this node began to lead or last tried not to.
+async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) -> anyhow::Result<Pass> {
     if let Some(voters) = group.unfinished_voters() {
         tracing::info!(group = group.id(), ?voters, "completing an interrupted voter change");
         group.change_voters(voters).await?;
-        return Ok(true);
+        return Ok(Pass::Changed);
     }
-    let Some(mut situation) = assess(ctx, group, *since) else { return Ok(false) };
+    let Some(mut situation) = assess(ctx, group, *since) else { return Ok(Pass::Waiting) };
     let mut step = None;
     if situation.membership_step().is_some() && ctx.meta.catch_up().await.is_ok() {
-        let Some(current) = assess(ctx, group, *since) else { return Ok(false) };
+        let Some(current) = assess(ctx, group, *since) else { return Ok(Pass::Waiting) };
         (step, situation) = (current.membership_step(), current);
     }
     match step.or_else(|| situation.next_leader().map(Step::TransferTo)) {
-        None => return Ok(false),
+        // The meta group's voters also depend on which learners have caught up, which nothing announces.
+        None if situation.is_settled() && group.id() != META_GROUP => return Ok(Pass::Settled),
+        None => return Ok(Pass::Waiting),
         Some(Step::AddLearner(peer)) => {
             tracing::info!(group = group.id(), peer, "adding a replica as learner");
             let address = ctx.meta.view().member(peer).map(|member| member.internal_address.clone());
@@ -106,10 +121,15 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
                 // A node that some peer cannot reach is not ready. As a leader it would make that peer unready instead.
                 let only_balances = situation.planned_voters.contains(&ctx.me) && !situation.is_leaving;
                 if only_balances && report.node.as_ref().is_some_and(|node| !node.ready) {
-                    return Ok(false);
+                    return Ok(Pass::Waiting);
                 }
                 require_applied(peer, &report.groups, group.id(), applied)?;
                 *since = Instant::now();
+            }
+            // A drain of the peer either sees the announcement, or has reached this node's metadata by now.
+            let _announced = ctx.control.announce_transfer(peer);
+            if situation.willing.contains(&peer) && ctx.meta.view().state_of(peer) != State::Active {
+                return Ok(Pass::Waiting);
             }
             ctx.control
                 .transfer_local_leader(group.id(), peer)
@@ -117,7 +137,7 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
                 .map_err(|rejection| anyhow!(rejection.message))?;
         }
     }
-    Ok(true)
+    Ok(Pass::Changed)
 }
 
 /// Fails unless `peer` has applied nearly all of the log. A new leader serves nothing until it has applied the rest,
@@ -139,7 +159,8 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
     let ready = ready_replicas(&status, |node| stays_up(node) && group.has_contact_with(node, SILENCE_MAX));
     let shard = view.shard(group.id());
     let (planned_voters, planned_members) = if group.id() == META_GROUP {
-        let voters = placement::meta_voters(&view, ctx.me, &status.voters.iter().copied().collect(), &ready);
+        let voters: BTreeSet<u64> = status.voters.iter().copied().collect();
+        let voters = placement::meta_voters(&view, ctx.me, &voters, &ready, &ctx.lost.lock());
         (voters, view.present_members().map(|member| member.node_id).collect())
     } else {
         (placement::planned_voters(shard?), placement::planned_voters(shard?))
@@ -148,13 +169,18 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
     let is_leaving = view.state_of(ctx.me) == State::Leaving;
     let is_urgent = |reason| !(is_leaving && matches!(reason, Ineligible::NotActive));
     let removed = view.members().filter(|member| member.state() == State::Removed);
+    let willing: BTreeSet<u64> = live.iter().copied().filter(|node| accepts_leadership(ctx, &view, *node)).collect();
+    let able = status.voters.iter().copied().filter(|node| ready.contains(node) && willing.contains(node));
+    let preferred_leader =
+        shard.map(|shard| shard.preferred_leader).or_else(|| placement::meta_leader(&view, ctx.me, able));
     Some(Situation {
+        home: status.voters.iter().copied().filter(|node| placement::is_home(&view, *node)).collect(),
         status,
         planned_voters,
         planned_members,
-        preferred_leader: shard.map(|shard| shard.preferred_leader),
+        preferred_leader,
         ready,
-        willing: live.iter().copied().filter(|node| accepts_leadership(ctx, &view, *node)).collect(),
+        willing,
         live,
         removed: removed.map(|member| member.node_id).collect(),
         must_not_lead: ineligibility(ctx, &view).is_some_and(is_urgent) || is_behind_fence(group, &ctx.meta),

@@ -28,6 +28,8 @@ pub(super) struct Situation {
     /// Those voters, and the learners that it should keep.
     pub planned_members: Nodes,
     pub preferred_leader: Option<u64>,
+    /// The voters in the preferred region.
+    pub home: Nodes,
     /// The nodes that respond.
     pub live: Nodes,
     /// The replicas that respond to this leader and are caught up, including its own.
@@ -82,6 +84,13 @@ impl Situation {
         willing.copied().find(|node| is_settled && Some(*node) == self.preferred_leader && self.ready.contains(node))
     }
 
+    /// Returns whether the group is as planned, so that no progress of a replica can make a step necessary.
+    pub fn is_settled(&self) -> bool {
+        let is_placed = self.voters() == self.planned_voters && self.status.learners.is_empty();
+        let keeps_leader = self.preferred_leader == Some(self.status.leader) && !self.must_not_lead && !self.is_leaving;
+        is_placed && keeps_leader && self.has_tenure && self.planned_voters.is_disjoint(&self.removed)
+    }
+
     fn voter_step(&self) -> Option<Step> {
         let (me, voters) = (self.status.leader, self.voters());
         let incoming = &self.planned_voters - &voters;
@@ -105,7 +114,7 @@ impl Situation {
     fn best_leader<'a>(&self, candidates: impl Iterator<Item = &'a u64>) -> Option<u64> {
         candidates.copied().max_by_key(|node| {
             let qualities = [&self.ready, &self.willing, &self.planned_voters].map(|nodes| nodes.contains(node));
-            (qualities, Some(*node) == self.preferred_leader, self.status.matched.get(node))
+            (qualities, self.home.contains(node), Some(*node) == self.preferred_leader, self.status.matched.get(node))
         })
     }
 
@@ -182,6 +191,29 @@ mod tests {
         assert_eq!(step(&led(OLD, &[4, 5, 6], &[4, 5, 6], OLD)), None);
         assert_eq!(step(&led(OLD, &[4, 5, 6], &[4, 5, 6], ALL)), Some(SetVoters([1, 4, 5].into())));
         assert_eq!(step(&led(&[1], &[2], &[2], ALL)), Some(SetVoters([1, 2].into())));
+    }
+
+    #[test]
+    fn a_leader_hands_over_within_the_preferred_region_if_it_can() {
+        let outgoing = led(OLD, &[4], &[2, 3, 4], ALL);
+        for home in [2, 3] {
+            assert_eq!(step(&Situation { home: [1, home].into(), ..outgoing.clone() }), Some(TransferTo(home)));
+        }
+    }
+
+    #[test]
+    fn a_group_is_settled_only_with_its_planned_members_and_its_preferred_leader() {
+        let settled = Situation { preferred_leader: Some(1), ..led(OLD, &[], OLD, &[1]) };
+        assert!(settled.is_settled());
+        for unsettled in [
+            Situation { preferred_leader: Some(2), ..settled.clone() },
+            Situation { must_not_lead: true, ..settled.clone() },
+            Situation { removed: [3].into(), ..settled.clone() },
+            Situation { planned_voters: [1, 2, 4].into(), ..settled.clone() },
+            Situation { preferred_leader: Some(1), ..led(OLD, &[4], OLD, ALL) },
+        ] {
+            assert!(!unsettled.is_settled(), "{unsettled:?}");
+        }
     }
 
     #[test]

@@ -1,27 +1,25 @@
-//! Plans moves and follows their progress, while this node leads the meta group.
+//! Plans moves and splits and follows their progress, while this node leads the meta group.
 //!
 //! # Contract
 //! Progress is judged here and not by the shard's leader, so a move counts as stuck even if that leader keeps changing.
-//! It is kept in memory only.
+//! All times are kept in memory only. A new meta leader starts them over, so it acts late and never early.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_engine::metadata::placement::{self, Observed, ObservedShard};
+use bristlecone_control::node::Reports;
+use bristlecone_engine::metadata::placement::{self, Changes, Observed};
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_proto::node::{MoveStatus, meta_call};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::{Move, Shard};
 use futures::StreamExt;
+use metrics::counter;
 use tokio::time::Instant;
 
-use super::{Pace, ReconcilerContext, Reports, STEP_TIMEOUT, alive};
+use super::{PASS_INTERVAL, Pace, REPORT_TIMEOUT, REST_MAX, ReconcilerContext, STEP_TIMEOUT, alive};
 
-/// How long placement expects a silent member to return.
-const RETURN_GRACE: Duration = Duration::from_secs(30);
-/// How often the nodes are asked for their reports while nothing needs to change.
-const QUIET_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of shard records that are being written at once.
 const WRITES_MAX: usize = 32;
 /// A move is stuck after this long without progress, plus the time to install what it has sent at this rate.
@@ -29,70 +27,103 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 const INSTALL_BYTES_PER_SECOND: u64 = 32 << 20;
 /// Once a snapshot has started over this many times, only getting further than before counts as progress.
 const RESTARTS_MAX: u32 = 2;
+/// How long the balancing of other shards waits for a split.
+const SPLIT_TIME_MAX: Duration = Duration::from_secs(15);
 
 pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
-    let (mut pace, mut planner) = (Pace::new(&ctx), Planner::default());
+    let (mut pace, mut planner, mut leadership) = (Pace::new(&ctx), Planner::default(), ctx.meta.group().leadership());
     loop {
-        let leads = ctx.meta.group().leadership().borrow().is_local && !ctx.meta.lost_quorums().contains(META_GROUP);
+        let is_leader = leadership.borrow_and_update().is_local;
+        let leads = is_leader && !ctx.meta.lost_quorums().contains(META_GROUP);
         if !leads {
             planner = Planner::default();
         }
         let has_changed = leads && planner.pass(&ctx).await;
         ctx.control.set_moves(planner.moves.values().map(|progress| progress.status).collect());
-        pace.wait(has_changed).await;
+        *ctx.lost.lock() = placement::lost(&ctx.meta.view(), &planner.observed);
+        match if is_leader { planner.quiet_until } else { Some(Instant::now() + REST_MAX) } {
+            Some(until) => pace.rest(&mut leadership, until).await,
+            None => pace.wait(has_changed).await,
+        }
     }
 }
 
 #[derive(Debug, Default)]
 struct Planner {
     observed: Observed,
-    /// When the latest reports arrived, if they showed every shard with a leader and only its voters' replicas.
-    quiet_since: Option<Instant>,
+    /// The members that were not presumed down when the latest reports were requested.
+    alive: BTreeSet<u64>,
+    /// Until when those reports will do, if they showed that nothing needs to change or is changing.
+    quiet_until: Option<Instant>,
+    /// The state of each member, and whether it is alive and live.
+    members: Vec<(u64, i32, bool, bool)>,
+    stable_since: Option<Instant>,
+    /// Since when there has been no outage that prevents rebuilds.
+    calm_since: Option<Instant>,
     moves: BTreeMap<u64, Progress>,
+    /// When each split in progress was first seen, by the group id of its child.
+    splits: BTreeMap<u64, Instant>,
 }
 
 impl Planner {
-    /// Plans one round, and returns whether it changed the shard map.
+    /// Plans one round, and returns whether it changed the metadata.
     async fn pass(&mut self, ctx: &ReconcilerContext) -> bool {
         // The view must be older than the reports. Otherwise a completed move could look as if it had not begun.
         let view = ctx.meta.view();
-        let members = view.present_members().map(|member| member.node_id);
-        self.observed.expected = members.filter(|node| ctx.peers.heard_within(*node, RETURN_GRACE)).collect();
-        self.observed.live = alive(ctx, &view);
-        let is_quiet = self.moves.is_empty() && self.quiet_since.is_some_and(|at| at.elapsed() < QUIET_INTERVAL);
-        if is_quiet && placement::changes(&view, &self.observed).is_empty() {
+        let alive = alive(ctx, &view);
+        let is_quiet = self.quiet_until.is_some_and(|until| Instant::now() < until) && self.alive == alive;
+        if is_quiet && self.is_at_rest(&view) && placement::changes(&view, &self.observed).is_empty() {
             return false;
         }
-        self.observe(&view, &Reports::collect(ctx).await);
+        self.alive = alive;
+        let reports = ctx.control.reports(REPORT_TIMEOUT).await;
+        self.observe(&view, &reports);
         let changes = placement::changes(&view, &self.observed);
-        self.quiet_since = self.quiet_since.filter(|_| changes.is_empty());
-        let writes = futures::stream::iter(changes).map(|shard| put(ctx, shard)).buffer_unordered(WRITES_MAX);
-        writes.collect::<Vec<bool>>().await.contains(&true)
+        // What placement waits for is timed from the last change of the members, so no wait gets much longer.
+        let rest = (self.observed.stable_for / 4).clamp(PASS_INTERVAL, REST_MAX);
+        self.quiet_until = (changes.is_empty() && self.is_at_rest(&view)).then(|| Instant::now() + rest);
+        commit(ctx, &changes).await
     }
 
+    /// Returns whether every shard has a leader, is neither moving nor splitting, and has only its voters' replicas.
+    fn is_at_rest(&self, view: &MetaView) -> bool {
+        self.moves.is_empty()
+            && view.shards().all(|shard| {
+                let actual = self.observed.shards.get(&shard.group_id);
+                let is_changing = shard.current_move.is_some() || shard.current_split.is_some();
+                !is_changing && actual.is_some_and(|actual| actual.holders.is_subset(&actual.voters))
+            })
+    }
+
+    /// Replaces the observed state, and adds what only a series of reports can tell.
     fn observe(&mut self, view: &MetaView, reports: &Reports) {
-        let nodes = || reports.nodes.values().flat_map(|reply| &reply.node);
-        // A node that is starting or repairing its store responds before it can take a replica.
-        let can_receive = |node: &u64| reports.replicas(META_GROUP).any(|(holder, _)| holder == *node);
-        self.observed.live =
-            nodes().filter(|node| !node.stopping).map(|node| node.node_id).filter(can_receive).collect();
-        self.observed.full = nodes().filter(|node| !node.shedding.is_empty()).map(|node| node.node_id).collect();
-        self.observed.shards.clear();
-        for shard in view.shards() {
-            let led = reports.of_leader(shard.group_id).filter(|led| led.joint_configs.is_empty());
-            let is_stuck = self.follow(view, shard, led);
-            let Some(led) = led else { continue };
-            let actual = ObservedShard {
-                leader: led.leader,
-                voters: led.voters.iter().copied().collect(),
-                holders: reports.replicas(shard.group_id).map(|(node, _)| node).collect(),
-                suspended: led.suspended.iter().copied().collect(),
-                is_stuck,
-            };
-            self.observed.shards.insert(shard.group_id, actual);
+        let (mut observed, now) = (reports.observe(view), Instant::now());
+        let members = view.present_members().map(|member| {
+            let node = member.node_id;
+            (node, member.state, self.alive.contains(&node), observed.live.contains(&node))
+        });
+        let members: Vec<_> = members.collect();
+        if members != self.members {
+            (self.members, self.stable_since) = (members, None);
         }
-        let quiet = self.observed.shards.values().filter(|shard| shard.holders.is_subset(&shard.voters));
-        self.quiet_since = (quiet.count() == view.shards().count()).then(Instant::now);
+        observed.stable_for = now - *self.stable_since.get_or_insert(now);
+        // After an outage the nodes return one by one, and the last ones get the whole delay too.
+        self.calm_since = placement::outage(view, &observed).is_none().then(|| self.calm_since.unwrap_or(now));
+        for silence in observed.silent.values_mut() {
+            *silence = (*silence).min(now - self.calm_since.unwrap_or(now));
+        }
+        let mut splits = BTreeMap::new();
+        for shard in view.shards() {
+            let is_stuck = self.follow(view, shard, reports.of_settled_leader(shard.group_id));
+            let child = shard.current_split.map(|split| split.child_group_id);
+            let began = child.map(|child| (child, self.splits.get(&child).copied().unwrap_or(now)));
+            splits.extend(began);
+            if let Some(actual) = observed.shards.get_mut(&shard.group_id) {
+                actual.is_stuck = is_stuck;
+                actual.cannot_split |= began.is_some_and(|(_, at)| now - at > SPLIT_TIME_MAX);
+            }
+        }
+        (self.observed, self.splits) = (observed, splits);
     }
 
     /// Updates the progress of a shard's move from its leader's report, and returns whether the move is stuck.
@@ -123,15 +154,44 @@ impl Planner {
     }
 }
 
+/// Writes a round's changes, and returns whether any succeeded.
+async fn commit(ctx: &ReconcilerContext, changes: &Changes) -> bool {
+    let writes = futures::stream::iter(changes.shards.clone()).map(|shard| put(ctx, changes, shard));
+    let mut has_changed = writes.buffer_unordered(WRITES_MAX).collect::<Vec<bool>>().await.contains(&true);
+    for (shard, reason) in &changes.splits {
+        if call(ctx, meta_call::Kind::BeginSplit(shard.clone())).await {
+            tracing::info!(group = shard.group_id, reason = *reason, "planned a split");
+            counter!("cluster_automatic_splits", "reason" => *reason).increment(1);
+            has_changed = true;
+        }
+    }
+    if let Some(nodes) = changes.sized_for_nodes {
+        has_changed |= call(ctx, meta_call::Kind::SizedForNodes(nodes)).await;
+    }
+    has_changed
+}
+
 /// Writes a shard's record, and returns whether that succeeded.
-async fn put(ctx: &ReconcilerContext, shard: Shard) -> bool {
+async fn put(ctx: &ReconcilerContext, changes: &Changes, shard: Shard) -> bool {
     let (group, voters, leader) = (shard.group_id, placement::planned_voters(&shard), shard.preferred_leader);
-    let is_new_plan = ctx.meta.view().shard(group).is_some_and(|known| placement::planned_voters(known) != voters);
-    let outcome = ctx.meta.call(meta_call::Kind::PutShard(shard), Instant::now() + STEP_TIMEOUT).await;
-    match &outcome {
-        Ok(_) if is_new_plan => tracing::info!(group, ?voters, leader, "planned new voters"),
-        Ok(_) => {}
-        Err(error) => tracing::info!(group, reason = error.message, "failed to update the shard map; will retry"),
+    if !call(ctx, meta_call::Kind::PutShard(shard)).await {
+        return false;
+    }
+    if let Some(&reason) = changes.abandoned.get(&group) {
+        tracing::info!(group, reason, "abandoned a move");
+        counter!("cluster_moves_abandoned", "reason" => reason).increment(1);
+    }
+    if let Some(&reason) = changes.started.get(&group) {
+        tracing::info!(group, ?voters, leader, reason, "planned new voters");
+        counter!("cluster_moves_started", "reason" => reason).increment(1);
+    }
+    true
+}
+
+async fn call(ctx: &ReconcilerContext, change: meta_call::Kind) -> bool {
+    let outcome = ctx.meta.call(change, Instant::now() + STEP_TIMEOUT).await;
+    if let Err(error) = &outcome {
+        tracing::info!(reason = error.message, "failed to update the shard map; will retry");
     }
     outcome.is_ok()
 }
@@ -170,7 +230,12 @@ impl Progress {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_engine::metadata::decide::decide;
+    use bristlecone_proto::FEATURE_LEVEL_MAX;
+    use bristlecone_proto::node::{NodeStatus, StatusReply};
     use bristlecone_proto::raft::SnapshotProgress;
+    use bristlecone_proto::record::member::State;
+    use bristlecone_proto::record::{Cluster, Founding, Member};
 
     use super::*;
 
@@ -200,23 +265,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_latest_leader_outside_a_joint_membership_reports_the_voters() {
-        let shard = Shard { group_id: 2, replicas: vec![1], ..Shard::default() };
-        let rows =
-            bristlecone_engine::metadata::decide::bootstrap_rows(&Default::default(), &Default::default(), &[shard]);
+    async fn the_delay_of_a_rebuild_begins_anew_under_a_new_leader_and_after_an_outage() {
+        let member = |node_id| Member { node_id, state: State::Active.into(), ..Member::default() };
+        let cluster = Some(Cluster { feature_level: FEATURE_LEVEL_MAX, ..Cluster::default() });
+        let founding = Founding { cluster, members: (1..=4).map(member).collect(), ..Founding::default() };
+        let (rows, _) = decide(&MetaView::default(), meta_call::Kind::Initialize(founding), 0).unwrap();
         let view = MetaView::default().after(1, &rows.finish().unwrap()).unwrap();
-        let leader = |replicas: &[(u64, u64, usize)]| {
-            let replies = (1..).zip(replicas).map(|(node, &(leader, term, configs))| {
-                let joint_configs = vec![Default::default(); configs];
-                let groups = vec![GroupStatus { group_id: 2, leader, term, joint_configs, ..Default::default() }];
-                (node, bristlecone_proto::node::StatusReply { groups, ..Default::default() })
-            });
-            let mut planner = Planner::default();
-            planner.observe(&view, &Reports::new(replies.collect()));
-            planner.observed.shards.get(&2).map(|shard| shard.leader)
+        let mut planner = Planner::default();
+        // The first `running` nodes have not heard from the others for a day.
+        let mut lost = |running: u64| {
+            let reply = |node_id| {
+                let last_seen_ms = (1..=4).map(|peer| (peer, if peer > running { 86_400_000 } else { 0 })).collect();
+                let node = Some(NodeStatus { node_id, last_seen_ms, ..NodeStatus::default() });
+                let groups = vec![GroupStatus { group_id: META_GROUP, ..GroupStatus::default() }];
+                (node_id, StatusReply { node, groups, ..StatusReply::default() })
+            };
+            planner.observe(&view, &Reports::new((1..=running).map(reply).collect(), BTreeSet::new()));
+            placement::lost(&view, &planner.observed).len()
         };
-        assert_eq!(leader(&[(1, 5, 0), (2, 4, 0), (0, 9, 0)]), Some(1));
-        assert_eq!(leader(&[(1, 5, 0), (3, 6, 0)]), None, "node 2 follows a later leader");
-        assert_eq!(leader(&[(1, 5, 2)]), None);
+        for _ in 0..2 {
+            assert_eq!(lost(3), 0);
+            tokio::time::advance(placement::REBUILD_AFTER_DEFAULT).await;
+            assert_eq!((lost(3), lost(2)), (1, 0));
+        }
     }
 }

@@ -16,7 +16,7 @@ use bristlecone_proto::record::Shard;
 use bristlecone_raft::{Error, Group};
 use tokio::time::Instant;
 
-use super::{Pace, ReconcilerContext, Reports};
+use super::{Pace, REPORT_TIMEOUT, ReconcilerContext};
 
 /// How long a replica must be unassigned before it is deleted. Meanwhile it redirects callers with older metadata.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
@@ -81,7 +81,7 @@ async fn remove_dropped(ctx: &ReconcilerContext, unassigned: &mut BTreeMap<u64, 
     if due.is_empty() {
         return;
     }
-    let reports = Reports::collect(ctx).await;
+    let reports = ctx.control.reports(REPORT_TIMEOUT).await;
     for group in due {
         let (id, view) = (group.id(), ctx.meta.view());
         unassigned.remove(&id);

@@ -27,10 +27,12 @@ pub(crate) async fn drain_node(
         }
     }
     loop {
+        // Count the transfers to the node first. One that ends meanwhile then shows in the node's own status.
+        let incoming = admin.control.reports(STATUS_TIMEOUT).await.transfers_to(node_id);
         // A node that does not respond may only be busy, so go by what this node's replicas know of their leaders.
         let status = admin.control.status_of(node_id, STATUS_TIMEOUT).await;
         let replicas = status.unwrap_or_else(|| admin.control.local_status()).groups;
-        let left = replicas.iter().filter(|group| group.leader == node_id).count();
+        let left = replicas.iter().filter(|group| group.leader == node_id).count().max(incoming);
         if left == 0 || Instant::now() + POLL_INTERVAL >= deadline {
             return Ok(DrainNodeResponse { leaderships_left: u32::try_from(left).unwrap_or(u32::MAX) });
         }

@@ -11,6 +11,7 @@ mod check_replicas;
 mod check_visibility;
 mod cluster_status;
 mod concurrency_limits;
+mod configure_cluster;
 mod create_api_key;
 mod create_join_token;
 mod describe_ca;
@@ -24,6 +25,8 @@ mod join_node;
 mod leave_node;
 mod list_api_keys;
 mod list_join_tokens;
+mod move_shard;
+mod plan_rebalance;
 mod quorum;
 mod release_workflow;
 mod relocate_archive;
@@ -49,7 +52,7 @@ use std::time::Duration;
 use bristlecone_backup::agent::BackupAgent;
 use bristlecone_control::doctor::Diagnoser;
 use bristlecone_control::node::ClusterControl;
-use bristlecone_engine::metadata::Meta;
+use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_engine::routing::{NamespaceData, Router, TaskDispatcher, VisibilityClient};
 use bristlecone_machine::reply;
 use bristlecone_proto::node::{PeerCredentialsChange, SetMemberState, StopPhase, meta_call, peer_credentials_change};
@@ -67,6 +70,7 @@ pub(crate) use cluster_status::cluster_status;
 pub(crate) use concurrency_limits::{
     describe_concurrency_limit, list_concurrency_limits, set_concurrency_limit, unset_concurrency_limit,
 };
+pub(crate) use configure_cluster::configure_cluster;
 pub(crate) use create_api_key::create_api_key;
 pub(crate) use create_join_token::create_join_token;
 pub(crate) use describe_ca::describe_ca;
@@ -80,6 +84,8 @@ pub(crate) use join_node::join_node;
 pub(crate) use leave_node::leave_node;
 pub(crate) use list_api_keys::list_api_keys;
 pub(crate) use list_join_tokens::list_join_tokens;
+pub(crate) use move_shard::move_shard;
+pub(crate) use plan_rebalance::plan_rebalance;
 pub(crate) use release_workflow::release_workflow;
 pub(crate) use relocate_archive::relocate_archive;
 pub(crate) use remove_node::remove_node;
@@ -102,6 +108,8 @@ pub(crate) use who_am_i::who_am_i;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between progress checks while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a change is repeated while it meets elections or concurrent changes.
+const RETRY_TIME: Duration = Duration::from_secs(10);
 /// Time reserved at the end of a call, so that a node can be removed even if it is slow to stop.
 const REMOVAL_RESERVE: Duration = Duration::from_secs(3);
 /// How long a node that removes itself lets its other calls finish first.
@@ -199,7 +207,30 @@ impl Admin {
             only_if_leaving,
             ..SetMemberState::default()
         };
-        self.meta.call(meta_call::Kind::SetMemberState(change), deadline).await.map(|_| ())
+        let attempt = || async {
+            // A node that has removed itself gets no more responses.
+            if self.meta.view().state_of(node_id) == State::Removed {
+                return Ok(());
+            }
+            self.meta.call(meta_call::Kind::SetMemberState(change.clone()), deadline).await.map(drop)
+        };
+        self.retry(deadline, attempt).await
+    }
+
+    /// Repeats an idempotent change of the metadata while it is `UNAVAILABLE`, unless the quorum is lost.
+    async fn retry<T, F>(&self, deadline: Instant, attempt: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let until = deadline.min(Instant::now() + RETRY_TIME);
+        let may_retry = || Instant::now() + POLL_INTERVAL < until && !self.meta.lost_quorums().contains(META_GROUP);
+        loop {
+            match attempt().await {
+                Err(rejection) if rejection.code == reply::code::UNAVAILABLE && may_retry() => {}
+                outcome => return outcome,
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     async fn retire(&self, node_id: u64, deadline: Instant) {

@@ -26,6 +26,15 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("cluster_moves_stuck", "Those moves that have made no progress for a minute or more.").transient(),
     gauge("cluster_moves_remaining_bytes", "Estimated bytes that the snapshots of those moves have yet to send.")
         .transient(),
+    counter("cluster_moves_started", "Moves of replicas that this node planned, or was asked for by an operator.")
+        .by(&["reason"])
+        .zeroed(&[&["factor", "leave", "rebuild", "drain", "spread", "disk", "balance", "operator"]]),
+    counter("cluster_moves_abandoned", "Moves that this node gave up as the metadata leader.")
+        .by(&["reason"])
+        .zeroed(&[&["target_down", "target_full", "target_leaving", "obsolete"]]),
+    counter("cluster_automatic_splits", "Splits that this node began as the metadata leader.")
+        .by(&["reason"])
+        .zeroed(&[&["nodes", "size", "load"]]),
     gauge("cluster_unreachable_nodes", "Members that have been silent for two seconds.").transient(),
     gauge("cluster_held", "1 while a held or restored cluster waits for `cluster resume`.").transient(),
     gauge("cluster_feature_level", "The cluster's feature level, as this node knows it."),

@@ -72,7 +72,11 @@ fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[Reba
         return steps.iter().any(|step| !step.is_in_progress).then(|| "placement is frozen".to_string());
     }
     let wait = sizing::wait_for_nodes(&plan).filter(|_| steps.iter().all(|step| !step.is_in_progress))?;
-    Some(format!("shards split once the members have not changed for {} s", wait.as_secs()))
+    if view.is_storing_base() {
+        return Some("shards split once the full backup has been stored".to_string());
+    }
+    let will_split = steps.iter().any(|step| matches!(step.kind, Some(Kind::Split(_))));
+    will_split.then(|| format!("shards split once the members have not changed for {} s", wait.as_secs()))
 }
 
 /// A cluster in which every step succeeds at once.
@@ -87,15 +91,25 @@ impl Rehearsal {
         let group_id = shard.group_id;
         let transfer = (shard.preferred_leader != leader).then_some(Kind::TransferLeader(shard.preferred_leader));
         let kinds = [shard.current_split.map(Kind::Split), shard.current_move.map(Kind::MoveReplica), transfer];
-        steps.extend(kinds.into_iter().flatten().map(|kind| RebalanceStep { group_id, kind: Some(kind), is_in_progress }));
+        steps.extend(kinds.into_iter().flatten().map(|kind| RebalanceStep {
+            group_id,
+            kind: Some(kind),
+            is_in_progress,
+        }));
 
         shard.replicas = planned_voters(&shard).into_iter().collect();
         let Move { source, target } = shard.current_move.take().unwrap_or_default();
         let split = shard.current_split.take();
         if let Some(actual) = self.observed.shards.get_mut(&group_id) {
             let bytes = actual.data_bytes;
-            self.observed.nodes.entry(source).and_modify(|node| node.free_bytes = node.free_bytes.saturating_add(bytes));
-            self.observed.nodes.entry(target).and_modify(|node| node.free_bytes = node.free_bytes.saturating_sub(bytes));
+            self.observed
+                .nodes
+                .entry(source)
+                .and_modify(|node| node.free_bytes = node.free_bytes.saturating_add(bytes));
+            self.observed
+                .nodes
+                .entry(target)
+                .and_modify(|node| node.free_bytes = node.free_bytes.saturating_sub(bytes));
             actual.voters = shard.replicas.iter().copied().collect();
             actual.holders.clear();
             actual.leader = shard.preferred_leader;

@@ -255,9 +255,10 @@ impl<'a> Plan<'a> {
     /// Returns why a move that keeps the spread is worth making, if it is.
     fn benefit(&self, shard: &Shard, actual: &ObservedShard, Move { source, target }: Move) -> Option<&'static str> {
         let (from, to) = (self.free_percent(source, 0), self.free_percent(target, actual.data_bytes));
-        let makes_a_difference = self.free_percent(source, actual.data_bytes) < from || from == 0;
-        if from < DISK_SHORT_PERCENT && to >= DISK_ROOMY_PERCENT {
-            return (makes_a_difference && !self.load(source).is_releasing).then_some("disk");
+        let makes_a_difference = self.disk(source).is_some_and(|(_, size)| actual.data_bytes >= size / 100);
+        let needs_relief = from < DISK_SHORT_PERCENT && !self.load(source).is_releasing;
+        if needs_relief && makes_a_difference && to >= DISK_ROOMY_PERCENT {
+            return Some("disk");
         }
         // Slots never flow from a roomy disk to one that is not, or this would undo the relief of a disk.
         let suits_disks = to >= DISK_ROOMY_PERCENT || (from < DISK_ROOMY_PERCENT && to + 1 >= from);
@@ -271,7 +272,8 @@ impl<'a> Plan<'a> {
         let Move { source, target } = wanted;
         let remaining = || shard.replicas.iter().copied().filter(|node| *node != source);
         let able = remaining().filter(|node| self.is_live(*node) && !actual.suspended.contains(node)).count() + 1;
-        let (before, after) = (self.domains.crowding(shard.replicas.iter().copied()), self.crowding_after(shard, wanted));
+        let (before, after) =
+            (self.domains.crowding(shard.replicas.iter().copied()), self.crowding_after(shard, wanted));
         let reason = if shard.current_split.is_some() {
             "the shard is splitting".to_string()
         } else if shard.current_move.is_some() || !actual.voters.iter().eq(&shard.replicas) {

@@ -15,7 +15,7 @@ use bristlecone_storage::state::keys::{Key, META_SLOT, SLOTS};
 
 use super::ObservedShard;
 use super::moves::{Plan, WEIGHT_MAX, width};
-use crate::metadata::MetaView;
+use crate::metadata::{MetaView, splits};
 
 /// How long the members must stay the same before shards split for their number or their cores.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(5);
@@ -38,8 +38,6 @@ const LOAD_MAX: f32 = 0.4;
 const HALF_SHARE_MIN: f32 = 0.25;
 /// How many shards may be splitting at once.
 pub(super) const SPLITS_MAX: usize = 2;
-/// No shard splits automatically once there are this many.
-const SHARDS_MAX: usize = 256;
 
 /// The splits of one round.
 #[derive(Debug, Default)]
@@ -59,7 +57,7 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
     let (count, running) = (shards.len(), shards.iter().filter(|shard| shard.current_split.is_some()).count());
     let cores: usize = plan.observed.nodes.values().map(|node| node.cores as usize).sum();
     let reason = |shard: &Shard, actual: &ObservedShard| {
-        if shard.current_move.is_some() || actual.cannot_split || width(shard) < 2 || !plan.is_sound(shard, actual) {
+        if shard.current_move.is_some() || actual.cannot_split || !plan.is_sound(shard, actual) {
             None
         } else if wait.is_some_and(|wait| stable_for >= wait) && plan.weight(shard) == WEIGHT_MAX {
             Some("nodes")
@@ -72,25 +70,27 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
     };
     let mut due: Vec<(&'static str, &mut Shard)> =
         shards.iter_mut().filter_map(|shard| Some((reason(shard, plan.actual(shard)?)?, shard))).collect();
+    due.retain(|(_, shard)| splits::cut_of(plan.view, shard).is_ok());
     due.sort_by_key(|(_, shard)| Reverse(width(shard)));
-    due.truncate(SPLITS_MAX.min(SHARDS_MAX.saturating_sub(count)).saturating_sub(running));
+    due.truncate(SPLITS_MAX.min(splits::SHARDS_MAX.saturating_sub(count)).saturating_sub(running));
 
     let is_imminent = !due.is_empty() || (wait.is_some() && stable_for < SETTLE_TIME);
-    let is_under_way = plan.view.shards().any(|shard| {
-        shard.current_split.is_some() && plan.observed.shards.contains_key(&shard.group_id)
-    });
+    let is_under_way = plan
+        .view
+        .shards()
+        .any(|shard| shard.current_split.is_some() && plan.observed.shards.contains_key(&shard.group_id));
     let is_blocked = plan.observed.shards.values().any(|actual| actual.cannot_split);
-    let mut splits = Vec::new();
+    let mut chosen = Vec::new();
     for (reason, shard) in due {
         // If this round corrects the shard's record, the split follows in the next.
         if plan.view.shard(shard.group_id).is_some_and(|known| **known == *shard) {
-            splits.push((shard.clone(), reason));
+            chosen.push((shard.clone(), reason));
             shard.current_split = Some(Split::default());
         }
     }
     let is_sized = |nodes: &u32| wait.is_none() && stable_for >= SETTLE_TIME && *nodes > sized_for(plan.view);
     Sizing {
-        splits,
+        splits: chosen,
         sized_for_nodes: steady_nodes(plan).filter(is_sized),
         holds_balancing: (is_imminent || is_under_way) && !is_blocked,
     }

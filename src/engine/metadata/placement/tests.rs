@@ -1,9 +1,15 @@
 //! Tests of placement, on a model in which each move ends when the test says so.
 
+mod policy;
+
 use State::{Active, Draining, Leaving, Removed};
+use bristlecone_proto::node::meta_call::Kind;
 use bristlecone_proto::record::{Cluster, Member};
 
+use super::moves::MOVES_PER_NODE_MAX;
+use super::spread::Domains;
 use super::*;
+use crate::metadata::decide::decide;
 
 const SHARD: u64 = 2;
 
@@ -45,21 +51,42 @@ impl Model {
 
     fn set(&mut self, nodes: impl IntoIterator<Item = u64>, state: State) {
         for node in nodes {
-            self.write(&Key::Member { node }, &Member { node_id: node, state: state.into(), ..Member::default() });
+            let known = self.view.member(node).map(|known| Member::clone(known)).unwrap_or_default();
+            self.write(&Key::Member { node }, &Member { node_id: node, state: state.into(), ..known });
             self.observed.live.insert(node);
         }
     }
 
     fn put(&mut self, shard: Shard) -> Result<(), Rejection> {
-        let mut rows = BatchBuilder::new();
-        put(&self.view, &mut rows, shard)?;
+        self.call(Kind::PutShard(shard))
+    }
+
+    fn call(&mut self, call: Kind) -> Result<(), Rejection> {
+        let (rows, _) = decide(&self.view, call, 0)?;
         self.view = self.view.after(1, &rows.finish().unwrap()).unwrap();
         Ok(())
     }
 
     /// Plans one round, and returns whether anything changed.
     fn plan(&mut self) -> bool {
-        changes(&self.view, &self.observed).into_iter().map(|shard| self.put(shard).unwrap()).fold(false, |_, ()| true)
+        let Changes { shards, splits, sized_for_nodes, .. } = changes(&self.view, &self.observed);
+        let splits = splits.into_iter().map(|(shard, _)| Kind::BeginSplit(shard));
+        let calls =
+            shards.into_iter().map(Kind::PutShard).chain(splits).chain(sized_for_nodes.map(Kind::SizedForNodes));
+        calls.map(|call| self.call(call).unwrap()).fold(false, |_, ()| true)
+    }
+
+    fn finish_splits(&mut self) {
+        let shards: Vec<Shard> = self.view.shards().map(|shard| Shard::clone(shard)).collect();
+        assert!(shards.iter().filter(|shard| shard.current_split.is_some()).count() <= sizing::SPLITS_MAX);
+        for shard in shards {
+            let actual = self.observed.shards.get_mut(&shard.group_id).unwrap();
+            let Some(split) = shard.current_split.filter(|_| !actual.cannot_split) else { continue };
+            (actual.data_bytes, actual.load) = (actual.data_bytes / 2, actual.load / 2.0);
+            let half = actual.clone();
+            self.observed.shards.insert(split.child_group_id, half);
+            self.call(Kind::FinishSplit(shard)).unwrap();
+        }
     }
 
     fn shard(&self) -> Shard {
@@ -75,16 +102,23 @@ impl Model {
         self.shard().current_move.map(|current| (current.source, current.target))
     }
 
-    /// Alternates between planning all that is possible and carrying it out, and checks the limits on moves.
+    /// Alternates between planning all that is possible and carrying it out, and checks the limits on moves, and
+    /// that none worsens the spread needlessly.
     fn settle(&mut self) {
-        for _ in 0..200 {
+        for _ in 0..500 {
             let rounds = (0..100).take_while(|_| self.plan()).count();
             assert!(rounds < 100, "the plan changes although no data has moved");
             let (before, mut transfers) = (format!("{:?}", self.observed), BTreeMap::new());
+            self.finish_splits();
+            let domains = Domains::of(&self.view);
             for shard in self.view.shards() {
                 let (actual, planned) = (self.observed.shards.get_mut(&shard.group_id).unwrap(), planned_voters(shard));
                 assert!((&planned - &actual.voters).len() <= 1 && (&actual.voters - &planned).len() <= 1, "{shard:?}");
                 assert!(self.view.cluster.feature_level > 1 || (shard.version, shard.current_move) == (0, None));
+                let stays = |node: &u64| self.view.state_of(*node) == Active && self.observed.live.contains(node);
+                if planned.len() == actual.voters.len() && actual.voters.iter().all(stays) {
+                    assert!(domains.crowding(planned.clone()) <= domains.crowding(actual.voters.clone()), "{shard:?}");
+                }
                 for end in planned.difference(&actual.voters).flat_map(|to| [("to", *to), ("from", actual.leader)]) {
                     *transfers.entry(end).or_insert(0) += 1;
                 }
@@ -241,7 +275,7 @@ fn meta_voters_are_odd_in_number_and_are_replaced_only_by_ready_learners() {
         let mut model = Model::default();
         (1..).zip(states).for_each(|(node, state)| model.set([node], *state));
         let [voters, ready, expected] = [voters, ready, expected].map(|nodes| nodes.iter().copied().collect());
-        assert_eq!(meta_voters(&model.view, 1, &voters, &ready), expected, "{states:?}");
+        assert_eq!(meta_voters(&model.view, 1, &voters, &ready, &BTreeSet::new()), expected, "{states:?}");
     };
     let all = &[1, 2, 3, 4, 5, 6];
     check(&[Active; 2], &[1], all, &[1, 2]);

@@ -61,6 +61,9 @@ impl Actor {
     /// Decides one ready message.
     pub(super) fn decide(&mut self, message: ShardMessage) {
         let key = EntityKey::of(&message.entity);
+        let [lower, upper] = &mut self.meters.decisions;
+        let half = if key.slot() < self.slots.start.midpoint(self.slots.end) { lower } else { upper };
+        *half += 1;
         // The entity may have been evicted or blocked since the message became ready.
         let Some(cached) = self.entities.unblocked(&key) else { return self.admit(message) };
         self.passed_barrier = std::mem::replace(&mut cached.turn, Turn::Idle) == Turn::ReadyAfterBarrier;

@@ -11,6 +11,8 @@ pub(super) struct Meters {
     pub commits_delayed: Counter,
     pub tasks_without_barrier: Counter,
     pub wakes: Operation,
+    /// The decisions of the current batch, in the lower and in the upper half of the slots.
+    pub decisions: [u32; 2],
 }
 
 impl Meters {
@@ -23,6 +25,7 @@ impl Meters {
             commits_delayed: counter!("shard_commits_delayed"),
             tasks_without_barrier: counter!("shard_tasks_without_barrier"),
             wakes: Operation::task("TimerActiveTaskWake"),
+            decisions: [0; 2],
         }
     }
 }

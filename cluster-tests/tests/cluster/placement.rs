@@ -1,0 +1,157 @@
+//! Automatic placement and the operator's controls, through the admin service.
+
+use std::collections::BTreeSet;
+
+use anyhow::ensure;
+use bristlecone_cluster_tests::api::Api;
+use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::node::{Location, StartMode};
+use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
+use bristlecone_proto::admin::rebalance_step::Kind;
+use bristlecone_proto::admin::{
+    ClusterStatusResponse, ConfigureClusterRequest, MoveShardRequest, PlanRebalanceRequest, PlanRebalanceResponse,
+};
+use bristlecone_proto::node::ConfigurePlacement;
+use bristlecone_proto::record::member::State;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+const WORKFLOWS: i64 = 30;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn growing_from_three_to_six_nodes_splits_and_spreads_once_unfrozen() {
+    let (mut cluster, mut admin) = start_in_three_zones("placement-growth").await;
+    let refused = configure(&mut admin, factor(5)).await.expect_err("there are only three nodes");
+    assert!(refused.message().contains("needs 5 nodes"), "{refused}");
+
+    configure(&mut admin, frozen(true)).await.expect("frozen");
+    for zone in ["a", "b", "c"] {
+        add(&mut cluster, zone);
+    }
+    until("a dry run with three splits and nine moves", RECOVERY_TIMEOUT, || async {
+        let plan = dry_run(&admin).await?;
+        let splits = plan.steps.iter().filter(|step| matches!(step.kind, Some(Kind::Split(_)))).count();
+        let moves = plan.steps.iter().filter(|step| matches!(step.kind, Some(Kind::MoveReplica(_)))).count();
+        ensure!((splits, moves) == (3, 9) && plan.obstacle.contains("frozen"), "{plan:?}");
+        Ok(())
+    })
+    .await;
+    let status = cluster.status().await.expect("a status");
+    assert!(status.shards.len() == 3 && status.shards.iter().all(|shard| shard.current_move.is_none()));
+
+    let [a1, a2, b2] = [1, 4, 5].map(|number| cluster.id_in_status(&status, number));
+    let unsafe_move = MoveShardRequest { group_id: status.shards[0].group_id, source: a1, target: b2 };
+    let refused = admin.move_shard(unsafe_move).await.expect_err("zone b would have a majority");
+    assert!(refused.code() == Code::FailedPrecondition && refused.message().contains("share a zone"), "{refused}");
+
+    configure(&mut admin, frozen(false)).await.expect("unfrozen");
+    let status = wait_balanced(&cluster, &admin, 3).await;
+    assert_eq!(BTreeSet::from_iter(status.shards.iter().map(|shard| shard.preferred_leader)).len(), 6);
+    assert_eq!(status.shards.len(), 6);
+
+    // The balancer leaves a requested move in place.
+    let group_id = status.shards.iter().find(|shard| shard.replicas.contains(&a1)).expect("a shard").group_id;
+    for _ in 0..2 {
+        admin.move_shard(MoveShardRequest { group_id, source: a1, target: a2 }).await.expect("safe and idempotent");
+    }
+    let status = wait_balanced(&cluster, &admin, 3).await;
+    assert!(status.shards.iter().any(|shard| shard.group_id == group_id && shard.replicas.contains(&a2)));
+
+    for replicas in [5, 3] {
+        configure(&mut admin, factor(replicas)).await.expect("there are enough nodes");
+        wait_balanced(&cluster, &admin, replicas as usize).await;
+    }
+    assert_eq!(Api::new(&cluster.addresses()).count("").await.expect("counted"), WORKFLOWS);
+    cluster.assert_equal_replicas().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() {
+    let (mut cluster, mut admin) = start_in_three_zones("placement-rebuild").await;
+    let rebuild_after = Some(prost_types::Duration { seconds: 5, nanos: 0 });
+    configure(&mut admin, ConfigurePlacement { rebuild_after, ..ConfigurePlacement::default() }).await.expect("valid");
+    let dead = cluster.id_of(3).await;
+    cluster.node(3).kill();
+    add(&mut cluster, "c");
+    let status = until("the rebuild", RECOVERY_TIMEOUT, || async {
+        let status = cluster.status().await?;
+        for group in status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]) {
+            let led = leader_of(&status, group).map(|(_, led)| led);
+            ensure!(led.is_some_and(|led| led.voters.len() == 3 && !led.voters.contains(&dead)), "{led:?}");
+        }
+        Ok(status)
+    })
+    .await;
+    assert!(status.members.iter().any(|member| member.node_id == dead && member.state() == State::Active));
+
+    cluster.node(3).start().expect("start the node");
+    until("the node to hold only new replicas", RECOVERY_TIMEOUT, || async {
+        let status = cluster.status().await?;
+        let assigned = status.shards.iter().filter(|shard| shard.replicas.contains(&dead)).count();
+        let held = status.nodes.get(&dead).map(|reply| reply.groups.len());
+        ensure!(assigned > 0 && held == Some(assigned + 1), "{assigned} shards are assigned, and it holds {held:?}");
+        Ok(())
+    })
+    .await;
+    assert_eq!(Api::new(&cluster.addresses()).count("").await.expect("counted"), WORKFLOWS);
+    cluster.assert_equal_replicas().await;
+}
+
+/// Starts a cluster with some workflows, and connects to its first node.
+async fn start_in_three_zones(name: &str) -> (Cluster, AdminServiceClient<Channel>) {
+    let mut cluster = Cluster::unstarted(name, 3);
+    for (number, zone) in [(1, "a"), (2, "b"), (3, "c")] {
+        cluster.node(number).flags.push(format!("--locality=zone={zone}"));
+    }
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    for id in (0..WORKFLOWS).map(|number| number.to_string()) {
+        api.start(&id, "W", "unpolled", &id, &id).await.expect("started");
+    }
+    let admin = AdminServiceClient::connect(format!("http://{}", cluster.address(1))).await.expect("connected");
+    (cluster, admin)
+}
+
+fn add(cluster: &mut Cluster, zone: &str) {
+    let seeds = vec![cluster.node(1).location.internal.clone()];
+    let number = cluster.create(Location::local(), StartMode::Join { seeds });
+    cluster.node(number).flags.push(format!("--locality=zone={zone}"));
+    cluster.node(number).start().expect("start the node");
+}
+
+/// Waits until no split or move is left, and every shard has `factor` voters that cover all zones.
+async fn wait_balanced(cluster: &Cluster, admin: &AdminServiceClient<Channel>, factor: usize) -> ClusterStatusResponse {
+    until("a balanced cluster", RECOVERY_TIMEOUT, || async {
+        let (plan, status) = (dry_run(admin).await?, cluster.status().await?);
+        // A busy machine can delay a transfer that the shard map already asks for.
+        let mut steps = plan.steps.iter();
+        let is_done = steps.all(|step| step.is_in_progress && matches!(step.kind, Some(Kind::TransferLeader(_))));
+        let are_all_up = status.nodes.len() == status.members.len();
+        ensure!(is_done && are_all_up && plan.obstacle.is_empty(), "{plan:?}");
+        for shard in &status.shards {
+            let voters = status.members.iter().filter(|member| shard.replicas.contains(&member.node_id));
+            let zones: BTreeSet<_> = voters.map(|member| &member.locality["zone"]).collect();
+            ensure!(shard.replicas.len() == factor && zones.len() == 3, "{shard:?} is in {zones:?}");
+        }
+        Ok(status)
+    })
+    .await
+}
+
+async fn dry_run(admin: &AdminServiceClient<Channel>) -> Result<PlanRebalanceResponse, Status> {
+    Ok(admin.clone().plan_rebalance(PlanRebalanceRequest {}).await?.into_inner())
+}
+
+async fn configure(admin: &mut AdminServiceClient<Channel>, change: ConfigurePlacement) -> Result<(), Status> {
+    admin.configure_cluster(ConfigureClusterRequest { change: Some(change) }).await.map(drop)
+}
+
+fn factor(replicas: u32) -> ConfigurePlacement {
+    ConfigurePlacement { replication_factor: Some(replicas), ..ConfigurePlacement::default() }
+}
+
+fn frozen(is_frozen: bool) -> ConfigurePlacement {
+    ConfigurePlacement { is_frozen: Some(is_frozen), ..ConfigurePlacement::default() }
+}

@@ -1,0 +1,32 @@
+//! `ConfigureCluster` changes the replication factor and the placement settings. An empty change only reads them.
+
+use bristlecone_engine::metadata::placement;
+use bristlecone_proto::Feature;
+use bristlecone_proto::admin::{ConfigureClusterRequest, ConfigureClusterResponse};
+use bristlecone_proto::node::{ConfigurePlacement, meta_call};
+use bristlecone_proto::record::Cluster;
+use tokio::time::Instant;
+
+use super::{Admin, Result};
+
+pub(crate) async fn configure_cluster(
+    admin: &Admin,
+    request: ConfigureClusterRequest,
+    deadline: Instant,
+) -> Result<ConfigureClusterResponse> {
+    let change = request.change.unwrap_or_default();
+    let cluster = admin.retry(deadline, || apply(admin, change.clone(), deadline)).await?;
+    let placement = Some(placement::settings(&cluster));
+    Ok(ConfigureClusterResponse { replication_factor: cluster.replication_factor, placement })
+}
+
+async fn apply(admin: &Admin, change: ConfigurePlacement, deadline: Instant) -> Result<Cluster> {
+    admin.meta.catch_up().await?;
+    let view = admin.meta.view();
+    if change == ConfigurePlacement::default() {
+        return Ok(view.cluster.clone());
+    }
+    // A metadata leader of an older version would not understand the call.
+    view.require(Feature::Placement, "configuring placement")?;
+    Ok(admin.meta.call(meta_call::Kind::ConfigurePlacement(change), deadline).await?.cluster.unwrap_or_default())
+}

@@ -1,0 +1,14 @@
+//! `PlanRebalance` is the dry run of automatic placement. Like a status, it needs no quorum.
+
+use bristlecone_engine::metadata::placement;
+use bristlecone_proto::admin::PlanRebalanceResponse;
+use bristlecone_storage::runtime::compute;
+
+use super::{Admin, Result, STATUS_TIMEOUT};
+
+pub(crate) async fn plan_rebalance(admin: &Admin) -> Result<PlanRebalanceResponse> {
+    admin.await_first_metadata().await?;
+    let view = admin.meta.view();
+    let observed = admin.control.reports(STATUS_TIMEOUT * 2).await.observe(&view);
+    Ok(compute(|| placement::forecast(&view, &observed)))
+}

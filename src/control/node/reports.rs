@@ -1,0 +1,137 @@
+//! Collects the status of all members, and derives from it the state that placement plans with.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bristlecone_engine::metadata::placement::{Observed, ObservedNode, ObservedShard};
+use bristlecone_engine::metadata::{META_GROUP, MetaView};
+use bristlecone_proto::node::{NodeStatus, StatusReply};
+use bristlecone_proto::raft::GroupStatus;
+use futures::future::join_all;
+
+use super::ClusterControl;
+use crate::cluster_status::silence;
+
+/// How long placement expects a silent member to return.
+const RETURN_GRACE: Duration = Duration::from_secs(30);
+
+/// The status of each member that responded.
+#[derive(Debug)]
+pub struct Reports {
+    /// By node id, without the groups.
+    nodes: BTreeMap<u64, StatusReply>,
+    /// By group id and node id.
+    groups: BTreeMap<(u64, u64), GroupStatus>,
+    expected: BTreeSet<u64>,
+}
+
+impl ClusterControl {
+    /// Asks the members that are not presumed down for their status. Each has `time` to respond.
+    pub async fn reports(&self, time: Duration) -> Reports {
+        let (me, peers) = (self.info.node_id, self.router.peers());
+        let mut members: Vec<u64> = self.router.meta().present_members().map(|member| member.node_id).collect();
+        let expected = members.iter().copied().filter(|node| peers.heard_within(*node, RETURN_GRACE)).collect();
+        members.retain(|node| *node == me || !peers.is_silent(*node));
+        let ask = |node| async move { Some((node, self.status_of(node, time).await?)) };
+        Reports::new(join_all(members.into_iter().map(ask)).await.into_iter().flatten().collect(), expected)
+    }
+}
+
+impl Reports {
+    /// Indexes the replies, which are by node id. `expected` holds the members that were heard from not long ago.
+    pub fn new(mut nodes: BTreeMap<u64, StatusReply>, expected: BTreeSet<u64>) -> Self {
+        let mut groups = BTreeMap::new();
+        for (node, reply) in &mut nodes {
+            groups.extend(reply.groups.drain(..).map(|replica| ((replica.group_id, *node), replica)));
+        }
+        Self { nodes, groups, expected }
+    }
+
+    /// Returns the state that these reports show by themselves: nothing is stuck, and the members have just changed.
+    pub fn observe(&self, view: &MetaView) -> Observed {
+        // A node that is starting or repairing its store responds before it can take a replica.
+        let can_receive = |node: &&NodeStatus| !node.stopping && self.groups.contains_key(&(META_GROUP, node.node_id));
+        let live: BTreeSet<u64> = self.statuses().filter(can_receive).map(|node| node.node_id).collect();
+        let absent = view.present_members().map(|member| member.node_id).filter(|node| !live.contains(node));
+        let resources = |node: &NodeStatus| {
+            let NodeStatus { node_id, cores, disk_bytes, free_bytes, is_development, .. } = *node;
+            (node_id, ObservedNode { cores, disk_bytes, free_bytes, is_development })
+        };
+        Observed {
+            silent: absent.map(|node| (node, silence(self.statuses(), node))).collect(),
+            live,
+            expected: self.expected.clone(),
+            full: self.statuses().filter(|node| !node.shedding.is_empty()).map(|node| node.node_id).collect(),
+            nodes: self.statuses().map(resources).collect(),
+            shards: view.shards().filter_map(|shard| Some((shard.group_id, self.shard(shard.group_id)?))).collect(),
+            stable_for: Duration::ZERO,
+        }
+    }
+
+    /// Returns the report of the latest leader that any replica knows, if that node responded and still leads.
+    pub fn of_leader(&self, group: u64) -> Option<&GroupStatus> {
+        let known = self.replicas(group).map(|(_, status)| (status.term, status.leader));
+        let (_, leader) = known.filter(|(_, leader)| *leader != 0).max()?;
+        self.groups.get(&(group, leader)).filter(|status| status.leader == leader)
+    }
+
+    /// Like [`Reports::of_leader`], but returns `None` during a joint membership.
+    pub fn of_settled_leader(&self, group: u64) -> Option<&GroupStatus> {
+        self.of_leader(group).filter(|led| led.joint_configs.is_empty())
+    }
+
+    /// Returns whether a member has found that a group's replicas differ, and that no majority of them agrees.
+    pub fn is_disputed(&self, group: u64) -> bool {
+        self.nodes.values().flat_map(|reply| &reply.repair).any(|repair| repair.disputed_groups.contains(&group))
+    }
+
+    /// Returns the number of announced leadership transfers to `node`.
+    pub fn transfers_to(&self, node: u64) -> usize {
+        self.statuses().flat_map(|status| &status.transfer_targets).filter(|target| **target == node).count()
+    }
+
+    fn shard(&self, group: u64) -> Option<ObservedShard> {
+        let led = self.of_settled_leader(group)?;
+        let status = self.nodes.get(&led.leader)?.shards.iter().find(|status| status.group_id == group);
+        Some(ObservedShard {
+            leader: led.leader,
+            voters: led.voters.iter().copied().collect(),
+            holders: self.replicas(group).map(|(node, _)| node).collect(),
+            suspended: led.suspended.iter().copied().collect(),
+            is_stuck: false,
+            cannot_split: self.is_disputed(group),
+            data_bytes: status.map_or(0, |status| status.data_bytes),
+            load: status.map_or(0.0, |status| status.load),
+            quieter_half_share: status.map_or(0.0, |status| status.quieter_half_share),
+        })
+    }
+
+    fn statuses(&self) -> impl Iterator<Item = &NodeStatus> + Clone {
+        self.nodes.values().filter_map(|reply| reply.node.as_ref())
+    }
+
+    /// Returns the node id and status of each replica of a group.
+    fn replicas(&self, group: u64) -> impl Iterator<Item = (u64, &GroupStatus)> {
+        self.groups.range((group, 0)..=(group, u64::MAX)).map(|((_, node), status)| (*node, status))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_leader_outside_a_joint_membership_reports_the_voters() {
+        let leader = |replicas: &[(u64, u64, usize)]| {
+            let replies = (1..).zip(replicas).map(|(node, &(leader, term, configs))| {
+                let joint_configs = vec![Default::default(); configs];
+                let groups = vec![GroupStatus { group_id: 2, leader, term, joint_configs, ..Default::default() }];
+                (node, StatusReply { groups, ..Default::default() })
+            });
+            Reports::new(replies.collect(), BTreeSet::new()).shard(2).map(|shard| shard.leader)
+        };
+        assert_eq!(leader(&[(1, 5, 0), (2, 4, 0), (0, 9, 0)]), Some(1));
+        assert_eq!(leader(&[(1, 5, 0), (3, 6, 0)]), None, "node 2 follows a later leader");
+        assert_eq!(leader(&[(1, 5, 2)]), None);
+    }
+}
