@@ -14,9 +14,7 @@ use rand::RngExt;
 
 use super::{status_with_leaders, stdout};
 
-/// Enough for six nodes, so that none splits.
-const SHARDS: usize = 6;
-/// About 2 MiB for each shard, so that a snapshot takes a second or more.
+/// About 4 MiB for each of three shards, so that a snapshot takes two seconds or more.
 const WORKFLOWS: usize = 96;
 const BYTES: usize = 128 << 10;
 const RATE: &str = "16mbit";
@@ -24,7 +22,8 @@ const MOVES_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_join_and_the_first_three_leave_at_once() {
-    grow_and_replace(&[]).await;
+    // At this level no shard splits, so the moves stay large. `placement.rs` has growth with splits.
+    grow_and_replace(&["--feature-level-max=2".to_string()]).await;
     if is_full() {
         grow_and_replace(&["--feature-level-max=1".to_string()]).await;
     }
@@ -33,7 +32,6 @@ async fn three_nodes_join_and_the_first_three_leave_at_once() {
 async fn grow_and_replace(flags: &[String]) {
     let mut cluster = Cluster::on_machines("growth", 3).unwrap_or_else(|error| skip(error));
     cluster.node(1).flags.extend_from_slice(flags);
-    cluster.node(1).flags.push(format!("--shards={SHARDS}"));
     cluster.start_all();
     cluster.wait_healthy().await;
     let api = Api::new(&cluster.addresses());
@@ -76,7 +74,7 @@ async fn wait_until_spread(cluster: &Cluster, nodes: usize, meta_voters: usize) 
             ensure!(led.is_some_and(|led| led.voters == shard.replicas && led.learners.is_empty()), "{led:?}");
             shard.replicas.iter().for_each(|node| *held.entry(*node).or_default() += 1);
         }
-        ensure!(held.len() == nodes && held.values().all(|count| *count <= (3 * SHARDS).div_ceil(nodes)), "{held:?}");
+        ensure!(held.len() == nodes && held.values().all(|count| *count <= 9_usize.div_ceil(nodes)), "{held:?}");
         ensure!(leader_of(&status, META_GROUP).is_some_and(|(_, led)| led.voters.len() == meta_voters));
         Ok(())
     })
@@ -90,7 +88,7 @@ async fn wait_for_disk_space(cluster: &Cluster) {
     until("disk space", RECOVERY_TIMEOUT, || async {
         sleep_for(Duration::from_millis(250)).await;
         let status = cluster.status().await?;
-        let first = (1..=3).map(|id| status.nodes.get(&id).filter(|reply| reply.groups.len() <= SHARDS)?.node.as_ref());
+        let first = (1..=3).map(|id| status.nodes.get(&id).filter(|reply| reply.groups.len() < 4)?.node.as_ref());
         let sizes: Vec<u64> = first.map(|node| node.map_or(0, |node| node.data_bytes)).collect();
         ensure!(sizes.iter().all(|bytes| (total / 10..total / 10 * 9).contains(bytes)), "{sizes:?} of {total}");
         Ok(())

@@ -3,8 +3,8 @@
 //! A row has the method's name, its messages, the caller's [`Requirement`], and the handler in `admin_service` with the
 //! fields of [`Arguments`] that it takes. `audit` lists the request fields that the audit log records, which must never
 //! include a secret, and `created` a function that finds the id of a new object in the response. `settings` is a
-//! function that lists nested fields for the audit log. An RPC that needs a role in a namespace is authorized in the one
-//! that its audited `namespace` field names. An RPC without a row does not compile, because the service's trait
+//! function that lists nested fields for the audit log. An RPC that needs a role in a namespace is authorized in the
+//! one that its audited `namespace` field names. An RPC without a row does not compile, because the service's trait
 //! requires all methods.
 
 use std::sync::Arc;

@@ -362,7 +362,8 @@ fn a_freeze_stops_all_but_needed_moves_and_the_forecast_shows_the_rest() {
 
 #[test]
 fn an_unsafe_request_to_move_is_refused_with_the_reason() {
-    let cases: [(fn(&mut Model), u64, &str); 7] = [
+    type Prepare = fn(&mut Model);
+    let cases: [(Prepare, u64, &str); 7] = [
         (|_| (), 5, "share a zone"),
         (|_| (), 2, "already has"),
         (|_| (), 9, "not an active member"),
