@@ -228,6 +228,9 @@ impl PeerService {
                 let outcome = self.queues.decide(claim).await;
                 response::Kind::Claimed(ClaimResult { outcome: outcome.into(), ..ClaimResult::default() })
             }
+            request::Kind::ClaimBatch(batch) => {
+                response::Kind::ClaimOutcomes(self.queues.serve_claims(from.node_id, batch).await)
+            }
             request::Kind::RecallSpare(_) => response::Kind::Recalled(false),
             request::Kind::CheckDeliveries(check) => {
                 self.queues.serve_delivery_check(from.node_id, check.deliveries);

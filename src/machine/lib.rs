@@ -51,7 +51,7 @@ pub use entity::deadline::{Deadlines, deadline};
 pub use entity::outbox::needs_redelivery;
 pub use entity::row::Row;
 pub use entity::soft_started::SoftStartedTask;
-pub use entity::tasks::waiting as waiting_tasks;
+pub use entity::tasks::{of_event as waiting_task, waiting as waiting_tasks};
 pub use entity::usage::Usage;
 pub use entity::visibility::of as run_visibility;
 pub use entity::waits::{Waits, waits};

@@ -255,6 +255,7 @@ fn shard_context(
         outbound: new_call_epochs,
         open_circuits: Default::default(),
         wide_batches: Default::default(),
+        group_commit: Default::default(),
         tracer: base.tracer.clone(),
     });
     let archiver = Archiver::new(ctx.clone(), shards.clone(), clients.archive_locations.clone());

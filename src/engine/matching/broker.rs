@@ -7,19 +7,26 @@
 //! Within a queue and deployment version, the most urgent task goes to the poll that has waited longest. A match
 //! removes both the task and the poll from the queue. Once the outcome is known, [`Brokers::settle`] puts back
 //! whichever of them was not consumed.
+//!
+//! Each queue has its own lock, so the methods that take `&self` serve different queues in parallel. Only what spans
+//! queues, such as creating or evicting one, takes `&mut self`. A queue is locked before its limiter, and nothing is
+//! locked while one of the other locks is held.
 
 mod capacity;
 mod describe;
+mod digest;
 mod hints;
 mod limits;
 mod memory;
 mod poll_queue;
 mod pool;
+mod splits;
 #[cfg(test)]
 mod tests;
 mod withdraw;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +41,7 @@ use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimitConfig, TaskQueue
 use bristlecone_storage::runtime::UnixNanos;
 use capacity::Capacity;
 use indexmap::IndexMap;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::OFFERED_PER_QUEUE_MAX;
@@ -43,6 +51,7 @@ use super::metrics::{count_throttled, count_unpolled_tasks, is_private};
 use super::scaling::Meter;
 use crate::metadata::QueueConfigs;
 pub(super) use describe::LEVEL_DEFAULT;
+pub use digest::TaskIdentity;
 use hints::Withdrawal;
 use limits::Limiters;
 use poll_queue::Waiting;
@@ -50,7 +59,7 @@ use pool::Pool;
 
 /// Maximum tasks that a pool holds for each shard with a backlog. This equals the shard's offer limit, so that no
 /// offer is dropped. A shard offers more only as earlier tasks are dispatched, so a dropped offer would delay later
-/// tasks until the next periodic reoffer.
+/// tasks until the next digest.
 const TASKS_PER_SHARD: usize = OFFERED_PER_QUEUE_MAX;
 /// Lower and upper bound on the number of shards for which a queue holds tasks.
 const SHARDS_MIN: usize = 2;
@@ -67,7 +76,7 @@ const REGISTRATION_TIME: Duration = Duration::from_secs(2);
 const IDLE_RETENTION: Duration = Duration::from_secs(300);
 /// Most queues that one call of [`Brokers::expire_some`] visits.
 const EXPIRE_BATCH: usize = 1_024;
-/// How long a shard's offers and backlog report are kept if it does not repeat them.
+/// How long a shard's offers and backlog report are kept if it does not confirm them.
 const REPORT_RETENTION: Duration = super::REFRESH_INTERVAL.saturating_mul(3);
 /// How many claims of one task may end without a decision. After that, the broker drops the task until its shard offers
 /// it again.
@@ -83,34 +92,43 @@ const NO_POLLER_TIME: Duration = Duration::from_secs(120);
 #[derive(Debug, Default)]
 pub struct Brokers {
     /// Indexed, so that [`Brokers::expire_some`] can continue where it stopped.
-    queues: IndexMap<QueueKey, Queue>,
-    /// Timers that the caller must start, with their delays. A timer fires when a rate-limited task may be dispatched,
-    /// or when a withdrawal is due.
-    timers: Vec<(QueueKey, Duration)>,
-    /// Polls to end with an empty response, as (node id, poll id).
-    withdrawn: Vec<(u64, u64)>,
-    undecided: Vec<Undecided>,
+    queues: IndexMap<QueueKey, Mutex<Queue>>,
+    work: Mutex<Work>,
     /// The task queue configurations that operators have set.
     configs: QueueConfigs,
     limiters: Limiters,
     /// When the assignment of queues to nodes last changed.
     since: Option<Instant>,
     capacity: Capacity,
-    share: CacheShare,
-    followup: Option<Followup>,
+    share: Mutex<CacheShare>,
     /// Number of unsettled matches, by the node of their poll.
-    unsettled: HashMap<u64, usize>,
+    unsettled: Mutex<HashMap<u64, usize>>,
     /// Whether this node is stopping, and so makes no more matches.
     closed: bool,
 }
 
-/// An action that the caller must take after a registration.
+/// What the brokers need done, apart from claims.
+#[derive(Debug, Default)]
+pub struct Work {
+    /// Queues to pass to [`Brokers::wake`] after a delay, when a rate-limited task may be dispatched or a withdrawal is
+    /// due.
+    pub timers: Vec<(QueueKey, Duration)>,
+    /// Polls to end with an empty response, as (node id, poll id).
+    pub withdrawn: Vec<(u64, u64)>,
+    /// Tasks to pass to [`Brokers::retry`] after a pause.
+    pub undecided: Vec<Undecided>,
+    pub followups: Vec<Followup>,
+}
+
+/// A notice that the caller must send after a registration or an offer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Followup {
     /// The broker has no capacity for the queue: fail the poll.
     Reject { queue: QueueKey, node: u64, poll_id: u64 },
     /// Offers for the queue may have been dropped: ask all shards for them.
     RequestOffers(QueueKey),
+    /// A shard's digest lists tasks that the broker lacks: ask that shard for them.
+    RequestMissing { queue: QueueKey, node: u64, group_id: u64 },
 }
 
 #[derive(Debug)]
@@ -172,6 +190,8 @@ struct Throughput {
 struct Backlog {
     levels: BTreeMap<LevelKey, LevelBacklog>,
     reported_at: Instant,
+    /// The slots that the shard had. Empty if it did not say.
+    slots: Range<u32>,
 }
 
 #[derive(Debug, Clone)]
@@ -224,14 +244,13 @@ pub struct Match {
 }
 
 impl Brokers {
-    /// Registers a poll and returns the new matches. Idempotent. Call [`Brokers::take_followup`] afterwards.
-    pub fn register(&mut self, register: PollRegister, now: Instant, wall: UnixNanos) -> Vec<Match> {
+    /// Registers a poll and returns the new matches. Idempotent. Unless [`Brokers::has_room_for_poll`], call
+    /// [`Brokers::make_room_for_poll`] first.
+    pub fn add_poll(&self, register: PollRegister, now: Instant, wall: UnixNanos) -> Vec<Match> {
         let (Some(key), Some(poll)) = (register.queue, register.poll) else { return Vec::new() };
         let until = now + Duration::from_millis(register.left_ms);
-        self.reserve(memory::poll_bytes(&key, &poll), now);
-        self.evict_for(&key, now);
-        let Some(queue) = self.queue(&key, now) else {
-            self.followup = Some(Followup::Reject { queue: key, node: poll.node_id, poll_id: poll.poll_id });
+        let Some(mut queue) = self.lock(&key) else {
+            self.work.lock().followups.push(Followup::Reject { queue: key, node: poll.node_id, poll_id: poll.poll_id });
             return Vec::new();
         };
         queue.note_poll(&poll, now, wall);
@@ -242,13 +261,15 @@ impl Brokers {
             queue.set_rate(now);
             queue.pool(pool::of_poll(&poll), now).polls.push_back(Waiting { poll, since: now, until });
         }
-        self.followup = std::mem::take(&mut queue.lacks_offers).then(|| Followup::RequestOffers(key.clone()));
-        self.matches(&key, now)
+        if std::mem::take(&mut queue.lacks_offers) {
+            self.work.lock().followups.push(Followup::RequestOffers(key.clone()));
+        }
+        self.matches_in(&key, &mut queue, now)
     }
 
-    /// Takes the action that the last registration requires, if any.
-    pub fn take_followup(&mut self) -> Option<Followup> {
-        self.followup.take()
+    /// Takes the work that has accumulated, for any queue. Call this after every method that returns matches.
+    pub fn take_work(&self) -> Work {
+        std::mem::take(&mut *self.work.lock())
     }
 
     /// Applies the operators' queue configurations, and returns the matches that the new limits allow.
@@ -259,7 +280,7 @@ impl Brokers {
         self.configs = Arc::clone(configs);
         let mut changed = Vec::new();
         for (key, queue) in &mut self.queues {
-            let config = config_of(configs, key);
+            let (queue, config) = (queue.get_mut(), config_of(configs, key));
             if queue.config != config {
                 queue.configure(config, now);
                 changed.push(key.clone());
@@ -273,57 +294,50 @@ impl Brokers {
         self.since = Some(now);
     }
 
-    /// Takes the timers to start. The caller passes each queue to [`Brokers::wake`] after its delay.
-    pub fn take_timers(&mut self) -> Vec<(QueueKey, Duration)> {
-        std::mem::take(&mut self.timers)
-    }
-
-    /// Takes the polls to end with an empty response, as (node id, poll id).
-    pub fn take_withdrawn(&mut self) -> Vec<(u64, u64)> {
-        std::mem::take(&mut self.withdrawn)
-    }
-
-    /// Takes the tasks with undecided claims. The caller passes each to [`Brokers::retry`] after a pause.
-    pub fn take_undecided(&mut self) -> Vec<Undecided> {
-        std::mem::take(&mut self.undecided)
-    }
-
     /// Makes a task with an undecided claim available again. Its next claim goes to the node that offered it last.
-    pub fn retry(&mut self, undecided: Undecided, now: Instant) -> Vec<Match> {
+    pub fn retry(&self, undecided: Undecided, now: Instant) -> Vec<Match> {
         let Undecided { queue: key, order } = undecided;
-        let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
-        queue.weight = None;
+        let Some(mut queue) = self.lock(&key) else { return Vec::new() };
         if let Some(offered) = queue.claimed_tasks.remove(&order).flatten() {
             queue.keep(order, offered, now);
         }
-        self.matches(&key, now)
+        self.matches_in(&key, &mut queue, now)
     }
 
     /// Handles a queue's timer: a rate limit may now allow more matches, or a withdrawal may be due.
-    pub fn wake(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
-        let Some(queue) = self.queues.get_mut(key) else { return Vec::new() };
+    pub fn wake(&self, key: &QueueKey, now: Instant) -> Vec<Match> {
+        let Some(mut queue) = self.lock(key) else { return Vec::new() };
         queue.timer = queue.timer.filter(|at| *at > now);
-        self.matches(key, now)
+        self.matches_in(key, &mut queue, now)
     }
 
-    fn matches(&mut self, key: &QueueKey, now: Instant) -> Vec<Match> {
-        let Some(queue) = self.queues.get_mut(key).filter(|_| !self.closed) else { return Vec::new() };
-        let is_limited = self.limiters.is_limited(key);
-        let (matches, pause) = match self.limiters.get_mut(key) {
-            None if is_limited => return Vec::new(),
-            limiter => queue.matches(key, limiter, now),
-        };
-        for matched in &matches {
-            *self.unsettled.entry(matched.poll.node_id).or_default() += 1;
+    fn matches(&self, key: &QueueKey, now: Instant) -> Vec<Match> {
+        self.lock(key).map(|mut queue| self.matches_in(key, &mut queue, now)).unwrap_or_default()
+    }
+
+    fn matches_in(&self, key: &QueueKey, queue: &mut Queue, now: Instant) -> Vec<Match> {
+        let mut limiter = self.limiters.lock(key);
+        if self.closed || (limiter.is_none() && self.limiters.is_limited(key)) {
+            return Vec::new();
         }
-        let withdrawal_pause = queue.withdraw_polls(&mut self.withdrawn, now);
-        self.timers.extend(pause.into_iter().chain(withdrawal_pause).map(|pause| (key.clone(), pause)));
+        let (matches, pause) = queue.matches(key, limiter.as_deref_mut(), now);
+        for matched in &matches {
+            *self.unsettled.lock().entry(matched.poll.node_id).or_default() += 1;
+        }
+        let mut withdrawn = Vec::new();
+        let withdrawal_pause = queue.withdraw_polls(&mut withdrawn, now);
+        if pause.or(withdrawal_pause).is_some() || !withdrawn.is_empty() {
+            let mut work = self.work.lock();
+            work.withdrawn.append(&mut withdrawn);
+            work.timers.extend(pause.into_iter().chain(withdrawal_pause).map(|pause| (key.clone(), pause)));
+        }
         matches
     }
 
     /// Removes polls that have ended on `node`.
-    pub fn cancel(&mut self, key: &QueueKey, node: u64, poll_ids: &[u64]) {
-        if let Some(queue) = self.queues.get_mut(key) {
+    pub fn cancel(&self, key: &QueueKey, node: u64, poll_ids: &[u64]) {
+        if let Some(mut queue) = self.lock(key) {
+            let queue = &mut *queue;
             queue.pools.values_mut().for_each(|pool| pool.polls.remove(node, poll_ids));
             // A poll with a claim in flight must not be requeued if the claim fails.
             queue.claimed_polls.retain(|(at, id)| *at != node || !poll_ids.contains(id));
@@ -336,23 +350,20 @@ impl Brokers {
     /// and may still poll the activity queue of the same name.
     pub fn forget_poller(&mut self, key: &QueueKey, identity: &str) {
         if let Some(queue) = self.queues.get_mut(key) {
-            queue.pollers.retain(|(known, _), _| known != identity);
+            queue.get_mut().pollers.retain(|(known, _), _| known != identity);
         }
     }
 
-    /// Adds a shard's offer. Returns the new matches, and any offered sticky tasks whose worker is gone.
-    pub fn offer(&mut self, node: u64, mut offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
+    /// Adds a shard's offer. Returns the new matches, and any offered sticky tasks whose worker is gone. Unless
+    /// [`Brokers::has_room_for_offer`], call [`Brokers::make_room_for_offer`] first.
+    pub fn add_offer(&self, node: u64, mut offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
         let Some(key) = offer.queue.take() else { return (Vec::new(), Vec::new()) };
-        if is_repeated(&offer) && self.would_displace_others(&key, now) {
-            self.capacity.drop_offer(now);
+        let Some(mut queue) = self.lock(&key) else { return (Vec::new(), Vec::new()) };
+        let queue = &mut *queue;
+        if !queue.follow_splits(&offer) {
             return (Vec::new(), Vec::new());
         }
         let has_all_polls = self.since.is_none_or(|since| now.duration_since(since) > REGISTRATION_TIME);
-        self.reserve(memory::offer_bytes(&key, &offer), now);
-        let Some(queue) = self.queue(&key, now) else {
-            self.capacity.drop_offer(now);
-            return (Vec::new(), Vec::new());
-        };
         queue.used = now;
         queue.is_private |= offer.tasks.iter().any(|task| task.sticky);
         let added = queue.note_backlog(&offer, now);
@@ -375,14 +386,20 @@ impl Brokers {
                 None => queue.keep(order, offered, now),
             }
         }
-        (self.matches(&key, now), orphans)
+        let group_id = offer.group_id;
+        if !offer.digest.is_empty() && !queue.apply_digest(node, group_id, &offer.digest, now) {
+            self.work.lock().followups.push(Followup::RequestMissing { queue: key.clone(), node, group_id });
+        }
+        (self.matches_in(&key, queue, now), orphans)
     }
 
     /// Applies the outcome of a match's claim, and returns the new matches.
-    pub fn settle(&mut self, matched: Match, outcome: Outcome, now: Instant) -> Vec<Match> {
+    pub fn settle(&self, matched: Match, outcome: Outcome, now: Instant) -> Vec<Match> {
         let Match { queue: key, poll, task, node, group_id, backlog_count, claims, since, until, .. } = matched;
-        self.unsettled.entry(poll.node_id).and_modify(|count| *count = count.saturating_sub(1));
-        let Some(queue) = self.queue(&key, now) else { return Vec::new() };
+        self.unsettled.lock().entry(poll.node_id).and_modify(|count| *count = count.saturating_sub(1));
+        // A queue with a claim in flight is never removed.
+        let Some(mut queue) = self.lock(&key) else { return Vec::new() };
+        let queue = &mut *queue;
         // The worker receives the backlog hint only now. If the commit was slow, that is long after the match.
         queue.note_hint(task.sticky, backlog_count, now);
         let (order, level) = (TaskOrder::of(&task), (task.key_version.clone(), task.priority));
@@ -406,11 +423,10 @@ impl Brokers {
                 tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
                 // Until the retry, offers of this task are handled as if the claim were still in flight.
                 queue.claimed_tasks.insert(order.clone(), Some(Offered { node, group_id, task, claims }));
-                self.undecided.push(Undecided { queue: key.clone(), order });
+                self.work.lock().undecided.push(Undecided { queue: key.clone(), order });
             }
             _ => {}
         }
-        let Some(queue) = self.queues.get_mut(&key) else { return Vec::new() };
         // Subtract the task from the backlog here, because a shard whose backlog is empty sends no further report.
         if matches!(outcome, Outcome::Started | Outcome::Stale)
             && let Some(backlog) = queue.backlogs.get_mut(&group_id).and_then(|report| report.levels.get_mut(&level))
@@ -430,7 +446,7 @@ impl Brokers {
                 queue.pool(pool::of_poll(&poll), now).polls.push_front(Waiting { poll, since, until });
             }
         }
-        self.matches(&key, now)
+        self.matches_in(&key, queue, now)
     }
 
     /// Records that a sticky queue's worker has shut down. Removes and returns its tasks, as (node, group, task).
@@ -450,6 +466,7 @@ impl Brokers {
         // Backwards, because a removal moves the last queue into the gap.
         for index in (start..end).rev() {
             let Some((key, queue)) = self.queues.get_index_mut(index) else { continue };
+            let queue = queue.get_mut();
             queue.backlogs.retain(|_, backlog| now.duration_since(backlog.reported_at) < REPORT_RETENTION);
             queue.expire_pools(now);
             queue.weight = Some(queue.bytes(key));
@@ -473,14 +490,6 @@ impl Brokers {
             left = self.expire_some(left, now);
         }
     }
-}
-
-/// Returns whether an offer reports a backlog to which no task was added, as the periodic ones do. An offer of
-/// sticky tasks never counts, because only the broker can find out that their worker is gone.
-fn is_repeated(offer: &Offer) -> bool {
-    let pinned = offer.version_backlogs.iter().filter_map(|level| level.backlog.as_ref());
-    offer.backlog.values().chain(pinned).map(|level| level.added).max() == Some(0)
-        && !offer.tasks.iter().any(|task| task.sticky)
 }
 
 impl Queue {
@@ -550,9 +559,10 @@ impl Queue {
             self.throughput(level.clone(), now).added.add(backlog.added, now);
         }
         let added = levels.values().map(|backlog| u64::from(backlog.added)).sum();
-        let empty = Backlog { levels: BTreeMap::new(), reported_at: now };
+        let empty = Backlog { levels: BTreeMap::new(), reported_at: now, slots: 0..0 };
         let backlog = self.backlogs.entry(offer.group_id).or_insert(empty);
         backlog.reported_at = now;
+        backlog.slots = offer.first_slot..offer.end_slot;
         // A query is offered on its own, without a backlog report.
         if levels.is_empty() {
             let key_version = offer.tasks.first().map(|task| task.key_version.clone()).unwrap_or_default();

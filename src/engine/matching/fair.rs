@@ -191,7 +191,7 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
     }
 
     /// Drops the tasks that `keeps` rejects.
-    pub fn retain(&mut self, keeps: impl Fn(&V) -> bool) {
+    pub fn retain(&mut self, mut keeps: impl FnMut(&V) -> bool) {
         for level in self.levels.values_mut() {
             level.keys.values_mut().for_each(|key| key.tasks.retain(|_, task| keeps(task)));
             level.len = level.keys.values().map(|key| key.tasks.len()).sum();

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bristlecone_base::prometheus::{Namespace, SampledGauges};
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{DescribeLimits, LimitStatus, LimitStatuses, PermitReport, Subscribe, Throttle, notice};
+use bristlecone_proto::node::{DescribeLimits, LimitStatus, LimitStatuses, PermitReport, Throttle, notice};
 use bristlecone_proto::record::Ballot;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::broker::Match;
-use super::{LimitedQueue, Queues};
+use super::{LimitedQueue, Queues, subscription};
 use crate::metadata::MetaView;
 
 /// How often the gauges are updated while any queue has a limit.
@@ -48,7 +48,7 @@ impl Queues {
     pub fn describe_limits(&self, request: &DescribeLimits) -> LimitStatuses {
         let (now, wall) = (Instant::now(), self.inner.clock.wall());
         let describe = |queue| {
-            let brokers = self.inner.brokers.lock();
+            let brokers = self.inner.brokers.read();
             let status = brokers.describe_limit(queue, &request.fairness_keys, request.keys_max as usize, now, wall);
             LimitStatus { broker: self.inner.me, ..status }
         };
@@ -56,7 +56,7 @@ impl Queues {
     }
 
     pub(super) fn handle_permit_report(&self, report: PermitReport) {
-        let (matches, is_recounting) = self.inner.brokers.lock().on_permit_report(report, Instant::now());
+        let (matches, is_recounting) = self.inner.brokers.read().on_permit_report(report, Instant::now());
         if is_recounting {
             self.inner.limiter_work.notify_one();
         }
@@ -65,7 +65,7 @@ impl Queues {
 
     /// Applies the outcome of the claim that carried a match's ticket, if it has one.
     pub(super) fn settle_ticket(&self, matched: &Match, outcome: Outcome) {
-        if matched.ticket.is_some() && self.inner.brokers.lock().settle_ticket(matched, outcome) {
+        if matched.ticket.is_some() && self.inner.brokers.read().settle_ticket(matched, outcome) {
             self.inner.limiter_work.notify_one();
         }
     }
@@ -82,7 +82,7 @@ impl Queues {
             }
         }
         let groups: Vec<u64> = view.shards().map(|shard| shard.group_id).collect();
-        let work = self.inner.brokers.lock().maintain_limiters(
+        let work = self.inner.brokers.write().maintain_limiters(
             view.concurrency_limits(),
             mine,
             &groups,
@@ -90,8 +90,7 @@ impl Queues {
             Instant::now(),
         );
         self.claim_all(work.matches);
-        let subscriptions =
-            work.released.into_iter().map(|key| notice::Kind::Subscribe(Subscribe { queue: Some(key) }));
+        let subscriptions = work.released.into_iter().map(|key| subscription(key, None));
         for kind in work.requests.into_iter().map(notice::Kind::CountPermits).chain(subscriptions) {
             self.broadcast(&kind);
         }
@@ -100,7 +99,7 @@ impl Queues {
 
     /// Sets the gauges of this node's limiters.
     fn publish_limits(&self, view: &MetaView, gauges: &mut SampledGauges) {
-        let queues = self.inner.brokers.lock().limited_queues();
+        let queues = self.inner.brokers.read().limited_queues();
         let request = DescribeLimits { queues, ..DescribeLimits::default() };
         for (queue, status) in request.queues.iter().zip(self.describe_limits(&request).statuses) {
             let Some(namespace) = view.namespace_by_id(&queue.namespace_id) else { continue };

@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{Claim, ClaimResult, CountPermits, QueueKey, Undelivered};
 use bristlecone_raft::Group;
@@ -12,11 +13,17 @@ pub trait LocalShards: Debug + Send + Sync {
     /// Returns the Raft group of a shard, if this node has a replica of it.
     fn group(&self, group_id: u64) -> Option<Group>;
 
+    /// Returns the shard that holds an entity which shard `group_id` has offered. It differs only after a split.
+    fn holder(&self, group_id: u64, entity: &EntityId) -> u64;
+
+    /// Asks the shards that have anything on offer to confirm it, because notices may have been lost.
+    fn confirm_offers(&self);
+
     /// Asks every shard to offer all its backlogs again, because the brokers may have changed.
     fn reoffer(&self);
 
-    /// Asks the shards that this node leads to offer one queue again, because its broker dropped earlier offers.
-    fn reoffer_queue(&self, queue: &QueueKey);
+    /// Asks one or all of the shards that this node leads to offer a queue again, because its broker lacks tasks.
+    fn reoffer_queue(&self, queue: &QueueKey, group_id: Option<u64>);
 
     /// Passes a broker's request to count running attempts to those of its shards that this node leads.
     fn count_permits(&self, request: &CountPermits);
@@ -32,25 +39,35 @@ pub trait LocalShards: Debug + Send + Sync {
     fn undelivered(&self, undelivered: Box<Undelivered>);
 }
 
-/// A node without any replicas.
+/// Shards whose claims a test decides. The entity "moved" belongs to the shard after the one that offered it.
 #[cfg(test)]
-#[derive(Debug)]
-pub(super) struct NoShards;
+#[derive(Debug, Default)]
+pub(super) struct FakeShards {
+    pub claims: parking_lot::Mutex<Vec<(Claim, oneshot::Sender<Outcome>)>>,
+}
 
 #[cfg(test)]
-impl LocalShards for NoShards {
+impl LocalShards for FakeShards {
     fn group(&self, _: u64) -> Option<Group> {
         None
     }
 
+    fn holder(&self, group_id: u64, entity: &EntityId) -> u64 {
+        group_id + u64::from(entity.encoded_id == "moved")
+    }
+
+    fn confirm_offers(&self) {}
+
     fn reoffer(&self) {}
 
-    fn reoffer_queue(&self, _: &QueueKey) {}
+    fn reoffer_queue(&self, _: &QueueKey, _: Option<u64>) {}
 
     fn count_permits(&self, _: &CountPermits) {}
 
-    fn submit_claim(&self, _: Claim) -> Option<oneshot::Receiver<Outcome>> {
-        None
+    fn submit_claim(&self, claim: Claim) -> Option<oneshot::Receiver<Outcome>> {
+        let (done, outcome) = oneshot::channel();
+        self.claims.lock().push((claim, done));
+        Some(outcome)
     }
 
     fn claim_result(&self, _: ClaimResult) {}

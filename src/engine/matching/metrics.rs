@@ -38,6 +38,7 @@ pub struct QueueSeries {
 }
 
 /// A claim in progress, which corresponds to a request from Temporal's matching service to its history service.
+#[derive(Debug)]
 pub(super) struct ClaimTimer {
     namespace: Arc<Namespace>,
     /// Its `operation` label where it is served, and where it is sent.
@@ -131,7 +132,7 @@ impl ClaimTimer {
 impl Queues {
     /// Adds the backlogs of the queues that this node brokers to the current round of `gauges`.
     pub fn sample_backlogs(&self, gauges: &mut SampledGauges) {
-        let backlogs = self.inner.brokers.lock().backlogs(self.inner.clock.wall());
+        let backlogs = self.inner.brokers.read().backlogs(self.inner.clock.wall());
         // A queue that has moved stays here until it expires.
         for (queue, count, age) in backlogs.iter().filter(|(queue, ..)| self.broker_of(queue) == self.inner.me) {
             let namespace = prometheus::namespace(&queue.namespace_id);

@@ -2,16 +2,18 @@
 //! called, which need not be the queue's broker.
 //!
 //! # Contract
-//! Nothing here is persisted. A queue's broker is the live member that ranks first by rendezvous hashing. It is safe
+//! Nothing here is persisted. A queue's broker is the live member that ranks first for it (`rendezvous.rs`). It is safe
 //! for two nodes to broker the same queue, because a match only leads to a claim. The shard that owns the task decides
 //! whether the claim succeeds. For a queue with a concurrency limit, shards accept only one broker (`limiter.rs`).
 //!
-//! Polls are re-registered and tasks are offered again whenever the live members change, and every ten seconds. This
-//! recovers from any lost message.
+//! Polls are re-registered and tasks are offered again whenever brokers move. Every ten seconds and after a
+//! reconnection, polls are re-registered and shards confirm their offers (`broker/digest.rs`). This recovers from any
+//! lost message.
 //!
 //! A `Deliver` without a task is a withdrawal: the broker ends the poll with an empty response (`broker/hints.rs`).
 
 mod broker;
+mod claims;
 mod fair;
 mod give_back;
 mod limiter;
@@ -32,17 +34,17 @@ use bristlecone_machine::time::nanos;
 use bristlecone_proto::Feature;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
-    Claim, ClaimResult, Deliver, DescribeQueue, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription,
-    QueueKey, QueuesEvicted, Request, Subscribe, deliver, notice, request, response,
+    ClaimResult, Deliver, DescribeQueue, Notice, Offer, OfferedTask, PollCancel, PollRegister, QueueDescription,
+    QueueKey, QueuesEvicted, Subscribe, deliver, notice,
 };
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Clock, Tasks};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 pub use self::metrics::QueueSeries;
-pub use broker::STICKY_IDLE_TIMEOUT;
+pub use broker::{STICKY_IDLE_TIMEOUT, TaskIdentity};
 pub use give_back::Undo;
 #[cfg(test)]
 pub(crate) use limiter::Limiter;
@@ -57,7 +59,7 @@ use bristlecone_transport::{Change, Peers};
 
 use crate::metadata::MetaView;
 
-/// How often polls are re-registered and backlogs are offered again.
+/// How often polls are re-registered and offers are confirmed.
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Polls are re-registered in batches of this size, with [`REGISTER_PAUSE`] between batches.
 const REGISTER_BATCH: usize = 1_024;
@@ -97,7 +99,9 @@ struct Inner {
     clock: Arc<dyn Clock>,
     polls: polls::Polls,
     nexus: nexus::NexusTasks,
-    brokers: Mutex<broker::Brokers>,
+    /// Never locked twice by one thread, so no notice is sent while it is held.
+    brokers: RwLock<broker::Brokers>,
+    claims: Mutex<claims::Claims>,
     /// Wakes [`Queues::run_limits`] when a limiter needs a recount, or the brokers have changed.
     limiter_work: Notify,
     /// Recently delivered workflow tasks and queries, by destination node.
@@ -120,6 +124,7 @@ impl Queues {
         let inner = Inner {
             me,
             nexus: nexus::NexusTasks::new(clock.wall().unsigned_abs()),
+            claims: Mutex::new(claims::Claims::new(clock.wall().unsigned_abs())),
             members: RwLock::new(stop::Members::alone(me)),
             withdrawn: RwLock::new(false),
             starts: InFlight::default(),
@@ -130,7 +135,7 @@ impl Queues {
             tasks,
             clock,
             polls,
-            brokers: Mutex::new(broker::Brokers::new(memory)),
+            brokers: RwLock::new(broker::Brokers::new(memory)),
             limiter_work: Notify::new(),
             delivered: Mutex::default(),
             internal_work: OnceLock::new(),
@@ -154,7 +159,7 @@ impl Queues {
         receiver
     }
 
-    /// Refreshes registrations and offers, and applies queue configuration changes. Runs until the node stops.
+    /// Refreshes registrations and offers, and applies changes of the metadata. Runs until the node stops.
     pub async fn run(self, mut meta: watch::Receiver<Arc<MetaView>>) {
         let mut every = tokio::time::interval(REFRESH_INTERVAL);
         let mut connections = self.inner.peers.changes();
@@ -176,27 +181,28 @@ impl Queues {
                         }
                     }
                     self.register_all();
-                    self.reoffer();
+                    self.confirm_offers();
                     continue;
                 }
                 Ok(()) = meta.changed() => {
-                    let configs = Arc::clone(meta.borrow_and_update().queue_configs());
-                    let matches = self.inner.brokers.lock().configure(&configs, Instant::now());
+                    let view = Arc::clone(&meta.borrow_and_update());
+                    self.set_topology(rendezvous::Topology::of(&view));
+                    let matches = self.inner.brokers.write().configure(view.queue_configs(), Instant::now());
                     self.claim_all(matches);
                     continue;
                 }
             }
             self.expire().await;
             self.register_all();
-            self.reoffer();
+            self.confirm_offers();
         }
     }
 
-    /// Expires the brokers' queues in batches, because every poll and offer waits for the same lock.
+    /// Expires the brokers' queues in batches, because every poll and offer waits for it.
     async fn expire(&self) {
         let mut left = usize::MAX;
         loop {
-            left = self.inner.brokers.lock().expire_some(left, Instant::now());
+            left = self.inner.brokers.write().expire_some(left, Instant::now());
             if left == 0 {
                 return;
             }
@@ -218,6 +224,17 @@ impl Queues {
             known.live = members;
         }
         self.choose_brokers();
+    }
+
+    /// Sets the members' locations, and moves polls and offers to their new brokers.
+    fn set_topology(&self, topology: Option<rendezvous::Topology>) {
+        let mut members = self.inner.members.write();
+        let may_move = members.topology != topology && members.brokers.len() > 1;
+        members.topology = topology;
+        drop(members);
+        if may_move {
+            self.move_to_new_brokers();
+        }
     }
 
     /// Returns the polls that wait on this node.
@@ -319,16 +336,19 @@ impl Queues {
             notice::Kind::PollRegister(register) => self.handle_registration(register),
             notice::Kind::PollCancel(cancel) => self.handle_cancel(from, cancel),
             notice::Kind::Offer(offer) => self.handle_offer(from, offer),
-            notice::Kind::OfferWithdrawn(offer) => self.inner.brokers.lock().withdraw_offer(&offer),
+            notice::Kind::OfferWithdrawn(offer) => self.inner.brokers.read().withdraw_offer(&offer),
             notice::Kind::Deliver(delivery) => self.handle_delivery(from, delivery),
             notice::Kind::Undelivered(undelivered) => self.undelivered(undelivered),
             notice::Kind::ClaimResult(result) => self.inner.shards.claim_result(result),
+            notice::Kind::ClaimOutcomes(outcomes) => self.handle_outcomes(&outcomes),
             notice::Kind::PollRejected(rejected) => self.inner.polls.reject(&rejected.poll_ids),
-            notice::Kind::Subscribe(subscribe) => self.reoffer_queue(&subscribe.queue.unwrap_or_default()),
+            notice::Kind::Subscribe(Subscribe { queue, group_id }) => {
+                self.reoffer_queue(&queue.unwrap_or_default(), group_id)
+            }
             notice::Kind::QueuesEvicted(evicted) => {
-                let polled = self.inner.brokers.lock().note_evicted(&evicted.namespace_ids, Instant::now());
+                let polled = self.inner.brokers.write().note_evicted(&evicted.namespace_ids, Instant::now());
                 for queue in polled {
-                    self.send_notice(from, notice::Kind::Subscribe(Subscribe { queue: Some(queue) }));
+                    self.send_notice(from, subscription(queue, None));
                 }
             }
             notice::Kind::CountPermits(request) => self.inner.shards.count_permits(&request),
@@ -344,7 +364,7 @@ impl Queues {
     pub fn describe(&self, request: DescribeQueue) -> QueueDescription {
         const NANOS_PER_MS: u64 = 1_000_000;
         let (queue, wall) = (request.queue.unwrap_or_default(), self.inner.clock.wall());
-        let brokers = self.inner.brokers.lock();
+        let brokers = self.inner.brokers.read();
         let mut described = brokers.describe_version(&queue, request.version.as_ref(), Instant::now(), wall);
         if request.poller_history_ms > 0 {
             let oldest = wall.saturating_sub_unsigned(request.poller_history_ms.saturating_mul(NANOS_PER_MS));
@@ -355,12 +375,13 @@ impl Queues {
 
     /// Returns the node that brokers a queue.
     pub fn broker_of(&self, queue: &QueueKey) -> u64 {
-        rendezvous::first(queue, &self.inner.members.read().brokers).unwrap_or(self.inner.me)
+        let members = self.inner.members.read();
+        rendezvous::first(queue, &members.brokers, members.topology.as_ref()).unwrap_or(self.inner.me)
     }
 
     /// Records that a sticky queue's worker has shut down, which moves its tasks to the normal queue immediately.
     pub fn abandon(&self, queue: &QueueKey) {
-        let orphans = self.inner.brokers.lock().abandon(queue, Instant::now());
+        let orphans = self.inner.brokers.write().abandon(queue, Instant::now());
         for (node, group_id, task) in orphans {
             self.report(node, group_id, queue, task, Outcome::NoPollers);
         }
@@ -368,7 +389,7 @@ impl Queues {
 
     /// Removes a worker from the pollers of a queue that this node brokers.
     pub fn forget_poller(&self, queue: &QueueKey, identity: &str) {
-        self.inner.brokers.lock().forget_poller(queue, identity);
+        self.inner.brokers.write().forget_poller(queue, identity);
     }
 
     /// Re-registers all polls. Large numbers are spread over time, so that they do not flood the broker connections.
@@ -408,36 +429,43 @@ impl Queues {
         self.send_notice(self.broker_of(queue), notice::Kind::PollCancel(cancel));
     }
 
+    /// Locks the brokers for an addition. Other queues wait only if it first needs `make_room`.
+    fn brokers_with_room(
+        &self,
+        has_room: impl FnOnce(&broker::Brokers) -> bool,
+        make_room: impl FnOnce(&mut broker::Brokers),
+    ) -> RwLockReadGuard<'_, broker::Brokers> {
+        let brokers = self.inner.brokers.read();
+        if has_room(&brokers) {
+            return brokers;
+        }
+        drop(brokers);
+        let mut brokers = self.inner.brokers.write();
+        make_room(&mut brokers);
+        RwLockWriteGuard::downgrade(brokers)
+    }
+
     fn handle_registration(&self, register: PollRegister) {
-        let mut brokers = self.inner.brokers.lock();
+        let now = Instant::now();
+        let brokers = self.brokers_with_room(
+            |brokers| brokers.has_room_for_poll(&register),
+            |brokers| brokers.make_room_for_poll(&register, now),
+        );
         // Ignore a registration that arrives after its worker's shutdown, or the worker would be listed as a poller
-        // again. `forget_poller` takes the same lock, so it cannot run between this check and the registration.
+        // again. `forget_poller` needs the write lock, so it cannot run between this check and the registration.
         if let (Some(queue), Some(poll)) = (&register.queue, &register.poll)
             && self.inner.polls.is_gone(queue, &poll.worker_instance_key)
         {
             return;
         }
-        let matches = brokers.register(register, Instant::now(), self.inner.clock.wall());
-        let followup = brokers.take_followup();
+        let matches = brokers.add_poll(register, now, self.inner.clock.wall());
         drop(brokers);
         self.claim_all(matches);
-        match followup {
-            Some(broker::Followup::Reject { queue, node, poll_id }) => {
-                self.send_notice(
-                    node,
-                    notice::Kind::PollRejected(PollCancel { queue: Some(queue), poll_ids: vec![poll_id] }),
-                );
-            }
-            Some(broker::Followup::RequestOffers(queue)) => {
-                self.broadcast(&notice::Kind::Subscribe(Subscribe { queue: Some(queue) }));
-            }
-            None => {}
-        }
     }
 
     fn handle_cancel(&self, node: u64, cancel: PollCancel) {
         if let Some(queue) = &cancel.queue {
-            self.inner.brokers.lock().cancel(queue, node, &cancel.poll_ids);
+            self.inner.brokers.read().cancel(queue, node, &cancel.poll_ids);
         }
     }
 
@@ -445,13 +473,19 @@ impl Queues {
         let Some(queue) = offer.queue.clone() else { return };
         let group_id = offer.group_id;
         if queue.name == bristlecone_machine::validate::INTERNAL_TASK_QUEUE
-            && !offer.tasks.is_empty()
+            && !(offer.tasks.is_empty() && offer.digest.is_empty())
             && let Some(internal_work) = self.inner.internal_work.get()
         {
             // If the channel is full, the next offer triggers another notification.
             drop(internal_work.try_send(queue.namespace_id.clone()));
         }
-        let (matches, orphans) = self.inner.brokers.lock().offer(from, offer, Instant::now());
+        let now = Instant::now();
+        let brokers = self.brokers_with_room(
+            |brokers| brokers.has_room_for_offer(&offer),
+            |brokers| brokers.make_room_for_offer(&offer, now),
+        );
+        let (matches, orphans) = brokers.add_offer(from, offer, now);
+        drop(brokers);
         self.claim_all(matches);
         for task in orphans {
             self.report(from, group_id, &queue, task, Outcome::NoPollers);
@@ -471,123 +505,57 @@ impl Queues {
         self.give_back(from, polls::give_back(&delivery));
     }
 
+    /// Claims the matched tasks, and does the brokers' other work.
     fn claim_all(&self, matches: Vec<broker::Match>) {
-        let (timers, withdrawn) = {
-            let mut brokers = self.inner.brokers.lock();
-            (brokers.take_timers(), brokers.take_withdrawn())
-        };
+        let broker::Work { timers, withdrawn, undecided, followups } = self.inner.brokers.read().take_work();
         for (node, poll_id) in withdrawn {
             ::metrics::counter!("task_queue_polls_withdrawn").increment(1);
             self.send_notice(node, notice::Kind::Deliver(Box::new(Deliver { poll_id, ..Deliver::default() })));
         }
         for (queue, pause) in timers {
-            let queues = self.clone();
-            self.inner.tasks.spawn(async move {
-                tokio::time::sleep(pause).await;
-                let matches = queues.inner.brokers.lock().wake(&queue, Instant::now());
-                queues.claim_all(matches);
-            });
+            self.match_later(pause, move |brokers, now| brokers.wake(&queue, now));
+        }
+        for undecided in undecided {
+            self.match_later(CLAIM_PAUSE, move |brokers, now| brokers.retry(undecided, now));
         }
         for matched in matches {
-            let queues = self.clone();
-            self.inner.tasks.spawn(async move { queues.claim(matched).await });
+            self.claim(matched);
+        }
+        for followup in followups {
+            self.follow_up(followup);
         }
     }
 
-    /// Retries an undecided claim after a pause.
-    fn claim_later(&self, undecided: broker::Undecided) {
+    fn match_later(
+        &self,
+        pause: Duration,
+        find_matches: impl FnOnce(&broker::Brokers, Instant) -> Vec<broker::Match> + Send + 'static,
+    ) {
         let queues = self.clone();
         self.inner.tasks.spawn(async move {
-            tokio::time::sleep(CLAIM_PAUSE).await;
-            let matches = queues.inner.brokers.lock().retry(undecided, Instant::now());
+            tokio::time::sleep(pause).await;
+            let matches = find_matches(&queues.inner.brokers.read(), Instant::now());
             queues.claim_all(matches);
         });
     }
 
-    /// Asks the task's shard to start it for the matched poll, and settles the match with the outcome.
-    async fn claim(self, matched: broker::Match) {
-        let claim = Claim {
-            queue: Some(matched.queue.clone()),
-            group_id: matched.group_id,
-            task: Some(matched.task.clone()),
-            poll: Some(matched.poll.clone()),
-            backlog_count_hint: matched.backlog_count,
-            poller_delta: matched.poller_delta,
-            ticket: None,
-        };
-        let timer = metrics::ClaimTimer::start(&claim);
-        // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
-        let mut outcome = self.ask(matched.node, Claim { ticket: matched.ticket, ..claim.clone() }).await;
-        self.settle_ticket(&matched, outcome);
-        if outcome == Outcome::Unspecified {
-            // The task may have started for this poll, in which case no other poll can get it. Repeat the claim at the
-            // shard's current leader until the outcome is known.
-            let give_up = Instant::now() + CLAIM_TIMEOUT;
-            while matches!(outcome, Outcome::Unspecified | Outcome::Retry) && Instant::now() < give_up {
-                tokio::time::sleep(CLAIM_PAUSE).await;
-                outcome = self.ask(self.leader_of(matched.group_id).unwrap_or(matched.node), claim.clone()).await;
+    fn follow_up(&self, followup: broker::Followup) {
+        match followup {
+            broker::Followup::Reject { queue, node, poll_id } => {
+                let rejected = PollCancel { queue: Some(queue), poll_ids: vec![poll_id] };
+                self.send_notice(node, notice::Kind::PollRejected(rejected));
             }
-            if matches!(outcome, Outcome::Unspecified | Outcome::Retry) {
-                outcome = Outcome::Retry;
+            broker::Followup::RequestOffers(queue) => self.broadcast(&subscription(queue, None)),
+            broker::Followup::RequestMissing { queue, node, group_id } => {
+                ::metrics::counter!("task_queue_offers_missed").increment(1);
+                self.send_notice(node, subscription(queue, Some(group_id)));
             }
         }
-        if let Some(timer) = timer {
-            timer.returned(outcome);
-        }
-        if outcome == Outcome::NoPermit {
-            outcome = Outcome::Retry;
-        }
-        let (matches, undecided) = {
-            let mut brokers = self.inner.brokers.lock();
-            (brokers.settle(matched, outcome, Instant::now()), brokers.take_undecided())
-        };
-        for undecided in undecided {
-            self.claim_later(undecided);
-        }
-        self.claim_all(matches);
-    }
-
-    /// Returns the leader of a shard, if this node has a replica that knows it.
-    fn leader_of(&self, group_id: u64) -> Option<u64> {
-        self.inner.shards.group(group_id).and_then(|group| group.leadership().borrow().leader)
-    }
-
-    /// Submits a claim to a shard on this node and returns the outcome.
-    pub async fn decide(&self, claim: Claim) -> Outcome {
-        // Register the start before the quorum check, so that either a stopping node waits for this claim, or the
-        // check sees that the node is stopping.
-        let _deciding = self.begin_start();
-        if let Some(outcome) = self.decide_nexus_claim(&claim) {
-            return outcome;
-        }
-        if self.is_losing_quorum(claim.group_id) {
-            return Outcome::Retry;
-        }
-        let timer = metrics::ClaimTimer::start(&claim);
-        let Some(outcome) = self.inner.shards.submit_claim(claim) else { return Outcome::Retry };
-        let outcome = outcome.await.unwrap_or(Outcome::Retry);
-        if let Some(timer) = timer {
-            timer.served();
-        }
-        outcome
     }
 
     /// Marks a task as being started or prepared for delivery. A stopping node waits until the result is dropped.
     pub fn begin_start(&self) -> Operation {
         self.inner.starts.begin()
-    }
-
-    /// Sends a claim to a shard's leader. Returns `Unspecified` if it is unknown whether the task was started.
-    async fn ask(&self, node: u64, claim: Claim) -> Outcome {
-        if node == self.inner.me {
-            return self.decide(claim).await;
-        }
-        let request = Request { timeout_ms: 0, trace: None, kind: Some(request::Kind::Claim(claim)) };
-        match self.inner.peers.call(node, request, CLAIM_TIMEOUT).await.map(|response| response.kind) {
-            Ok(Some(response::Kind::Claimed(result))) => result.outcome(),
-            Err(error) if error.outcome_unknown() => Outcome::Unspecified,
-            _ => Outcome::Retry,
-        }
     }
 
     fn report(&self, node: u64, group_id: u64, queue: &QueueKey, task: OfferedTask, outcome: Outcome) {
@@ -600,6 +568,11 @@ impl Queues {
         };
         self.send_notice(node, notice::Kind::ClaimResult(result));
     }
+}
+
+/// Builds the request for a queue's offers, from one shard or from all.
+fn subscription(queue: QueueKey, group_id: Option<u64>) -> notice::Kind {
+    notice::Kind::Subscribe(Subscribe { queue: Some(queue), group_id })
 }
 
 fn notice(kind: notice::Kind) -> Notice {
@@ -630,20 +603,14 @@ mod tests {
     }
 
     pub(super) fn queues() -> (Queues, QueueKey) {
+        queues_with(Arc::default())
+    }
+
+    pub(super) fn queues_with(shards: Arc<local_shards::FakeShards>) -> (Queues, QueueKey) {
         let tasks = Tasks::single_threaded();
         let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
         let key = QueueKey { namespace_id: "n".into(), name: "q".into(), kind: 1 };
-        (
-            Queues::new(
-                1,
-                peers,
-                Arc::new(local_shards::NoShards),
-                tasks,
-                Arc::new(SystemClock),
-                CacheShare::default(),
-            ),
-            key,
-        )
+        (Queues::new(1, peers, shards, tasks, Arc::new(SystemClock), CacheShare::default()), key)
     }
 
     #[tokio::test]

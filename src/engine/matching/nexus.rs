@@ -123,12 +123,18 @@ impl Queues {
         self.reoffer_nexus_tasks(|_| true);
     }
 
+    /// Has the shards confirm their offers, which may have been lost. Nexus tasks are simply offered again.
+    pub(super) fn confirm_offers(&self) {
+        self.inner.shards.confirm_offers();
+        self.reoffer_nexus_tasks(|_| true);
+    }
+
     /// Offers the tasks of one queue again, because its broker has dropped earlier offers.
-    pub(super) fn reoffer_queue(&self, queue: &QueueKey) {
+    pub(super) fn reoffer_queue(&self, queue: &QueueKey, group_id: Option<u64>) {
         if queue.kind() == TaskKind::Nexus {
             self.reoffer_nexus_tasks(|key| key == queue);
         } else {
-            self.inner.shards.reoffer_queue(queue);
+            self.inner.shards.reoffer_queue(queue, group_id);
         }
     }
 
@@ -325,7 +331,7 @@ mod tests {
     async fn a_new_broker_gets_the_waiting_tasks() {
         let (queues, key) = queues();
         let _pending = add(&queues, &key, "");
-        *queues.inner.brokers.lock() = Default::default();
+        *queues.inner.brokers.write() = Default::default();
         queues.reoffer();
         assert!(poll(&queues, &key, "").await.is_some());
     }

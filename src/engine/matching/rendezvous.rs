@@ -1,29 +1,140 @@
-//! Assigns queues to brokers by rendezvous hashing: the member with the highest hash of (queue, member) wins.
+//! Assigns queues to brokers by rendezvous hashing: each queue ranks all members, and the first live one is its broker.
+//!
+//! # Contract
+//! A ranking depends only on the metadata, so a member that fails moves only its own queues. Members rank by:
+//! 1. being in the preferred region;
+//! 2. for an activity queue, being in another zone than the first choice of the workflow queue of the same name, and
+//!    then being another node. A busy name thus loads two nodes, and a failure interrupts only one of its queues;
+//! 3. the hash of the queue and the member.
+//!
+//! Until the cluster has `Feature::BrokerScaling`, only the hash counts.
 
-use bristlecone_proto::node::QueueKey;
+use std::collections::BTreeMap;
+
+use bristlecone_proto::Feature;
+use bristlecone_proto::node::{QueueKey, TaskKind};
+use bristlecone_proto::record::Member;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Returns the member that ranks first for `queue`, or `None` if there are no members.
-pub fn first(queue: &QueueKey, members: &[u64]) -> Option<u64> {
-    let namespace = xxh3_64_with_seed(queue.namespace_id.as_bytes(), queue.kind.unsigned_abs().into());
-    let queue = xxh3_64_with_seed(queue.name.as_bytes(), namespace);
-    members.iter().copied().max_by_key(|member| (xxh3_64_with_seed(&member.to_be_bytes(), queue), *member))
+use crate::metadata::{MetaView, locality};
+
+/// The locations of all members, live or not, by node id.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Topology(BTreeMap<u64, Location>);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Location {
+    is_preferred: bool,
+    /// The lowest node id in the zone.
+    zone: u64,
+}
+
+/// Returns the one of the `live` members that ranks first for `queue`, or `None` if there are none.
+pub fn first(queue: &QueueKey, live: &[u64], topology: Option<&Topology>) -> Option<u64> {
+    let own = seed(queue, queue.kind);
+    let avoided = topology
+        .filter(|_| queue.kind() == TaskKind::Activity)
+        .and_then(|topology| topology.first_for_workflows(queue));
+    live.iter().copied().max_by_key(|member| {
+        let location = topology.and_then(|topology| topology.0.get(member)).copied().unwrap_or_default();
+        let distance = avoided.map(|(node, zone)| (location.zone != zone, *member != node));
+        (location.is_preferred, distance, score(own, *member))
+    })
+}
+
+impl Topology {
+    /// Returns the topology in `view`, or `None` if the cluster's feature level does not allow its use.
+    pub fn of(view: &MetaView) -> Option<Self> {
+        let preferred = view.cluster.placement.as_ref().map_or("", |placement| placement.preferred_region.as_str());
+        let members = view.present_members().map(|member| &**member);
+        view.has_feature(Feature::BrokerScaling).then(|| Self::new(members, preferred))
+    }
+
+    /// `members` must be in the order of their ids.
+    fn new<'a>(members: impl Iterator<Item = &'a Member>, preferred_region: &str) -> Self {
+        let (mut zones, mut locations) = (BTreeMap::new(), BTreeMap::new());
+        for member in members {
+            let is_preferred = !preferred_region.is_empty() && locality::region(member) == preferred_region;
+            let zone = *zones.entry(locality::zone(member)).or_insert(member.node_id);
+            locations.insert(member.node_id, Location { is_preferred, zone });
+        }
+        Self(locations)
+    }
+
+    /// Returns the node and the zone that rank first for the workflow queue with the name of `queue`.
+    fn first_for_workflows(&self, queue: &QueueKey) -> Option<(u64, u64)> {
+        let workflows = seed(queue, TaskKind::Workflow.into());
+        let first = self.0.iter().max_by_key(|(member, location)| (location.is_preferred, score(workflows, **member)));
+        first.map(|(member, location)| (*member, location.zone))
+    }
+}
+
+fn seed(queue: &QueueKey, kind: i32) -> u64 {
+    let namespace = xxh3_64_with_seed(queue.namespace_id.as_bytes(), kind.unsigned_abs().into());
+    xxh3_64_with_seed(queue.name.as_bytes(), namespace)
+}
+
+fn score(seed: u64, member: u64) -> (u64, u64) {
+    (xxh3_64_with_seed(&member.to_be_bytes(), seed), member)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Returns the topology of nodes 1, 2 and so on, each given as its region and its zone.
+    fn topology(locations: &[(&str, &str)], preferred_region: &str) -> Topology {
+        let member = |(node_id, (region, zone)): (u64, &(&str, &str))| {
+            let locality =
+                [("region", *region), ("zone", *zone)].map(|(key, value)| (key.to_owned(), value.to_owned()));
+            Member { node_id, locality: locality.into(), ..Member::default() }
+        };
+        let members: Vec<Member> = (1..).zip(locations).map(member).collect();
+        Topology::new(members.iter(), preferred_region)
+    }
+
+    /// Returns the brokers of the workflow queue and the activity queue of one name.
+    fn brokers(name: u32, live: &[u64], topology: Option<&Topology>) -> [u64; 2] {
+        [TaskKind::Workflow, TaskKind::Activity].map(|kind| {
+            let queue = QueueKey { namespace_id: "ns".into(), name: format!("q{name}"), kind: kind.into() };
+            first(&queue, live, topology).expect("members")
+        })
+    }
+
     #[test]
     fn a_lost_member_moves_only_its_own_queues() {
-        let queue = |n: u32| QueueKey { namespace_id: "ns".into(), name: format!("q{n}"), kind: 1 };
-        let mut counts = [0u32; 4];
-        for n in 0..3_000 {
-            let all = first(&queue(n), &[1, 2, 3]).expect("members");
-            let without = first(&queue(n), &[1, 2]).expect("members");
-            counts[usize::try_from(all).expect("small")] += 1;
-            assert!(all == 3 || all == without);
+        for topology in [None, Some(topology(&[("", ""); 3], ""))] {
+            let mut counts = [0u32; 4];
+            for name in 0..3_000 {
+                let without = brokers(name, &[1, 2], topology.as_ref());
+                for (all, without) in brokers(name, &[1, 2, 3], topology.as_ref()).into_iter().zip(without) {
+                    counts[usize::try_from(all).expect("small")] += 1;
+                    assert!(all == 3 || all == without);
+                }
+            }
+            assert!(counts[1..].iter().all(|count| (1_800..2_200).contains(count)), "{counts:?}");
         }
-        assert!(counts[1..].iter().all(|count| (900..1_100).contains(count)), "{counts:?}");
+    }
+
+    #[test]
+    fn the_queues_of_one_name_get_different_nodes_and_zones() {
+        let (plain, zoned) = (topology(&[("", ""); 2], ""), topology(&[("", "a"), ("", "b")].repeat(2), ""));
+        for name in 0..100 {
+            let [workflows, activities] = brokers(name, &[1, 2], Some(&plain));
+            assert_ne!(workflows, activities);
+            assert_eq!(workflows, brokers(name, &[1, 2], None)[0], "the upgrade moves no workflow queue");
+            let [workflows, activities] = brokers(name, &[1, 2, 3, 4], Some(&zoned));
+            assert_ne!(workflows % 2, activities % 2);
+        }
+    }
+
+    #[test]
+    fn brokers_run_in_the_preferred_region_while_it_has_a_live_member() {
+        let regions = topology(&[("east", "a"), ("east", "a"), ("west", "a"), ("north", "a")], "east");
+        for name in 0..100 {
+            assert!(matches!(brokers(name, &[1, 2, 3, 4], Some(&regions)), [1, 2] | [2, 1]));
+            assert_eq!(brokers(name, &[2, 3, 4], Some(&regions)), [2, 2]);
+            assert_eq!(brokers(name, &[3], Some(&regions)), [3, 3]);
+        }
     }
 }

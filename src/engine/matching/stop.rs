@@ -22,6 +22,7 @@ use bristlecone_storage::planted;
 use futures::future::join_all;
 use tokio::time::Instant;
 
+use super::rendezvous::Topology;
 use super::{CLAIM_TIMEOUT, Queues};
 
 /// How long a poll waits if it arrives after the withdrawal. SDKs poll again immediately after an empty response, so
@@ -38,13 +39,15 @@ pub(super) struct Members {
     pub live: Vec<u64>,
     /// The live members that have not withdrawn.
     pub brokers: Vec<u64>,
+    /// `None` until the cluster has `Feature::BrokerScaling`.
+    pub topology: Option<Topology>,
     /// The last time that a live member was seen in the withdrawn state, or `None` if that was not recent.
     departure: Option<Instant>,
 }
 
 impl Members {
     pub fn alone(me: u64) -> Self {
-        Self { live: vec![me], brokers: vec![me], departure: None }
+        Self { live: vec![me], brokers: vec![me], topology: None, departure: None }
     }
 }
 
@@ -53,9 +56,9 @@ impl Queues {
     /// keep waiting for deliveries until [`Queues::end_all_polls`]. The caller bounds the wait.
     pub async fn withdraw(&self) {
         *self.inner.withdrawn.write() = true;
-        self.inner.brokers.lock().close();
+        self.inner.brokers.write().close();
         self.choose_brokers();
-        let own_claims = wait_until(|| !self.inner.brokers.lock().has_claims(|_| true));
+        let own_claims = wait_until(|| !self.inner.brokers.read().has_claims(|_| true));
         tokio::join!(own_claims, self.call_peers(request::Kind::WithdrawPolls(Done {})), self.inner.starts.barrier());
         tokio::join!(self.call_peers(request::Kind::FlushDeliveries(Done {})), self.inner.starts.barrier());
     }
@@ -79,8 +82,8 @@ impl Queues {
     pub async fn serve_withdrawal(&self, node: u64) {
         // The node's own announcement may have been lost.
         self.note_stop_phase(node, self.inner.peers.stop_phase(node).max(StopPhase::Withdrawing));
-        self.inner.brokers.lock().withdraw(node);
-        wait_until(|| !self.inner.brokers.lock().has_claims(|of| of == node)).await;
+        self.inner.brokers.write().withdraw(node);
+        wait_until(|| !self.inner.brokers.read().has_claims(|of| of == node)).await;
         self.inner.starts.barrier().await;
     }
 
@@ -130,11 +133,16 @@ impl Queues {
             changed
         };
         if changed {
-            self.inner.brokers.lock().note_reassignment(Instant::now());
-            self.inner.limiter_work.notify_one();
-            self.register_all();
-            self.reoffer();
+            self.move_to_new_brokers();
         }
+    }
+
+    /// Sends all polls and offers again, because any queue may have another broker now.
+    pub(super) fn move_to_new_brokers(&self) {
+        self.inner.brokers.write().note_reassignment(Instant::now());
+        self.inner.limiter_work.notify_one();
+        self.register_all();
+        self.reoffer();
     }
 
     /// Returns whether a graceful stop is about to leave a shard without a quorum.

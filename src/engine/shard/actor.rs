@@ -8,6 +8,7 @@ mod barrier;
 mod commit;
 mod concurrency;
 mod decide;
+mod early_offers;
 mod erasure;
 mod hand_over;
 mod hold;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use bristlecone_base::memory::Charge;
 use bristlecone_machine as machine;
 use bristlecone_machine::input::Lane;
+use bristlecone_proto::Feature;
 use bristlecone_proto::entity::{Wake, input};
 use bristlecone_proto::node::{Offer, VersionFilter};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
@@ -37,6 +39,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use self::early_offers::EarlyOffers;
 use self::meters::Meters;
 use super::background::{Background, Event};
 use super::backlog::Backlog;
@@ -47,7 +50,6 @@ use super::deadlines::Deadlines;
 use super::due_calls::DueCalls;
 use super::due_runs::DueRuns;
 use super::fetch::{Fetcher, Loaded};
-use super::group_commit::GroupCommit;
 use super::mailbox::{Body, Mailbox, QueryEvent, ReplyTo, ShardMessage, explicit_run, reject};
 use super::memory::CacheBudget;
 use super::outbox::Outbox;
@@ -105,8 +107,10 @@ pub struct Actor {
     cache_budget: CacheBudget,
     ready: ReadyQueue,
     pending: PendingBatch,
-    group_commit: GroupCommit,
     proposer: Proposer,
+    early_offers: EarlyOffers,
+    /// How long the previous commit took.
+    commit_time: Duration,
 
     /// The soft starts of the previous epoch whose entities are not loaded yet.
     inherited_starts: SoftStarts,
@@ -334,7 +338,9 @@ impl Actor {
             if message.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 reject(message, CallError::Busy);
             } else if let Some(message) = self.start_at_once(message) {
-                self.admit_with(message, &mut probe);
+                if let Some(message) = self.early_offers.keep_claim(message) {
+                    self.admit_with(message, &mut probe);
+                }
             } else {
                 self.meters.cache_requests.increment(1);
             }
@@ -487,12 +493,15 @@ impl Actor {
 
     fn offer_again(&mut self) {
         let wanted = self.reoffer.take();
-        if wanted.all {
+        let is_round = wanted.all || wanted.confirmation;
+        if is_round {
             self.refresh_permits();
         }
         self.count_permits(wanted.counts);
         if !planted!(OfferedOnce) {
-            if wanted.all {
+            if !wanted.all && wanted.confirmation && self.ctx.meta.borrow().has_feature(Feature::BrokerScaling) {
+                self.backlog.send_digests();
+            } else if is_round {
                 self.backlog.reoffer();
             }
             for queue in &wanted.queues {
@@ -500,7 +509,7 @@ impl Actor {
                 self.backlog.on_poll(queue);
             }
         }
-        for id in self.queries.untaken(|queue| wanted.all || wanted.queues.contains(queue)) {
+        for id in self.queries.untaken(|queue| is_round || wanted.queues.contains(queue)) {
             self.offer_query(id);
         }
     }
@@ -517,6 +526,7 @@ impl Actor {
             });
             task.is_poll_overdue = idle.is_none_or(|idle| idle > STICKY_IDLE_TIMEOUT);
         }
+        (offer.first_slot, offer.end_slot) = (self.slots.start.into(), self.slots.end.into());
         self.ctx.queues.offer(offer);
     }
 

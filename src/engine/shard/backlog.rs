@@ -15,8 +15,8 @@
 //! A queue with a concurrency limit offers all of its priorities at once, and gives keys with many tasks their own
 //! flows. Otherwise the tasks of a key that is at its limit would keep those of other keys from reaching the broker.
 //!
-//! Re-offering the whole backlog (a *round*) is rate limited, so that a shard with many queues does not flood its
-//! broker connections. A round serves namespaces round-robin, and never delays new tasks.
+//! A *round* offers every queue again, or sends its digest. It is rate limited, so that a shard with many queues does
+//! not flood its broker connections. A round serves namespaces round-robin, and never delays new tasks.
 
 mod evict;
 mod level;
@@ -43,7 +43,7 @@ use level::Level;
 use tokio::time::Instant;
 
 use super::rows::task_kind;
-use crate::matching::OFFERED_PER_QUEUE_MAX;
+use crate::matching::{OFFERED_PER_QUEUE_MAX, TaskIdentity};
 use crate::metadata::MetaView;
 use crate::metadata::concurrency::ConcurrencyLimits;
 pub use read::Refill;
@@ -69,10 +69,10 @@ pub struct Backlog {
     changed: Vec<QueueKey>,
     /// Tasks that a worker has taken but whose rows still exist. Maps (run id, event id) to (namespace id, row key).
     taken: HashMap<(Arc<str>, i64), (String, TaskKey)>,
-    /// Queues that the current round has yet to re-offer, in reverse order.
-    round: Vec<QueueKey>,
-    /// Whether another round has to follow the current one.
-    another_round: bool,
+    /// Queues that the current round has yet to visit, in reverse order.
+    round: Vec<(QueueKey, Round)>,
+    /// The round that has to follow the current one.
+    another_round: Option<Round>,
     /// When the round continues; `None` if no round is in progress.
     round_at: Option<Instant>,
     share: CacheShare,
@@ -90,6 +90,13 @@ pub struct Backlog {
     announces_all: bool,
 }
 
+/// What a round sends for each queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Round {
+    Digests,
+    Offers,
+}
+
 #[derive(Debug, Default)]
 struct Queue {
     levels: BTreeMap<LevelKey, Box<Level>>,
@@ -98,6 +105,8 @@ struct Queue {
     /// The queue may have been evicted earlier, so it may have rows that no level tracks.
     is_partial: bool,
     awaits_reload: bool,
+    /// Whether the next offer must carry a digest.
+    needs_digest: bool,
     /// The value of [`Backlog::uses`] when the queue was last used.
     used: u64,
     /// Its estimated size in bytes, unless it has changed since that was measured.
@@ -190,7 +199,7 @@ impl Backlog {
             }
             if is_rerouted {
                 queue.weight = None;
-                rerouted.push(key.clone());
+                rerouted.push((key.clone(), Round::Offers));
             }
         }
         if self.round.len() + rerouted.len() > 2 * self.queues.len() {
@@ -211,17 +220,42 @@ impl Backlog {
     /// Schedules a round that re-offers everything, because brokers may have lost their offers. The round is spread
     /// over as many calls of [`Backlog::take_work`] as it needs.
     pub fn reoffer(&mut self) {
-        self.another_round = true;
+        self.another_round = Some(Round::Offers);
         self.round_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Schedules a round that lets the brokers find out whether they lack any offers.
+    pub fn send_digests(&mut self) {
+        self.another_round.get_or_insert(Round::Digests);
+        self.round_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Returns whether a round would have nothing to send, and no memory to release.
+    pub fn is_idle(&self) -> bool {
+        // An empty share is charged one byte.
+        self.queues.is_empty() && self.evicted.is_empty() && self.share.bytes() <= 1
     }
 
     /// Re-offers one queue on the next [`Backlog::take_work`]. Returns the approximate number of tasks.
     pub fn reoffer_queue(&mut self, key: &QueueKey) -> usize {
+        self.visit(key, Round::Offers)
+    }
+
+    /// Schedules a queue's offers or its digest. Returns the approximate number of tasks.
+    fn visit(&mut self, key: &QueueKey, round: Round) -> usize {
+        let is_recovering = self.is_recovering();
         let Some(queue) = self.queues.get_mut(key) else { return 0 };
         if !std::mem::replace(&mut queue.is_changed, true) {
             self.changed.push(key.clone());
         }
-        queue.levels.values_mut().for_each(|level| level.withdraw());
+        // A digest would make the broker drop the tasks that are not in memory here. Sticky tasks are offered again, so
+        // that the broker reports them if their worker has gone.
+        let has_sticky = || queue.levels.values().flat_map(|level| level.offered()).any(|(_, task, _)| task.sticky);
+        if round == Round::Offers || is_recovering || queue.is_partial || has_sticky() {
+            queue.levels.values_mut().for_each(|level| level.withdraw());
+        } else {
+            queue.needs_digest = true;
+        }
         queue.levels.values().map(|level| level.held().min(level::OFFERED_MAX)).sum()
     }
 
@@ -234,8 +268,10 @@ impl Backlog {
         if self.round_at.is_none_or(|at| at > Instant::now()) {
             return;
         }
-        if self.round.is_empty() && std::mem::take(&mut self.another_round) {
-            self.round = self.walk(|backlog| backlog.keys_round_robin());
+        if self.round.is_empty()
+            && let Some(round) = self.another_round.take()
+        {
+            self.round = self.walk(|backlog| backlog.keys_round_robin().into_iter().map(|key| (key, round)).collect());
             self.announces = true;
             // Other shards may have grown, or this one may have drained.
             self.share.invalidate();
@@ -243,12 +279,13 @@ impl Backlog {
         let (mut queues, mut tasks) = (0, 0);
         while queues < REOFFER_QUEUES
             && tasks < REOFFER_TASKS
-            && let Some(key) = self.round.pop()
+            && let Some((key, round)) = self.round.pop()
         {
             queues += 1;
-            tasks += self.reoffer_queue(&key);
+            tasks += self.visit(&key, round);
         }
-        self.round_at = (self.another_round || !self.round.is_empty()).then(|| Instant::now() + REOFFER_PAUSE);
+        self.round_at =
+            (self.another_round.is_some() || !self.round.is_empty()).then(|| Instant::now() + REOFFER_PAUSE);
     }
 
     /// Runs `work`, which visits every queue. If that takes long, Raft and this thread's other tasks move elsewhere.
@@ -307,6 +344,23 @@ impl Backlog {
         (offers, refills)
     }
 
+    /// Returns the offers of the queues that have new tasks, whose rows need not be applied yet. Limited queues are
+    /// left out, because their offers must follow the shard's permit reports.
+    pub fn take_early_offers(&mut self, group_id: u64, meta: &MetaView) -> Vec<Offer> {
+        let mut offers = Vec::new();
+        if !self.meta.shares_deployments(meta) {
+            return offers;
+        }
+        for key in self.changed.iter().filter(|key| meta.concurrency_limits().of_queue(key).is_none()) {
+            let Some(queue) = self.queues.get_mut(key) else { continue };
+            queue.levels.retain(|_, level| !level.is_empty());
+            if queue.levels.values().any(|level| level.has_grown()) {
+                offers.extend(queue.offer(key, group_id, false));
+            }
+        }
+        offers
+    }
+
     /// Adds the rows that a refill read. If the read failed, the rows are requested again.
     pub fn refilled(&mut self, refill: Refill) {
         self.reads = self.reads.saturating_sub(1);
@@ -348,8 +402,8 @@ impl Backlog {
 }
 
 impl Queue {
-    /// Builds an offer with the tasks that fit the offer window. If none fit but the backlog has grown, the offer
-    /// carries only the new counts.
+    /// Builds an offer with the tasks that fit the offer window. If none fit but the backlog has grown or a digest is
+    /// due, the offer carries no tasks.
     fn offer(&mut self, key: &QueueKey, group_id: u64, is_limited: bool) -> Option<Offer> {
         let mut tasks = Vec::new();
         for is_ramped in [false, true] {
@@ -371,10 +425,11 @@ impl Queue {
                 blocked = (!is_limited && !level.is_all_offered(is_ramped)).then_some(&level_key.version);
             }
         }
-        if tasks.is_empty() && !self.levels.values().any(|level| level.has_grown()) {
+        let digest = if std::mem::take(&mut self.needs_digest) { self.digest() } else { Vec::new() };
+        if tasks.is_empty() && digest.is_empty() && !self.levels.values().any(|level| level.has_grown()) {
             return None;
         }
-        let mut offer = Offer { queue: Some(key.clone()), group_id, tasks, ..Offer::default() };
+        let mut offer = Offer { queue: Some(key.clone()), group_id, tasks, digest, ..Offer::default() };
         for (LevelKey { version, priority }, level) in &mut self.levels {
             let (priority, backlog) = (u32::from(*priority), level.report());
             if version.is_empty() {
@@ -385,6 +440,25 @@ impl Queue {
             }
         }
         Some(offer)
+    }
+
+    /// Returns the fingerprints of the tasks on offer.
+    fn digest(&self) -> Vec<u64> {
+        let mut digest = Vec::new();
+        for (level_key, level) in &self.levels {
+            digest.extend(level.offered().map(|(position, task, target_version)| {
+                let identity = TaskIdentity {
+                    run_id: &position.run_id,
+                    event: position.event,
+                    scheduled: position.scheduled,
+                    priority: level_key.priority.into(),
+                    attempt: task.attempt,
+                    stamp: task.stamp,
+                };
+                identity.fingerprint(target_version)
+            }));
+        }
+        digest
     }
 }
 

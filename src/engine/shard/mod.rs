@@ -80,6 +80,7 @@ pub use self::metrics::announce_counters;
 pub use client::ClusterClient;
 pub use due_calls::{CallEpoch, Destination, DueCalls, OpenCircuits};
 pub use due_runs::{DueRuns, Floors};
+pub use group_commit::GroupCommit;
 pub use history::EventReader;
 pub use quotas::{NoRoom, Quotas};
 pub use test_clock::{TestClock, Unbalanced};
@@ -217,6 +218,8 @@ pub struct ShardContext {
     pub open_circuits: OpenCircuits,
     /// The event batches from which fan-outs take their inputs.
     pub wide_batches: WideBatches,
+    /// Aligns the commits of this node's shards.
+    pub group_commit: GroupCommit,
     /// Continues the traces of polls.
     pub tracer: Tracer,
 }
@@ -448,6 +451,21 @@ impl LocalShards for Shards {
         self.by_group.read().get(&group_id).map(|shard| shard.group.clone())
     }
 
+    fn holder(&self, group_id: u64, entity: &EntityId) -> u64 {
+        let slot = u32::from(slot_of(&entity.namespace_id, &entity.encoded_id));
+        let extent = self.by_group.read().get(&group_id).and_then(|shard| shard.group.extent());
+        if extent.is_some_and(|extent| (extent.first_slot..extent.end_slot).contains(&slot)) {
+            return group_id;
+        }
+        self.of_entity(entity).map_or(group_id, |shard| shard.group.id())
+    }
+
+    fn confirm_offers(&self) {
+        for shard in self.by_group.read().values() {
+            shard.reoffer.request_confirmation();
+        }
+    }
+
     /// Re-offers every backlog, because the brokers may have changed.
     fn reoffer(&self) {
         for shard in self.by_group.read().values() {
@@ -455,11 +473,11 @@ impl LocalShards for Shards {
         }
     }
 
-    /// Asks the shards that this node leads to offer one queue again. The broker had to drop the earlier offers, and
-    /// needs them now that a worker polls the queue.
-    fn reoffer_queue(&self, queue: &QueueKey) {
-        for shard in self.by_group.read().values().filter(|shard| *shard.leads.borrow()) {
-            shard.reoffer.request(queue);
+    fn reoffer_queue(&self, queue: &QueueKey, group_id: Option<u64>) {
+        for (id, shard) in self.by_group.read().iter() {
+            if group_id.is_none_or(|wanted| wanted == *id) && *shard.leads.borrow() {
+                shard.reoffer.request(queue);
+            }
         }
     }
 
@@ -501,8 +519,9 @@ impl LocalShards for Shards {
         if result.outcome() != Outcome::NoPollers {
             return;
         }
-        let Some((shard, task)) = self.get(result.group_id).zip(result.task) else { return };
+        let Some(task) = result.task else { return };
         let entity = task.entity.unwrap_or_default();
+        let Some(shard) = self.get(self.holder(result.group_id, &entity)) else { return };
         if task.query_id != 0 {
             drop(shard.send(
                 entity,

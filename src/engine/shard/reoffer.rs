@@ -1,6 +1,7 @@
 //! Requests to a shard's actor to offer its tasks again, because a broker may have lost them.
 
 use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bristlecone_proto::node::{CountPermits, QueueKey};
 use parking_lot::Mutex;
@@ -14,6 +15,8 @@ const QUEUES_MAX: usize = 4_096;
 pub struct ReofferRequests {
     requested: Mutex<Requested>,
     notify: Notify,
+    /// Whether the actor has anything to confirm.
+    is_active: AtomicBool,
 }
 
 /// The requests since the last [`ReofferRequests::take`].
@@ -21,6 +24,8 @@ pub struct ReofferRequests {
 pub struct Requested {
     /// Re-offer every queue.
     pub all: bool,
+    /// Confirm the offers of every queue.
+    pub confirmation: bool,
     /// Re-offer these queues.
     pub queues: HashSet<QueueKey>,
     /// Count the running attempts of these limited queues, and then re-offer them.
@@ -32,6 +37,19 @@ impl ReofferRequests {
     pub fn request_all(&self) {
         self.requested.lock().all = true;
         self.notify.notify_one();
+    }
+
+    /// Requests that all offers be confirmed. An idle actor is not woken.
+    pub fn request_confirmation(&self) {
+        if self.is_active.load(Ordering::Relaxed) {
+            self.requested.lock().confirmation = true;
+            self.notify.notify_one();
+        }
+    }
+
+    /// Records whether the actor has anything to confirm.
+    pub fn set_active(&self, is_active: bool) {
+        self.is_active.store(is_active, Ordering::Relaxed);
     }
 
     /// Requests that one queue be re-offered.
@@ -62,5 +80,23 @@ impl ReofferRequests {
     /// Takes the outstanding requests.
     pub fn take(&self) -> Requested {
         std::mem::take(&mut *self.requested.lock())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn only_an_active_shard_is_woken_to_confirm_its_offers() {
+        let requests = ReofferRequests::default();
+        for is_active in [false, true] {
+            requests.set_active(is_active);
+            requests.request_confirmation();
+            assert_eq!(requests.notified().now_or_never().is_some(), is_active);
+            assert_eq!(requests.take().confirmation, is_active);
+        }
     }
 }

@@ -36,6 +36,14 @@ pub fn waiting(entity: &Entity) -> Vec<Offer> {
     of_workflow(workflow_id, run).into_iter().chain(activities).collect()
 }
 
+/// Returns the backlog row of the workflow task or activity that an event scheduled, if it has one.
+pub fn of_event(workflow_id: &str, run: &Run, scheduled_event_id: i64) -> Option<Offer> {
+    match run.activities.get(&scheduled_event_id) {
+        Some(activity) => of_activity(workflow_id, run, activity),
+        None => of_workflow(workflow_id, run).filter(|(key, _)| key.scheduled_event_id == scheduled_event_id),
+    }
+}
+
 /// Returns the offers to withdraw (`None`) and to add for the speculative workflow task, which has no backlog row.
 pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option<record::Task>)> {
     let of = |entity: &Entity| {

@@ -24,6 +24,7 @@ mod nexus;
 mod one_way_link;
 mod recovery;
 mod redelivery;
+mod remote_broker;
 mod repair;
 mod restore;
 mod slow_commit;
@@ -66,6 +67,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("tasks-during-slow-commit", Some(Bug::SoftStartUnapplied)),
     ("tasks-during-slow-commit", Some(Bug::SoftStartWithoutLease)),
     ("result-during-slow-commit", Some(Bug::ResultBeforeCommit)),
+    ("remote-broker", None),
     ("clock-jump", Some(Bug::WallClock)),
     ("limit-across-failovers", Some(Bug::PermitsForgotten)),
     ("limit-across-failovers", Some(Bug::SilentShardUncounted)),
@@ -154,6 +156,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 slow_commit::delivers_only_settled_tasks(&TestCluster::with_full_caches(seed, 1).await?).await
             }
             "result-during-slow-commit" => slow_commit::withholds_result(&TestCluster::new(seed, 1).await?).await,
+            "remote-broker" => remote_broker::costs_no_round_trip(&TestCluster::with_full_caches(seed, 1).await?).await,
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
             "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,
             "time-skipping" => time_skipping::beside_a_bystander(&TestCluster::new(seed, 1).await?).await,

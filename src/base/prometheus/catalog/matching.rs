@@ -20,6 +20,10 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("parked_polls", "Polls of workers that are waiting on this node.").transient(),
     gauge("task_queues", "Task queues whose broker is on this node."),
     counter("task_queue_offers_not_held", "Tasks that a broker could not hold, because the node was at a limit."),
+    counter(
+        "task_queue_offers_missed",
+        "Times that a broker found that it lacked a shard's tasks, and asked for them.",
+    ),
     counter("task_queue_evictions", "Idle task queues that were unloaded to make room."),
     counter("task_queue_polls_rejected", "Polls that were rejected because too many were waiting."),
     counter("task_queue_polls_withdrawn", "Polls that a broker returned to the node that holds them."),

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bristlecone_proto::node::QueueKey;
 use metrics::counter;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::{Brokers, IDLE_RETENTION, Queue, config_of};
@@ -78,6 +79,13 @@ impl Capacity {
 }
 
 impl Brokers {
+    /// Locks a queue for modification, if it is held.
+    pub(super) fn lock(&self, key: &QueueKey) -> Option<MutexGuard<'_, Queue>> {
+        let mut queue = self.queues.get(key)?.lock();
+        queue.weight = None;
+        Some(queue)
+    }
+
     /// Returns the queue for modification, creating it if needed. Returns `None` if there is no capacity for it.
     pub(super) fn queue(&mut self, key: &QueueKey, now: Instant) -> Option<&mut Queue> {
         if !self.queues.contains_key(key) {
@@ -87,10 +95,10 @@ impl Brokers {
             let mut queue = Queue::new(now);
             queue.lacks_offers = self.capacity.overflowed.is_some_and(|at| now.duration_since(at) < IDLE_RETENTION);
             queue.configure(config_of(&self.configs, key), now);
-            self.queues.insert(key.clone(), queue);
+            self.queues.insert(key.clone(), Mutex::new(queue));
             self.capacity.namespaces.entry(key.namespace_id.clone()).or_default().queues += 1;
         }
-        let queue = self.queues.get_mut(key)?;
+        let queue = self.queues.get_mut(key)?.get_mut();
         queue.weight = None;
         Some(queue)
     }
@@ -108,7 +116,8 @@ impl Brokers {
         let unpolled = |(key, queue): &(&QueueKey, &Queue)| {
             key.namespace_id == *namespace_id && !queue.has_polls() && queue.claimed_tasks.is_empty()
         };
-        let mut unpolled: Vec<_> = self.queues.iter().filter(unpolled).map(|(key, queue)| (queue.used, key)).collect();
+        let queues = self.queues.iter_mut().map(|(key, queue)| (key, &*queue.get_mut()));
+        let mut unpolled: Vec<_> = queues.filter(unpolled).map(|(key, queue)| (queue.used, key)).collect();
         if unpolled.len() > EVICTION_BATCH {
             unpolled.select_nth_unstable_by_key(EVICTION_BATCH, |(used, _)| *used);
         } else {
@@ -136,10 +145,11 @@ impl Brokers {
 
     /// Returns whether the queue is not held, and its namespace has recently lost queues to memory that is still short.
     pub(super) fn would_displace_others(&self, key: &QueueKey, now: Instant) -> bool {
+        let share = self.share.lock();
         let displaced_at = self.capacity.namespaces.get(&key.namespace_id).and_then(|usage| usage.displaced_at);
         displaced_at.is_some_and(|at| now.saturating_duration_since(at) < DISPLACED_TIME)
             // This is less than what an eviction leaves.
-            && self.share.bytes() > self.share.limit() / 3 * 2
+            && share.bytes() > share.limit() / 3 * 2
             && !self.queues.contains_key(key)
     }
 

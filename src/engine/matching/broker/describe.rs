@@ -13,6 +13,7 @@ use bristlecone_proto::node::{QueueDescription, QueueKey, VersionFilter};
 use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::{PollerInfo, TaskQueueStats};
 use bristlecone_storage::runtime::UnixNanos;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Brokers, IDLE_RETENTION, Queue, RECENT_POLL_WINDOW, config_of};
@@ -41,7 +42,7 @@ impl Brokers {
         wall: UnixNanos,
     ) -> QueueDescription {
         if let Some(queue) = self.queues.get(key) {
-            return queue.describe(filter, now, wall);
+            return queue.lock().describe(filter, now, wall);
         }
         let mut queue = Queue::new(now);
         queue.configure(config_of(&self.configs, key), now);
@@ -51,15 +52,19 @@ impl Brokers {
     /// Returns the number of waiting tasks and the age of the oldest, for each queue that workers share.
     pub fn backlogs(&self, wall: UnixNanos) -> Vec<(QueueKey, u64, Duration)> {
         let lists_idle = self.queues.len() <= IDLE_LISTED_MAX;
-        let listed = self.queues.iter().filter(|(_, queue)| !queue.is_private && (lists_idle || queue.has_tasks()));
-        let backlog = |(key, queue): (&QueueKey, &Queue)| {
+        let backlog = |(key, queue): (&QueueKey, &Mutex<Queue>)| {
+            let queue = queue.lock();
+            if queue.is_private || !(lists_idle || queue.has_tasks()) {
+                return None;
+            }
             // As in `waiting`, the reports are out of date if the broker holds no tasks.
             let levels = || queue.reported().map(|(_, level)| level).filter(|_| queue.has_tasks());
             let oldest = levels().map(|level| level.oldest).filter(|oldest| *oldest != 0).min().unwrap_or(wall);
             let age = Duration::from_nanos(u64::try_from(wall.saturating_sub(oldest)).unwrap_or(0));
-            (key.clone(), levels().map(|level| level.count).sum::<u64>(), age)
+            let count: u64 = levels().map(|level| level.count).sum();
+            Some((key.clone(), count, age))
         };
-        listed.map(backlog).collect()
+        self.queues.iter().filter_map(backlog).collect()
     }
 }
 

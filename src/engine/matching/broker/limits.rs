@@ -8,6 +8,7 @@ use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{CountPermits, LimitStatus, PermitReport, QueueKey, Throttle};
 use bristlecone_proto::record::Ballot;
 use bristlecone_storage::runtime::UnixNanos;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::{Brokers, Match};
@@ -18,7 +19,7 @@ use crate::metadata::concurrency::ConcurrencyLimits;
 #[derive(Debug, Default)]
 pub(super) struct Limiters {
     limits: ConcurrencyLimits,
-    by_queue: BTreeMap<LimitedQueue, Limiter>,
+    by_queue: BTreeMap<LimitedQueue, Mutex<Limiter>>,
     /// The highest term of any dropped limiter. A ballot must not be used twice.
     term: u64,
 }
@@ -42,20 +43,20 @@ impl Limiters {
         self.limits.of_queue(key).is_some()
     }
 
-    /// Returns a queue's limiter. A limited queue has none unless this node considers itself the broker.
-    pub fn get_mut(&mut self, key: &QueueKey) -> Option<&mut Limiter> {
+    /// Locks a queue's limiter. A limited queue has none unless this node considers itself the broker.
+    pub fn lock(&self, key: &QueueKey) -> Option<MutexGuard<'_, Limiter>> {
         self.limits.of_queue(key)?;
-        self.by_queue.get_mut(&LimitedQueue::of(key))
+        self.by_queue.get(&LimitedQueue::of(key)).map(Mutex::lock)
     }
 
     /// Returns the estimated memory use of all limiters, in bytes.
     pub fn bytes(&self) -> usize {
-        self.by_queue.values().map(Limiter::bytes).sum()
+        self.by_queue.values().map(|limiter| limiter.lock().bytes()).sum()
     }
 
     /// Returns the estimated memory use of a queue's limiter in bytes, or 0 if it has none.
     pub fn bytes_of(&self, key: &QueueKey) -> usize {
-        self.limits.of_queue(key).and_then(|_| self.by_queue.get(&LimitedQueue::of(key))).map_or(0, Limiter::bytes)
+        self.lock(key).map_or(0, |limiter| limiter.bytes())
     }
 }
 
@@ -72,7 +73,8 @@ impl Brokers {
     ) -> LimiterWork {
         let (mut work, mut changed) = (LimiterWork::default(), Vec::new());
         self.limiters.limits = limits.clone();
-        let mut before = std::mem::take(&mut self.limiters.by_queue);
+        let before = std::mem::take(&mut self.limiters.by_queue).into_iter();
+        let mut before: BTreeMap<_, _> = before.map(|(queue, limiter)| (queue, limiter.into_inner())).collect();
         self.limiters.term = before.values().map(Limiter::term).fold(self.limiters.term, u64::max);
         let ballot = Ballot { term: ballot.term.max(self.limiters.term.saturating_add(1)), ..ballot };
         for queue in mine {
@@ -85,7 +87,7 @@ impl Brokers {
             let mut limiter = kept.unwrap_or_else(|| Limiter::new(Arc::clone(limit), ballot, groups, now));
             work.requests.extend(limiter.take_request(&queue, now));
             work.request_at = work.request_at.into_iter().chain(limiter.next_request()).min();
-            self.limiters.by_queue.insert(queue, limiter);
+            self.limiters.by_queue.insert(queue, Mutex::new(limiter));
         }
         work.released = before.keys().map(LimitedQueue::key).filter(|key| !self.limiters.is_limited(key)).collect();
         work.matches = changed.iter().chain(&work.released).flat_map(|key| self.matches(key, now)).collect();
@@ -93,20 +95,21 @@ impl Brokers {
     }
 
     /// Applies a shard's report. Returns the new matches, and whether the limiter has a count request to send.
-    pub fn on_permit_report(&mut self, mut report: PermitReport, now: Instant) -> (Vec<Match>, bool) {
+    pub fn on_permit_report(&self, mut report: PermitReport, now: Instant) -> (Vec<Match>, bool) {
         let key = report.queue.take().unwrap_or_default();
         // A key is counted for its shard and for the queue.
-        self.share.grow(2 * report.running.len() * COUNT_BYTES);
-        let Some(limiter) = self.limiters.get_mut(&key) else { return (Vec::new(), false) };
+        self.share.lock().grow(2 * report.running.len() * COUNT_BYTES);
+        let Some(mut limiter) = self.limiters.lock(&key) else { return (Vec::new(), false) };
         let before = limiter.next_request();
         limiter.on_report(report, now);
         let has_new_request = limiter.next_request().is_some_and(|at| before != Some(at));
+        drop(limiter);
         (self.matches(&key, now), has_new_request)
     }
 
     /// Applies the outcome of the claim that carried a match's ticket. Returns whether that requires a recount.
-    pub fn settle_ticket(&mut self, matched: &Match, outcome: Outcome) -> bool {
-        let Some((limiter, ticket)) = self.limiters.get_mut(&matched.queue).zip(matched.ticket) else { return false };
+    pub fn settle_ticket(&self, matched: &Match, outcome: Outcome) -> bool {
+        let Some((mut limiter, ticket)) = self.limiters.lock(&matched.queue).zip(matched.ticket) else { return false };
         match outcome {
             // The shard's report replaces the ticket with a count.
             Outcome::Started => {}
@@ -135,12 +138,13 @@ impl Brokers {
     ) -> LimitStatus {
         let backlog = self.describe_version(key, None, now, wall).stats.unwrap_or_default().approximate_backlog_count;
         let mut status = LimitStatus { waiting: backlog.unsigned_abs(), ..LimitStatus::default() };
-        let Some(limiter) = self.limiters.by_queue.get(&LimitedQueue::of(key)) else {
+        let queue = self.queues.get(key).map(Mutex::lock);
+        let Some(limiter) = self.limiters.lock(key) else {
             status.set_throttle(Throttle::Counting);
             return status;
         };
         let mut waiting: BTreeMap<&str, usize> = limiter.keys().map(|name| (name, 0)).collect();
-        let pools = self.queues.get(key).into_iter().flat_map(|queue| queue.pools.values());
+        let pools = queue.iter().flat_map(|queue| queue.pools.values());
         for (name, tasks) in pools.flat_map(|pool| pool.tasks.keys()) {
             *waiting.entry(name).or_default() += tasks;
         }

@@ -6,7 +6,7 @@
 //! urgent tasks. In both cases, its next poll makes the broker request the dropped tasks from the shards again.
 //!
 //! For a while after a namespace has lost queues in this way, an offer without new tasks brings none of them back.
-//! Shards repeat all their offers, so queues that do not fit would otherwise evict each other all the time.
+//! Shards confirm all their offers, so queues that do not fit would otherwise evict each other all the time.
 //!
 //! The limiter of a concurrency limit is never evicted. It counts toward its queue, so its own namespace makes room.
 //!
@@ -16,14 +16,15 @@ use std::collections::BTreeSet;
 
 use bristlecone_base::memory::{CacheShare, victims};
 use bristlecone_proto::entity::Poll;
-use bristlecone_proto::node::{Offer, OfferedTask, QueueKey};
+use bristlecone_proto::node::{Offer, OfferedTask, PollRegister, QueueKey};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::{Brokers, Offered, Pool, Queue, Throughput};
 
 /// Size of a queue's entry in a table that may be half empty, plus the first nodes of its trees.
-const QUEUE_BYTES: usize = 2 * size_of::<(QueueKey, Queue)>() + 1_024;
+const QUEUE_BYTES: usize = 2 * size_of::<(QueueKey, Mutex<Queue>)>() + 1_024;
 /// Overhead of a priority or a fairness key, which is mostly the first node of its tree.
 const BRANCH_BYTES: usize = 1_024;
 /// Size of a shard's backlog report.
@@ -38,7 +39,38 @@ const TASKS_KEPT: usize = 32;
 impl Brokers {
     /// Creates brokers that stay within `share`.
     pub fn new(share: CacheShare) -> Self {
-        Self { share, ..Self::default() }
+        Self { share: Mutex::new(share), ..Self::default() }
+    }
+
+    /// Reserves memory for a poll, if its queue is held and no measurement is due. Returns whether it did.
+    pub fn has_room_for_poll(&self, register: &PollRegister) -> bool {
+        let (Some(key), Some(poll)) = (&register.queue, &register.poll) else { return true };
+        self.try_reserve(key, poll_bytes(key, poll))
+    }
+
+    /// Reserves memory for a poll, and creates its queue if that is possible, by evicting others if necessary.
+    pub fn make_room_for_poll(&mut self, register: &PollRegister, now: Instant) {
+        let (Some(key), Some(poll)) = (&register.queue, &register.poll) else { return };
+        self.reserve(poll_bytes(key, poll), now);
+        self.evict_for(key, now);
+        self.queue(key, now);
+    }
+
+    /// Reserves memory for an offer, if its queue is held and no measurement is due. Returns whether it did.
+    pub fn has_room_for_offer(&self, offer: &Offer) -> bool {
+        offer.queue.as_ref().is_none_or(|key| self.try_reserve(key, offer_bytes(key, offer)))
+    }
+
+    /// Reserves memory for an offer, and creates its queue if there is capacity for it.
+    pub fn make_room_for_offer(&mut self, offer: &Offer, now: Instant) {
+        let Some(key) = &offer.queue else { return };
+        if is_repeated(offer) && self.would_displace_others(key, now) {
+            return self.capacity.drop_offer(now);
+        }
+        self.reserve(offer_bytes(key, offer), now);
+        if self.queue(key, now).is_none() {
+            self.capacity.drop_offer(now);
+        }
     }
 
     /// Records that a shard has evicted queues of these namespaces, and now offers their tasks only on request. Returns
@@ -48,6 +80,7 @@ impl Brokers {
         self.capacity.note_overflow(now);
         let (namespace_ids, mut polled) = (BTreeSet::from_iter(namespace_ids), Vec::new());
         for (key, queue) in self.queues.iter_mut().filter(|(key, _)| namespace_ids.contains(&key.namespace_id)) {
+            let queue = queue.get_mut();
             if queue.has_polls() {
                 polled.push(key.clone());
             } else {
@@ -57,19 +90,30 @@ impl Brokers {
         polled
     }
 
+    fn try_reserve(&self, key: &QueueKey, bytes: usize) -> bool {
+        if !self.queues.contains_key(key) {
+            return false;
+        }
+        let mut share = self.share.lock();
+        let is_due = share.is_due();
+        share.grow(bytes);
+        !is_due
+    }
+
     /// Records that at most `bytes` are about to be added. If a measurement is due, first calls `trim`.
-    pub(super) fn reserve(&mut self, bytes: usize, now: Instant) {
-        if self.share.is_due() {
+    fn reserve(&mut self, bytes: usize, now: Instant) {
+        if self.share.get_mut().is_due() {
             self.trim(now);
         }
-        self.share.grow(bytes);
+        self.share.get_mut().grow(bytes);
     }
 
     /// Measures all queues, and evicts any excess over the limit.
     pub(super) fn trim(&mut self, now: Instant) {
         let (mut bytes, mut evictions) = (self.bytes(), 0);
-        if let Some(excess) = self.share.excess(bytes) {
-            let entries = self.queues.iter().map(|(key, queue)| {
+        if let Some(excess) = self.share.get_mut().excess(bytes) {
+            let entries = self.queues.iter_mut().map(|(key, queue)| {
+                let queue = queue.get_mut();
                 let bytes = queue.weight.unwrap_or_default() + self.limiters.bytes_of(key);
                 (key.namespace_id.as_str(), (queue.is_in_use(), queue.used), bytes, key)
             });
@@ -81,12 +125,13 @@ impl Brokers {
             self.queues.shrink_to(self.queues.len() * 3 / 2);
             bytes = self.bytes();
         }
-        self.share.settle(bytes, evictions);
+        self.share.get_mut().settle(bytes, evictions);
     }
 
     /// Returns the estimated memory use of all queues, in bytes. Only those that have changed are measured.
     pub(super) fn bytes(&mut self) -> usize {
-        let weigh = |(key, queue): (&QueueKey, &mut Queue)| {
+        let weigh = |(key, queue): (&QueueKey, &mut Mutex<Queue>)| {
+            let queue = queue.get_mut();
             let bytes = queue.weight.unwrap_or_else(|| queue.bytes(key));
             *queue.weight.insert(bytes)
         };
@@ -95,7 +140,7 @@ impl Brokers {
 
     /// Evicts a queue, or only truncates it if it is in use.
     fn shrink(&mut self, key: &QueueKey, now: Instant) {
-        let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.is_in_use()) else {
+        let Some(queue) = self.queues.get_mut(key).map(Mutex::get_mut).filter(|queue| queue.is_in_use()) else {
             return self.displace(key, now);
         };
         for pool in queue.pools.values_mut() {
@@ -122,15 +167,23 @@ impl Queue {
     }
 }
 
+/// Returns whether an offer reports a backlog to which no task was added, as the periodic ones do. An offer of
+/// sticky tasks never counts, because only the broker can find out that their worker is gone.
+fn is_repeated(offer: &Offer) -> bool {
+    let pinned = offer.version_backlogs.iter().filter_map(|level| level.backlog.as_ref());
+    offer.backlog.values().chain(pinned).map(|level| level.added).max() == Some(0)
+        && !offer.tasks.iter().any(|task| task.sticky)
+}
+
 /// Returns an upper bound on the bytes that an offer adds.
-pub(super) fn offer_bytes(key: &QueueKey, offer: &Offer) -> usize {
+fn offer_bytes(key: &QueueKey, offer: &Offer) -> usize {
     let tasks: usize = offer.tasks.iter().map(|task| BRANCH_BYTES + task_bytes(task)).sum();
     let levels = (offer.backlog.len() + offer.version_backlogs.len()).max(1);
     queue_bytes(key) + size_of::<Pool>() + REPORT_BYTES + levels * (BRANCH_BYTES + size_of::<Throughput>()) + tasks
 }
 
 /// Returns an upper bound on the bytes that a registration adds.
-pub(super) fn poll_bytes(key: &QueueKey, poll: &Poll) -> usize {
+fn poll_bytes(key: &QueueKey, poll: &Poll) -> usize {
     queue_bytes(key) + size_of::<Pool>() + poller_bytes(poll)
 }
 

@@ -77,9 +77,9 @@ impl Queue {
     pub(super) fn expire_pools(&mut self, now: Instant) {
         for pool in self.pools.values_mut() {
             pool.polls.expire(now);
-            // Shards repeat their offers periodically. If none has done so recently, the held tasks are outdated.
+            // Shards confirm their offers periodically. If none has done so recently, the held tasks are outdated.
             if self.backlogs.is_empty() || now.duration_since(pool.offered_at) >= REPORT_RETENTION {
-                // A shard with very many queues may just be slow to repeat its offer, so request it at the next poll.
+                // A shard with very many queues may just be slow to confirm its offer, so request it at the next poll.
                 self.lacks_offers |= !pool.tasks.take().is_empty();
             }
         }

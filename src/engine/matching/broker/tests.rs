@@ -6,7 +6,32 @@ use bristlecone_proto::temporal::api::taskqueue::v1::RateLimit;
 
 use super::*;
 
-fn key() -> QueueKey {
+impl Brokers {
+    pub(super) fn register(&mut self, register: PollRegister, now: Instant, wall: UnixNanos) -> Vec<Match> {
+        if !self.has_room_for_poll(&register) {
+            self.make_room_for_poll(&register, now);
+        }
+        self.add_poll(register, now, wall)
+    }
+
+    pub(super) fn offer(&mut self, node: u64, offer: Offer, now: Instant) -> (Vec<Match>, Vec<OfferedTask>) {
+        if !self.has_room_for_offer(&offer) {
+            self.make_room_for_offer(&offer, now);
+        }
+        self.add_offer(node, offer, now)
+    }
+
+    /// Takes the followups, and returns the last.
+    pub(super) fn take_followup(&mut self) -> Option<Followup> {
+        std::mem::take(&mut self.work.get_mut().followups).pop()
+    }
+
+    fn take_timers(&mut self) -> Vec<(QueueKey, Duration)> {
+        std::mem::take(&mut self.work.get_mut().timers)
+    }
+}
+
+pub(super) fn key() -> QueueKey {
     QueueKey { namespace_id: "ns".into(), name: "q".into(), kind: 1 }
 }
 
@@ -133,7 +158,19 @@ fn holds_the_offers_of_all_shards() {
         let tasks = (0..512).map(|n| task(&format!("{group_id}-{n}"), 3, n)).collect();
         brokers.offer(1, Offer { group_id, ..offer(tasks) }, now);
     }
-    assert_eq!(brokers.queues[&key()].pools[""].tasks.len(), 40 * 512);
+    assert_eq!(brokers.queues[&key()].lock().pools[""].tasks.len(), 40 * 512);
+}
+
+#[test]
+fn a_locked_queue_does_not_delay_another() {
+    let (now, mut brokers) = (Instant::now(), Brokers::default());
+    brokers.register(poll(1, 60_000), now, 0);
+    brokers.register(PollRegister { queue: Some(key_in("ns", 1)), ..poll(2, 60_000) }, now, 0);
+    let _locked = brokers.lock(&key_in("ns", 1));
+    let offered = offer(vec![task("a", 3, 1)]);
+    assert!(brokers.has_room_for_offer(&offered));
+    let [matched] = <[Match; 1]>::try_from(brokers.add_offer(1, offered, now).0).expect("one match");
+    assert!(brokers.settle(matched, Outcome::Started, now).is_empty());
 }
 
 #[test]
@@ -172,7 +209,7 @@ fn retries_an_undecided_claim_a_bounded_number_of_times() {
     for claim in 1.. {
         let [matched] = <[Match; 1]>::try_from(matches).expect("one poll, one task");
         assert!(brokers.settle(matched, Outcome::Retry, now).is_empty());
-        let Some(undecided) = brokers.take_undecided().pop() else {
+        let Some(undecided) = brokers.take_work().undecided.pop() else {
             // The task is dropped until the shard offers it again.
             assert_eq!(claim, 3 + CLAIMS_MAX);
             assert_eq!(brokers.offer(2, offer(vec![task("a", 3, 1)]), now).0.len(), 1);
@@ -275,7 +312,7 @@ fn withdrawals(brokers: &mut Brokers, start: Instant) -> Vec<(u128, usize)> {
     while let Some((queue, pause)) = brokers.take_timers().pop() {
         now += pause;
         brokers.wake(&queue, now);
-        let count = brokers.take_withdrawn().len();
+        let count = brokers.work.get_mut().withdrawn.drain(..).count();
         for id in ids.by_ref().take(count) {
             brokers.register(poll(id, 60_000), now, 0);
         }
@@ -303,7 +340,7 @@ fn after_a_sticky_hint_half_of_the_idle_polls_are_withdrawn_at_growing_intervals
     let (mut brokers, now) = (Brokers::default(), Instant::now());
     assert_eq!(drain(&mut brokers, true, 201, now, Duration::ZERO), [2, 1, 0]);
     assert_eq!(withdrawals(&mut brokers, now), [250, 750, 1_750, 3_750, 7_750, 15_750].map(|at| (at, 4)));
-    assert_eq!(brokers.queues[&key()].pools[""].polls.len(), 8);
+    assert_eq!(brokers.queues[&key()].lock().pools[""].polls.len(), 8);
 }
 
 #[test]

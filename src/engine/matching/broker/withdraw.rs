@@ -6,8 +6,8 @@ use super::{Brokers, TaskOrder};
 
 impl Brokers {
     /// Drops the tasks of an earlier offer.
-    pub fn withdraw_offer(&mut self, offer: &Offer) {
-        let Some(queue) = offer.queue.as_ref().and_then(|key| self.queues.get_mut(key)) else { return };
+    pub fn withdraw_offer(&self, offer: &Offer) {
+        let Some(mut queue) = offer.queue.as_ref().and_then(|key| self.lock(key)) else { return };
         for task in &offer.tasks {
             let order = TaskOrder::of(task);
             for pool in queue.pools.values_mut() {
@@ -24,6 +24,7 @@ impl Brokers {
     /// Drops every poll that waits on `node`. A poll with a claim in flight is not requeued if the claim fails.
     pub fn withdraw(&mut self, node: u64) {
         for queue in self.queues.values_mut() {
+            let queue = queue.get_mut();
             queue.pools.values_mut().for_each(|pool| pool.polls.remove_node(node));
             queue.claimed_polls.retain(|(at, _)| *at != node);
         }
@@ -31,6 +32,6 @@ impl Brokers {
 
     /// Returns whether a claim is in flight for a poll on a node that `selects` accepts.
     pub fn has_claims(&self, selects: impl Fn(u64) -> bool) -> bool {
-        self.unsettled.iter().any(|(node, count)| *count > 0 && selects(*node))
+        self.unsettled.lock().iter().any(|(node, count)| *count > 0 && selects(*node))
     }
 }

@@ -4,6 +4,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use bristlecone_storage::runtime::Clock;
+use futures::future::OptionFuture;
 use tokio::time::{Instant, sleep_until};
 
 use super::Actor;
@@ -20,8 +21,9 @@ const READY_MAX: usize = 4_096;
 impl Actor {
     /// Lets a small batch wait for more messages, if `group_commit.rs` allows it. Soft starts are delivered meanwhile.
     pub(super) async fn wait_for_more_messages(&mut self) {
-        let until = self.group_commit.pause_until(|| self.ctx.cpu_pressure(), Instant::now());
-        if let Some(until) = until.filter(|_| can_wait(&self.ready)) {
+        if can_wait(&self.ready)
+            && let Some(until) = self.ctx.group_commit.pause_until(self.commit_time, Instant::now())
+        {
             self.meters.commits_delayed.increment(1);
             let mut pause = pin!(sleep_until(until));
             while can_wait(&self.ready) && self.load_once(pause.as_mut()).await.is_none() {}
@@ -36,11 +38,17 @@ impl Actor {
         }
         let (rows, meta_index, effects) = self.pending.take();
         let began_at = self.ctx.clocks.wall();
-        self.group_commit.began(effects.touched.len(), Instant::now());
+        let started = Instant::now();
+        let in_flight = self.ctx.group_commit.begin(effects.touched.len(), || self.ctx.cpu_pressure(), started);
         let traced = effects.requests().any(|trace| trace.is_some()).then(|| (Instant::now(), rows.bytes_len()));
         let proposed_at = (!rows.is_empty()).then(Instant::now);
         let commit = self.proposer.commit(rows, meta_index, self.time.last());
+        if !in_flight.is_saving_cpu {
+            self.offer_early();
+        }
         let outcome = self.load_during(commit).await;
+        drop(in_flight);
+        self.commit_time = started.elapsed();
         if let Some((began, bytes)) = traced {
             trace_commit(&effects, began, bytes, &outcome);
         }
@@ -54,6 +62,7 @@ impl Actor {
             self.ctx.statistics.record_commit(proposed_at.elapsed());
         }
         self.perform(effects);
+        self.decide_early_claims();
         Ok(())
     }
 
@@ -69,6 +78,7 @@ impl Actor {
 
     /// Returns the output of `future`, or `None` if messages or a background result came first.
     async fn load_once<T>(&mut self, future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+        let release = OptionFuture::from(self.early_offers.release_at().map(sleep_until));
         tokio::select! {
             biased;
             done = future => return Some(done),
@@ -81,6 +91,7 @@ impl Actor {
                     tracing::warn!(%reason, "background read failed during a commit");
                 }
             }
+            Some(()) = release => self.release_early_claims(),
             () = self.mailbox.arrived(), if self.ready.len() < READY_MAX => self.take_messages(),
         }
         self.start_fetching();
@@ -126,6 +137,7 @@ impl Actor {
 
     /// Sends pending task offers and outbox messages. Call this only when the batch has no unapplied rows.
     pub(super) fn dispatch(&mut self) {
+        self.reoffer.set_active(!self.backlog.is_idle() || self.permits.bytes() > 0 || !self.queries.is_empty());
         if self.is_held {
             return;
         }

@@ -46,6 +46,11 @@ struct Namespace {
 }
 
 impl Evicted {
+    /// Returns whether no queue has been evicted.
+    pub fn is_empty(&self) -> bool {
+        self.namespaces.is_empty()
+    }
+
     /// Returns whether any queue of the namespace has been evicted.
     pub fn has_namespace(&self, namespace_id: &str) -> bool {
         self.namespaces.contains_key(namespace_id)

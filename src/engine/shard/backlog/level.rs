@@ -252,6 +252,15 @@ impl Level {
         }
     }
 
+    /// Returns the tasks on offer, each with the version that it goes to.
+    pub fn offered(&self) -> impl Iterator<Item = (&TaskPosition, &Task, &str)> {
+        self.flows.iter().flat_map(move |(id, flow)| {
+            let target = if id.is_ramped { &self.route.ramping } else { &self.route.current };
+            let version = target.version.as_str();
+            flow.offered.iter().filter_map(move |position| Some((position, &self.held.get(position)?.task, version)))
+        })
+    }
+
     /// Moves all offered tasks back to waiting.
     pub fn withdraw(&mut self) {
         for flow in self.flows.values_mut() {

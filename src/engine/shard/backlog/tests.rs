@@ -435,6 +435,50 @@ async fn reoffers_are_rate_limited_and_fair_between_namespaces() {
     assert_eq!(offered, [256, 256, 256, 235]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_digest_replaces_the_offers_unless_they_are_sticky_or_a_full_round_is_due() {
+    for (sticky, is_full, offered_again) in [(false, false, 0), (true, false, 1), (false, true, 1)] {
+        let mut backlog = Backlog::default();
+        backlog.on_row("n", &key(2, 9), Some(record::Task { sticky, attempt: 4, stamp: 5, ..record::Task::default() }));
+        backlog.take_work(1);
+        if is_full {
+            backlog.reoffer();
+        }
+        backlog.send_digests();
+        let offer = backlog.take_work(1).0.pop().unwrap();
+        let identity = TaskIdentity { run_id: "r", event: 9, scheduled: 3, priority: 2, attempt: 4, stamp: 5 };
+        assert_eq!(offer.digest, vec![identity.fingerprint(""); 1 - offered_again]);
+        assert_eq!((offer.tasks.len(), offer.backlog[&2].count), (offered_again, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drained_backlog_is_idle_once_a_round_has_released_its_memory() {
+    let mut backlog = Backlog::default();
+    for task in [Some(record::Task::default()), None] {
+        backlog.on_row("n", &key(3, 1), task);
+        backlog.take_work(1);
+        assert!(!backlog.is_idle());
+    }
+    backlog.send_digests();
+    assert!(backlog.take_work(1).0.is_empty());
+    assert!(backlog.is_idle() && backlog.next_reoffer().is_none());
+}
+
+#[test]
+fn a_task_that_is_offered_early_is_not_offered_again_unless_its_claim_is_released() {
+    let (mut backlog, meta) = (Backlog::default(), Arc::<MetaView>::default());
+    backlog.reroute(&meta);
+    for (number, is_released) in [(1, false), (2, true)] {
+        backlog.on_row("n", &key(3, number), Some(record::Task::default()));
+        assert_eq!(backlog.take_early_offers(1, &meta).pop().map(|offer| offer.tasks.len()), Some(1));
+        if is_released {
+            backlog.on_misrouted_claim("n", &key(3, number));
+        }
+        assert_eq!(backlog.take_work(1).0.len(), usize::from(is_released));
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn other_tasks_run_during_a_walk_of_many_queues() {
     let mut backlog = Backlog::default();

@@ -25,6 +25,9 @@ impl Actor {
             // An earlier epoch made the offer. This one offers the task again when the hold ends.
             return self.defer_claim(key, claim, Outcome::Stale, None);
         }
+        if self.is_from_failed_batch(key, &claim) {
+            return self.defer_claim(key, claim, Outcome::Stale, None);
+        }
         self.backlog.on_poll(&claim.queue);
         if !self.admit_claim(key, &claim, &mut input) {
             return self.defer_claim(key, claim, Outcome::NoPermit, None);

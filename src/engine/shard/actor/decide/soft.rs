@@ -55,6 +55,9 @@ impl Actor {
         self.entities
             .unblocked(&key)
             .filter(|cached| is_settled(cached) && cached.weight.bytes() <= SHORT_TASK_ENTITY_BYTES)?;
+        if self.is_from_failed_batch(&key, claim) {
+            return None;
+        }
         let trace = claim.trace.as_ref().inspect(|trace| trace.begin_step());
         self.passed_barrier = false;
         let stepped = self.step_in(StepMode::SoftStartOnly, &key, entity, input, 0);

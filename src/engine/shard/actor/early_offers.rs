@@ -1,0 +1,108 @@
+//! Offers a batch's tasks when its commit begins, so that their offers and claims travel while it is in flight.
+//!
+//! # Contract
+//! A claim never succeeds on uncommitted state. It waits until the batch is applied. A workflow task then starts at
+//! once, because the commit has renewed the lease. If the commit fails, the epoch ends and the claim is dropped. The
+//! broker may keep the offer, so a later epoch checks that its own task is the one that was offered.
+//!
+//! A waiting claim occupies a poll. So if a commit takes much longer than the previous one, its claims are released,
+//! and their tasks are offered again after it. While commits are delayed to save CPU time, nothing is offered early.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bristlecone_machine as machine;
+use bristlecone_machine::time::nanos;
+use bristlecone_proto::Feature;
+use bristlecone_proto::node::claim_result::Outcome;
+use tokio::time::Instant;
+
+use super::Actor;
+use crate::shard::EntityKey;
+use crate::shard::mailbox::{Body, Claim, ReplyTo, ShardMessage};
+
+/// Claims wait for twice the time of the previous commit, within these bounds.
+const WAIT_MIN: Duration = Duration::from_millis(25);
+const WAIT_MAX: Duration = Duration::from_millis(400);
+
+/// The tasks that were offered for the batch in flight, and their claims.
+#[derive(Default)]
+pub(super) struct EarlyOffers {
+    /// The unclaimed tasks, as (run id, scheduled event id).
+    tasks: BTreeSet<(String, i64)>,
+    /// At most one for each task.
+    claims: Vec<ShardMessage>,
+    until: Option<Instant>,
+}
+
+impl EarlyOffers {
+    /// Keeps a message until the commit ends if it claims one of the tasks. Otherwise returns it.
+    pub fn keep_claim(&mut self, message: ShardMessage) -> Option<ShardMessage> {
+        let Body::Input { respond: ReplyTo::Claim(claim), .. } = &message.body else { return Some(message) };
+        if !claim.task.is_early || !self.tasks.remove(&(claim.task.run_id.clone(), claim.task.scheduled_event_id)) {
+            return Some(message);
+        }
+        self.claims.push(message);
+        None
+    }
+
+    /// Returns when the claims have waited too long, or `None` if there are none.
+    pub fn release_at(&self) -> Option<Instant> {
+        self.until.filter(|_| !self.claims.is_empty())
+    }
+}
+
+impl Actor {
+    /// Offers the new tasks of the batch whose commit begins.
+    pub(super) fn offer_early(&mut self) {
+        let meta = self.ctx.meta.borrow().clone();
+        if self.is_held || meta.is_held() || *self.stop.borrow() || !meta.has_feature(Feature::BrokerScaling) {
+            return;
+        }
+        self.early_offers.until = Some(Instant::now() + (2 * self.commit_time).clamp(WAIT_MIN, WAIT_MAX));
+        for mut offer in self.backlog.take_early_offers(self.proposer.group().id(), &meta) {
+            for task in &mut offer.tasks {
+                task.is_early = true;
+                self.early_offers.tasks.insert((task.run_id.clone(), task.scheduled_event_id));
+            }
+            self.offer(offer);
+        }
+    }
+
+    /// Handles the claims that have waited for the batch. Call this once it is applied.
+    pub(super) fn decide_early_claims(&mut self) {
+        for message in std::mem::take(&mut self.early_offers).claims {
+            match self.start_at_once(message) {
+                Some(message) => self.admit(message),
+                None => self.meters.cache_requests.increment(1),
+            }
+        }
+    }
+
+    /// Frees the polls of the waiting claims for the tasks of other shards.
+    pub(super) fn release_early_claims(&mut self) {
+        for message in std::mem::take(&mut self.early_offers.claims) {
+            if let Body::Input { respond: ReplyTo::Claim(claim), .. } = message.body {
+                self.backlog.on_misrouted_claim(&message.entity.namespace_id, &claim.task_key());
+                // The broker may have stopped waiting.
+                let _ = claim.done.send(Outcome::Misrouted);
+            }
+        }
+    }
+
+    /// Returns whether a claim is for an early offer whose event has scheduled another task instead. That happens if
+    /// the batch failed and the worker ran again, so the poll may even be for another queue.
+    pub(super) fn is_from_failed_batch(&mut self, key: &EntityKey, claim: &Claim) -> bool {
+        let task = &claim.task;
+        if !task.is_early {
+            return false;
+        }
+        let run = self.entities.loaded(key).and_then(|cached| cached.entity.runs.get(&task.run_id));
+        let waiting = run.and_then(|run| machine::waiting_task(key.workflow_id(), run, task.scheduled_event_id));
+        waiting.is_some_and(|(row, _)| {
+            row.queue != claim.queue.name
+                || u32::from(row.priority) != task.priority
+                || row.scheduled != task.scheduled_time.as_ref().map_or(0, nanos)
+        })
+    }
+}
