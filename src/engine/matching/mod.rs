@@ -343,7 +343,7 @@ impl Queues {
             notice::Kind::ClaimOutcomes(outcomes) => self.handle_outcomes(&outcomes),
             notice::Kind::PollRejected(rejected) => self.inner.polls.reject(&rejected.poll_ids),
             notice::Kind::Subscribe(Subscribe { queue, group_id }) => {
-                self.reoffer_queue(&queue.unwrap_or_default(), group_id)
+                self.reoffer_queue(&queue.unwrap_or_default(), group_id);
             }
             notice::Kind::QueuesEvicted(evicted) => {
                 let polled = self.inner.brokers.write().note_evicted(&evicted.namespace_ids, Instant::now());
