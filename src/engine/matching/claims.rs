@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::iter;
 
 use bristlecone_proto::node::claim_result::Outcome;
-use bristlecone_proto::node::{Claim, ClaimBatch, ClaimOutcomes, notice, request, response};
+use bristlecone_proto::node::{Claim, ClaimBatch, ClaimOutcomes, OfferedTask, notice, request, response};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::time::Instant;
@@ -91,16 +91,12 @@ impl Queues {
     }
 
     /// Submits a claim to a shard on this node and returns the outcome.
-    pub async fn decide(&self, mut claim: Claim) -> Outcome {
+    pub async fn decide(&self, claim: Claim) -> Outcome {
         // Register the start before the quorum check, so that either a stopping node waits for this claim, or the
         // check sees that the node is stopping.
         let _deciding = self.begin_start();
         if let Some(outcome) = self.decide_nexus_claim(&claim) {
             return outcome;
-        }
-        // A ticket is valid only in the shard that the limiter counts it for.
-        if claim.ticket.is_none() {
-            claim.group_id = self.holder(&claim);
         }
         if self.is_losing_quorum(claim.group_id) {
             return Outcome::Retry;
@@ -207,7 +203,7 @@ impl Queues {
         let give_up = Instant::now() + CLAIM_TIMEOUT;
         while Instant::now() < give_up {
             tokio::time::sleep(CLAIM_PAUSE).await;
-            let leader = self.leader_of(self.holder(&claim)).unwrap_or(matched.node);
+            let leader = self.leader_of(&matched.task).unwrap_or(matched.node);
             let outcome = self.ask(leader, claim.clone()).await;
             if !matches!(outcome, Outcome::Unspecified | Outcome::Retry) {
                 return outcome;
@@ -225,15 +221,9 @@ impl Queues {
         self.claim_all(matches);
     }
 
-    /// Returns the shard that holds a claim's task now, as far as this node knows.
-    fn holder(&self, claim: &Claim) -> u64 {
-        let entity = claim.task.as_ref().and_then(|task| task.entity.as_ref());
-        entity.map_or(claim.group_id, |entity| self.inner.shards.holder(claim.group_id, entity))
-    }
-
-    /// Returns the leader of a shard, if this node has a replica that knows it.
-    fn leader_of(&self, group_id: u64) -> Option<u64> {
-        self.inner.shards.group(group_id).and_then(|group| group.leadership().borrow().leader)
+    /// Returns the leader of the shard that holds a task now, if this node has a replica that knows it.
+    fn leader_of(&self, task: &OfferedTask) -> Option<u64> {
+        self.inner.shards.group_of(task.entity.as_ref()?).and_then(|group| group.leadership().borrow().leader)
     }
 }
 
@@ -255,8 +245,8 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use bristlecone_proto::entity::{EntityId, Poll};
-    use bristlecone_proto::node::{Offer, OfferedTask, PollRegister, QueueKey, Ticket};
+    use bristlecone_proto::entity::Poll;
+    use bristlecone_proto::node::{Offer, PollRegister, QueueKey};
     use tokio::time::timeout;
 
     use super::*;
@@ -306,18 +296,5 @@ mod tests {
         queues.send_batch(9, Vec::from([7, 8].map(|number| matched(&queues, &key, number)))).await;
         assert!(!queues.inner.brokers.read().has_claims(|_| true));
         assert!(queues.inner.claims.lock().batches.is_empty());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_claim_follows_its_task_to_another_shard_unless_it_has_a_ticket() {
-        let shards = Arc::new(FakeShards::default());
-        let (queues, _) = queues_with(Arc::clone(&shards));
-        let entity = Some(EntityId { encoded_id: "moved".into(), ..EntityId::default() });
-        let task = Some(OfferedTask { entity, ..OfferedTask::default() });
-        for (ticket, group_id) in [(None, 3), (Some(Ticket::default()), 2)] {
-            let claim = Claim { group_id: 2, task: task.clone(), ticket, ..Claim::default() };
-            assert!(timeout(WAIT, queues.decide(claim)).await.is_err());
-            assert_eq!(shards.claims.lock().pop().map(|(claim, _)| claim.group_id), Some(group_id));
-        }
     }
 }

@@ -13,8 +13,8 @@ pub trait LocalShards: Debug + Send + Sync {
     /// Returns the Raft group of a shard, if this node has a replica of it.
     fn group(&self, group_id: u64) -> Option<Group>;
 
-    /// Returns the shard that holds an entity which shard `group_id` has offered. It differs only after a split.
-    fn holder(&self, group_id: u64, entity: &EntityId) -> u64;
+    /// Returns the Raft group of the shard that holds an entity, if this node has a replica of it.
+    fn group_of(&self, entity: &EntityId) -> Option<Group>;
 
     /// Asks the shards that have anything on offer to confirm it, because notices may have been lost.
     fn confirm_offers(&self);
@@ -39,7 +39,7 @@ pub trait LocalShards: Debug + Send + Sync {
     fn undelivered(&self, undelivered: Box<Undelivered>);
 }
 
-/// Shards whose claims a test decides. The entity "moved" belongs to the shard after the one that offered it.
+/// Shards whose claims a test decides.
 #[cfg(test)]
 #[derive(Debug, Default)]
 pub(super) struct FakeShards {
@@ -52,8 +52,8 @@ impl LocalShards for FakeShards {
         None
     }
 
-    fn holder(&self, group_id: u64, entity: &EntityId) -> u64 {
-        group_id + u64::from(entity.encoded_id == "moved")
+    fn group_of(&self, _: &EntityId) -> Option<Group> {
+        None
     }
 
     fn confirm_offers(&self) {}

@@ -28,6 +28,7 @@ use bristlecone_machine::input::Lane;
 use bristlecone_proto::Feature;
 use bristlecone_proto::entity::{Wake, input};
 use bristlecone_proto::node::{Offer, VersionFilter};
+use bristlecone_proto::raft::Extent;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Clock, UnixNanos, compute};
@@ -92,6 +93,8 @@ const EXPIRE_INTERVAL: Duration = Duration::from_millis(250);
 /// The owner of a shard during one epoch.
 pub struct Actor {
     ctx: Arc<ShardContext>,
+    /// The shard's extent when the epoch began, and its slots.
+    extent: Extent,
     slots: Range<Slot>,
     time: ShardTime,
 

@@ -466,13 +466,8 @@ impl LocalShards for Shards {
         self.by_group.read().get(&group_id).map(|shard| shard.group.clone())
     }
 
-    fn holder(&self, group_id: u64, entity: &EntityId) -> u64 {
-        let slot = u32::from(slot_of(&entity.namespace_id, &entity.encoded_id));
-        let extent = self.by_group.read().get(&group_id).and_then(|shard| shard.group.extent());
-        if extent.is_some_and(|extent| (extent.first_slot..extent.end_slot).contains(&slot)) {
-            return group_id;
-        }
-        self.of_entity(entity).map_or(group_id, |shard| shard.group.id())
+    fn group_of(&self, entity: &EntityId) -> Option<Group> {
+        self.of_entity(entity).map(|shard| shard.group)
     }
 
     fn confirm_offers(&self) {
@@ -497,9 +492,10 @@ impl LocalShards for Shards {
     }
 
     fn count_permits(&self, request: &CountPermits) {
-        let shards = request.group_ids.iter().filter_map(|group_id| self.get(*group_id));
-        for shard in shards.filter(|shard| *shard.leads.borrow()) {
-            shard.reoffer.request_count(request);
+        for (group_id, shard) in &*self.by_group.read() {
+            if permits::is_asked_to_count(request, *group_id) && *shard.leads.borrow() {
+                shard.reoffer.request_count(request);
+            }
         }
     }
 

@@ -56,7 +56,8 @@ impl Actor {
     /// Offers the new tasks of the batch whose commit begins.
     pub(super) fn offer_early(&mut self) {
         let meta = self.ctx.meta.borrow().clone();
-        if self.is_held || meta.is_held() || *self.stop.borrow() || !meta.has_feature(Feature::BrokerScaling) {
+        let is_ending = self.is_splitting || *self.stop.borrow();
+        if is_ending || self.is_held || meta.is_held() || !meta.has_feature(Feature::BrokerScaling) {
             return;
         }
         self.early_offers.until = Some(Instant::now() + (2 * self.commit_time).clamp(WAIT_MIN, WAIT_MAX));
