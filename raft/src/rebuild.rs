@@ -6,14 +6,19 @@
 //! - The log's entries are never changed: a commit may rest on this node's copy of them.
 //! - A vote is never lowered. It is raised to the source's, so that this node rejects a deposed leader whose entries
 //!   contradict the new rows. That is durable before the rows are.
+//! - Sources may be on different sides of a split. A parent's rows from before it are refused if the child's are there,
+//!   and are otherwise discarded when those arrive, after which the parent is missing again.
 //! - Groups that are complete are served to other nodes, so nodes that rebuild at the same time can help each other.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bristlecone_raft_proto::record::{Extent, GroupState};
 use bristlecone_storage::planted;
-use bristlecone_storage::state::{self, Batch, StateStore};
+use bristlecone_storage::state::{self, Batch, BatchBuilder, Direction, StateStore, keys};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -22,11 +27,11 @@ use prost::Message;
 
 use crate::error::{Error, UnsupportedLevel};
 use crate::frame::{self, Kind, Request, SnapshotChunk, SnapshotFetch, SnapshotOpen, SnapshotResponse, Status};
-use crate::groups::{Env, groups_with_entries, wait_for};
+use crate::groups::{Env, FIRST_INDEX, groups_with_entries, wait_for};
 use crate::inbound::{decode, snapshot_response};
 use crate::log_store::decode_vote;
 use crate::network::Link;
-use crate::shared::{Shared, storage};
+use crate::shared::{Shared, overlap, slots, storage};
 use crate::snapshot::{Files, IDLE_TIMEOUT, SnapshotData, Snapshots};
 use crate::transport::{Lane, TransportError};
 use crate::types::{self, Vote};
@@ -49,6 +54,10 @@ struct Inner {
     /// count on this node having it, but the new store is discarded if the node crashes before it is complete.
     expected: Mutex<Option<(GroupId, u64)>>,
     received_requests: AtomicU64,
+    /// The groups that need rows.
+    needed: Mutex<BTreeSet<GroupId>>,
+    /// The extents of the groups whose rows are complete.
+    installed: Mutex<BTreeMap<GroupId, Extent>>,
 }
 
 impl Rebuild {
@@ -58,13 +67,32 @@ impl Rebuild {
     /// [`Error::Storage`] if the staging directory is unusable.
     pub fn new(env: Env) -> Result<Self, Error> {
         let snapshots = Arc::new(Snapshots::new(env.vfs.clone(), env.tasks.clone(), env.entropy.clone(), &env.config)?);
-        let inner = Inner { env, snapshots, expected: Mutex::default(), received_requests: AtomicU64::new(0) };
+        let (expected, installed) = (Mutex::default(), Mutex::default());
+        let needed = Mutex::new(groups_with_entries(&env.log).into_iter().collect());
+        let inner = Inner { env, snapshots, expected, received_requests: AtomicU64::new(0), needed, installed };
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Returns the groups that need rows before the node can open them, ordered by id.
-    pub fn groups(&self) -> Vec<GroupId> {
-        groups_with_entries(&self.inner.env.log)
+    /// Returns the groups that still need rows before the node can open them, ordered by id.
+    pub fn missing(&self) -> Vec<GroupId> {
+        let installed = self.inner.installed.lock();
+        self.inner.needed.lock().iter().copied().filter(|group| !installed.contains_key(group)).collect()
+    }
+
+    /// Adds the children of splits that the previous store has, but that were never opened and so have no log. They may
+    /// have no other replica. Blocks on the disk.
+    pub fn add_unopened(&self, previous: &dyn StateStore) {
+        let add = &mut |key: &[u8], value: &[u8]| {
+            if let Ok((_, keys::Key::Group { group, row: keys::GroupRow::State })) = keys::Key::parse(key)
+                && GroupState::decode(value).is_ok_and(|state| state.applied.is_some_and(|id| id.index == FIRST_INDEX))
+            {
+                self.inner.needed.lock().insert(group);
+            }
+            ControlFlow::Continue(())
+        };
+        if let Err(error) = previous.scan(&keys::one_slot(keys::GROUP_SLOT), Direction::Forward, add) {
+            tracing::warn!(%error, "cannot list the groups of the old store");
+        }
     }
 
     /// Copies a group's rows from the node's previous store. Their checksums are verified on the way.
@@ -101,7 +129,7 @@ impl Rebuild {
 
     async fn serve(&self, from: NodeId, request: Bytes) -> Result<Bytes, Status> {
         let Request { kind, group, body } = frame::decode_request(request)?;
-        let Inner { env, snapshots, expected, received_requests } = &*self.inner;
+        let Inner { env, snapshots, expected, received_requests, .. } = &*self.inner;
         match kind {
             Kind::SnapshotOpen => {
                 let open: SnapshotOpen = decode(body)?;
@@ -109,6 +137,7 @@ impl Rebuild {
                     return Err(Status::NoSuchGroup);
                 }
                 received_requests.fetch_add(1, Ordering::Relaxed);
+                self.discard_ancestor(open.extent).await.map_err(|_| Status::Stopped)?;
                 Ok(snapshot_response(snapshots.open(group, &open)))
             }
             Kind::SnapshotChunk => {
@@ -171,7 +200,9 @@ impl Rebuild {
         };
         UnsupportedLevel::check(snapshot.applied.cursor.feature_level, env.config.feature_level_max)
             .map_err(|error| Error::Unsupported(group, error))?;
-        let claimed = snapshots.claim(group, snapshot.applied.extent);
+        let extent = snapshot.applied.extent;
+        self.discard_ancestor(extent).await?;
+        let claimed = snapshots.claim(group, extent);
         claimed.map_err(|other| Error::Rejected(format!("group {other} holds some of its slots")))?;
         let leader_id = source_vote.map_or(applied.leader_id, |vote| vote.leader_id.max(applied.leader_id));
         self.raise_vote(group, Vote { leader_id, committed: false }).await?;
@@ -187,9 +218,31 @@ impl Rebuild {
         match env.tasks.blocking(ingest).await {
             Ok(()) => env.observer.installed(group, applied.index),
             // A staged file was damaged on the local disk. The store is unchanged.
-            Err(error @ state::Error::Corrupt { .. }) => return Err(Error::Rejected(error.to_string())),
+            Err(error @ state::Error::Corrupt { .. }) => {
+                snapshots.forget(group);
+                return Err(Error::Rejected(error.to_string()));
+            }
             Err(error) => return Err(storage(error)),
         }
+        self.inner.installed.lock().insert(group, extent.unwrap_or_default());
+        Ok(())
+    }
+
+    /// Deletes the rows of the group that has the slots of `extent` from before a split, if there is one.
+    async fn discard_ancestor(&self, extent: Option<Extent>) -> Result<(), Error> {
+        let Inner { env, snapshots, installed, .. } = &*self.inner;
+        let is_ancestor = |held: &Extent| extent.is_some_and(|it| overlap(held, &it) && held.generation < it.generation);
+        let ancestor = installed.lock().values().copied().find(is_ancestor);
+        let Some(ancestor) = ancestor else { return Ok(()) };
+        let group = ancestor.group_id;
+        tracing::info!(group, "discarding rows from before a split; they will be fetched again");
+        let mut batch = BatchBuilder::new();
+        batch.delete_range(&slots(&ancestor));
+        batch.delete_range(&keys::group_rows(group));
+        let (store, batch) = (env.state.clone(), batch.finish().map_err(|error| Error::Rejected(error.to_string()))?);
+        env.tasks.blocking(move || store.write(&[batch]).and_then(|()| store.flush())).await.map_err(storage)?;
+        snapshots.forget(group);
+        installed.lock().remove(&group);
         Ok(())
     }
 

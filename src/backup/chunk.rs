@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use bristlecone_proto::backup::GroupPosition;
+use bristlecone_proto::backup::{Chunk, GroupPosition};
 use bristlecone_proto::raft::{Extent, GroupState};
 use bristlecone_raft::extent_keys;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Read, keys};
@@ -39,7 +39,7 @@ pub struct Cut {
 /// As for [`position`], and [`Error::Invalid`] if `from` is not one of the group's keys.
 pub fn cut_chunk(view: &(impl Read + ?Sized), group: u64, from: &[u8], bytes: usize) -> Result<Cut, Error> {
     let position = position(view, group)?;
-    let mut range = extent_keys(&position.extent.unwrap_or_default());
+    let mut range = keys_of(&position);
     if !from.is_empty() {
         if !range.contains(from) {
             return Err(Error::Invalid(format!("a chunk of group {group} starts outside the group's slots")));
@@ -78,4 +78,14 @@ pub fn position(view: &(impl Read + ?Sized), group: u64) -> Result<GroupPosition
 /// Returns the id of the group that `position` describes.
 pub(super) fn group_of(position: &GroupPosition) -> u64 {
     position.extent.unwrap_or_default().group_id
+}
+
+/// Returns the keys that a group owns at `position`.
+pub(super) fn keys_of(position: &GroupPosition) -> KeyRange {
+    extent_keys(&position.extent.unwrap_or_default())
+}
+
+/// Returns the keys that a chunk covers.
+pub(super) fn range_of(chunk: &Chunk) -> KeyRange {
+    KeyRange::new(chunk.start_key.clone(), chunk.end_key.clone())
 }

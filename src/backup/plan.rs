@@ -1,14 +1,20 @@
 //! Works out which objects a point needs, and checks that they exist, before any row is read.
+//!
+//! # Contract
+//! A group that the base lacks was created by a split. Its rows come from the chunks of the ancestor that is in the
+//! base, the log of each ancestor up to its split, and then its own log. Groups never end, so the ancestors are in the
+//! point too, and a point is complete if each group's own log reaches it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::backup::{Base, Chunk, GroupBase, GroupPosition, Point};
-use bristlecone_raft::extent_keys;
+use bristlecone_raft::FIRST_INDEX;
 use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
 use futures::TryStreamExt;
 
-use super::chunk::group_of;
+use super::chunk::{group_of, keys_of, range_of};
 use super::names::{self, SegmentRef};
 use super::{Error, PointRef, Repository};
 
@@ -31,12 +37,24 @@ pub struct RestorePlan {
 pub struct GroupPlan {
     /// The group's extent, index and cursor at the point.
     pub target: GroupPosition,
+    /// Where the base begins the group or its ancestor.
     pub(super) start: GroupPosition,
+    /// The chunks that have keys of the group.
     pub(super) chunks: Vec<Chunk>,
+    /// The logs of the ancestors, oldest first, and then the group's own.
+    pub(super) logs: Vec<Arc<LogPlan>>,
+}
+
+/// The entries `after + 1..=until` of one group's log.
+#[derive(Debug, Clone)]
+pub(super) struct LogPlan {
+    pub group_id: u64,
+    pub after: u64,
+    pub until: u64,
     /// The segments that overlap the entries to replay, including duplicates, sorted by their last index.
-    pub(super) segments: Vec<SegmentRef>,
+    pub segments: Vec<SegmentRef>,
     /// The name of the segments' directory, for errors.
-    pub(super) log_name: String,
+    pub name: String,
 }
 
 impl Repository {
@@ -48,8 +66,19 @@ impl Repository {
     /// [`Error::Store`].
     pub async fn open_point(&self, name: &PointRef) -> Result<RestorePlan, Error> {
         let point = self.read_point(name).await?;
-        let mut groups = Vec::new();
-        self.check_groups(&point, |group| groups.push(group)).await?;
+        let (mut logs, mut groups) = (BTreeMap::new(), Vec::new());
+        let base = self.check_objects(&point, |log| drop(logs.insert(log.group_id, Arc::new(log)))).await?;
+        for target in &point.groups {
+            let (origin, lineage) = lineage(&base, &point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
+            let keys = keys_of(target);
+            let chunks = origin.chunks.iter().filter(|chunk| !range_of(chunk).within(&keys).is_empty());
+            groups.push(GroupPlan {
+                target: *target,
+                start: origin.start.unwrap_or_default(),
+                chunks: chunks.cloned().collect(),
+                logs: lineage.iter().filter_map(|id| logs.get(id)).cloned().collect(),
+            });
+        }
         Ok(RestorePlan { name: name.clone(), point, groups })
     }
 
@@ -58,7 +87,7 @@ impl Repository {
     /// # Errors
     /// As for [`Repository::open_point`].
     pub async fn check_point(&self, point: &Point) -> Result<(), Error> {
-        self.check_groups(point, drop).await
+        self.check_objects(point, drop).await.map(drop)
     }
 
     /// Reads a point, and makes the checks of [`Repository::check_point`].
@@ -91,40 +120,40 @@ impl Repository {
         Ok(base)
     }
 
-    async fn check_groups(&self, point: &Point, mut accept: impl FnMut(GroupPlan)) -> Result<(), Error> {
+    /// Passes each group's own log to `accept` once it is known to be complete, and returns the base.
+    async fn check_objects(&self, point: &Point, mut accept: impl FnMut(LogPlan)) -> Result<Base, Error> {
         let base = self.read_manifest(point).await?;
         self.check_chunks_exist(&base).await?;
         for target in &point.groups {
-            let group = self.plan_group(&base, target, &point.writers).await?;
-            if let (_, Some(gap)) = group.route(group.start.index) {
+            let (origin, lineage) = lineage(&base, point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
+            let after = if lineage.len() == 1 { origin.start.unwrap_or_default().index } else { FIRST_INDEX };
+            let log = self.plan_log(after, target, &point.writers).await?;
+            if let (_, Some(gap)) = log.route(after) {
                 return Err(gap);
             }
-            accept(group);
+            accept(log);
         }
-        Ok(())
+        Ok(base)
     }
 
-    /// Builds a group's plan without checking that it is complete.
-    pub(super) async fn plan_group(
-        &self,
-        base: &Base,
-        target: &GroupPosition,
-        writers: &[u64],
-    ) -> Result<GroupPlan, Error> {
-        let GroupBase { start, chunks } = (base.groups.iter())
-            .find(|group| group.start.as_ref().map(group_of) == Some(group_of(target)))
-            .ok_or_else(|| self.base_mismatch(&base.id, target))?
-            .clone();
-        let (start, dir) = (start.unwrap_or_default(), names::log_dir(group_of(target)));
-        let mut segments = self.segments(&dir, start.index, target.index, writers).await?;
+    /// Plans a group's log from the entry after `after` up to `target`, without checking that it is complete.
+    pub(super) async fn plan_log(&self, after: u64, target: &GroupPosition, writers: &[u64]) -> Result<LogPlan, Error> {
+        let (group_id, until) = (group_of(target), target.index);
+        let dir = names::log_dir(group_id);
+        let mut segments = self.segments(&dir, after, until, writers).await?;
         drop_superseded(&mut segments, writers);
-        let group = GroupPlan { target: *target, start, chunks, segments, log_name: self.name(&dir) };
-        if group.follows_base(target) { Ok(group) } else { Err(self.base_mismatch(&base.id, target)) }
+        Ok(LogPlan { group_id, after, until, segments, name: self.name(&dir) })
     }
 
     pub(super) fn base_mismatch(&self, base_id: &str, target: &GroupPosition) -> Error {
         let reason = format!("it does not lead to a point's entry {} of group {}", target.index, group_of(target));
         Error::corrupt(&self.name(&names::base_dir(base_id)), reason)
+    }
+
+    /// Returns the error for a log that leads to another cursor than that of `position`.
+    pub(super) fn diverged(&self, position: &GroupPosition) -> Error {
+        let reason = format!("its entries up to {} are not the ones that the point was taken on", position.index);
+        Error::corrupt(&self.name(&names::log_dir(group_of(position))), reason)
     }
 
     /// Lists the segments of `writers` that have entries in `after + 1..=until`. It stops at the last writer's first
@@ -177,44 +206,71 @@ impl GroupPlan {
         group_of(&self.target)
     }
 
-    /// Returns the size of the objects that reading the group fetches, which is what its progress adds up to.
+    /// Returns the size of the objects that reading the group may fetch, which is what its progress adds up to.
     pub fn stored_bytes(&self) -> u64 {
-        let log: u64 = self.route(self.start.index).0.iter().map(|segment| segment.bytes).sum();
-        log + self.chunks.iter().map(|chunk| chunk.stored_bytes).sum::<u64>()
+        self.log_bytes_after(&self.start) + self.chunks.iter().map(|chunk| chunk.stored_bytes).sum::<u64>()
     }
 
-    /// Returns whether replaying the log over the chunks can lead to `position`.
-    pub(super) fn follows_base(&self, position: &GroupPosition) -> bool {
-        position.extent == self.start.extent && self.chunks.iter().all(|chunk| chunk.index <= position.index)
+    /// Returns the size of the segments that a replay which has reached `at` may still fetch.
+    pub(super) fn log_bytes_after(&self, at: &GroupPosition) -> u64 {
+        let logs = self.logs.iter().skip_while(|log| log.group_id != group_of(at));
+        let routes = logs.map(|log| log.route(if log.group_id == group_of(at) { at.index } else { log.after }).0);
+        routes.flatten().map(|segment| segment.bytes).sum()
     }
 
-    /// Returns the error for a log that leads to another cursor than that of `position`.
-    pub(super) fn diverged(&self, position: &GroupPosition) -> Error {
-        let reason = format!("its entries up to {} are not the ones that the point was taken on", position.index);
-        Error::corrupt(&self.log_name, reason)
+    /// Returns the log of the group, or of one of its ancestors.
+    pub(super) fn log(&self, group_id: u64) -> Option<&LogPlan> {
+        self.logs.iter().find(|log| log.group_id == group_id).map(Arc::as_ref)
     }
+}
 
+impl LogPlan {
     /// Chooses segments that lead from entry `after` to the target, or as far as the first gap, which is also returned.
-    pub(super) fn route(&self, after: u64) -> (Vec<&SegmentRef>, Option<Error>) {
+    pub fn route(&self, after: u64) -> (Vec<&SegmentRef>, Option<Error>) {
         let (mut route, mut reached) = (Vec::new(), after);
         for segment in self.segments.iter().filter(|segment| !segment.has_wrong_size) {
-            if reached < self.target.index && reached < segment.last && segment.first <= reached + 1 {
+            if reached < self.until && reached < segment.last && segment.first <= reached + 1 {
                 reached = segment.last;
                 route.push(segment);
             }
         }
-        let gap = (reached < self.target.index).then(|| {
+        let gap = (reached < self.until).then(|| {
             if let Some(skipped) = self.segments.iter().find(|it| it.first <= reached + 1 && reached < it.last) {
                 let file = skipped.key.rsplit('/').next().unwrap_or_default();
                 let reason = format!("it has {} bytes, which is not the size that was written", skipped.bytes);
-                return Error::corrupt(&format!("{}/{file}", self.log_name), reason);
+                return Error::corrupt(&format!("{}/{file}", self.name), reason);
             }
             let resumes = self.segments.iter().map(|segment| segment.first).filter(|first| *first > reached).min();
-            let last = resumes.map_or(self.target.index, |first| first - 1);
-            Error::Missing(format!("entries {} to {last} in {}", reached + 1, self.log_name))
+            let last = resumes.map_or(self.until, |first| first - 1);
+            Error::Missing(format!("entries {} to {last} in {}", reached + 1, self.name))
         });
         (route, gap)
     }
+}
+
+/// Returns the part of the base that `target` builds on, and the ids of the groups from that one down to `target`.
+///
+/// A group keeps its first slot for ever, and ids rise. The groups between a child and its parent were split off later
+/// than the child, so the parent is the nearest group below it that has a lower id.
+fn lineage<'a>(base: &'a Base, point: &Point, target: &GroupPosition) -> Option<(&'a GroupBase, Vec<u64>)> {
+    let first_slot = |at: &GroupPosition| at.extent.unwrap_or_default().first_slot;
+    let (mut group, mut ids) = (*target, Vec::new());
+    loop {
+        let (id, slot) = (group_of(&group), first_slot(&group));
+        ids.insert(0, id);
+        if let Some(origin) = base.groups.iter().find(|origin| origin.start.as_ref().map(group_of) == Some(id)) {
+            let is_origin = follows(origin, &group) && keys_of(&origin.start?).covers(&keys_of(target));
+            return is_origin.then_some((origin, ids));
+        }
+        let earlier = point.groups.iter().copied().filter(|other| group_of(other) < id && first_slot(other) < slot);
+        group = earlier.max_by_key(first_slot)?;
+    }
+}
+
+/// Returns whether replaying a group's log over its chunks can lead to `position`.
+pub(super) fn follows(group: &GroupBase, position: &GroupPosition) -> bool {
+    keys_of(&group.start.unwrap_or_default()).covers(&keys_of(position))
+        && group.chunks.iter().all(|chunk| chunk.index <= position.index)
 }
 
 /// Drops the segments that reach into the entries of a later writer. If that writer ran on a copy of the disks, the
@@ -234,7 +290,7 @@ pub(super) fn check_base(base: &Base) -> Result<(), String> {
     check_slots(base.groups.iter().filter_map(|group| group.start.as_ref()))?;
     for group in &base.groups {
         let start = group.start.ok_or("a group has no start")?;
-        let keys = extent_keys(&start.extent.unwrap_or_default());
+        let keys = keys_of(&start);
         let reached = group.chunks.iter().try_fold(&keys.start, |next, chunk| {
             (chunk.start_key == *next && chunk.start_key < chunk.end_key).then_some(&chunk.end_key)
         });

@@ -10,6 +10,7 @@
 //!   next run deletes the rest.
 //! - A base without points may be in progress. It is kept while it is the newest, or has been written to recently. It
 //!   starts after the bases that have points, so the log that is kept for those includes its own.
+//! - A group that a kept base lacks was created by a later split, so its whole log is kept.
 //! - Objects with names that a backup never has are left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -172,9 +173,10 @@ impl Repository {
         Ok(survey)
     }
 
-    /// Returns, for each group, the index after which the kept points need its log.
+    /// Returns, for each group, the index after which the kept points need its log. The groups whose whole log
+    /// they need are left out.
     async fn log_starts(&self, survey: &Survey) -> Result<BTreeMap<u64, u64>, Error> {
-        let mut starts = BTreeMap::new();
+        let mut starts: Option<BTreeMap<u64, u64>> = None;
         for point in survey.kept.values() {
             if point.is_inconsistent {
                 continue;
@@ -187,12 +189,16 @@ impl Repository {
                     manifests.push(self.get_message(&object.key).await?);
                 }
             }
-            for start in manifests.iter().flat_map(|base| &base.groups).filter_map(|group| group.start) {
-                let index = starts.entry(group_of(&start)).or_insert(start.index);
-                *index = start.index.min(*index);
+            for base in manifests {
+                let own = base.groups.iter().filter_map(|group| group.start).map(|at| (group_of(&at), at.index));
+                let mut own: BTreeMap<u64, u64> = own.collect();
+                if let Some(others) = &starts {
+                    own = own.into_iter().filter_map(|(id, index)| Some((id, index.min(*others.get(&id)?)))).collect();
+                }
+                starts = Some(own);
             }
         }
-        Ok(starts)
+        Ok(starts.unwrap_or_default())
     }
 }
 

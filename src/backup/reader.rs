@@ -1,4 +1,4 @@
-//! Streams one group's rows at a point: first its chunks, then the mutations from its log.
+//! Streams one group's rows at a point: first its chunks, then the mutations from its ancestors' logs and its own.
 //!
 //! # Contract
 //! Writing the batches to an empty store, in order, yields the group's rows at the point. The rows must not be used
@@ -11,11 +11,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bristlecone_proto::backup::{Chunk, GroupPosition, LogSegment};
-use bristlecone_storage::state::{Batch, KeyRange, Op};
+use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Op};
 use bytes::Bytes;
 use prost::Message;
 use tokio::task::JoinHandle;
 
+use super::chunk::{group_of, keys_of, range_of};
 use super::names::SegmentRef;
 use super::replay::ChunkReplay;
 use super::{CHUNK_BYTES, Error, GroupPlan, Repository};
@@ -41,6 +42,7 @@ pub struct GroupReader {
     repository: Repository,
     plan: GroupPlan,
     progress: Progress,
+    /// The chunks, and the segments of the log that is being replayed.
     waiting: VecDeque<Part>,
     fetching: VecDeque<Fetch>,
     /// `None` after an error, and while a blocking thread has it.
@@ -80,9 +82,9 @@ impl Repository {
             repository: self.clone(),
             plan: plan.clone(),
             progress,
-            waiting: chunks.chain(plan.route(plan.start.index).0.into_iter().cloned().map(Part::Segment)).collect(),
+            waiting: chunks.chain(segments_after(plan, &plan.start)).collect(),
             fetching: VecDeque::new(),
-            replay: Some(ChunkReplay::new(&plan.start, plan.chunks.clone())),
+            replay: Some(replay_from(plan, &plan.start)),
         }
     }
 
@@ -108,21 +110,22 @@ impl GroupReader {
     /// Skips the chunks up to the one that has `key`, whose rows an earlier reader of the same base returned.
     /// Call this before [`GroupReader::next`].
     pub fn skip_chunks_through(&mut self, key: &[u8]) {
-        self.skip(|part| matches!(part, Part::Chunk(chunk) if chunk.start_key.as_ref() <= key));
+        let is_done = |part: &Part| matches!(part, Part::Chunk(chunk) if chunk.start_key.as_ref() <= key);
+        (self.progress)(self.waiting.iter().filter(|part| is_done(part)).map(Part::stored_bytes).sum());
+        self.waiting.retain(|part| !is_done(part));
     }
 
     /// Continues from the [`GroupReader::position`] of an earlier reader of the same base, which had returned all
     /// chunks. Call this before [`GroupReader::next`].
     pub fn skip_to(&mut self, position: &GroupPosition) {
-        let is_complete = position.index >= self.plan.target.index;
-        self.skip(|part| is_complete || !matches!(part, Part::Segment(segment) if segment.last > position.index));
-        self.replay = Some(ChunkReplay::new(position, self.plan.chunks.clone()));
+        (self.progress)(self.plan.stored_bytes().saturating_sub(self.plan.log_bytes_after(position)));
+        self.waiting = segments_after(&self.plan, position);
+        self.replay = Some(replay_from(&self.plan, position));
     }
 
-    /// Returns how far the log has been replayed, or `None` after an error.
+    /// Returns how far the log has been replayed, which may be an ancestor's, or `None` after an error.
     pub fn position(&self) -> Option<GroupPosition> {
-        let replay = self.replay.as_ref()?;
-        Some(GroupPosition { index: replay.index(), cursor: Some(replay.cursor()), ..self.plan.target })
+        self.replay.as_ref().map(ChunkReplay::position)
     }
 
     /// Returns the next rows, or `None` once all have been returned and verified. It is not cancel-safe.
@@ -135,7 +138,7 @@ impl GroupReader {
             self.read_ahead();
             let Some(mut fetch) = self.fetching.pop_front() else {
                 if !replay.is_at(&self.plan.target) {
-                    return Err(self.plan.diverged(&self.plan.target));
+                    return Err(self.repository.diverged(&self.plan.target));
                 }
                 self.replay = Some(replay);
                 return Ok(None);
@@ -144,23 +147,37 @@ impl GroupReader {
             let content = match fetch.content(&self.repository).await {
                 Ok(content) => content,
                 Err(error) => {
-                    self.route_around(&fetch.part, replay.index(), error)?;
+                    self.route_around(&fetch.part, &replay.position(), error)?;
                     continue;
                 }
             };
             let (replay, rows) = match content {
-                Content::Chunk(rows) => (replay, Rows::Chunk(rows)),
+                Content::Chunk(rows) => (replay, Rows::Chunk(self.own_rows(&fetch.part, rows).await?)),
                 Content::Segment(segment) => self.apply(replay, fetch.part.key(), segment).await?,
             };
-            self.replay = Some(replay);
+            self.replay = Some(self.follow_split(replay));
             (self.progress)(fetch.part.stored_bytes());
             return Ok(Some(rows));
         }
     }
 
-    fn skip(&mut self, is_done: impl Fn(&Part) -> bool) {
-        (self.progress)(self.waiting.iter().filter(|part| is_done(part)).map(Part::stored_bytes).sum());
-        self.waiting.retain(|part| !is_done(part));
+    /// Drops the rows of a chunk that a later split gave to another group.
+    async fn own_rows(&self, part: &Part, rows: Batch) -> Result<Batch, Error> {
+        let keys = keys_of(&self.plan.target);
+        if matches!(part, Part::Chunk(chunk) if keys.covers(&range_of(chunk))) {
+            return Ok(rows);
+        }
+        self.repository.tasks.blocking(move || rows_within(&rows, &keys)).await
+    }
+
+    /// Leaves an ancestor's log if its last entry gave the group's slots to a child. Returns the replay to continue.
+    fn follow_split(&mut self, replay: ChunkReplay) -> ChunkReplay {
+        let Some(child) = heir(&replay, &keys_of(&self.plan.target)) else { return replay };
+        let unread = self.fetching.iter().map(|fetch| &fetch.part).chain(&self.waiting);
+        (self.progress)(unread.map(Part::stored_bytes).sum());
+        self.fetching.clear();
+        self.waiting = segments_after(&self.plan, &child);
+        replay_from(&self.plan, &child)
     }
 
     fn read_ahead(&mut self) {
@@ -174,13 +191,16 @@ impl GroupReader {
         }
     }
 
-    /// Continues after entry `index` without an unreadable segment, or returns `error` if no others have its entries.
-    fn route_around(&mut self, part: &Part, index: u64, error: Error) -> Result<(), Error> {
+    /// Continues after `at` without an unreadable segment, or returns `error` if no others have its entries.
+    fn route_around(&mut self, part: &Part, at: &GroupPosition, error: Error) -> Result<(), Error> {
         if matches!(part, Part::Chunk(_)) || matches!(error, Error::Store(_) | Error::Invalid(_)) {
             return Err(error);
         }
-        self.plan.segments.retain(|segment| segment.key != part.key());
-        let (route, None) = self.plan.route(index) else {
+        let Some(log) = self.plan.logs.iter_mut().find(|log| log.group_id == group_of(at)).map(Arc::make_mut) else {
+            return Err(error);
+        };
+        log.segments.retain(|segment| segment.key != part.key());
+        let (route, None) = log.route(at.index) else {
             return Err(error);
         };
         tracing::warn!(%error, "skipping a log segment whose entries are also in other segments");
@@ -195,12 +215,16 @@ impl GroupReader {
         key: &str,
         segment: LogSegment,
     ) -> Result<(ChunkReplay, Rows), Error> {
-        let (name, until) = (self.repository.name(key), self.plan.target.index);
+        let (name, keys) = (self.repository.name(key), keys_of(&self.plan.target));
+        let until = self.plan.log(group_of(&replay.position())).map_or(0, |log| log.until);
         let work = move || {
             let mut batches = Vec::new();
             for entry in entries_between(segment, replay.index(), until) {
                 let batch = replay.apply(entry).map_err(|reason| Error::corrupt(&name, reason))?;
                 batches.extend((!batch.is_empty()).then_some(batch));
+                if heir(&replay, &keys).is_some() {
+                    break;
+                }
             }
             Ok((replay, Rows::Replayed(batches)))
         };
@@ -254,12 +278,41 @@ pub(super) fn entries_between(segment: LogSegment, after: u64, until: u64) -> im
     indexed.filter(move |(_, index)| after < *index && *index <= until).map(|(entry, _)| entry)
 }
 
+/// Returns the segments with which the log of a group or of its ancestor continues after `at`.
+fn segments_after(plan: &GroupPlan, at: &GroupPosition) -> VecDeque<Part> {
+    let route = plan.log(group_of(at)).map(|log| log.route(at.index).0).unwrap_or_default();
+    route.into_iter().cloned().map(Part::Segment).collect()
+}
+
+fn replay_from(plan: &GroupPlan, at: &GroupPosition) -> ChunkReplay {
+    // The chunks are older than every entry of a child.
+    let chunks: &[Chunk] = if group_of(at) == group_of(&plan.start) { &plan.chunks } else { &[] };
+    ChunkReplay::new(at, keys_of(&plan.target), chunks)
+}
+
+/// Returns where the child begins, if the last entry of `replay` was a split that gave it `keys`.
+fn heir(replay: &ChunkReplay, keys: &KeyRange) -> Option<GroupPosition> {
+    replay.child().filter(|child| keys_of(child).covers(keys))
+}
+
+fn rows_within(rows: &Batch, keys: &KeyRange) -> Result<Batch, Error> {
+    let mut within = BatchBuilder::new();
+    for op in rows {
+        if let Op::Put { key, value } = op
+            && keys.contains(key)
+        {
+            within.put(key, value);
+        }
+    }
+    within.finish().map_err(|error| Error::Invalid(error.to_string()))
+}
+
 fn decode_chunk(chunk: &Chunk, content: Bytes, checksum: &[u8]) -> Result<Batch, String> {
     if chunk.digest != checksum {
         return Err("it is not the object that the manifest describes".into());
     }
     let rows = Batch::decode(content).map_err(|error| error.to_string())?;
-    let range = KeyRange::new(chunk.start_key.clone(), chunk.end_key.clone());
+    let range = range_of(chunk);
     let last = rows.iter().try_fold(&[][..], |previous, op| match op {
         Op::Put { key, .. } if previous < key && range.contains(key) => Some(key),
         _ => None,

@@ -6,27 +6,35 @@
 
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::backup::{Chunk, GroupPosition};
-use bristlecone_proto::raft::Cursor;
-use bristlecone_raft::Replay;
+use bristlecone_raft::{Position, Replay};
 use bristlecone_storage::planted;
 use bristlecone_storage::state::{Batch, BatchBuilder, KeyRange, Op};
 use bytes::Bytes;
+
+use super::chunk::range_of;
 
 /// Turns a group's entries into the mutations that its chunks lack.
 #[derive(Debug)]
 pub(super) struct ChunkReplay {
     replay: Replay,
-    /// In key order.
-    chunks: Vec<Chunk>,
-    /// The highest index of any chunk. Later entries need no filtering.
+    /// Narrower than the group's keys until it has been split.
+    wanted: KeyRange,
+    /// The wanted keys in order, each range with the index up to which its rows reflect the log.
+    ranges: Vec<(KeyRange, u64)>,
+    /// The highest index of any chunk. They all lack the later entries.
     newest: u64,
 }
 
 impl ChunkReplay {
-    pub(super) fn new(start: &GroupPosition, chunks: Vec<Chunk>) -> Self {
+    /// Starts at `start`, for the keys in `wanted`. Without `chunks`, the rows are those at `start`.
+    pub(super) fn new(start: &GroupPosition, wanted: KeyRange, chunks: &[Chunk]) -> Self {
         let (extent, cursor) = (start.extent.unwrap_or_default(), start.cursor.unwrap_or_default());
+        let ranges = match chunks {
+            [] => vec![(wanted.clone(), 0)],
+            chunks => chunks.iter().map(|chunk| (range_of(chunk).within(&wanted), chunk.index)).collect(),
+        };
         let newest = chunks.iter().map(|chunk| chunk.index).max().unwrap_or_default();
-        Self { replay: Replay::new(&extent, start.index, cursor, FEATURE_LEVEL_MAX), chunks, newest }
+        Self { replay: Replay::new(&extent, start.index, cursor, FEATURE_LEVEL_MAX), ranges, newest, wanted }
     }
 
     /// Returns the index of the last applied entry.
@@ -34,21 +42,27 @@ impl ChunkReplay {
         self.replay.index()
     }
 
-    /// Returns the cursor after the last applied entry.
-    pub(super) fn cursor(&self) -> Cursor {
-        self.replay.cursor()
+    /// Returns the position after the last applied entry.
+    pub(super) fn position(&self) -> GroupPosition {
+        GroupPosition { extent: Some(self.replay.extent()), index: self.index(), cursor: Some(self.replay.cursor()) }
     }
 
-    /// Returns whether the replay has the same index and cursor as `position`. The cursor contains a hash of all
-    /// accepted entries, so this proves that they were the same.
+    /// If the last applied entry was a split, returns the position after which the child's log continues.
+    pub(super) fn child(&self) -> Option<GroupPosition> {
+        let Position { extent, index, cursor, .. } = self.replay.child()?;
+        Some(GroupPosition { extent: Some(extent), index, cursor: Some(cursor) })
+    }
+
+    /// Returns whether the replay is at `position`. The cursor contains a hash of all accepted entries, including those
+    /// of the group's ancestors, so this proves that they were the same.
     pub(super) fn is_at(&self, position: &GroupPosition) -> bool {
-        self.replay.index() == position.index && self.replay.cursor() == position.cursor.unwrap_or_default()
+        self.position() == GroupPosition { cursor: Some(position.cursor.unwrap_or_default()), ..*position }
     }
 
-    /// Applies the next entry, and returns the mutations that the chunks lack.
+    /// Applies the next entry, and returns the mutations of wanted keys that the chunks lack.
     pub(super) fn apply(&mut self, entry: Bytes) -> Result<Batch, String> {
         let mutations = self.replay.apply(entry).map_err(|error| error.to_string())?;
-        if self.index() > self.newest {
+        if self.index() > self.newest && mutations.is_within(std::slice::from_ref(&self.wanted)) {
             return Ok(mutations);
         }
         let mut lacking = BatchBuilder::new();
@@ -67,25 +81,25 @@ impl ChunkReplay {
         lacking.finish().map_err(|error| error.to_string())
     }
 
-    /// Deletes the parts of `range` whose chunks are older than the current entry.
+    /// Deletes the wanted parts of `range` whose chunks are older than the current entry.
     fn delete_range(&self, range: &KeyRange, to: &mut BatchBuilder) {
-        let overlapping = self.chunks_from(&range.start).take_while(|chunk| chunk.start_key < range.end);
-        for chunk in overlapping.filter(|chunk| self.is_newer_than(chunk)) {
-            to.delete_range(&range.within(&KeyRange::new(chunk.start_key.clone(), chunk.end_key.clone())));
+        let overlapping = self.ranges_from(&range.start).take_while(|(keys, _)| keys.start < range.end);
+        for (keys, _) in overlapping.filter(|(_, index)| self.is_after(*index)) {
+            to.delete_range(&range.within(keys));
         }
     }
 
     fn lacks(&self, key: &[u8]) -> bool {
-        self.chunks_from(key).next().is_some_and(|chunk| self.is_newer_than(chunk))
+        self.ranges_from(key).next().is_some_and(|(keys, index)| keys.contains(key) && self.is_after(*index))
     }
 
-    fn is_newer_than(&self, chunk: &Chunk) -> bool {
-        self.index() > chunk.index || planted!(EntryReplayedTwice)
+    fn is_after(&self, index: u64) -> bool {
+        self.index() > index || planted!(EntryReplayedTwice)
     }
 
-    /// Returns the chunk that covers `key`, and all later ones.
-    fn chunks_from(&self, key: &[u8]) -> std::slice::Iter<'_, Chunk> {
-        let first = self.chunks.partition_point(|chunk| chunk.end_key.as_ref() <= key);
-        self.chunks.get(first..).unwrap_or_default().iter()
+    /// Returns the ranges that end after `key`.
+    fn ranges_from(&self, key: &[u8]) -> std::slice::Iter<'_, (KeyRange, u64)> {
+        let first = self.ranges.partition_point(|(keys, _)| keys.end.as_ref() <= key);
+        self.ranges.get(first..).unwrap_or_default().iter()
     }
 }

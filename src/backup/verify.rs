@@ -1,21 +1,23 @@
 //! Reads and replays everything that a set of points needs, and reports every fault instead of only the first.
 //!
 //! The points of one base share their work: its chunks are read once, and its log is replayed once, past each point.
+//! The replay of a split's child starts from the position that the replay of its parent has found.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_proto::backup::{Base, GroupPosition, LogSegment, Point};
+use bristlecone_proto::backup::{Chunk, GroupBase, GroupPosition, LogSegment, Point};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::chunk::group_of;
+use super::chunk::{group_of, keys_of};
+use super::plan::{LogPlan, follows};
 use super::reader::{Content, Part, entries_between};
 use super::replay::ChunkReplay;
-use super::{CHUNK_BYTES, Error, GroupPlan, PointRef, Progress, Repository};
+use super::{CHUNK_BYTES, Error, PointRef, Progress, Repository};
 
 /// Maximum number of faults that are described. Further ones are only counted.
 const FAULTS_MAX: usize = 1_000;
@@ -74,7 +76,12 @@ struct Walk {
     confirmed: BTreeSet<usize>,
     /// The positions and numbers of the points at which it had another cursor.
     diverged: Vec<(GroupPosition, usize)>,
+    /// The first position of each child that the replay has split off.
+    children: Vec<GroupPosition>,
 }
+
+/// A group to check, and the numbers of the points for which it starts like this. A split's child has no chunks.
+type Pending = (GroupBase, BTreeSet<usize>);
 
 impl Repository {
     /// Verifies `points`. `planned` receives the size of further objects to read, and `progress` that of each one read.
@@ -159,42 +166,56 @@ impl Verifier {
         let Some(base) = self.record(base)? else {
             return Ok(());
         };
-        let mut restorable: BTreeSet<usize> = (0..points.len()).collect();
-        for target in &newest.groups {
-            let confirmed = self.check_group(&base, group_of(target), points).await?;
-            restorable.retain(|number| confirmed.contains(number));
+        let all: BTreeSet<usize> = (0..points.len()).collect();
+        let mut pending: VecDeque<Pending> = base.groups.into_iter().map(|group| (group, all.clone())).collect();
+        let mut intact_groups = BTreeMap::<usize, usize>::new();
+        while let Some(group) = pending.pop_front() {
+            for number in self.check_group(&base.id, group, points, &mut pending).await? {
+                *intact_groups.entry(number).or_default() += 1;
+            }
         }
-        let ids = restorable.into_iter().filter_map(|number| points.get(number)).map(|(name, _)| name.id.clone());
-        self.verified.restorable.extend(ids);
+        for (number, (name, point)) in points.iter().enumerate() {
+            if intact_groups.get(&number) == Some(&point.groups.len()) {
+                self.verified.restorable.insert(name.id.clone());
+            } else if self.verified.fault_count == 0 {
+                let reason = "its groups do not descend from those of its base";
+                self.record_fault(Error::corrupt(&self.repository.name(&name.key()), reason))?;
+            }
+        }
         Ok(())
     }
 
     /// Returns the numbers of the points at which a group can be restored. The newest point's log normally leads past
     /// all others. Those that it misses, such as the points of a copy of the cluster, are tried with their own writers.
+    /// The group's children are added to `pending`.
     async fn check_group(
         &mut self,
-        base: &Base,
-        group_id: u64,
+        base_id: &str,
+        (group, numbers): Pending,
         points: &[(PointRef, Point)],
+        pending: &mut VecDeque<Pending>,
     ) -> Result<BTreeSet<usize>, Error> {
         let writers_of = |number: usize| points.get(number).map_or(&[][..], |(_, point)| &point.writers);
-        let mut open: Vec<_> = positions_in(points, group_id).collect();
+        let start = group.start.unwrap_or_default();
+        let mut open: Vec<_> = positions_in(points, group_of(&start)).filter(|it| numbers.contains(&it.1)).collect();
         let (mut confirmed, mut has_chunks) = (BTreeSet::new(), None);
         while let Some(&(newest, number)) = open.last().filter(|_| has_chunks != Some(false)) {
             let writers = writers_of(number);
             let own: BTreeSet<usize> = open.iter().map(|it| it.1).filter(|it| writers_of(*it) == writers).collect();
             // The clocks of different leaders may order two points differently than the log does.
             let furthest = open.iter().filter(|it| own.contains(&it.1)).map(|it| it.0).max_by_key(|it| it.index);
-            let group = self.repository.plan_group(base, &furthest.unwrap_or(newest), writers).await;
-            if let Some(group) = self.record(group)? {
+            let log = self.repository.plan_log(start.index, &furthest.unwrap_or(newest), writers).await;
+            if let Some(log) = self.record(log)? {
                 if has_chunks.is_none() {
-                    has_chunks = Some(self.check_chunks(&group).await?);
+                    has_chunks = Some(self.check_chunks(&group.chunks).await?);
                 }
-                let walk = self.start_walk(base, &group, &open)?;
-                let walk = self.check_log(&group, walk).await?;
+                let walk = self.start_walk(base_id, &group, &open)?;
+                let walk = self.check_log(&log, walk).await?;
                 if let Some((position, _)) = walk.diverged.iter().find(|(_, number)| own.contains(number)) {
-                    self.record_fault(group.diverged(position))?;
+                    self.record_fault(self.repository.diverged(position))?;
                 }
+                let child = |start| (GroupBase { start: Some(start), chunks: Vec::new() }, walk.confirmed.clone());
+                pending.extend(walk.children.iter().copied().map(child));
                 confirmed.extend(walk.confirmed.into_iter().filter(|_| has_chunks == Some(true)));
             }
             open.retain(|(_, number)| !own.contains(number) && !confirmed.contains(number));
@@ -202,9 +223,9 @@ impl Verifier {
         Ok(confirmed)
     }
 
-    /// Returns whether all chunks of the group are intact.
-    async fn check_chunks(&mut self, group: &GroupPlan) -> Result<bool, Error> {
-        let chunks = group.chunks.iter().cloned().map(Part::Chunk).collect();
+    /// Returns whether all chunks are intact.
+    async fn check_chunks(&mut self, chunks: &[Chunk]) -> Result<bool, Error> {
+        let chunks = chunks.iter().cloned().map(Part::Chunk).collect();
         let (mut reads, mut is_intact) = (self.read(chunks), true);
         while let Some((_, content)) = reads.next().await {
             match self.record(content)? {
@@ -215,26 +236,27 @@ impl Verifier {
         Ok(is_intact)
     }
 
-    fn start_walk(&mut self, base: &Base, group: &GroupPlan, points: &[(GroupPosition, usize)]) -> Result<Walk, Error> {
+    fn start_walk(&mut self, base_id: &str, group: &GroupBase, points: &[(GroupPosition, usize)]) -> Result<Walk, Error> {
         let mut ahead = Vec::new();
         for &(position, number) in points {
-            if group.follows_base(&position) {
+            if follows(group, &position) {
                 ahead.push((position, number));
             } else {
-                self.record_fault(self.repository.base_mismatch(&base.id, &position))?;
+                self.record_fault(self.repository.base_mismatch(base_id, &position))?;
             }
         }
         ahead.sort_by_key(|(position, _)| std::cmp::Reverse(position.index));
-        let replay = ChunkReplay::new(&group.start, group.chunks.clone());
-        let mut walk = Walk { replay, ahead, confirmed: BTreeSet::new(), diverged: Vec::new() };
+        let start = group.start.unwrap_or_default();
+        let replay = ChunkReplay::new(&start, keys_of(&start), &group.chunks);
+        let mut walk = Walk { replay, ahead, confirmed: BTreeSet::new(), diverged: Vec::new(), children: Vec::new() };
         walk.pass_points();
         Ok(walk)
     }
 
     /// Reads every segment, even after a gap, and returns the finished walk.
-    async fn check_log(&mut self, group: &GroupPlan, mut walk: Walk) -> Result<Walk, Error> {
-        let segments = group.segments.iter().cloned().map(Part::Segment).collect();
-        let (mut reads, until) = (self.read(segments), group.target.index);
+    async fn check_log(&mut self, log: &LogPlan, mut walk: Walk) -> Result<Walk, Error> {
+        let segments = log.segments.iter().cloned().map(Part::Segment).collect();
+        let (mut reads, until) = (self.read(segments), log.until);
         while let Some((part, content)) = reads.next().await {
             if let Some(Content::Segment(segment)) = self.record(content)? {
                 let replayed;
@@ -243,9 +265,9 @@ impl Verifier {
                 self.record(replayed.map_err(|reason| Error::corrupt(&self.repository.name(part.key()), reason)))?;
             }
         }
-        self.verified.entries += walk.replay.index() - group.start.index;
+        self.verified.entries += walk.replay.index() - log.after;
         // A segment of the wrong size was reported when it was read.
-        if let (_, Some(gap @ Error::Missing(_))) = group.route(group.start.index) {
+        if let (_, Some(gap @ Error::Missing(_))) = log.route(log.after) {
             self.record_fault(gap)?;
         }
         Ok(walk)
@@ -312,6 +334,7 @@ impl Walk {
         }
         for entry in entries_between(segment, self.replay.index(), until) {
             self.replay.apply(entry)?;
+            self.children.extend(self.replay.child());
             self.pass_points();
         }
         Ok(())

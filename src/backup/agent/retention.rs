@@ -3,6 +3,8 @@
 //! # Contract
 //! The metadata says how far each group's log is stored, so a restart changes nothing. Each node enforces the limit by
 //! itself, whether or not there is a coordinator. The limit leaves most of the free disk space unused.
+//!
+//! A group that the metadata does not list yet is the child of a split, and keeps its whole log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +54,8 @@ impl BackupAgent {
     }
 
     fn shipped_index(&self, group: &Group) -> Option<u64> {
-        self.ctx.meta.view().backup.progress.as_ref()?.shipped.get(&group.id()).copied()
+        let view = self.ctx.meta.view();
+        let shipped = &view.backup.progress.as_ref()?.shipped;
+        (!shipped.is_empty()).then(|| shipped.get(&group.id()).copied().unwrap_or(0))
     }
 }

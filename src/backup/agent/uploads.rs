@@ -96,8 +96,8 @@ impl BackupAgent {
         let CopyChunk { target, base_id, group_id, progress } = call;
         let (repository, progress) = (self.repository(&target.unwrap_or_default())?, progress.unwrap_or_default());
         // Replay starts after `start`, so no chunk may be older.
-        let start = progress.start.map_or(0, |start| start.index);
-        self.replica(group_id)?.wait_applied(start, APPLY_TIMEOUT).await.map_err(failure)?;
+        let start = progress.start.unwrap_or_default();
+        self.replica(group_id)?.wait_applied(start.index, APPLY_TIMEOUT).await.map_err(failure)?;
         let _permit = self.limits.chunks.acquire().await.map_err(failure)?;
         let allowed = *self.limits.next_chunk.lock();
         sleep_until(allowed).await;
@@ -110,8 +110,11 @@ impl BackupAgent {
             crate::Error::State(error) => self.ctx.store.read_failed(&error),
             other => failure(other),
         })?;
-        if cut.position.index < start {
+        if cut.position.index < start.index {
             return Err(unavailable("its replica was replaced during the call"));
+        }
+        if cut.position.extent != start.extent {
+            return Err(unavailable("the shard was split, so the base will start over"));
         }
         let (bytes, is_last) = (cut.rows.bytes().len(), cut.is_last);
         charge.resize(bytes * COPIES);

@@ -4,6 +4,8 @@
 //! A *chain* is a base, or an upload of one, with the stored log that continues it. Each group's log is stored without
 //! a hole from the start of those bases up to `shipped`. If entries are lost, the chain is broken: all of it is
 //! forgotten, and the next one starts with a new base. Restore points that were stored before remain valid.
+//!
+//! A chain continues across a split: the child needs no chunks, and its log is stored from the beginning.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,9 +13,10 @@ use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::{end_chain, full_interval, is_continuous};
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::backup::{
-    BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupProgress, NumberedChunk, PointSummary, Progress,
+    BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupPosition, GroupProgress, NumberedChunk, PointSummary, Progress,
     SaveProgress, ShippedLog, State, Verification,
 };
+use bristlecone_raft::FIRST_INDEX;
 use bristlecone_storage::runtime::UnixNanos;
 
 use super::survey::Positions;
@@ -140,6 +143,15 @@ impl Catalog {
             || (is_continuous(state)
                 && (self.is_base_old(state, now) || self.log_outweighs(0, 2, CONTINUOUS_LOG_BYTES_MIN)));
         is_needed && !self.is_uploading() && self.is_active(state, now)
+    }
+
+    /// Returns whether the upload must start over, because a group was split before all its chunks were stored.
+    pub fn is_upload_split(&self, positions: &Positions) -> bool {
+        let generation = |at: &GroupPosition| at.extent.unwrap_or_default().generation;
+        let mut groups = self.progress.upload.iter().flat_map(|upload| &upload.groups);
+        groups.any(|(id, group)| {
+            !group.is_complete && positions.get(id).map(generation) > group.start.as_ref().map(generation)
+        })
     }
 
     /// Returns whether a cut is needed even if nothing was written: to end a run, or as the first point of a base.
@@ -357,6 +369,15 @@ impl Catalog {
         self.edit().writers.push(id);
     }
 
+    /// Continues the chain with the groups that splits have created.
+    pub fn add_children(&mut self, positions: &Positions) {
+        for group in positions.keys() {
+            if self.shipped(*group).is_none() {
+                self.edit().shipped.insert(*group, FIRST_INDEX);
+            }
+        }
+    }
+
     pub fn ship_up_to(&mut self, positions: &Positions) {
         for (group, at) in positions {
             let index = self.ship_to.entry(*group).or_default();
@@ -427,8 +448,7 @@ impl Catalog {
     /// Returns the newest base that has no chunk newer than `cut`.
     pub fn base_for(&self, cut: &Cut) -> Option<&BaseProgress> {
         self.finished_upload().into_iter().chain(&self.progress.base).find(|base| {
-            base.groups.keys().eq(cut.groups.keys())
-                && base.groups.values().zip(cut.groups.values()).all(|(group, at)| group.index <= at.index)
+            base.groups.iter().all(|(id, group)| cut.groups.get(id).is_some_and(|at| group.index <= at.index))
         })
     }
 
@@ -506,7 +526,8 @@ fn is_open(damage: &Damage) -> bool {
 #[cfg(test)]
 mod tests {
     use bristlecone_machine::time::duration;
-    use bristlecone_proto::backup::{Chunk, GroupPosition, Schedule};
+    use bristlecone_proto::backup::{Chunk, Schedule};
+    use bristlecone_proto::raft::Extent;
 
     use super::*;
 
@@ -561,6 +582,33 @@ mod tests {
         catalog.add_cut(cut(9, 10), 0);
         assert_eq!(store(&mut catalog), [(5, "old".into()), (10, "new".into())]);
         assert_eq!(catalog.shipped(SHARD), Some(1), "the old base still needs its log");
+    }
+
+    /// Returns the positions of the shard and its child after a split.
+    fn halves(parent: u64, child: u64) -> Positions {
+        let extent = Some(Extent { generation: 1, ..Extent::default() });
+        [(SHARD, parent), (SHARD + 1, child)].map(|(id, index)| (id, GroupPosition { extent, index, cursor: None })).into()
+    }
+
+    #[test]
+    fn the_chain_continues_across_a_split() {
+        let (mut catalog, cut) = (with_point(), Cut { groups: halves(5, 4), ..cut(0, 5) });
+        catalog.add_children(&cut.groups);
+        catalog.add_cut(cut.clone(), 0);
+        catalog.add_segment(SHARD, 1, ShippedLog { last_index: 5, ..ShippedLog::default() });
+        assert!(!catalog.is_shipped(&cut) && !catalog.needs_base(&continuous(), 0));
+        catalog.add_segment(SHARD + 1, FIRST_INDEX, ShippedLog { last_index: 4, ..ShippedLog::default() });
+        assert!(catalog.is_shipped(&cut));
+        assert_eq!(store(&mut catalog), [(5, "old".into())]);
+    }
+
+    #[test]
+    fn an_upload_starts_over_only_if_a_split_overtakes_its_chunks() {
+        let mut catalog = with_point();
+        catalog.start_upload("new".into(), &at(3), 0);
+        assert!(!catalog.is_upload_split(&at(4)) && catalog.is_upload_split(&halves(5, 4)));
+        catalog.add_chunk("new", SHARD, CopiedChunk { chunk: Some(Chunk::default()), row_bytes: 1, is_last: true });
+        assert!(!catalog.is_upload_split(&halves(5, 4)));
     }
 
     #[test]

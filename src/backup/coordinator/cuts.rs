@@ -5,6 +5,9 @@
 //! survey has just found a leader for every group, quickly enough. Each miss allows a longer pause, so that a busy
 //! cluster still gets its restore points, and each failed pause doubles the backoff before the next attempt. The limit
 //! that worked is kept until the leaders respond much faster. An idle cluster is paused only to end a run or a base.
+//!
+//! A split is a proposal, so it waits at a closed gate. If it had passed before, its child may have written without
+//! being paused. The parent's position then lacks the child's slots, and a cut that lacks a slot is taken again.
 
 use std::time::Duration;
 
@@ -20,6 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::catalog::{Catalog, Cut};
 use super::survey::{self, Positions, Survey};
 use super::{Attempt, Session, Step};
+use crate::plan::check_slots;
 
 /// The backoff after a round that failed without pausing anything, and after the first failed pause.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
@@ -112,6 +116,9 @@ impl Session<'_> {
         let closed = self.close_all(&survey, limit).await;
         let (time, groups) = closed.inspect_err(|_| misses.failed_pauses = misses.failed_pauses.saturating_add(1))?;
         misses.note_cut(took, limit);
+        if check_slots(groups.values()).is_err() {
+            return Ok(Round::Repeat);
+        }
         self.update(|catalog| catalog.add_cut(Cut { time, groups, run, is_repeat: false }, meta_changes));
         Ok(Round::Done)
     }
@@ -124,18 +131,17 @@ impl Session<'_> {
             if !catalog.has_chain() {
                 return;
             }
+            catalog.add_children(&positions);
             if survey.unshipped_bytes_per_node(&view) > bytes_max {
                 catalog.break_chain(
                     state,
                     &format!("the unstored log exceeded bristlecone.backupMaxUnshippedBytes ({bytes_max})"),
                 );
-            } else if !catalog.progress().shipped.keys().eq(positions.keys()) {
-                catalog.break_chain(state, "the shards have changed");
             } else if !is_continuous(state) && catalog.is_log_useless(state, survey.unshipped_bytes(), now) {
                 catalog.break_chain(state, "the next backup will store a new base");
             }
         });
-        if self.read(|catalog| catalog.needs_base(state, now)) {
+        if self.read(|catalog| catalog.needs_base(state, now) || catalog.is_upload_split(&positions)) {
             let id = self.repository()?.new_base_id(now);
             self.update(|catalog| catalog.start_upload(id, &positions, now));
         }

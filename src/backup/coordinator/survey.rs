@@ -1,4 +1,7 @@
 //! Finds the leader and position of every group, without pausing any.
+//!
+//! # Contract
+//! The groups of a survey cover every slot exactly once. They may include children that the shard map lacks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,11 +10,14 @@ use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name};
 use bristlecone_proto::backup::{self, GroupPosition, LedGroup, call};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{Attempt, Session};
+use crate::plan::check_slots;
 
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before a survey is repeated during a split, whose child is about to elect its first leader.
+const SPLIT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The position of each group, by group id.
 pub(super) type Positions = BTreeMap<u64, GroupPosition>;
@@ -26,8 +32,23 @@ pub(super) struct Survey {
 }
 
 impl Session<'_> {
-    /// Asks all members, and returns as soon as every group has a leader, so that other members cannot delay it.
+    /// Surveys the groups. A split in progress only delays this.
     pub(super) async fn survey(&self, confirm: bool) -> Attempt<Survey> {
+        let (meta, deadline) = (&self.agent.context().meta, Instant::now() + SURVEY_TIMEOUT);
+        let is_splitting = || meta.view().shards().any(|shard| shard.current_split.is_some());
+        let mut met_split = is_splitting();
+        loop {
+            let outcome = self.survey_once(confirm).await;
+            met_split |= is_splitting();
+            if outcome.is_ok() || !met_split || Instant::now() >= deadline {
+                return outcome;
+            }
+            sleep(SPLIT_PAUSE).await;
+        }
+    }
+
+    /// Asks all members, and returns as soon as every group has a leader, so that other members cannot delay it.
+    async fn survey_once(&self, confirm: bool) -> Attempt<Survey> {
         let view = self.agent.context().meta.view();
         let wanted: Vec<u64> = view.shards().map(|shard| shard.group_id).chain([META_GROUP]).collect();
         let ask = |node| async move {
@@ -38,17 +59,19 @@ impl Session<'_> {
         while let Some((node, reply)) = replies.next().await {
             for led in reply.map(|reply| reply.groups).unwrap_or_default() {
                 let id = group_of(&led);
-                if wanted.contains(&id) && groups.get(&id).is_none_or(|(_, known)| known.term < led.term) {
+                if groups.get(&id).is_none_or(|(_, known)| known.term < led.term) {
                     groups.insert(id, (node, led));
                     self.leaders.lock().insert(id, node);
                 }
             }
-            if groups.len() == wanted.len() {
+            let positions = groups.values().filter_map(|(_, led)| led.position.as_ref());
+            if wanted.iter().all(|id| groups.contains_key(id)) && check_slots(positions).is_ok() {
                 return Ok(Survey { groups, slowest: (node, began.elapsed()) });
             }
         }
-        let missing = wanted.into_iter().find(|id| !groups.contains_key(id)).unwrap_or(META_GROUP);
-        Err(format!("{} has no leader that is ready and reachable", group_name(missing)))
+        let missing = wanted.into_iter().find(|id| !groups.contains_key(id));
+        let name = missing.map_or_else(|| "a half of a split shard".to_string(), group_name);
+        Err(format!("{name} has no leader that is ready and reachable"))
     }
 
     /// Returns the node that last reported leading a group.
@@ -101,7 +124,7 @@ pub(super) fn positions<'a>(groups: impl Iterator<Item = &'a LedGroup>) -> Posit
 
 /// Returns the nodes that should have a replica of a group.
 pub(super) fn replicas(view: &MetaView, group_id: u64) -> Vec<u64> {
-    match view.shard(group_id) {
+    match view.shard_or_parent(group_id) {
         Some(shard) => shard.replicas.clone(),
         None => view.present_members().map(|member| member.node_id).collect(),
     }

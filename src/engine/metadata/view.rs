@@ -146,6 +146,12 @@ impl MetaView {
         self.cluster.restore.as_ref().is_some_and(|restore| restore.is_clone && !restore.allows_outbound)
     }
 
+    /// Returns whether the base of a backup is being stored. Splits wait for it, because one would make it start over.
+    pub fn is_storing_base(&self) -> bool {
+        let upload = self.backup.progress.as_ref().and_then(|progress| progress.upload.as_ref());
+        upload.is_some_and(|upload| upload.finished.is_none())
+    }
+
     /// Describes the cluster for its restore points.
     pub fn description(&self) -> ClusterDescription {
         let restore = self.cluster.restore.clone().unwrap_or_default();
@@ -195,6 +201,12 @@ impl MetaView {
     /// Returns a shard by its Raft group id.
     pub fn shard(&self, group_id: u64) -> Option<&Arc<record::Shard>> {
         self.shards.get(&group_id)
+    }
+
+    /// Like [`MetaView::shard`], but for the child of a split in progress returns its parent, which has the same nodes.
+    pub fn shard_or_parent(&self, group_id: u64) -> Option<&Arc<record::Shard>> {
+        let parent = || self.shards().find(|it| it.current_split.is_some_and(|split| split.child_group_id == group_id));
+        self.shard(group_id).or_else(parent)
     }
 
     /// Returns the shard that owns a slot, or `None` if there is no shard map yet.

@@ -5,6 +5,10 @@
 //! The whole log is replayed, including entries that are not known to be committed: the lost replicas may have
 //! committed them, and a client may have been told so.
 //!
+//! A survivor that missed a split has the child's slots in its replica of the parent, or of an earlier ancestor. Such
+//! replicas rank below the child's own, and are replayed up to the split. Within one group the log id alone decides: it
+//! also orders the committed splits, whereas a split in a stale log may never have been committed.
+//!
 //! A backup has only committed entries. It replaces exactly those replicas that end before it, by their cursors: a
 //! longer log may have a tail that was never committed, and clocks say nothing about an idle group.
 //!
@@ -16,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{Cursor, Entry, Extent, GroupState, LogId, Membership, entry};
@@ -29,6 +33,7 @@ use prost::Message;
 
 use super::Backup;
 use super::disk::Disk;
+use super::layout::{Stored, contains};
 use super::overlay::Overlay;
 use super::reconcile::Reach;
 use super::report::{GroupReport, Source};
@@ -51,6 +56,8 @@ pub(super) struct Recovered {
 struct Replica<'a> {
     disk: &'a Disk,
     store: &'a Arc<dyn StateStore>,
+    /// The group's slots before the log is replayed. The group may be an ancestor of the one to recover.
+    extent: Extent,
     state: GroupState,
     /// `None` to use only the flushed rows.
     log: Option<&'a LogReader>,
@@ -66,17 +73,20 @@ struct Replayed {
 }
 
 impl Recovered {
-    /// Adds a group. Its slots that neither a disk nor the backup can supply stay empty.
+    /// Adds a group, which no extent in `groups` or in the backup may divide. Its slots that neither a disk nor the
+    /// backup can supply stay empty.
     ///
     /// # Errors
     /// The backup is needed, and cannot be read.
-    pub fn add_group(&mut self, disks: &[Disk], backup: Option<Backup<'_>>, extent: Extent) -> anyhow::Result<()> {
-        let stored = backup.and_then(|backup| backup.plan.groups.iter().find(|it| it.group_id() == extent.group_id));
+    pub fn add_group(&mut self, groups: &[Stored<'_>], backup: Option<Backup<'_>>, extent: Extent) -> anyhow::Result<()> {
+        let mut backed_up = backup.into_iter().flat_map(|backup| &backup.plan.groups);
+        let stored = backed_up.find(|group| contains(&group.target.extent.unwrap_or_default(), &extent));
+        let stored_extent = stored.and_then(|stored| stored.target.extent).unwrap_or_default();
         let stored_cursor = stored.and_then(|stored| stored.target.cursor).unwrap_or_default();
-        let replicas = self.replicas(disks, &extent);
+        let replicas = self.replicas(groups, &extent);
         let witnesses = replicas.iter().filter(|replica| replica.log.is_some_and(|log| log.lost_tail().is_none()));
         let witnesses: BTreeSet<u64> = witnesses.map(|replica| replica.disk.identity.node_id).collect();
-        let newest = replicas.iter().map(|replica| replica.last).max_by_key(rank).unwrap_or_default();
+        let newest = replicas.iter().map(Replica::rank).max();
         let mut missing: Vec<Slot> = (extent.first_slot..extent.end_slot).flat_map(Slot::try_from).collect();
         let mut report = GroupReport::new(&extent);
         let mut cursor = Cursor::default();
@@ -85,22 +95,23 @@ impl Recovered {
             if slots.is_empty() {
                 continue;
             }
+            let group_id = replica.extent.group_id;
             let replayed = match replica.replay(&extent, &slots) {
                 Ok(replayed) => replayed,
                 Err(error) => {
                     self.warn(
                         replica.disk,
-                        format_args!("the log of group {} is unusable: {error:#}", extent.group_id),
+                        format_args!("the log of group {group_id} is unusable: {error:#}"),
                     );
                     continue;
                 }
             };
-            match progress(&replayed.cursor).cmp(&progress(&stored_cursor)) {
+            match progress(&replica.extent, &replayed.cursor).cmp(&progress(&stored_extent, &stored_cursor)) {
                 Ordering::Less => continue,
-                Ordering::Equal if stored.is_some() && replica.disk.diverged.contains(&extent.group_id) => continue,
+                Ordering::Equal if stored.is_some() && replica.is_diverged() => continue,
                 Ordering::Equal | Ordering::Greater => {}
             }
-            let is_complete = replica.last == newest && report.count_voters(&replayed.membership, &witnesses);
+            let is_complete = Some(replica.rank()) == newest && report.count_voters(&replayed.membership, &witnesses);
             let last_write = replayed.cursor.time;
             self.reach.extend(slots.iter().map(|slot| (*slot, Reach { last_write, is_complete })));
             self.rows.merge(replayed.rows);
@@ -125,7 +136,8 @@ impl Recovered {
             report.sources.push(Source { slots: slots.len(), last_write, ..Source::default() });
         }
         report.lost_slots = missing;
-        let position = GroupPosition { extent: Some(extent), index: newest.index.max(1), cursor: Some(cursor) };
+        let index = replicas.first().map_or(0, |best| best.last.index).max(1);
+        let position = GroupPosition { extent: Some(extent), index, cursor: Some(cursor) };
         self.rows.set_position(position);
         self.positions.push(position);
         self.groups.push(report);
@@ -133,15 +145,9 @@ impl Recovered {
     }
 
     /// Returns the ways to read a group, best first. A disk's flushed rows rank below the same rows with their log.
-    fn replicas<'a>(&mut self, disks: &'a [Disk], extent: &Extent) -> Vec<Replica<'a>> {
+    fn replicas<'a>(&mut self, groups: &[Stored<'a>], wanted: &Extent) -> Vec<Replica<'a>> {
         let mut replicas = Vec::new();
-        for disk in disks {
-            let Ok(store) = &disk.store else { continue };
-            let state = read_state(&**store, extent).unwrap_or_else(|error| {
-                self.warn(disk, format_args!("group {} is unusable: {error:#}", extent.group_id));
-                None
-            });
-            let Some(state) = state else { continue };
+        for Stored { disk, store, extent, state } in groups.iter().filter(|it| contains(&it.extent, wanted)).cloned() {
             if disk.diverged.contains(&extent.group_id) {
                 let group = extent.group_id;
                 self.warn(disk, format_args!("group {group} differed from the majority, so it is only a last resort"));
@@ -151,12 +157,11 @@ impl Recovered {
                 // Rows can be ahead of the log, because a node applies committed entries before it has synced them.
                 let logged = log.state(extent.group_id).last.filter(|last| rank(last) > rank(&applied));
                 let last = logged.unwrap_or(applied);
-                replicas.push(Replica { disk, store, state: state.clone(), log: Some(log), last });
+                replicas.push(Replica { disk, store, extent, state: state.clone(), log: Some(log), last });
             }
-            replicas.push(Replica { disk, store, state, log: None, last: applied });
+            replicas.push(Replica { disk, store, extent, state, log: None, last: applied });
         }
-        replicas
-            .sort_by_key(|replica| (replica.disk.diverged.contains(&extent.group_id), Reverse(rank(&replica.last))));
+        replicas.sort_by_key(|replica| (replica.is_diverged(), Reverse(replica.rank())));
         replicas
     }
 
@@ -175,7 +180,7 @@ impl Recovered {
         readable
     }
 
-    fn warn(&mut self, disk: &Disk, problem: std::fmt::Arguments<'_>) {
+    pub fn warn(&mut self, disk: &Disk, problem: std::fmt::Arguments<'_>) {
         let warning = format!("{}: {problem}", disk.dir.display());
         if !self.warnings.contains(&warning) {
             self.warnings.push(warning);
@@ -184,46 +189,48 @@ impl Recovered {
 }
 
 impl Replica<'_> {
-    /// Returns the rows of `slots` as they are after the last entry.
+    /// Orders the replicas that have a slot in common, as [`progress`] does their states.
+    fn rank(&self) -> (u32, (u64, u64, u64)) {
+        (self.extent.first_slot, rank(&self.last))
+    }
+
+    fn is_diverged(&self) -> bool {
+        self.disk.diverged.contains(&self.extent.group_id)
+    }
+
+    /// Returns the rows of `slots` as they are after the last entry, or after the split that gave `extent` to a child.
     fn replay(&self, extent: &Extent, slots: &[Slot]) -> anyhow::Result<Replayed> {
         let mut rows = Overlay::of(self.store, slots);
         let applied = self.state.applied.unwrap_or_default().index;
         let mut membership = self.state.membership.clone().unwrap_or_default();
-        let mut replay = Replay::new(extent, applied, self.state.cursor.unwrap_or_default(), FEATURE_LEVEL_MAX);
+        let mut replay = Replay::new(&self.extent, applied, self.state.cursor.unwrap_or_default(), FEATURE_LEVEL_MAX);
         let Some(log) = self.log else {
             return Ok(Replayed { rows, cursor: replay.cursor(), membership, uncommitted: 0 });
         };
-        let marker = log.state(extent.group_id).committed.and_then(|marker| LogId::decode(marker).ok());
+        let marker = log.state(self.extent.group_id).committed.and_then(|marker| LogId::decode(marker).ok());
         let committed = marker.map_or(0, |marker| marker.index).max(applied).min(self.last.index);
         let last = if planted!(UncommittedTailDropped) { committed } else { self.last.index };
-        while replay.index() < last {
-            let entries = log.read(extent.group_id, replay.index() + 1..last + 1, READ_BYTES)?;
+        'log: while replay.index() < last {
+            let entries = log.read(self.extent.group_id, replay.index() + 1..last + 1, READ_BYTES)?;
             ensure!(!entries.is_empty(), "entry {} is missing", replay.index() + 1);
             for logged in entries {
                 rows.apply(&replay.apply(logged.bytes.clone())?)?;
                 if let Some(entry::Payload::Membership(changed)) = Entry::decode(logged.bytes)?.payload {
                     membership = changed;
                 }
+                if replay.child().is_some_and(|child| contains(&child.extent, extent)) {
+                    break 'log;
+                }
             }
         }
-        Ok(Replayed { rows, cursor: replay.cursor(), membership, uncommitted: last - committed })
+        Ok(Replayed { rows, cursor: replay.cursor(), membership, uncommitted: replay.index().saturating_sub(committed) })
     }
 }
 
-/// Returns the applied state of a group. Returns `None` if the store has no replica, or one that still waits for its
-/// first snapshot.
-fn read_state(store: &dyn StateStore, extent: &Extent) -> anyhow::Result<Option<GroupState>> {
-    let Some(stored) = store.get(&keys::group_extent(extent.group_id))? else { return Ok(None) };
-    let stored = Extent::decode(stored)?;
-    let is_same = (stored.first_slot, stored.end_slot) == (extent.first_slot, extent.end_slot);
-    ensure!(is_same, "its slots differ from those in the metadata");
-    let state = store.get(&keys::group_state(extent.group_id))?.context("its applied state is missing")?;
-    Ok(Some(GroupState::decode(state)?))
-}
-
-/// Orders the states of a group. An epoch begins after all committed decisions of earlier epochs.
-fn progress(cursor: &Cursor) -> impl Ord + use<> {
-    (cursor.term, cursor.restart, cursor.number)
+/// Orders the states that have a slot in common. A child begins at a higher slot than its ancestors, and an epoch begins
+/// after all committed decisions of earlier epochs.
+fn progress(extent: &Extent, cursor: &Cursor) -> impl Ord + use<> {
+    (extent.first_slot, cursor.term, cursor.restart, cursor.number)
 }
 
 /// Orders log ids as Raft does. A longer log from an older term ranks lower, because its tail was never committed.

@@ -4,16 +4,19 @@
 //! - The disks are only read, so a recovery can be repeated, and the old cluster can still be started instead.
 //! - Every write that any readable survivor had is included, unless a later leader had replaced it (`group`).
 //! - Slots that no disk has, or that are newer in a backup, come from that backup.
+//! - The sources may be on different sides of a split (`layout`).
 //! - Shards may end at different moments. `reconcile` makes sure that no workflow waits for a lost message, and lists
 //!   the workflows that an operator should look at.
 //! - The point is written last. An interrupted recovery leaves nothing that can be restored.
 
 mod disk;
 mod group;
+mod layout;
 mod overlay;
 mod reconcile;
 mod report;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
@@ -42,7 +45,7 @@ use self::reconcile::Reconciliation;
 pub struct Backup<'a> {
     /// The point.
     pub plan: &'a RestorePlan,
-    /// Is called once for each group that is needed.
+    /// Is called for each group that is needed, and again for each shard that was split off it later.
     pub load: &'a LoadGroup<'a>,
 }
 
@@ -74,10 +77,7 @@ impl Recovery {
         let warnings = disks.iter().flat_map(Disk::problems).collect();
         let mut recovered = Recovered { warnings, ..Recovered::default() };
         let meta = read_metadata(&mut recovered, &disks, backup)?;
-        for shard in meta.shards() {
-            let Shard { group_id, generation, first_slot, end_slot, .. } = **shard;
-            recovered.add_group(&disks, backup, Extent { group_id, generation, first_slot, end_slot })?;
-        }
+        read_shards(&mut recovered, &disks, backup, &meta)?;
         let Recovered { mut rows, reach, positions, groups, warnings } = recovered;
         let cursors = || positions.iter().filter_map(|position| position.cursor);
         let feature_level = cursors().map(|cursor| cursor.feature_level).fold(meta.cluster.feature_level, u32::max);
@@ -161,8 +161,9 @@ pub fn common_cluster(disks: &[Disk]) -> anyhow::Result<String> {
 
 fn read_metadata(recovered: &mut Recovered, disks: &[Disk], backup: Option<Backup<'_>>) -> anyhow::Result<MetaView> {
     let first_slot = u32::from(META_SLOT);
+    let replicas = recovered.read_groups(disks, &BTreeSet::from([META_GROUP]));
     recovered.add_group(
-        disks,
+        &replicas,
         backup,
         Extent { group_id: META_GROUP, generation: 1, first_slot, end_slot: first_slot + 1 },
     )?;
@@ -173,6 +174,28 @@ fn read_metadata(recovered: &mut Recovered, disks: &[Disk], backup: Option<Backu
         recovered.warnings.iter().flat_map(|warning| ["\n", warning]).collect::<String>()
     );
     Ok(meta)
+}
+
+fn read_shards(
+    recovered: &mut Recovered,
+    disks: &[Disk],
+    backup: Option<Backup<'_>>,
+    meta: &MetaView,
+) -> anyhow::Result<()> {
+    let mapped = meta.shards().map(|shard| {
+        let Shard { group_id, generation, first_slot, end_slot, .. } = **shard;
+        Extent { group_id, generation, first_slot, end_slot }
+    });
+    let backed_up = backup.into_iter().flat_map(|backup| &backup.plan.groups).filter_map(|group| group.target.extent);
+    let mut known: Vec<Extent> = mapped.chain(backed_up).collect();
+    let mut ids = recovered.list_groups(disks);
+    ids.extend(known.iter().map(|extent| extent.group_id));
+    let replicas = recovered.read_groups(disks, &ids);
+    known.extend(replicas.iter().map(|replica| replica.extent));
+    for shard in layout::shards(&known, meta.cluster.next_group_id) {
+        recovered.add_group(&replicas, backup, shard)?;
+    }
+    Ok(())
 }
 
 fn known_backup(meta: &MetaView) -> Option<KnownBackup> {

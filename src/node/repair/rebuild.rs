@@ -83,15 +83,12 @@ impl Repairer<'_> {
         let rebuild = Rebuild::new(raft)?;
         self.server.set_repairing(rebuild.clone(), self.node_id, Arc::clone(&self.ports.health));
         self.wait_for_room().await?;
-        let mut missing = self.copy_sound_groups(&rebuild).await?;
+        self.copy_sound_groups(&rebuild).await?;
         let mut pause = RETRY_PAUSE;
-        while !missing.is_empty() {
+        while !rebuild.missing().is_empty() {
             let mut problems = Vec::new();
-            for group in std::mem::take(&mut missing) {
-                if let Err(problem) = self.fetch(&rebuild, group).await? {
-                    missing.push(group);
-                    problems.push(problem);
-                }
+            for group in rebuild.missing() {
+                problems.extend(self.fetch(&rebuild, group).await?.err());
             }
             if let Some(problem) = problems.first() {
                 self.report(problem);
@@ -134,26 +131,22 @@ impl Repairer<'_> {
         }
     }
 
-    /// Copies what it can from the old store, and returns the groups that are still missing.
-    async fn copy_sound_groups(&self, rebuild: &Rebuild) -> anyhow::Result<Vec<u64>> {
+    /// Copies what it can from the old store.
+    async fn copy_sound_groups(&self, rebuild: &Rebuild) -> anyhow::Result<()> {
         self.report("opening the old store");
-        let files = Arc::clone(&self.repairable.files);
-        let Ok(old) = self.env.tasks.blocking(move || files.open_read_only()).await else {
-            return Ok(rebuild.groups());
-        };
-        let mut missing = Vec::new();
-        for group in rebuild.groups() {
+        let (files, handle) = (Arc::clone(&self.repairable.files), rebuild.clone());
+        let open = move || files.open_read_only().inspect(|old| handle.add_unopened(&**old));
+        let Ok(old) = self.env.tasks.blocking(open).await else { return Ok(()) };
+        for group in rebuild.missing() {
             if !self.diverged_nodes(group).is_empty() && !planted!(RepairKeepsDivergedRows) {
-                missing.push(group);
                 continue;
             }
             self.report(&format!("copying {} from the old store", group_name(group)));
             if let Err(reason) = retryable(rebuild.copy(group, &old).await)? {
                 tracing::warn!(group, reason, "the local rows cannot be used");
-                missing.push(group);
             }
         }
-        Ok(missing)
+        Ok(())
     }
 
     /// Asks each possible source once. The inner error says what the node is waiting for.
@@ -178,8 +171,7 @@ impl Repairer<'_> {
                 Err(reason) => reasons.push(format!("node {node}: {reason}")),
             }
         }
-        let is_only_replica = self.view.borrow().shard(group).is_some_and(|shard| shard.replicas == [self.node_id]);
-        if is_only_replica {
+        if self.view.borrow().shard_or_parent(group).is_some_and(|shard| shard.replicas == [self.node_id]) {
             return Err(self.give_up(&format!("{name} has no other replica to repair it from"), ONLY_COPY_ADVICE));
         }
         Ok(Err(format!("waiting for a sound replica of {name} ({})", reasons.join("; "))))

@@ -98,6 +98,7 @@ pub fn new_cluster(
     let cluster = Cluster {
         name: source.name,
         next_group_id: source.next_group_id,
+        placement: source.placement,
         token_key: if restore.is_clone { fresh.token_key.clone() } else { source.token_key },
         other_token_keys: source.other_token_keys,
         feature_level: source.feature_level,

@@ -3,7 +3,7 @@
 //! # Contract
 //! The store itself records the progress, so the record and the rows cannot disagree after a crash. Chunks are loaded
 //! whole and in key order, so the group's last key tells which are done. Replayed mutations are not idempotent, and
-//! are written together with their log position, in the group's state row. The first start deletes those rows.
+//! are written together with their log position, in the group's own rows. The first start deletes those rows.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bristlecone_backup::{GroupPlan, GroupReader, Progress, Repository, Rows};
 use bristlecone_proto::backup::GroupPosition;
-use bristlecone_proto::raft::{GroupState, LogId};
+use bristlecone_proto::raft::{Extent, GroupState, LogId};
 use bristlecone_raft::extent_keys;
 use bristlecone_storage::runtime::Tasks;
 use bristlecone_storage::state::{Batch, BatchBuilder, Direction, KeyRange, Limit, StateStore, keys};
@@ -58,12 +58,12 @@ impl Loader<'_> {
                 }
                 Ok(Some(Rows::Replayed(batches))) => {
                     self.load_chunks(group, &mut sorted).await?;
-                    self.advance(reader.position().context("the backup reader has failed")?, batches).await?;
+                    self.advance(group, reader.position().context("the backup reader has failed")?, batches).await?;
                 }
                 end @ (Ok(None) | Err(_)) => {
                     self.load_chunks(group, &mut sorted).await?;
                     end?;
-                    return self.advance(group.target, Vec::new()).await;
+                    return self.advance(group, group.target, Vec::new()).await;
                 }
             }
             if flushed.elapsed() >= FLUSH_INTERVAL {
@@ -75,7 +75,7 @@ impl Loader<'_> {
 
     /// Deletes a group's rows and its progress.
     pub(super) async fn discard(&self, group: &GroupPlan) -> anyhow::Result<()> {
-        let ranges = [rows_of(group), KeyRange::one(keys::group_state(group.group_id()))];
+        let ranges = [rows_of(group), keys::group_rows(group.group_id())];
         self.with_store(move |store| first_start::delete(store, &ranges)).await
     }
 
@@ -94,20 +94,24 @@ impl Loader<'_> {
 
     /// Returns a reader of what the store still lacks.
     async fn open_reader(&self, group: &GroupPlan) -> anyhow::Result<GroupReader> {
-        let (target, rows, state_key) = (group.target, rows_of(group), keys::group_state(group.group_id()));
+        let (target, rows, id) = (group.target, rows_of(group), group.group_id());
         let read_progress = self.with_store(move |store| {
-            let state = store.get(&state_key)?.map(GroupState::decode).transpose()?;
-            Ok((state, store.page(&rows, Direction::Reverse, Limit { rows: 1, bytes: 1 })?.rows.pop()))
+            let state = store.get(&keys::group_state(id))?.map(GroupState::decode).transpose()?;
+            let extent = store.get(&keys::group_extent(id))?.map(Extent::decode).transpose()?;
+            Ok((state, extent, store.page(&rows, Direction::Reverse, Limit { rows: 1, bytes: 1 })?.rows.pop()))
         });
-        let (state, last_row) = read_progress.await?;
+        let (state, extent, last_row) = read_progress.await?;
         let reached = state.map(|state| GroupPosition {
+            // Version 0.1.0 records no extent.
+            extent: extent.or(target.extent),
             index: state.applied.unwrap_or_default().index,
             cursor: state.cursor,
-            ..target
         });
+        // Both points have the same groups, so another extent is from before a split.
+        let is_earlier = |at: &GroupPosition| at.extent != target.extent || at.index < target.index;
         let mut reader = self.repository.read_group(group, Arc::clone(&self.progress));
         match (reached, last_row) {
-            (Some(reached), _) if reached.index < target.index || reached == target => reader.skip_to(&reached),
+            (Some(reached), _) if is_earlier(&reached) || reached == target => reader.skip_to(&reached),
             // The earlier attempt has passed this point, or replayed other entries.
             (Some(_), _) => self.discard(group).await?,
             (None, Some((key, _))) => reader.skip_chunks_through(&key),
@@ -124,12 +128,13 @@ impl Loader<'_> {
         self.with_store(move |store| Ok(store.load(&sorted, &file)?)).await
     }
 
-    /// Atomically writes replayed mutations and the position that they lead to.
-    async fn advance(&self, to: GroupPosition, mut batches: Vec<Batch>) -> anyhow::Result<()> {
+    /// Atomically writes replayed mutations and the position that they lead to, which may be in an ancestor's log.
+    async fn advance(&self, group: &GroupPlan, to: GroupPosition, mut batches: Vec<Batch>) -> anyhow::Result<()> {
         let applied = Some(LogId { index: to.index, ..LogId::default() });
         let state = GroupState { applied, membership: None, cursor: to.cursor };
         let mut progress = BatchBuilder::new();
-        progress.put(&keys::group_state(to.extent.unwrap_or_default().group_id), &state.encode_to_vec());
+        progress.put(&keys::group_state(group.group_id()), &state.encode_to_vec());
+        progress.put(&keys::group_extent(group.group_id()), &to.extent.unwrap_or_default().encode_to_vec());
         batches.push(progress.finish()?);
         self.with_store(move |store| Ok(store.write(&batches)?)).await
     }

@@ -4,13 +4,15 @@ use std::ops::{ControlFlow, Range};
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_engine::metadata::MetaView;
-use bristlecone_proto::record::{ApiKey, Cluster, Head, Namespace, Restore, RestoredData, Task};
+use bristlecone_proto::record::{ApiKey, Cluster, Head, Namespace, Placement, Restore, RestoredData, Task};
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, TaskQueueKind};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_storage::state::keys::{self, Key, META_SLOT, RunRow, Slot};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, StateStore};
 use bytes::Bytes;
 use prost::Message;
+
+use super::id_of;
 
 /// The most earlier restores that a cluster remembers.
 const EARLIER_RESTORES_MAX: usize = 64;
@@ -26,7 +28,8 @@ pub struct Summary {
     pub api_keys: usize,
 }
 
-/// Keeps what users have configured, and deletes the source's members, placement, credentials and backup settings.
+/// Keeps what users have configured, and deletes the source's members, shard map, credentials and backup settings. The
+/// new map is made from the groups of the point, so it has no move or split in progress.
 ///
 /// The cluster record loses its id, which marks the metadata as not yet initialized. It is held from the start, so a
 /// node that has not applied the initial metadata yet runs no workflows either. `from` is the backup's URI.
@@ -51,11 +54,7 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData, from: St
         match &row {
             Key::Cluster => {
                 has_cluster = true;
-                changes.put_row(
-                    META_SLOT,
-                    &row,
-                    &new_cluster(Cluster::decode(value)?, &restore, restored.feature_level),
-                );
+                changes.put_row(META_SLOT, &row, &new_cluster(Cluster::decode(value)?, &restore, restored));
             }
             Key::Namespace { .. } => {
                 let namespace = Namespace::decode(value)?;
@@ -138,7 +137,7 @@ fn each_row(
     }
 }
 
-fn new_cluster(source: Cluster, restore: &Restore, feature_level: u32) -> Cluster {
+fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> Cluster {
     // Workflows must not go back to request ids that an earlier restore has retired.
     let Restore { request_id_version, mut earlier, timeline, point_time, resumed, source_cluster_id, .. } =
         source.restore.unwrap_or_default();
@@ -149,10 +148,13 @@ fn new_cluster(source: Cluster, restore: &Restore, feature_level: u32) -> Cluste
     }
     Cluster {
         name: source.name,
-        next_group_id: source.next_group_id,
+        // Metadata that was recovered from disks may be older than a split.
+        next_group_id: restored.groups.iter().map(|group| id_of(group) + 1).fold(source.next_group_id, u64::max),
+        // A freeze would keep the shards from spreading over the new members.
+        placement: source.placement.map(|placement| Placement { is_frozen: false, ..placement }),
         token_key: if restore.is_clone { Bytes::new() } else { source.token_key },
         other_token_keys: if restore.is_clone { Vec::new() } else { source.other_token_keys },
-        feature_level: feature_level.max(source.feature_level),
+        feature_level: restored.feature_level.max(source.feature_level),
         restore: Some(Restore { request_id_version, earlier, ..restore.clone() }),
         ..Cluster::default()
     }
@@ -194,6 +196,8 @@ fn normal_queue_of_waiting_task(head: &Head) -> Option<TaskQueue> {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::raft::Extent;
+    use bristlecone_proto::record::restored_data::Group;
     use bristlecone_proto::record::{Sticky, WorkflowTask};
     use bristlecone_storage::state::keys::Id;
     use bristlecone_storage::state::{Limit, Read, RocksOptions, RocksStore};
@@ -216,6 +220,19 @@ mod tests {
         let store = RocksStore::in_memory(RocksOptions::small()).expect("a store");
         store.write(&[rows.finish().expect("small")]).expect("written");
         store
+    }
+
+    #[test]
+    fn the_new_cluster_reuses_no_group_id_and_is_not_frozen() {
+        let group = |group_id| Group { extent: Some(Extent { group_id, ..Extent::default() }), ..Group::default() };
+        let restored = RestoredData { groups: vec![group(2), group(5)], ..RestoredData::default() };
+        let placement = Placement { preferred_region: "west".into(), ..Placement::default() };
+        for (before, after) in [(3, 6), (7, 7)] {
+            let frozen = Some(Placement { is_frozen: true, ..placement.clone() });
+            let source = Cluster { next_group_id: before, placement: frozen, ..Cluster::default() };
+            let cluster = new_cluster(source, &Restore::default(), &restored);
+            assert_eq!((cluster.next_group_id, cluster.placement), (after, Some(placement.clone())));
+        }
     }
 
     #[test]
