@@ -102,7 +102,9 @@ pub(crate) struct Node {
 const EMPTY_LOG_ID: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 0 };
 
 /// The log id of a new group's first state. No log has this entry, so an empty replica needs a snapshot.
-pub(crate) const FIRST_LOG_ID: LogId = LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: 1 };
+pub(crate) const FIRST_LOG_ID: LogId = LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: FIRST_INDEX };
+/// The index after which the log of a new group begins, such as that of a split's child.
+pub const FIRST_INDEX: u64 = 1;
 
 /// The members of a new group: internal addresses by node id.
 pub type Members = BTreeMap<NodeId, String>;

@@ -55,7 +55,7 @@ pub use cursor::{EpochId, RejectReason};
 pub use error::{Error, ProposeError, ReadError, UnsupportedLevel};
 pub use gate::Position;
 pub use group::{Applied, Decision, Epoch, Group, Leadership};
-pub use groups::{Env, Groups, Members};
+pub use groups::{Env, FIRST_INDEX, Groups, Members};
 pub use observer::Observer;
 pub use rebuild::Rebuild;
 pub use replay::{Replay, ReplayError, extent_keys};

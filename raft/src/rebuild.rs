@@ -230,20 +230,24 @@ impl Rebuild {
 
     /// Deletes the rows of the group that has the slots of `extent` from before a split, if there is one.
     async fn discard_ancestor(&self, extent: Option<Extent>) -> Result<(), Error> {
-        let Inner { env, snapshots, installed, .. } = &*self.inner;
-        let is_ancestor = |held: &Extent| extent.is_some_and(|it| overlap(held, &it) && held.generation < it.generation);
-        let ancestor = installed.lock().values().copied().find(is_ancestor);
-        let Some(ancestor) = ancestor else { return Ok(()) };
-        let group = ancestor.group_id;
-        tracing::info!(group, "discarding rows from before a split; they will be fetched again");
-        let mut batch = BatchBuilder::new();
-        batch.delete_range(&slots(&ancestor));
-        batch.delete_range(&keys::group_rows(group));
-        let (store, batch) = (env.state.clone(), batch.finish().map_err(|error| Error::Rejected(error.to_string()))?);
-        env.tasks.blocking(move || store.write(&[batch]).and_then(|()| store.flush())).await.map_err(storage)?;
-        snapshots.forget(group);
-        installed.lock().remove(&group);
-        Ok(())
+        let (inner, extent) = (self.inner.clone(), extent.unwrap_or_default());
+        // The closure does all of it, because it keeps running if this future is dropped.
+        let discard = move || {
+            let mut installed = inner.installed.lock();
+            let is_ancestor = |held: &Extent| overlap(held, &extent) && held.generation < extent.generation;
+            let Some(ancestor) = installed.values().copied().find(is_ancestor) else { return Ok(()) };
+            let group = ancestor.group_id;
+            tracing::info!(group, "discarding rows from before a split; they will be fetched again");
+            let mut batch = BatchBuilder::new();
+            batch.delete_range(&slots(&ancestor));
+            batch.delete_range(&keys::group_rows(group));
+            let batch = batch.finish().map_err(|error| Error::Rejected(error.to_string()))?;
+            inner.env.state.write(&[batch]).and_then(|()| inner.env.state.flush()).map_err(storage)?;
+            inner.snapshots.forget(group);
+            installed.remove(&group);
+            Ok::<_, Error>(())
+        };
+        self.inner.env.tasks.blocking(discard).await
     }
 
     async fn raise_vote(&self, group: GroupId, vote: Vote) -> Result<(), Error> {

@@ -14,6 +14,13 @@ impl Group {
         self.inner.kept_for_backup.store(index.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
+    /// Keeps the whole log of a split's child if a backup follows `parent`, until the backup has noticed the child.
+    pub(crate) fn inherit_retention(&self, parent: &Self) {
+        if parent.inner.kept_for_backup.load(Ordering::Relaxed) != u64::MAX {
+            self.keep_entries_after(Some(0));
+        }
+    }
+
     /// Returns the size on disk of this replica's entries after `index`.
     pub fn entry_bytes_after(&self, index: u64) -> u64 {
         self.inner.log.bytes_after(self.id(), index)

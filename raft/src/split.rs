@@ -142,7 +142,8 @@ pub(crate) async fn open_children(groups: Groups) {
         };
         match open_child(node, child).await {
             Ok(group) => {
-                if node.group(parent).is_some_and(|parent| parent.inner.leadership.borrow().is_local) {
+                let parent = node.group(parent).inspect(|parent| group.inherit_retention(parent));
+                if parent.is_some_and(|parent| parent.inner.leadership.borrow().is_local) {
                     node.env.tasks.spawn(campaign(group));
                 }
             }

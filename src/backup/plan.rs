@@ -69,7 +69,8 @@ impl Repository {
         let (mut logs, mut groups) = (BTreeMap::new(), Vec::new());
         let base = self.check_objects(&point, |log| drop(logs.insert(log.group_id, Arc::new(log)))).await?;
         for target in &point.groups {
-            let (origin, lineage) = lineage(&base, &point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
+            let (origin, lineage) =
+                lineage(&base, &point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
             let keys = keys_of(target);
             let chunks = origin.chunks.iter().filter(|chunk| !range_of(chunk).within(&keys).is_empty());
             groups.push(GroupPlan {
@@ -125,7 +126,8 @@ impl Repository {
         let base = self.read_manifest(point).await?;
         self.check_chunks_exist(&base).await?;
         for target in &point.groups {
-            let (origin, lineage) = lineage(&base, point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
+            let (origin, lineage) =
+                lineage(&base, point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
             let after = if lineage.len() == 1 { origin.start.unwrap_or_default().index } else { FIRST_INDEX };
             let log = self.plan_log(after, target, &point.writers).await?;
             if let (_, Some(gap)) = log.route(after) {

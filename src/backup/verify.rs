@@ -236,7 +236,12 @@ impl Verifier {
         Ok(is_intact)
     }
 
-    fn start_walk(&mut self, base_id: &str, group: &GroupBase, points: &[(GroupPosition, usize)]) -> Result<Walk, Error> {
+    fn start_walk(
+        &mut self,
+        base_id: &str,
+        group: &GroupBase,
+        points: &[(GroupPosition, usize)],
+    ) -> Result<Walk, Error> {
         let mut ahead = Vec::new();
         for &(position, number) in points {
             if follows(group, &position) {

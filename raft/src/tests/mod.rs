@@ -13,6 +13,7 @@ mod mutated;
 mod network;
 mod pacing;
 mod purging;
+mod rebuild;
 mod snapshots;
 mod splits;
 mod tombstones;

@@ -13,8 +13,8 @@ use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::{end_chain, full_interval, is_continuous};
 use bristlecone_machine::time::{duration_nanos, nanos, timestamp};
 use bristlecone_proto::backup::{
-    BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupPosition, GroupProgress, NumberedChunk, PointSummary, Progress,
-    SaveProgress, ShippedLog, State, Verification,
+    BaseProgress, CopiedChunk, Damage, ForeignPoint, Gap, GroupPosition, GroupProgress, NumberedChunk, PointSummary,
+    Progress, SaveProgress, ShippedLog, State, Verification,
 };
 use bristlecone_raft::FIRST_INDEX;
 use bristlecone_storage::runtime::UnixNanos;
@@ -587,7 +587,9 @@ mod tests {
     /// Returns the positions of the shard and its child after a split.
     fn halves(parent: u64, child: u64) -> Positions {
         let extent = Some(Extent { generation: 1, ..Extent::default() });
-        [(SHARD, parent), (SHARD + 1, child)].map(|(id, index)| (id, GroupPosition { extent, index, cursor: None })).into()
+        [(SHARD, parent), (SHARD + 1, child)]
+            .map(|(id, index)| (id, GroupPosition { extent, index, cursor: None }))
+            .into()
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod format;
 mod points;
 mod prune;
 mod replay;
+mod splits;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

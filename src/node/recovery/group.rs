@@ -78,7 +78,12 @@ impl Recovered {
     ///
     /// # Errors
     /// The backup is needed, and cannot be read.
-    pub fn add_group(&mut self, groups: &[Stored<'_>], backup: Option<Backup<'_>>, extent: Extent) -> anyhow::Result<()> {
+    pub fn add_group(
+        &mut self,
+        groups: &[Stored<'_>],
+        backup: Option<Backup<'_>>,
+        extent: Extent,
+    ) -> anyhow::Result<()> {
         let mut backed_up = backup.into_iter().flat_map(|backup| &backup.plan.groups);
         let stored = backed_up.find(|group| contains(&group.target.extent.unwrap_or_default(), &extent));
         let stored_extent = stored.and_then(|stored| stored.target.extent).unwrap_or_default();
@@ -99,10 +104,7 @@ impl Recovered {
             let replayed = match replica.replay(&extent, &slots) {
                 Ok(replayed) => replayed,
                 Err(error) => {
-                    self.warn(
-                        replica.disk,
-                        format_args!("the log of group {group_id} is unusable: {error:#}"),
-                    );
+                    self.warn(replica.disk, format_args!("the log of group {group_id} is unusable: {error:#}"));
                     continue;
                 }
             };
@@ -223,7 +225,12 @@ impl Replica<'_> {
                 }
             }
         }
-        Ok(Replayed { rows, cursor: replay.cursor(), membership, uncommitted: replay.index().saturating_sub(committed) })
+        Ok(Replayed {
+            rows,
+            cursor: replay.cursor(),
+            membership,
+            uncommitted: replay.index().saturating_sub(committed),
+        })
     }
 }
 
