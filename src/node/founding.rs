@@ -52,6 +52,7 @@ pub(super) fn new_cluster(env: &Env, settings: BootstrapSettings, candidates: Ve
         feature_level: founding.members.iter().map(|member| member.feature_level_max).min().unwrap_or_default(),
         restore: None,
         hold: None,
+        placement: None,
     });
     founding
 }

@@ -3,6 +3,7 @@
 mod held;
 mod interrupted;
 mod live_source;
+mod splits;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -234,8 +234,8 @@ impl Replica<'_> {
     }
 }
 
-/// Orders the states that have a slot in common. A child begins at a higher slot than its ancestors, and an epoch begins
-/// after all committed decisions of earlier epochs.
+/// Orders the states that have a slot in common. A child begins at a higher slot than its ancestors, and an epoch
+/// begins after all committed decisions of earlier epochs.
 fn progress(extent: &Extent, cursor: &Cursor) -> impl Ord + use<> {
     (extent.first_slot, cursor.term, cursor.restart, cursor.number)
 }
