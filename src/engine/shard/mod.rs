@@ -484,7 +484,7 @@ impl LocalShards for Shards {
     }
 
     fn reoffer_queue(&self, queue: &QueueKey, group_id: Option<u64>) {
-        for (id, shard) in self.by_group.read().iter() {
+        for (id, shard) in &*self.by_group.read() {
             if group_id.is_none_or(|wanted| wanted == *id) && *shard.leads.borrow() {
                 shard.reoffer.request(queue);
             }
