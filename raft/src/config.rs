@@ -13,7 +13,7 @@ use crate::error::Error;
 /// Assumed minimum rate at which an entry is replicated, synced and applied.
 const BYTES_PER_MICROSECOND: u64 = 4;
 
-/// Settings shared by all groups of a node. The defaults suit a LAN.
+/// Settings shared by all groups of a node. The times suit a LAN; `round_trip.rs` says which waits grow with distance.
 #[derive(Debug, Clone)]
 pub struct RaftConfig {
     /// Interval between a leader's heartbeats. Rounded down to milliseconds.
@@ -23,6 +23,9 @@ pub struct RaftConfig {
     pub election_min: Duration,
     /// Upper bound of the election timeout. It is also the leader lease.
     pub election_max: Duration,
+    /// How long a group must be idle before it sleeps (`sleep.rs`). It counts as at least twice the lease. The first
+    /// proposal afterwards takes one more round trip.
+    pub sleep_after: Duration,
     /// How much longer a follower waits for a silent leader while [starved](crate::Groups::set_starved).
     pub starved_election_delay: Duration,
     /// How much longer a proposal or read barrier may take while [starved](crate::Groups::set_starved).
@@ -85,6 +88,7 @@ impl Default for RaftConfig {
             heartbeat: Duration::from_millis(200),
             election_min: Duration::from_millis(300),
             election_max: Duration::from_millis(600),
+            sleep_after: Duration::from_secs(3),
             starved_election_delay: Duration::from_secs(4),
             starved_commit_delay: Duration::from_secs(10),
             append_window: 16,
@@ -124,6 +128,11 @@ impl RaftConfig {
     /// ends the epoch, so a large entry that could never meet its deadline would disrupt its shard at every retry.
     pub fn proposal_timeout(&self, bytes: usize) -> Duration {
         self.lease() * 2 + replication_time(bytes)
+    }
+
+    /// Returns the interval between the pulses of sleeping groups.
+    pub(crate) fn pulse_interval(&self) -> Duration {
+        self.heartbeat * 5 / 2
     }
 
     pub(crate) fn to_openraft(&self, name: &str) -> Result<Arc<Config>, Error> {

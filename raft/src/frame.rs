@@ -17,6 +17,7 @@
 //! | 7 snapshot done | [`SnapshotDone`] | [`SnapshotResponse`] |
 //! | 8 suspension | [`Suspension`] | [`Suspension`] |
 //! | 9 snapshot fetch | [`SnapshotFetch`] | [`SnapshotResponse`] |
+//! | 10 pulse, with group id 0 | [`Pulse`] | [`PulseResponse`] |
 //!
 //! Field numbers are never reused. A request of an unknown kind gets `Status::Unknown`.
 
@@ -41,6 +42,7 @@ pub(crate) enum Kind {
     SnapshotDone,
     Suspension,
     SnapshotFetch,
+    Pulse,
 }
 
 /// The status byte of a response.
@@ -216,6 +218,29 @@ pub(crate) struct Suspension {
     pub acknowledged: Option<record::LogId>,
 }
 
+/// Stands in for the heartbeats of the sleeping groups that the sender leads. Requires feature level 3.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Pulse {
+    #[prost(message, repeated, tag = "1")]
+    pub groups: Vec<SleepingGroup>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct SleepingGroup {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The group's last entry, which is committed and from the leader's own term.
+    #[prost(message, optional, tag = "2")]
+    pub last: Option<record::LogId>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct PulseResponse {
+    /// For each group of the pulse, in order: whether the replica follows the sender and has applied the entry.
+    #[prost(bool, repeated, tag = "1")]
+    pub confirmed: Vec<bool>,
+}
+
 /// A decoded request.
 pub(crate) struct Request {
     pub kind: Kind,
@@ -288,6 +313,7 @@ pub(crate) fn decode_request(mut raw: Bytes) -> Result<Request, Status> {
         7 => Kind::SnapshotDone,
         8 => Kind::Suspension,
         9 => Kind::SnapshotFetch,
+        10 => Kind::Pulse,
         _ => return Err(Status::Unknown),
     };
     let group = raw.get_u64_le();
@@ -349,6 +375,7 @@ fn put_request_head(kind: Kind, group: GroupId, to: &mut BytesMut) {
         Kind::SnapshotDone => 7,
         Kind::Suspension => 8,
         Kind::SnapshotFetch => 9,
+        Kind::Pulse => 10,
     });
     to.put_u64_le(group);
 }

@@ -34,6 +34,7 @@ use crate::gate::Gate;
 use crate::heartbeat::LeaderContact;
 use crate::network::Link;
 use crate::shared::Shared;
+use crate::sleep::Sleep;
 use crate::state_machine::StateMachine;
 use crate::types::{self, CommittedLeaderId, Outcome, TypeConfig};
 use crate::{GroupId, NodeId, PAYLOAD_MAX};
@@ -60,6 +61,7 @@ pub(crate) struct Inner {
     /// The highest epoch that this node has tried to open.
     pub last_attempted_epoch: Mutex<EpochId>,
     pub leader_contact: LeaderContact,
+    pub sleep: Sleep,
     pub gate: Gate,
     /// The highest index that backups allow to be purged.
     pub kept_for_backup: AtomicU64,
@@ -236,7 +238,7 @@ impl Group {
         // The barrier may have to wait for the heartbeat in flight, and then for its own.
         let wait = lease * 2 + self.if_starved(self.inner.config.starved_commit_delay);
         let barrier = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(wait);
-        let confirmed = timeout(wait, self.inner.core.ensure_linearizable(barrier)).await;
+        let confirmed = timeout(wait, self.wake_if_slow(self.inner.core.ensure_linearizable(barrier))).await;
         self.inner.shared.meters.read_barrier_ended(began.elapsed(), matches!(confirmed, Ok(Ok(_))));
         match confirmed {
             Err(_) => Err(ReadError::NoQuorum),
@@ -383,6 +385,7 @@ impl Group {
         let config = &self.inner.config;
         let delay = self.if_starved(config.starved_commit_delay);
         let renewed_by = Instant::now() + config.lease() + delay;
+        self.wake();
         let written = async {
             // This wait is inside the timeout, so that a hung disk cannot keep an epoch open.
             self.inner.log.wait_for_capacity().await;
@@ -390,12 +393,12 @@ impl Group {
                 let (responder, response) = OneshotResponder::new_pair();
                 self.inner.core.write(Proposal::new(envelope)).with_leader(leader).responder(responder).await.ok()?;
                 match response.await.ok()? {
-                    // Nothing was appended, and the next heartbeat may renew the lease.
+                    // Nothing was appended, and a round of heartbeats may renew the lease.
                     Err(ClientWriteError::ForwardToLeader(forward))
                         if forward.reason == ForwardReason::LeaseExpired && Instant::now() < renewed_by => {}
                     outcome => return Some(outcome),
                 }
-                tokio::time::sleep(config.heartbeat / 10).await;
+                self.renew_lease(renewed_by).await;
             }
         };
         match timeout(config.proposal_timeout(bytes) + delay, written).await {

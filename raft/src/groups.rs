@@ -37,13 +37,14 @@ use crate::cursor::EpochId;
 use crate::error::{Error, UnsupportedLevel};
 use crate::gate::Gate;
 use crate::group::{Core, Group, Inner, Leadership, fatal_reason};
-use crate::heartbeat::{LeaderContact, run_ticker};
+use crate::heartbeat::{LeaderContact, Ticker, run_ticker};
 use crate::log_store::{LogStore, decode_vote};
 use crate::network::{Factory, Link};
 use crate::observer::Observer;
 use crate::purge::{LogGrowth, Purger, limited_by_disk};
 use crate::runtime::NodeContext;
 use crate::shared::{AppliedState, Shared, group_rows, slots, storage};
+use crate::sleep::Sleep;
 use crate::snapshot::Snapshots;
 use crate::state_machine::StateMachine;
 use crate::tombstone;
@@ -81,10 +82,11 @@ pub struct Groups {
 }
 
 pub(crate) struct Node {
-    env: Env,
+    pub env: Env,
     context: NodeContext,
     settings: Arc<Config>,
     pub snapshots: Arc<Snapshots>,
+    pub ticker: Arc<Ticker>,
     growth: Arc<LogGrowth>,
     is_starved: Arc<AtomicBool>,
     groups: RwLock<BTreeMap<GroupId, Group>>,
@@ -115,6 +117,7 @@ impl Groups {
             context,
             settings,
             snapshots: Arc::new(snapshots),
+            ticker: Arc::default(),
             growth,
             is_starved: Arc::default(),
             groups: RwLock::new(BTreeMap::new()),
@@ -364,6 +367,7 @@ impl Node {
             leadership,
             last_attempted_epoch: Mutex::new(EpochId { term: 0, restart: 0 }),
             leader_contact: LeaderContact::new(),
+            sleep: Sleep::new(Arc::clone(&self.ticker)),
             gate: Gate::default(),
             kept_for_backup: AtomicU64::new(u64::MAX),
             suspended: AtomicBool::new(false),

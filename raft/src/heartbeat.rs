@@ -2,48 +2,77 @@
 //!
 //! By default, openraft wakes every group 25 times a second to check whether a heartbeat or an election is due, and
 //! almost always neither is. Instead, a single timer triggers the heartbeats of all groups that this node leads. They
-//! are sent at the same moment, so they share frames. A group's own openraft timer runs only while its leader is
+//! are sent at the same moment, so they share a write. A group's own openraft timer runs only while its leader is
 //! unknown or silent, which is when an election may be needed.
 //!
 //! # Contract
-//! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`].
-//! - A follower's timer is always running before an election can become due. The timer starts within two heartbeat
-//!   intervals of the last contact with the leader. An election is not due until the lease has expired, and the lease
-//!   lasts at least three intervals. On a starved node the timer starts later, which postpones the election.
+//! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`], or pulses while it sleeps (`sleep.rs`).
+//! - On a LAN, the timer of an awake follower is always running before an election can become due. The ticker looks at
+//!   each group at least once per pulse interval, and twice per heartbeat interval once its leader is overdue. An
+//!   election is not due until the lease and the election timeout have passed, which last longer than both together.
+//! - Starting the timer later postpones the election. That happens on a starved node, with a distant leader, and after
+//!   a pulse, of which openraft knows nothing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_storage::planted;
+use bristlecone_storage::runtime::next_tick;
 use futures::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::NodeId;
 use crate::group::Group;
 use crate::groups::Groups;
+use crate::round_trip::{RoundTrip, Wait};
+use crate::sleep::Pulses;
+
+/// The part of the ticker that a node's groups share.
+#[derive(Debug, Default)]
+pub(crate) struct Ticker {
+    allows_sleep: AtomicBool,
+    /// Whether the ticker may have no heartbeats planned.
+    is_resting: AtomicBool,
+    requested: Notify,
+}
 
 /// Tracks when a replica last had contact with its leader.
 #[derive(Debug)]
 pub(crate) struct LeaderContact {
-    since: Instant,
-    /// Time of the last contact, in milliseconds after `since`. It is 0 until the first contact.
-    last_contact_ms: AtomicU64,
+    /// The last append or heartbeat from a node that this replica accepts as leader.
+    pub append: LastTime,
+    /// The last pulse that this replica confirmed.
+    pub pulse: LastTime,
     /// Whether openraft's own timer is running.
     timer_enabled: AtomicBool,
+}
+
+/// When something last happened.
+#[derive(Debug)]
+pub(crate) struct LastTime {
+    since: Instant,
+    /// Milliseconds after `since`. It is 0 until the first time.
+    millis: AtomicU64,
+}
+
+impl Ticker {
+    /// Makes sure that heartbeats are planned, after a group has woken.
+    pub fn request_heartbeats(&self) {
+        if self.is_resting.swap(false, Ordering::SeqCst) {
+            self.requested.notify_one();
+        }
+    }
 }
 
 impl LeaderContact {
     /// Creates the state for a newly opened group, whose openraft timer is running.
     pub fn new() -> Self {
-        Self { since: Instant::now(), last_contact_ms: AtomicU64::new(0), timer_enabled: AtomicBool::new(true) }
-    }
-
-    /// Records a message from a node that this replica accepts as leader.
-    pub fn record(&self) {
-        let millis = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.last_contact_ms.store(millis.max(1), Ordering::Relaxed);
+        let never = || LastTime { since: Instant::now(), millis: AtomicU64::new(0) };
+        Self { append: never(), pulse: never(), timer_enabled: AtomicBool::new(true) }
     }
 
     #[cfg(test)]
@@ -53,34 +82,77 @@ impl LeaderContact {
 
     /// Returns whether a leader has reached this process within the given time.
     fn is_within(&self, time: Duration) -> bool {
-        let has_contact = self.last_contact_ms.load(Ordering::Relaxed) > 0 || planted!(ReadyWhileUnreachable);
-        has_contact && self.silence() < time
-    }
-
-    fn silence(&self) -> Duration {
-        self.since.elapsed().saturating_sub(Duration::from_millis(self.last_contact_ms.load(Ordering::Relaxed)))
+        let has_contact = self.append.has_happened() || planted!(ReadyWhileUnreachable);
+        (has_contact && self.append.elapsed() < time) || self.pulse.is_within(time)
     }
 }
 
-/// Sends heartbeats and switches election timers on and off, until the groups are shut down.
+impl LastTime {
+    pub fn record(&self) {
+        let millis = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.millis.store(millis.max(1), Ordering::Relaxed);
+    }
+
+    pub fn has_happened(&self) -> bool {
+        self.millis.load(Ordering::Relaxed) > 0
+    }
+
+    pub fn is_within(&self, time: Duration) -> bool {
+        self.has_happened() && self.elapsed() < time
+    }
+
+    /// Returns the time since it happened, or else since the group was opened.
+    fn elapsed(&self) -> Duration {
+        self.since.elapsed().saturating_sub(Duration::from_millis(self.millis.load(Ordering::Relaxed)))
+    }
+}
+
+/// Sends heartbeats and pulses, and switches election timers on and off, until the groups are shut down.
 pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
-    // Tick twice per heartbeat interval, to notice a silent leader in time.
-    let mut ticker = interval(heartbeat / 2);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut is_due = false;
+    let (env, ticker) = (&groups.node.env, &groups.node.ticker);
+    let (mut heartbeat_at, mut pulse_at, mut pulses) = (Instant::now(), Instant::now(), Pulses::default());
     loop {
-        ticker.tick().await;
-        is_due = !is_due;
-        let open = groups.list();
-        let heartbeats =
-            open.iter().filter(|group| group.update_election_timer(heartbeat) && is_due).map(Group::send_heartbeat);
-        // Do not let one busy group delay the others. A busy group has entries to send anyway.
-        drop(timeout(heartbeat / 2, join_all(heartbeats)).await);
+        // This comes first, so that a group which wakes after this pass has seen it causes another pass.
+        ticker.is_resting.store(true, Ordering::SeqCst);
+        let (now, open) = (Instant::now(), groups.list());
+        if now >= pulse_at {
+            pulse_at = next_tick(env.config.pulse_interval());
+            if ticker.allows_sleep.load(Ordering::Relaxed) {
+                pulses.send(env, &open);
+            }
+        }
+        let overdue = open.iter().filter(|group| group.update_election_timer()).count();
+        let mut next = if overdue > 0 { pulse_at.min(next_tick(heartbeat / 2)) } else { pulse_at };
+        let awake: Vec<Group> = open.into_iter().filter(Group::needs_heartbeats).collect();
+        if !awake.is_empty() {
+            ticker.is_resting.store(false, Ordering::SeqCst);
+            if now >= heartbeat_at {
+                heartbeat_at = next_tick(heartbeat);
+                // Do not let one busy group delay the others. A busy group has entries to send anyway.
+                drop(timeout(heartbeat / 2, join_all(awake.iter().map(Group::send_heartbeat))).await);
+            }
+            next = next.min(heartbeat_at);
+        }
+        tokio::select! {
+            biased;
+            () = pulses.receive() => {}
+            () = ticker.requested.notified() => {}
+            () = sleep_until(next) => {}
+        }
+    }
+}
+
+impl Groups {
+    /// Lets idle groups sleep, and snapshots have several chunks in flight. Every node must support both.
+    pub fn allow_sleep_and_snapshot_windows(&self) {
+        self.node.ticker.allows_sleep.store(true, Ordering::Relaxed);
+        self.node.snapshots.allows_windows.store(true, Ordering::Relaxed);
     }
 }
 
 impl Group {
-    /// Returns whether this replica was in contact with a quorum in the last `within`.
+    /// Returns whether this replica was in contact with a quorum in the last `within`, which must be well above half a
+    /// second, the interval of a sleeping group's pulses.
     ///
     /// For a follower, this means contact with its leader. For a leader, it means contact with a majority of the
     /// voters. It is not enough to know who the leader is, because a partitioned replica keeps reporting its last one.
@@ -97,19 +169,51 @@ impl Group {
     pub fn has_contact_with(&self, node: NodeId, within: Duration) -> bool {
         let metrics = self.inner.core.data_metrics();
         let at = metrics.borrow_watched().heartbeat.as_ref().and_then(|acks| acks.get(&node).copied().flatten());
-        node == self.inner.me || at.is_some_and(|at| at.elapsed() < within)
+        node == self.inner.me
+            || at.is_some_and(|at| at.elapsed() < within)
+            || self.inner.sleep.is_confirmed_by(node, within)
     }
 
-    /// Runs openraft's timer only if an election may become due. Returns whether this node is the leader.
-    fn update_election_timer(&self, heartbeat: Duration) -> bool {
-        let leadership = *self.inner.leadership.borrow();
-        let silence_max = heartbeat * 3 / 2 + self.if_starved(self.inner.config.starved_election_delay);
-        let needed =
-            !leadership.is_local && (leadership.leader.is_none() || self.inner.leader_contact.silence() >= silence_max);
-        if self.inner.leader_contact.timer_enabled.swap(needed, Ordering::Relaxed) != needed {
+    /// Returns the distance to the farthest voter.
+    pub fn round_trip(&self) -> RoundTrip {
+        let members = self.inner.shared.with_applied(|applied| applied.membership.clone());
+        let farthest = members.membership().voter_ids().map(|node| self.inner.link.transport.round_trip(node)).max();
+        farthest.unwrap_or_default()
+    }
+
+    /// Runs openraft's timer only if an election may become due. Returns whether the leader is unknown or overdue.
+    fn update_election_timer(&self) -> bool {
+        let (leadership, contact) = (*self.inner.leadership.borrow(), &self.inner.leader_contact);
+        let config = &self.inner.config;
+        let is_silent = contact.append.elapsed() >= config.heartbeat * 3 / 2
+            && !contact.pulse.is_within(config.pulse_interval() + config.heartbeat / 2);
+        let is_overdue = !leadership.is_local && (leadership.leader.is_none() || is_silent);
+        let needed = is_overdue && leadership.leader.is_none_or(|leader| self.may_replace(leader));
+        if contact.timer_enabled.swap(needed, Ordering::Relaxed) != needed {
             self.inner.core.runtime_config().tick(needed);
         }
-        leadership.is_local
+        is_overdue
+    }
+
+    /// Returns whether an overdue leader has been silent for long enough to leave the election to openraft.
+    fn may_replace(&self, leader: NodeId) -> bool {
+        let (config, contact) = (&self.inner.config, &self.inner.leader_contact);
+        let round_trip = self.inner.link.transport.round_trip(leader);
+        let after_append = match round_trip.is_lan() {
+            true => config.heartbeat * 3 / 2,
+            false => config.lease() + config.election_min + round_trip.allowance(Wait::Election),
+        };
+        // openraft's random timeout has long passed during sleep, so the replicas are staggered here.
+        let share = (xxh3_64_with_seed(&self.id().to_le_bytes(), self.inner.me) % 100) as u32;
+        let after_pulse = config.pulse_interval() + config.lease() + config.heartbeat * share / 100;
+        let delay = self.if_starved(config.starved_election_delay);
+        contact.append.elapsed() >= after_append + delay
+            && !contact.pulse.is_within(after_pulse.max(after_append + delay))
+    }
+
+    fn needs_heartbeats(&self) -> bool {
+        let is_local = self.inner.leadership.borrow().is_local;
+        is_local && !self.is_asleep()
     }
 
     async fn send_heartbeat(&self) {

@@ -19,7 +19,7 @@ use crate::groups::{Groups, Node};
 use crate::log_store::decode_vote;
 use crate::transport::Lane;
 use crate::types::{self, LogId, Vote};
-use crate::{NodeId, snapshot_send, tombstone};
+use crate::{NodeId, sleep, snapshot_send, tombstone};
 
 impl Groups {
     /// Handles a request that `from` sent with [`crate::Transport::call`], and returns the encoded response.
@@ -47,23 +47,25 @@ impl Groups {
 }
 
 async fn serve(node: &Node, from: NodeId, request: Request) -> Result<Bytes, Status> {
-    let group = node.group(request.group).ok_or(Status::NoSuchGroup)?;
+    let group = node.group(request.group).ok_or(Status::NoSuchGroup);
     match request.kind {
-        Kind::Append => append(&group, from, request.body).await,
-        Kind::Vote => vote(&group, request.body, false).await,
-        Kind::PreVote => vote(&group, request.body, true).await,
-        Kind::Transfer => transfer(&group, request.body).await,
-        Kind::SnapshotOpen => snapshot_open(node, &group, request.body),
+        Kind::Append => append(&group?, from, request.body).await,
+        Kind::Vote => vote(&group?, request.body, false).await,
+        Kind::PreVote => vote(&group?, request.body, true).await,
+        Kind::Transfer => transfer(&group?, request.body).await,
+        Kind::SnapshotOpen => snapshot_open(node, &group?, request.body),
         Kind::SnapshotChunk => {
             let (chunk, bytes) = frame::decode_sized::<SnapshotChunk>(request.body).ok_or(Status::Malformed)?;
-            Ok(snapshot_response(node.snapshots.chunk(request.group, chunk, bytes).await))
+            Ok(snapshot_response(node.snapshots.chunk(group?.id(), chunk, bytes).await))
         }
-        Kind::SnapshotDone => snapshot_done(node, &group, request.body).await,
-        Kind::Suspension => suspend(&group, from, request.body),
+        Kind::SnapshotDone => snapshot_done(node, &group?, request.body).await,
+        Kind::Suspension => suspend(&group?, from, request.body),
         Kind::SnapshotFetch => {
+            let group = group?;
             let (link, log) = (&group.inner.link, &group.inner.log);
             Ok(snapshot_response(snapshot_send::serve_fetch(link, log, from, decode(request.body)?).await))
         }
+        Kind::Pulse => Ok(frame::response(&sleep::serve_pulse(node, from, &decode(request.body)?))),
     }
 }
 
@@ -90,7 +92,7 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     };
     let response = group.inner.core.append_entries(request).await.map_err(|_| Status::Stopped)?;
     if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-        group.inner.leader_contact.record();
+        group.inner.leader_contact.append.record();
     }
     let (outcome, matched, vote) = match response {
         AppendEntriesResponse::Success => (AppendResponse::ACCEPTED, None, None),
@@ -129,7 +131,8 @@ async fn vote(group: &Group, body: Bytes, pre: bool) -> Result<Bytes, Status> {
     let candidate = rpc.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
     let last_log_id = rpc.last.as_ref().map(types::log_id_from);
     // A suspended replica has lost track of what it acknowledged, so it must not grant votes.
-    if group.is_suspended() || tombstone::forbids(&group.inner.log, group.id(), last_log_id) {
+    let is_unfit = group.is_suspended() || tombstone::forbids(&group.inner.log, group.id(), last_log_id);
+    if is_unfit || (!rpc.transfer && group.has_sleeping_leader()) {
         let (vote, last) = local_vote(group);
         let response = frame::VoteResponse { vote: vote.as_ref().map(types::vote_to), last, granted: false };
         return Ok(frame::response(&response));

@@ -11,7 +11,7 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::NodeId;
 use crate::error::Error;
@@ -123,6 +123,7 @@ impl Group {
         if !self.status().voters.contains(&to) {
             return Err(Error::Rejected(format!("node {to} is not a voter")));
         }
+        self.wake();
         self.inner.core.trigger().transfer_leader(to).await.map_err(|_| Error::Stopped)?;
         let mut leadership = self.leadership();
         match timeout(wait * 3, leadership.wait_for(|now| !now.is_local && now.leader.is_some())).await {
@@ -145,8 +146,12 @@ impl Group {
     }
 
     async fn change(&self, change: ChangeMembers<NodeId, Member>, retain: bool) -> Result<(), Error> {
-        let changed = timeout(CHANGE_TIMEOUT, self.inner.core.change_membership(change, retain)).await;
-        match changed {
+        self.wake();
+        let changed = async {
+            self.renew_lease(Instant::now() + self.inner.config.lease()).await;
+            self.inner.core.change_membership(change, retain).await
+        };
+        match timeout(CHANGE_TIMEOUT, changed).await {
             Err(_) => Err(Error::Timeout("a membership change")),
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::Fatal(_))) => Err(Error::Stopped),

@@ -31,7 +31,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::config::RaftConfig;
 use crate::types::LogId;
-use crate::{GroupId, NodeId};
+use crate::{GroupId, NodeId, Transport, Wait};
 
 /// How long a commit notification of the prompt group waits for an append that can carry it.
 const PROMPT_COMMIT_DELAY: Duration = Duration::from_millis(2);
@@ -40,7 +40,7 @@ const PROMPT_COMMIT_DELAY: Duration = Duration::from_millis(2);
 const DEFERRAL_REQUEST_BYTES: usize = 256 << 10;
 /// The commit index is announced after this many bytes at the latest, which keeps a replica's writes short.
 const UNANNOUNCED_BYTES_MAX: usize = 128 << 10;
-/// A replica has stalled if its response to a small request takes this long.
+/// A replica has stalled if its response to a small request takes this long, on a LAN.
 const STALL_TIME: Duration = Duration::from_millis(20);
 /// For how long the commits do not rely on a replica that has stalled.
 const STALL_MEMORY: Duration = Duration::from_secs(2);
@@ -93,9 +93,12 @@ impl Pace {
 
 impl LastStall {
     /// Notes that `replica` has just acknowledged a request of `bytes` that was sent at `sent_at`.
-    pub fn note_response(&self, replica: NodeId, bytes: usize, sent_at: Instant) {
+    pub fn note_response(&self, replica: NodeId, bytes: usize, sent_at: Instant, transport: &dyn Transport) {
         let now = Instant::now();
-        if bytes < DEFERRAL_REQUEST_BYTES && now >= sent_at + STALL_TIME {
+        if bytes < DEFERRAL_REQUEST_BYTES
+            && now >= sent_at + STALL_TIME
+            && now >= sent_at + STALL_TIME + transport.round_trip(replica).allowance(Wait::Stall)
+        {
             *self.0.lock() = Some((replica, now));
         }
     }

@@ -212,7 +212,7 @@ where
         let has_entries = sent.last != sent.previous;
         if has_entries {
             let was_needed = sent.last.is_some_and(|last| last.index > self.link.shared.committed());
-            self.link.last_stall.note_response(self.to, sent.bytes, sent.sent_at);
+            self.link.last_stall.note_response(self.to, sent.bytes, sent.sent_at, &*self.link.transport);
             self.pacer.acknowledged(sent.bytes, was_needed || self.link.last_stall.needs_cover_from(self.to));
         }
         match (sent.is_shadowed, has_entries) {

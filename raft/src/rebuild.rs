@@ -124,9 +124,13 @@ impl Rebuild {
                 let link = Link::new(env.node_id, shared, transport, snapshots.clone(), config, env.log.clone());
                 Ok(snapshot_response(snapshot_send::serve_fetch(&link, &env.log, from, decode(body)?).await))
             }
-            Kind::Append | Kind::Vote | Kind::PreVote | Kind::Transfer | Kind::SnapshotDone | Kind::Suspension => {
-                Err(Status::NoSuchGroup)
-            }
+            Kind::Append
+            | Kind::Vote
+            | Kind::PreVote
+            | Kind::Transfer
+            | Kind::SnapshotDone
+            | Kind::Suspension
+            | Kind::Pulse => Err(Status::NoSuchGroup),
         }
     }
 

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
@@ -73,6 +73,8 @@ pub(crate) struct Snapshots {
     entropy: Arc<dyn Entropy>,
     /// Limits the number of snapshots that are sent concurrently.
     pub sends: Semaphore,
+    /// Whether every receiver accepts a chunk while it is still writing earlier ones.
+    pub allows_windows: AtomicBool,
     incoming_max: usize,
     incoming: Mutex<BTreeMap<GroupId, Incoming>>,
     /// The last transfer of each group whose installation has begun.
@@ -96,6 +98,8 @@ struct Incoming {
     crc: u32,
     staging: Staging,
     touched: Instant,
+    /// Held while a chunk is written. The chunks behind it wait in their order of arrival.
+    writing: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// An installation that is running or has ended.
@@ -145,6 +149,7 @@ impl Snapshots {
             next: AtomicU64::new(0),
             entropy,
             sends: Semaphore::new(config.snapshots_max),
+            allows_windows: AtomicBool::new(false),
             incoming_max: config.snapshots_max,
             incoming: Mutex::new(BTreeMap::new()),
             installs: Mutex::new(BTreeMap::new()),
@@ -244,8 +249,8 @@ impl Snapshots {
         let staging = self.new_staging("in", group).map_err(|error| error.to_string())?;
         let files = open.files.iter().enumerate().map(|(number, head)| staging.file(number, head)).collect();
         let (transfer, has_more_files) = (open.transfer, open.is_streamed);
-        let opened =
-            Incoming { transfer, vote, applied, files, has_more_files, at: (0, 0), crc: 0, staging, touched: now };
+        let (at, touched, writing) = ((0, 0), now, Arc::default());
+        let opened = Incoming { transfer, vote, applied, files, has_more_files, at, crc: 0, staging, touched, writing };
         incoming.insert(group, opened);
         Ok(())
     }
@@ -256,6 +261,9 @@ impl Snapshots {
             return Err("chunk checksum mismatch".to_string());
         }
         let at = (usize::try_from(chunk.file).map_err(|_| "no such file")?, chunk.offset);
+        let writing = Arc::clone(&find(&mut self.incoming.lock(), group, chunk.transfer)?.writing);
+        // A task that has used up its budget would yield before it has joined the queue.
+        let _writing = tokio::task::unconstrained(writing.lock()).await;
         let accepted = find(&mut self.incoming.lock(), group, chunk.transfer)?.accept(at, &chunk, &bytes)?;
         let Some((file, crc)) = accepted else { return Ok(()) };
         let (vfs, end) = (self.vfs.clone(), chunk.offset + bytes.len() as u64);

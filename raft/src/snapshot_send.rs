@@ -3,6 +3,7 @@
 //! # Contract
 //! - The snapshot is *streamed*: each file is exported when the previous one has been sent (`snapshot_export.rs`). An
 //!   older receiver needs the list of files in advance, and so a whole export.
+//! - A distant receiver gets several chunks per round trip (`round_trip.rs`), so either side holds at most eight.
 //! - The transfer is throttled (`snapshot_throttle.rs`).
 //! - A request without a response is repeated, so the transfer resumes where a network failure interrupted it. The
 //!   receiver ignores a request that it has already processed.
@@ -10,6 +11,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bristlecone_raft_proto::record::SnapshotProgress;
@@ -181,14 +183,17 @@ impl<'l> Transfer<'l> {
         let open = link.snapshots.open_file(file)?;
         let mut offset = 0;
         while offset < file.bytes {
-            let len = (file.bytes - offset).min(link.config.snapshot_chunk_bytes as u64);
-            let bytes = read(link, open.clone(), offset, len).await?;
-            let (crc, head) = (crc32c::crc32c(&bytes), Some(head(file)));
-            let chunk = SnapshotChunk { transfer: self.id, file: self.files, offset, crc, head, is_last_file };
-            let request = frame::request_with(Kind::SnapshotChunk, link.shared.group, &chunk, &bytes);
-            let (_, took) = self.step(request, link.config.snapshot_chunk_timeout).await?;
+            let (first, window, mut requests) = (offset, self.window(), Vec::new());
+            while offset < file.bytes && requests.len() < window {
+                let len = (file.bytes - offset).min(link.config.snapshot_chunk_bytes as u64);
+                let bytes = read(link, open.clone(), offset, len).await?;
+                let (crc, head) = (crc32c::crc32c(&bytes), Some(head(file)));
+                let chunk = SnapshotChunk { transfer: self.id, file: self.files, offset, crc, head, is_last_file };
+                requests.push(frame::request_with(Kind::SnapshotChunk, link.shared.group, &chunk, &bytes));
+                offset += len;
+            }
+            let (took, len) = (self.send_chunks(requests).await?, offset - first);
             link.shared.meters.snapshot_sent_bytes.increment(len);
-            offset += len;
             link.sending.lock().entry(self.to).or_default().sent_bytes = self.bytes + offset;
             self.throttle.pause(took).await;
             if !link.config.snapshot_pause_per_kib.is_zero() {
@@ -198,6 +203,34 @@ impl<'l> Transfer<'l> {
         self.files += 1;
         self.bytes += file.bytes;
         Ok(())
+    }
+
+    /// Returns how many chunks may be in flight.
+    fn window(&self) -> usize {
+        let is_allowed = self.link.snapshots.allows_windows.load(Ordering::Relaxed);
+        if is_allowed { self.link.transport.round_trip(self.to).snapshot_window() } else { 1 }
+    }
+
+    /// Sends chunks all at once, and returns how long that took. From the first that gets no response, they are sent
+    /// again one at a time, because the receiver rejects those that follow a lost one.
+    async fn send_chunks(&self, requests: Vec<Bytes>) -> Result<Duration, Error> {
+        let (began, wait) = (Instant::now(), self.link.config.snapshot_chunk_timeout);
+        let mut responses = Vec::new();
+        for (request, place) in requests.iter().zip(1_u32..) {
+            responses.push(self.link.transport.call(self.to, Lane::Snapshot, request.clone(), wait * place));
+        }
+        let mut acknowledged = 0;
+        for response in responses {
+            let Ok(Ok(response)) = timeout(wait, response).await else { break };
+            accepted(self.to, Ok(response))?;
+            acknowledged += 1;
+        }
+        // The wait for a lost response is no work that the throttle should make up for.
+        let mut took = if acknowledged == requests.len() { began.elapsed() } else { Duration::ZERO };
+        for request in requests.into_iter().skip(acknowledged) {
+            took += self.step(request, wait).await?.1;
+        }
+        Ok(took)
     }
 
     /// Repeats a request until it gets a response, or until the receiver may have evicted the transfer. Returns the

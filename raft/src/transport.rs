@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-use crate::{GroupId, NodeId};
+use crate::{GroupId, NodeId, RoundTrip};
 
 /// Largest payload of one call in bytes: a replication batch with one oversized entry, or a snapshot chunk.
 pub const PAYLOAD_MAX: usize = 64 << 20;
@@ -22,7 +22,7 @@ pub const PAYLOAD_MAX: usize = 64 << 20;
 /// The traffic class of a request. Lanes keep urgent frames from waiting behind large ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Votes, heartbeats, leadership transfers: at most a few hundred bytes each.
+    /// Votes, heartbeats and leadership transfers of a few hundred bytes at most, and pulses of 20 bytes per group.
     Control,
     /// Log entries of one group. Frames of one group stay in order; groups are independent.
     Append {
@@ -49,6 +49,11 @@ pub trait Transport: Debug + Send + Sync + 'static {
         payload: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
+
+    /// Returns the distance to `to`, as measured on [`Lane::Control`]. The default is that of a LAN.
+    fn round_trip(&self, _to: NodeId) -> RoundTrip {
+        RoundTrip::default()
+    }
 }
 
 /// Why a call got no response. In either case, the callee may or may not have processed the request.

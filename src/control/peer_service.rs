@@ -21,7 +21,7 @@ use bristlecone_proto::node::{
     AllocateNode, ClaimResult, Done, JoinReply, JoinRequest, NodeStatus, Notice, Request, Response, StatusReply,
     StopPhase, meta_call, notice, request, response, shard_control,
 };
-use bristlecone_raft::{Groups, Lane as RaftLane, Rebuild};
+use bristlecone_raft::{Groups, Lane as RaftLane, Rebuild, Wait};
 use bristlecone_transport::{Handler, Lane, PeerIdentity};
 use bytes::Bytes;
 use futures::FutureExt;
@@ -200,8 +200,10 @@ pub struct PeerService {
 impl PeerService {
     fn handle_notice(&self, from: u64, kind: notice::Kind) {
         match kind {
-            notice::Kind::Clock(reading) => {
+            notice::Kind::Clock(mut reading) => {
                 self.queues.note_stop_phase(from, reading.stop_phase());
+                let age = self.router.peers().round_trip_to(from).allowance(Wait::ClockReading);
+                reading.wall = reading.wall.saturating_add(i64::try_from(age.as_nanos()).unwrap_or(0));
                 self.clocks.record_reading(from, reading);
             }
             notice::Kind::Usage(report) => self.control.quotas().record(report),

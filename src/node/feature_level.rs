@@ -11,9 +11,9 @@ use std::time::Duration;
 use anyhow::Context;
 use bristlecone_control::node::LocalLevels;
 use bristlecone_machine::reply;
-use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::NodeIdentity;
+use bristlecone_proto::{Feature, FeatureLevels};
 use bristlecone_storage::runtime::Tasks;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -96,7 +96,8 @@ impl LocalLevels for NodeLevels {
     }
 }
 
-/// Publishes the levels as gauges, and keeps this node's lock in line with the cluster's level.
+/// Publishes the levels as gauges, tells Raft what it may use, and keeps this node's lock in line with the cluster's
+/// level.
 pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>) {
     let levels = &ctx.control.node().levels;
     let supported = levels.supported();
@@ -107,6 +108,9 @@ pub(super) async fn reconcile(ctx: Arc<ReconcilerContext>) {
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let level = view.cluster.feature_level;
+        if view.has_feature(Feature::SleepingGroups) {
+            ctx.groups.allow_sleep_and_snapshot_windows();
+        }
         let record = view.member(ctx.me);
         if record.is_some() && logged.replace(level) != Some(level) {
             gauge!("cluster_feature_level").set(level);

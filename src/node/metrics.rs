@@ -19,7 +19,7 @@ use bristlecone_base::listen::FileBudget;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::prometheus::{self, Recorder, SampledGauges};
 use bristlecone_base::tls::Listener;
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_storage::runtime::{Tasks, interval};
 use metrics::gauge;
 
 use self::server::Renderer;
@@ -92,7 +92,7 @@ fn ready(health: &Health) -> (StatusCode, String) {
 }
 
 async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, tasks: Tasks) {
-    let mut every = tokio::time::interval(SAMPLE_INTERVAL);
+    let mut every = interval(SAMPLE_INTERVAL);
     let (mut sampler, mut gauges) = (recorder.as_ref().map(Recorder::sampler), SampledGauges::default());
     let mut replication = replication::ReplicationGauges::default();
     metrics::counter!("restarts").increment(1);

@@ -12,13 +12,16 @@ use std::time::Duration;
 use bristlecone_base::node_health::quorum::Redundancy;
 use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name, voters_wanted};
 use bristlecone_proto::node::StopPhase;
+use bristlecone_storage::runtime::tick;
 use futures::future::join_all;
 use metrics::gauge;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::reconciler::{ReconcilerContext, alive};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the groups are assessed while every member runs. Only suspended replicas can then cost a quorum.
+const HEALTHY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a majority must stay silent. Peers also look silent for a moment after this process was paused.
 const LOSS_GRACE: Duration = Duration::from_millis(1_500);
 /// How long a peer may take to report the groups that it leads.
@@ -27,11 +30,17 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Keeps the node's list of lost quorums up to date; runs until the node stops.
 pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
     let mut suspected: BTreeMap<u64, Instant> = BTreeMap::new();
-    let mut logged = false;
+    let (mut logged, mut assessed_at) = (false, Instant::now());
     loop {
-        sleep(CHECK_INTERVAL).await;
+        tick(CHECK_INTERVAL).await;
         let view = ctx.meta.view();
         let live = alive(&ctx, &view);
+        let runs = |node: u64| live.contains(&node) && ctx.peers.stop_phase(node) == StopPhase::Running;
+        let is_healthy = suspected.is_empty() && view.present_members().all(|member| runs(member.node_id));
+        if is_healthy && assessed_at.elapsed() < HEALTHY_INTERVAL {
+            continue;
+        }
+        assessed_at = Instant::now();
         let mut lacking = assess(&ctx, &view, &live);
         lacking.retain(|_, redundancy| !redundancy.has_quorum());
         suspected.retain(|group, _| lacking.contains_key(group));

@@ -17,11 +17,12 @@ use std::time::Duration;
 use bristlecone_base::node_health::quorum::Redundancy;
 use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_proto::node::StatusReply;
-use bristlecone_raft::Group;
+use bristlecone_raft::{Group, Wait};
 use bristlecone_storage::planted;
+use bristlecone_storage::runtime::tick;
 use bristlecone_transport::DOWN_AFTER;
 use futures::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::reconciler::ReconcilerContext;
 
@@ -73,7 +74,7 @@ pub(super) async fn watch(ctx: Arc<ReconcilerContext>) {
             reason = Some(format!("{lost}; {other}"));
         }
         ctx.health.set_unready_reason(reason);
-        sleep(CHECK_EVERY).await;
+        tick(CHECK_EVERY).await;
     }
 }
 
@@ -133,7 +134,8 @@ fn link_fault(ctx: &ReconcilerContext, node: u64) -> Option<String> {
 
 /// Unlike a response, a clock reading arrives on a connection that the peer has dialled.
 fn is_reached_by(ctx: &ReconcilerContext, node: u64) -> bool {
-    ctx.clocks.last_reading_at(node).is_some_and(|at| at.elapsed() < DOWN_AFTER)
+    let within = DOWN_AFTER + ctx.peers.round_trip_to(node).allowance(Wait::Silence);
+    ctx.clocks.last_reading_at(node).is_some_and(|at| at.elapsed() < within)
 }
 
 /// Reports a working peer whose link with this node fails. A peer that has a problem of its own does not count, or a

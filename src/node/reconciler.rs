@@ -25,11 +25,12 @@ use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::Member;
 use bristlecone_proto::record::member::State;
 use bristlecone_raft::{Group, Groups};
+use bristlecone_storage::runtime::{interval, next_tick};
 use bristlecone_transport::{Peers, ProbeResult};
 use futures::future::join_all;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
-use tokio::time::{Instant, interval, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::env::Env;
 use super::identity::removed_message;
@@ -115,9 +116,12 @@ pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
 
 /// Measures stalls: how late a timer fires, or how long the log or the state store has been waiting for the disk.
 async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
+    let mut is_late = false;
     loop {
-        let due = Instant::now() + stall::SAMPLE_INTERVAL;
+        // A process that is throttled periodically could look healthy at some of the fixed instants.
+        let due = if is_late { Instant::now() + stall::SAMPLE_INTERVAL } else { next_tick(stall::SAMPLE_INTERVAL) };
         sleep_until(due).await;
+        is_late = due.elapsed() >= stall::DELAY_MIN;
         let store = ctx.shard_context.store.blocked_for().saturating_sub(stall::STORE_WAIT_MAX);
         ctx.clocks.stall_detector.record_delay(due.elapsed().max(ctx.groups.log().busy_for()).max(store));
         ctx.groups.set_starved(ctx.clocks.is_starved());
@@ -196,7 +200,8 @@ impl Pace {
     async fn wait(&mut self, has_changed: bool) {
         self.interval = if has_changed { PASS_INTERVAL_MIN } else { (self.interval * 5 / 4).min(PASS_INTERVAL) };
         let earliest = Instant::now() + PASS_INTERVAL_MIN;
-        drop(timeout(self.interval, self.view.changed()).await);
+        let due = if self.interval < PASS_INTERVAL { Instant::now() + self.interval } else { next_tick(PASS_INTERVAL) };
+        drop(timeout_at(due, self.view.changed()).await);
         sleep_until(earliest).await;
     }
 }

@@ -12,6 +12,7 @@ use anyhow::bail;
 use bristlecone_base::node_health::Health;
 use bristlecone_engine::metadata::Meta;
 use bristlecone_proto::node::{Request, StatusRequest, request};
+use bristlecone_storage::runtime::tick;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -102,7 +103,7 @@ pub(super) async fn watch(callers: Callers, meta: Meta, health: Arc<Health>) {
             tracing::error!(reason, "rejecting all clients");
         }
         health.set_fence(reason);
-        sleep(CHECK_INTERVAL).await;
+        tick(CHECK_INTERVAL).await;
     }
     health.set_fence(None);
 }

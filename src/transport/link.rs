@@ -37,7 +37,7 @@ use super::peer_log::RejectionLog;
 use super::peer_state::PeerState;
 use super::peers::Change;
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
-use super::stream::{ConnectionError, FrameReader};
+use super::stream::{ConnectionError, FrameReader, PING_AFTER};
 use super::tls::{LINGER, PeerTls, WITHDRAWN};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -131,7 +131,7 @@ impl Link {
             match timeout_at(deadline, answer).await {
                 Ok(Ok(answer)) => {
                     if let Some(queued_at) = queued_at.filter(|_| answer.is_ok()) {
-                        call.link.peer_state.round_trips.record(queued_at.elapsed());
+                        call.link.peer_state.record_round_trip(queued_at.elapsed());
                     }
                     answer
                 }
@@ -263,7 +263,7 @@ impl Link {
         let error = tokio::select! {
             biased;
             error = self.read_responses(&mut reader) => error,
-            error = writer.drain(&self.send_queue) => error,
+            error = writer.drain(&self.send_queue, PING_AFTER) => error,
             why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
             error = proof.withdrawn() => error,
         };

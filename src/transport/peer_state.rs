@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bristlecone_proto::node::{Hello, StopPhase};
+use bristlecone_raft::{RoundTrip, RoundTripEstimator};
 use metrics::{Counter, Histogram, counter, histogram};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
@@ -41,7 +42,8 @@ pub(super) struct PeerState {
     inbound: PerLane<InboundLane>,
     pub(super) outage: OutageLog,
     pub(super) received_bytes: Counter,
-    pub(super) round_trips: Histogram,
+    round_trips: Histogram,
+    round_trip: parking_lot::Mutex<RoundTripEstimator>,
 }
 
 /// Ensures that only one inbound connection per lane is served at any time.
@@ -125,6 +127,7 @@ impl PeerState {
             outage: OutageLog::default(),
             received_bytes: counter!("peer_received_bytes", "peer" => node_id.to_string()),
             round_trips: histogram!("peer_round_trip_latency", "peer" => node_id.to_string()),
+            round_trip: parking_lot::Mutex::default(),
         }
     }
 
@@ -203,6 +206,16 @@ impl PeerState {
     /// Returns when bytes last arrived from the peer, to the millisecond.
     pub(super) fn last_heard(&self) -> Option<Instant> {
         self.read_stamp(&self.received)
+    }
+
+    /// Records how long the peer took to respond to a small Raft message.
+    pub(super) fn record_round_trip(&self, took: Duration) {
+        self.round_trips.record(took);
+        self.round_trip.lock().record(took);
+    }
+
+    pub(super) fn round_trip(&self) -> RoundTrip {
+        self.round_trip.lock().estimate()
     }
 
     /// Records that an attempt to connect just failed.

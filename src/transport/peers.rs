@@ -14,6 +14,7 @@ use bristlecone_base::memory::Budget;
 use bristlecone_base::traces::{self, Span, attribute};
 use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{Notice, PeerTlsStatus, Request, Response, StopPhase, request, response};
+use bristlecone_raft::{RoundTrip, Wait};
 use bristlecone_storage::runtime::Tasks;
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -31,7 +32,7 @@ use super::network::Network;
 use super::peer_log::RejectionLog;
 use super::peer_state::PeerState;
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
-use super::stream::ConnectionError;
+use super::stream::{ConnectionError, PING_AFTER};
 use super::tls::PeerTls;
 
 /// Limit on the number of known peers.
@@ -40,7 +41,7 @@ const PEERS_MAX: usize = 256;
 const CALL_TIME_MAX: Duration = Duration::from_secs(3_600);
 /// Nodes broadcast their clock twice a second, so a peer heard from within this time is very likely alive.
 const RECENT_WINDOW: Duration = Duration::from_secs(1);
-/// A peer that has been silent for this long is presumed down.
+/// A peer that has been silent for this long is presumed down, on a LAN.
 pub const DOWN_AFTER: Duration = Duration::from_secs(2);
 
 /// A peer that cannot be reached is dialled again, and that attempt fails, within this time.
@@ -178,9 +179,19 @@ impl Peers {
         self.heard_within(node_id, RECENT_WINDOW)
     }
 
-    /// Returns whether a node is presumed down: no data has arrived from it in the last two seconds.
+    /// Returns whether a node is presumed down: no data has arrived from it in about the last two seconds.
     pub fn is_silent(&self, node_id: u64) -> bool {
-        !self.heard_within(node_id, DOWN_AFTER)
+        !self.heard_within(node_id, DOWN_AFTER + self.round_trip_to(node_id).allowance(Wait::Silence))
+    }
+
+    /// Returns the distance to a node. It is measured between nodes of which one leads a group of the other.
+    pub fn round_trip_to(&self, node_id: u64) -> RoundTrip {
+        self.peers.read().get(&node_id).map(|peer| peer.peer_state.round_trip()).unwrap_or_default()
+    }
+
+    /// Returns the distance to the farthest node.
+    pub fn longest_round_trip(&self) -> RoundTrip {
+        self.peers.read().values().map(|peer| peer.peer_state.round_trip()).max().unwrap_or_default()
     }
 
     /// Returns whether data arrived from a node within the last `time`.
@@ -370,7 +381,7 @@ async fn call_once(
     let response = tokio::select! {
         biased;
         response = connection.reader.next() => response,
-        error = connection.writer.drain(&send_queue) => Err(error),
+        error = connection.writer.drain(&send_queue, PING_AFTER) => Err(error),
     };
     connection.writer.close().await;
     let lost = |error: ConnectionError| PeerError::Lost(format!("{address}: {error}"));

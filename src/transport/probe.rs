@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bristlecone_proto::node::{Notice, Refusal, notice};
 use bristlecone_storage::log::Log;
+use bristlecone_storage::runtime::next_tick;
 use futures::StreamExt;
 use tokio::time::{Instant, timeout_at};
 
@@ -194,7 +195,7 @@ impl Peers {
 
     async fn tick(self) {
         loop {
-            drop(tokio::time::timeout(TICK, self.context.history.tick_wanted.notified()).await);
+            drop(timeout_at(next_tick(TICK), self.context.history.tick_wanted.notified()).await);
             // The log fails only when the node stops or has failed.
             let Ok(report) = self.context.history.tick(&self.context.policy.identity()).await else { return };
             let Some(report) = report else { continue };

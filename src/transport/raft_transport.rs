@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use bristlecone_raft::{Lane as RaftLane, NodeId, Transport, TransportError};
+use bristlecone_raft::{Lane as RaftLane, NodeId, RoundTrip, Transport, TransportError};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -24,6 +24,10 @@ impl Transport for Peers {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         self.raft_call(to, lane.into(), payload, timeout).map(|answer| answer.map_err(transport_error)).boxed()
+    }
+
+    fn round_trip(&self, to: NodeId) -> RoundTrip {
+        self.round_trip_to(to)
     }
 }
 

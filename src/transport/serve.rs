@@ -34,7 +34,7 @@ use super::network::{ByteStream, Listener};
 use super::peer_state::{LaneGuard, PeerState, Process};
 use super::peers::Peers;
 use super::send_queue::{Coalescing, Item, Payload, SendQueue};
-use super::stream::{ConnectionError, FrameReader};
+use super::stream::{ConnectionError, FrameReader, PING_AFTER};
 use super::tls::{LINGER, WITHDRAWN};
 
 /// Memory charged for the task that serves a request, in addition to the request itself.
@@ -122,10 +122,12 @@ async fn serve_connection(
             () = replaced(peer_state, &lane_guard) => ConnectionError::Superseded("the peer reconnected"),
         }
     };
+    // Long polls wait on this lane. More frequent pings let them outlast a longer pause of this process.
+    let ping_after = if lane == Lane::Calls { PING_AFTER / 2 } else { PING_AFTER };
     let error = tokio::select! {
         biased;
         error = session.read(&mut reader) => error,
-        error = writer.drain(&session.send_queue) => error,
+        error = writer.drain(&session.send_queue, ping_after) => error,
         error = superseded => error,
         error = proof.withdrawn() => error,
     };

@@ -1,15 +1,17 @@
 //! Reads and writes frames on the two halves of a byte stream.
 //!
 //! # Contract
-//! Queued frames are batched into one write. The writer sends a Ping after [`PING_AFTER`] of idle time, and the reader
-//! closes a connection on which nothing has arrived for [`SILENCE_MAX`]. So a partition is detected without waiting for
-//! TCP, and a new connection recovers from it without waiting for retransmissions.
+//! Queued frames are batched into one write. An idle writer sends a Ping at least once a second, and the reader closes
+//! a connection on which nothing has arrived for [`SILENCE_MAX`]. So a partition is detected without waiting for TCP,
+//! and a new connection recovers from it without waiting for retransmissions. A node sends all its Pings at the same
+//! instants, which saves wake-ups on both sides.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::time::Duration;
 
+use bristlecone_storage::runtime::first_tick_after;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use metrics::{Counter, counter};
 use prost::Message;
@@ -21,6 +23,7 @@ use super::network::ByteStream;
 use super::peer_state::Attachment;
 use super::send_queue::{Item, Payload, SendQueue};
 
+/// The usual idle time that makes a Ping due, and the interval between the instants at which Pings are sent.
 pub(super) const PING_AFTER: Duration = Duration::from_millis(500);
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Write timeout, for a peer that is alive but does not read.
@@ -136,6 +139,10 @@ impl FrameReader {
                         return Err(if whole { ConnectionError::Closed } else { truncated() });
                     }
                     self.last_read = Instant::now();
+                    // Resetting the timer on every read would be expensive, and so would letting it fire between Pings.
+                    if self.silence.deadline() < self.last_read + PING_AFTER * 5 / 2 {
+                        self.silence.as_mut().reset(self.last_read + SILENCE_MAX);
+                    }
                     if let Some(peer) = &self.peer {
                         peer.peer_state.record_received();
                         peer.peer_state.received_bytes.increment(read as u64);
@@ -143,7 +150,6 @@ impl FrameReader {
                     return Ok(());
                 }
                 () = &mut self.silence => {
-                    // Reset the timer only when it fires, because resetting it on every read would be expensive.
                     let now = Instant::now();
                     let until = match now - self.silence.deadline() {
                         // This process was stalled, so the peer's bytes may have arrived without being read yet.
@@ -172,11 +178,11 @@ pub(super) struct FrameWriter {
 }
 
 impl FrameWriter {
-    /// Writes the frames queued in `send_queue` until the connection breaks.
-    pub(super) async fn drain(&mut self, send_queue: &SendQueue) -> ConnectionError {
+    /// Writes the frames queued in `send_queue` until the connection breaks. A Ping is due after `ping_after`.
+    pub(super) async fn drain(&mut self, send_queue: &SendQueue, ping_after: Duration) -> ConnectionError {
         let mut batch = Vec::new();
         loop {
-            match timeout_at(self.written + PING_AFTER, send_queue.due()).await {
+            match timeout_at(first_tick_after(self.written + ping_after, PING_AFTER), send_queue.due()).await {
                 Ok(()) => {
                     send_queue.take(&mut batch);
                     for item in batch.drain(..) {

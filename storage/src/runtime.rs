@@ -7,16 +7,19 @@
 //!
 //! Tasks are supervised: [`Tasks::failed`] reports a panic in any of them, which shuts down the node. Only
 //! [`Tasks::spawn_request`] is exempt.
+//!
+//! Waking a thread costs more than most periodic checks do. So periodic tasks wait with [`tick`] or [`interval`], which
+//! wake all those of a node at the same instants.
 
 use std::any::Any;
 use std::fmt::Debug;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, Location};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -24,6 +27,12 @@ use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep, interval_at, sleep_until};
+
+tokio::task_local! {
+    /// The time from which a node counts its ticks.
+    static TICK_ORIGIN: Instant;
+}
 
 /// Unix time in nanoseconds.
 pub type UnixNanos = i64;
@@ -51,6 +60,31 @@ impl Clock for SystemClock {
     }
 }
 
+/// Waits for [`next_tick`].
+pub fn tick(period: Duration) -> Sleep {
+    sleep_until(next_tick(period))
+}
+
+/// Returns an interval that ticks at once, and then at each [`next_tick`]. It skips the ticks that it misses.
+pub fn interval(period: Duration) -> Interval {
+    let mut interval = interval_at(next_tick(period).checked_sub(period).unwrap_or_else(Instant::now), period);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    interval
+}
+
+/// Returns the next multiple of `period` on the node's shared schedule. It is at most one period away. In a task that
+/// was not spawned by [`Tasks`], it is exactly that far.
+pub fn next_tick(period: Duration) -> Instant {
+    first_tick_after(Instant::now(), period)
+}
+
+/// Like [`next_tick`], but counts from `time` instead of from now.
+pub fn first_tick_after(time: Instant, period: Duration) -> Instant {
+    let elapsed = TICK_ORIGIN.try_with(|origin| time.saturating_duration_since(*origin)).unwrap_or_default();
+    let passed = elapsed.as_nanos().checked_rem(period.as_nanos()).and_then(|nanos| u64::try_from(nanos).ok());
+    time + (period - Duration::from_nanos(passed.unwrap_or(0)))
+}
+
 /// Spawns and supervises a node's tasks, and can abort them all.
 ///
 /// In production, blocking work runs on separate threads. In a simulation it runs inline, so that a seed always
@@ -69,6 +103,8 @@ struct Inner {
     paused: Mutex<Option<Vec<Waker>>>,
     /// The first failure of a supervised task.
     failure: watch::Sender<Option<String>>,
+    /// When the first task was spawned.
+    tick_origin: OnceLock<Instant>,
 }
 
 impl Inner {
@@ -122,7 +158,8 @@ impl Tasks {
 
     fn new(threads: bool) -> Self {
         let (stopped, running, paused) = (AtomicBool::new(false), Mutex::default(), Mutex::default());
-        Self { inner: Arc::new(Inner { threads, stopped, running, paused, failure: watch::Sender::new(None) }) }
+        let (failure, tick_origin) = (watch::Sender::new(None), OnceLock::new());
+        Self { inner: Arc::new(Inner { threads, stopped, running, paused, failure, tick_origin }) }
     }
 
     /// Returns whether blocking work may use separate threads.
@@ -197,6 +234,7 @@ impl Tasks {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
+        let task = TICK_ORIGIN.scope(*self.inner.tick_origin.get_or_init(Instant::now), task);
         let handle = match self.inner.threads {
             true => tokio::spawn(task),
             false => tokio::spawn(pausable(Arc::clone(&self.inner), task)),
@@ -280,8 +318,6 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     async fn failure_after(spawn: impl FnOnce(&Tasks)) -> Option<String> {
@@ -359,5 +395,22 @@ mod tests {
         for computation in computations {
             assert!(computation.await.unwrap());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tasks_that_start_at_different_times_tick_together() {
+        let (tasks, began, milli) = (Tasks::single_threaded(), Instant::now(), Duration::from_millis(1));
+        let mut handles = Vec::new();
+        for period in [250, 500, 1_000] {
+            handles.push(tasks.spawn_joined(async move {
+                let mut ticks = interval(milli * period);
+                let (_, second) = (ticks.tick().await, ticks.tick().await);
+                tick(milli * period).await;
+                [second - began, began.elapsed()].map(|time| time.as_millis())
+            }));
+            tokio::time::sleep(milli * 70).await;
+        }
+        let times = futures::future::try_join_all(handles).await.expect("no panic");
+        assert_eq!(times, [[250, 500], [500, 1_000], [1_000, 2_000]]);
     }
 }

@@ -55,6 +55,11 @@ async fn a_lost_quorum_is_reported_everywhere() {
     wait_for(&cluster, &["health"], 0, |_| true).await;
     // The hard case is a survivor that was a leader.
     super::wait_cli_success(&cluster, 1, &["transfer-leader", "--group", &META_GROUP.to_string(), "--to", "n1"]).await;
+    until("the idle leader to sleep", RECOVERY_TIMEOUT, || async {
+        let sleeping = metric(port, "raft_sleeping_groups").await;
+        if sleeping >= Some(1.0) { Ok(()) } else { Err(sleeping) }
+    })
+    .await;
     // One node closes its connections, and the other only falls silent.
     cluster.node(2).kill();
     cluster.node(3).pause();

@@ -3,6 +3,7 @@
 mod cluster;
 mod conformance;
 mod crashes;
+mod distance;
 mod elections;
 mod epochs;
 mod faults;
@@ -13,6 +14,7 @@ mod mutated;
 mod network;
 mod pacing;
 mod purging;
+mod sleep;
 mod snapshots;
 mod tombstones;
 

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::frame::{self, SnapshotResponse};
-use crate::{Groups, Lane, NodeId, Transport, TransportError};
+use crate::{Groups, Lane, NodeId, RoundTrip, Transport, TransportError};
 
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -32,6 +32,8 @@ struct Inner {
     delay_ms_max: u64,
     /// An additional delay for each node's responses.
     response_delays: BTreeMap<NodeId, Duration>,
+    /// The round trip between each (sender, receiver) pair that is not on a LAN.
+    distances: BTreeMap<(NodeId, NodeId), Duration>,
     pipes: BTreeMap<(NodeId, NodeId, Lane), mpsc::UnboundedSender<Frame>>,
     calls: BTreeMap<Lane, u64>,
     hides_stream_support: bool,
@@ -52,6 +54,7 @@ impl Network {
             loss_per_mille: 0,
             delay_ms_max: 0,
             response_delays: BTreeMap::new(),
+            distances: BTreeMap::new(),
             pipes: BTreeMap::new(),
             calls: BTreeMap::new(),
             hides_stream_support: false,
@@ -99,6 +102,11 @@ impl Network {
         self.inner.lock().response_delays.insert(from, delay);
     }
 
+    /// Sets the round trip between two nodes, which both then know.
+    pub fn set_distance(&self, one: NodeId, other: NodeId, round_trip: Duration) {
+        self.inner.lock().distances.extend([((one, other), round_trip), ((other, one), round_trip)]);
+    }
+
     /// Makes every node respond to snapshot requests like a version that cannot receive a stream.
     pub fn hide_stream_support(&self) {
         self.inner.lock().hides_stream_support = true;
@@ -115,6 +123,10 @@ impl Network {
         !inner.cuts.contains(&(from, to)) && inner.rng.random_range(0..1000) >= loss
     }
 
+    fn distance(&self, from: NodeId, to: NodeId) -> Duration {
+        self.inner.lock().distances.get(&(from, to)).copied().unwrap_or_default()
+    }
+
     fn delay(&self) -> Duration {
         let mut inner = self.inner.lock();
         let max = inner.delay_ms_max;
@@ -123,7 +135,7 @@ impl Network {
 
     fn send(&self, from: NodeId, to: NodeId, lane: Lane, payload: Bytes) -> oneshot::Receiver<Bytes> {
         let (response, receiver) = oneshot::channel();
-        let frame = Frame { due: Instant::now() + self.delay(), payload, response };
+        let frame = Frame { due: Instant::now() + self.delay() + self.distance(from, to) / 2, payload, response };
         let mut inner = self.inner.lock();
         *inner.calls.entry(lane).or_default() += 1;
         let pipe = inner.pipes.entry((from, to, lane)).or_insert_with(|| {
@@ -157,7 +169,7 @@ async fn deliver(network: Network, from: NodeId, to: NodeId, lane: Lane, mut fra
                 response = frame::response(&SnapshotResponse { accepts_stream: false, ..decoded });
             }
             let extra = network.inner.lock().response_delays.get(&to).copied().unwrap_or_default();
-            sleep(network.delay() + extra).await;
+            sleep(network.delay() + network.distance(to, from) / 2 + extra).await;
             if network.passes(to, from) {
                 drop(frame.response.send(response));
             }
@@ -198,5 +210,9 @@ impl Transport for Port {
             }
         }
         .boxed()
+    }
+
+    fn round_trip(&self, to: NodeId) -> RoundTrip {
+        RoundTrip::new(self.network.distance(self.me, to))
     }
 }

@@ -184,6 +184,46 @@ async fn transfer_resumes_after_lost_requests_and_lost_responses() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn distant_receiver_gets_several_chunks_per_round_trip_once_that_is_allowed() {
+    let (chunks, round_trip) = (144, Duration::from_millis(80));
+    for is_allowed in [false, true] {
+        let (cluster, began) = (distant_learner(is_allowed).await, Instant::now());
+        cluster.until("the installation", |cluster| installs_of(cluster, 1) == 1).await;
+        assert_eq!(began.elapsed() < round_trip * chunks / 3, is_allowed, "{:?}", began.elapsed());
+        cluster.converge(1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_resumes_after_a_loss_within_a_window() {
+    let cluster = distant_learner(true).await;
+    cluster.until("chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 30).await;
+    let transfer = staged(&cluster, 4);
+    cluster.network.isolate(4, &[1, 2, 3]);
+    sleep(Duration::from_millis(200)).await;
+    cluster.network.heal();
+    cluster.until("more chunks", |cluster| cluster.network.calls(Lane::Snapshot) > 80).await;
+    assert_eq!(staged(&cluster, 4), transfer);
+    cluster.converge(1).await;
+    assert_eq!(installs_of(&cluster, 1), 1);
+    cluster.assert_healthy();
+}
+
+/// Returns a cluster that has just begun to send a snapshot to node 4, which is 80 ms away.
+async fn distant_learner(allows_windows: bool) -> Cluster {
+    let cluster = loaded(49, 4, 20).await;
+    for node in 1..=3 {
+        cluster.network.set_distance(node, 4, Duration::from_millis(80));
+        if allows_windows {
+            cluster.groups(node).allow_sleep_and_snapshot_windows();
+        }
+    }
+    cluster.groups(4).create_empty(1).await.expect("created");
+    cluster.lead(1).await.group.add_learner(4, "node-4:7234".to_string()).await.expect("a learner");
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
 async fn sender_gives_up_on_a_dead_receiver() {
     let mut cluster = loaded(46, 4, 20).await;
     let shard = cluster.lead(1).await;

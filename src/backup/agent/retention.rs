@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Group;
-use tokio::time::sleep;
+use bristlecone_storage::runtime::tick;
 
 use super::BackupAgent;
 
@@ -25,7 +25,7 @@ impl BackupAgent {
             let is_keeping = view.borrow_and_update().backup.progress.as_ref().is_some_and(|it| !it.shipped.is_empty());
             self.update_retention();
             if is_keeping {
-                sleep(CHECK_INTERVAL).await;
+                tick(CHECK_INTERVAL).await;
             } else if view.changed().await.is_err() {
                 return;
             }

@@ -12,6 +12,7 @@ use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::is_continuous;
 use bristlecone_machine::time::duration;
 use bristlecone_proto::backup::{CloseGates, OpenGates, State, call};
+use bristlecone_raft::{RoundTrip, Wait};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
 use futures::future::join_all;
@@ -25,7 +26,7 @@ use super::{Attempt, Session, Step};
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// The longest backoff after a failed pause.
 const BACKOFF_MAX: Duration = Duration::from_secs(16);
-/// How long the first attempt at a cut may pause the groups.
+/// How long the first attempt at a cut may pause the groups, on a LAN.
 const FIRST_PAUSE_LIMIT: Duration = Duration::from_millis(100);
 /// Timeout for a release, which includes the proposal in flight and a read barrier.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -94,7 +95,7 @@ impl Session<'_> {
             return Ok(Round::Done);
         }
         let (limit_max, (node, took)) = (self.agent.settings().gate_timeout(), survey.slowest);
-        let limit = misses.pause_limit(limit_max);
+        let limit = misses.pause_limit(limit_max, self.agent.context().peers.longest_round_trip());
         if took > limit / 2 {
             if limit < limit_max {
                 // Not a failure: a second survey tells a distant leader from one that is about to stall.
@@ -209,9 +210,9 @@ impl Misses {
     }
 
     /// Returns how long the next attempt may pause the groups.
-    fn pause_limit(&self, limit_max: Duration) -> Duration {
+    fn pause_limit(&self, limit_max: Duration, farthest: RoundTrip) -> Duration {
         let doublings = self.slow_surveys.saturating_add(self.failed_pauses).min(16);
-        limit_max.min(FIRST_PAUSE_LIMIT * (1 << doublings))
+        limit_max.min((FIRST_PAUSE_LIMIT + farthest.allowance(Wait::BackupPause)) * (1 << doublings))
     }
 }
 
@@ -223,16 +224,24 @@ mod tests {
     fn the_limit_that_worked_is_kept_until_the_leaders_are_faster() {
         let (mut misses, max) = (Misses { slow_surveys: 2, failed_pauses: 0 }, Duration::from_secs(1));
         let limits = [120, 120, 1, 1, 1].map(|took_ms| {
-            misses.note_cut(Duration::from_millis(took_ms), misses.pause_limit(max));
-            misses.pause_limit(max).as_millis()
+            misses.note_cut(Duration::from_millis(took_ms), misses.pause_limit(max, RoundTrip::default()));
+            misses.pause_limit(max, RoundTrip::default()).as_millis()
         });
         assert_eq!(limits, [400, 400, 200, 100, 100]);
     }
 
     #[test]
+    fn distant_leaders_fit_into_the_first_limit() {
+        let round_trip = Duration::from_millis(80);
+        assert!(Misses::default().pause_limit(Duration::from_secs(1), RoundTrip::new(round_trip)) / 2 > round_trip * 2);
+    }
+
+    #[test]
     fn each_miss_doubles_the_pause_up_to_its_limit() {
         let limit_ms = |slow_surveys, failed_pauses, max_ms| {
-            Misses { slow_surveys, failed_pauses }.pause_limit(Duration::from_millis(max_ms)).as_millis()
+            Misses { slow_surveys, failed_pauses }
+                .pause_limit(Duration::from_millis(max_ms), RoundTrip::default())
+                .as_millis()
         };
         assert_eq!([limit_ms(0, 0, 1_000), limit_ms(1, 0, 1_000), limit_ms(1, 2, 1_000)], [100, 200, 800]);
         assert_eq!([limit_ms(u32::MAX, 1, 1_000), limit_ms(0, 0, 10)], [1_000, 10]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bristlecone_engine::metadata::backup::{call, restorable_periods};
 use bristlecone_machine::time::{nanos, timestamp};
 use bristlecone_proto::backup::{CoordinatorReport, SaveProgress, State, Target, change};
-use bristlecone_storage::runtime::UnixNanos;
+use bristlecone_storage::runtime::{UnixNanos, tick};
 use metrics::gauge;
 use tokio::time::{Instant, sleep};
 
@@ -59,7 +59,7 @@ impl Session<'_> {
             let failures = self.failures.lock().values().cloned().collect();
             let current_as_of = current_as_of.map(timestamp);
             self.agent.set_coordinator_report(Some(CoordinatorReport { current_as_of, failures }));
-            sleep(STATUS_INTERVAL).await;
+            tick(STATUS_INTERVAL).await;
         }
     }
 

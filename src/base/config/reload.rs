@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bristlecone_storage::runtime::Tasks;
+use bristlecone_storage::runtime::{Tasks, next_tick};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use super::file::{self, File};
 use super::{DynamicConfig, Settings, Severity, build_snapshot, problem};
@@ -77,7 +77,7 @@ impl DynamicConfig {
         loop {
             metrics::gauge!("dynamic_config_rejected").set(f64::from(u8::from(is_rejected)));
             metrics::gauge!("dynamic_config_warnings").set(self.current.read().warnings as f64);
-            let is_requested = timeout(POLL_INTERVAL, self.reload_requested.notified()).await.is_ok();
+            let is_requested = timeout_at(next_tick(POLL_INTERVAL), self.reload_requested.notified()).await.is_ok();
             let file = path.clone();
             let content = read_with_timeout(&tasks, &threads, move || read_regular(&file)).await;
             if is_requested {

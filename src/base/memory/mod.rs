@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bristlecone_storage::runtime::tick;
 use metrics::gauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
@@ -120,7 +121,7 @@ impl Budget {
     /// that the accounts underestimate or miss. Under pressure, large requests are rejected and entity caches shrink.
     pub async fn watch_resident_size(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(RESIDENT_INTERVAL).await;
+            tick(RESIDENT_INTERVAL).await;
             self.note_resident_size(usize::try_from(crate::platform::resident_bytes()).unwrap_or(usize::MAX));
         }
     }

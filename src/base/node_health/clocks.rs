@@ -3,7 +3,8 @@
 //! # Contract
 //! Every node broadcasts its wall clock twice a second. A node whose clock is more than 500 ms from the median must not
 //! lead, because its timers would fire early or late. Network delay can only make a peer's clock look slow, never fast.
-//! So the estimate of a peer's clock is the latest time that any of its recent readings implies.
+//! So the estimate of a peer's clock is the latest time that any of its recent readings implies. The reading of
+//! a distant peer is advanced by half of the fastest round trip before it is recorded.
 //!
 //! Shards use [`Clocks`] as their [`Clock`]. They may do so only after a majority of the members, including this node,
 //! has agreed with this node's clock since the process started ([`Clocks::is_trusted`]). A majority is needed because

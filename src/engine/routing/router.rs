@@ -18,6 +18,7 @@ use bristlecone_machine::reply;
 use bristlecone_proto::entity::{EntityId, Input, Origin, Rejection, Reply, input, reply::Kind as ReplyKind};
 use bristlecone_proto::node::{AwaitHistory, EntityCall, NotLeader, StopPhase, request, response};
 use bristlecone_proto::record;
+use bristlecone_raft::Wait;
 use bristlecone_storage::planted;
 use bristlecone_storage::state::keys::slot_of;
 use bristlecone_transport::{PeerError, Peers};
@@ -192,7 +193,7 @@ impl Router {
             // Give up once `LEADERLESS_MAX` has passed since the first failed attempt. If this attempt itself took
             // that long, as a long poll does, the timeout starts again from now.
             let begun = give_up.filter(|_| now.duration_since(asked) < LEADERLESS_MAX);
-            let give_up = *give_up.insert(begun.unwrap_or_else(|| deadline.min(now + LEADERLESS_MAX)));
+            let give_up = *give_up.insert(begun.unwrap_or_else(|| deadline.min(now + self.leaderless_max())));
             match attempt {
                 Attempt::Done(reply) => return Ok(*reply),
                 Attempt::Failed(rejection) => return Err(rejection),
@@ -240,7 +241,7 @@ impl Router {
         serve: impl Fn(M) -> F,
         deadline: Instant,
     ) -> Result<response::Kind> {
-        let give_up = deadline.min(Instant::now() + LEADERLESS_MAX);
+        let give_up = deadline.min(Instant::now() + self.leaderless_max());
         let mut hint = None;
         loop {
             self.inner.meta.lost_quorums().check(group_id)?;
@@ -304,6 +305,11 @@ impl Router {
     /// Returns the connections to other nodes.
     pub fn peers(&self) -> &Peers {
         &self.inner.peers
+    }
+
+    /// Returns [`LEADERLESS_MAX`], extended for the distance between the nodes.
+    fn leaderless_max(&self) -> Duration {
+        LEADERLESS_MAX + self.inner.peers.longest_round_trip().allowance(Wait::Leaderless)
     }
 
     /// Returns whether this node cannot reach a quorum of the shard, so that waiting for an election is pointless.

@@ -28,7 +28,7 @@ use bristlecone_proto::entity::{Wake, input};
 use bristlecone_proto::node::{Offer, VersionFilter};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Clock, UnixNanos, compute};
+use bristlecone_storage::runtime::{Clock, UnixNanos, compute, next_tick};
 use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{BatchBuilder, Error, Probe, keys};
 use futures::FutureExt;
@@ -307,7 +307,7 @@ impl Actor {
         let due = [due, send_at, page_at, self.backlog.next_reoffer(), self.sweeper.next_at()];
         let due = due.into_iter().flatten().min().filter(|_| !self.is_held);
         // Wake up periodically regardless, to advance the deadline horizon.
-        let latest = now_at + Duration::from_secs(10);
+        let latest = next_tick(Duration::from_secs(10));
         let waits = !self.queries.is_empty() || !self.update_waits.is_empty();
         due.unwrap_or(latest).min(latest).min(if waits { self.expire_at } else { latest })
     }

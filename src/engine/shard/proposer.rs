@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bristlecone_base::prometheus::Operation;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
-use bristlecone_raft::{Decision, Epoch, Group, ProposeError, ReadError};
+use bristlecone_raft::{Decision, Epoch, Group, ProposeError, ReadError, RoundTrip, Wait};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
@@ -34,6 +34,8 @@ pub struct Proposer {
     began: Instant,
     /// When the lease from the latest successful commit ends.
     lease_ends: Instant,
+    /// The distance to the farthest voter, as of the latest successful commit.
+    round_trip: RoundTrip,
     writes: Operation,
     confirmations: Operation,
 }
@@ -49,6 +51,7 @@ impl Proposer {
             led_at: 0,
             began: Instant::now(),
             lease_ends: Instant::now(),
+            round_trip: RoundTrip::default(),
             writes: Operation::persistence("UpdateWorkflowExecution"),
             confirmations: Operation::persistence("AssertShardOwnership"),
         }
@@ -108,7 +111,13 @@ impl Proposer {
     /// Records that the latest commit, which began at wall time `began_at`, has succeeded.
     pub fn confirmed(&mut self, began_at: UnixNanos) {
         self.led_at = began_at;
-        self.lease_ends = self.began + LEASE;
+        self.round_trip = self.group.round_trip();
+        self.lease_ends = self.began + LEASE + self.round_trip.allowance(Wait::SoftStartLease);
+    }
+
+    /// Returns how much later than on a LAN a soft start is persisted.
+    pub fn soft_start_allowance(&self) -> UnixNanos {
+        UnixNanos::try_from(self.round_trip.allowance(Wait::SoftStartPersistence).as_nanos()).unwrap_or(0)
     }
 
     /// Returns whether this node very likely still leads. That is no proof, so it must never be used to serve a read.

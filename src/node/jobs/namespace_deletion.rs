@@ -27,9 +27,9 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
-use bristlecone_storage::runtime::Clock;
+use bristlecone_storage::runtime::{Clock, interval};
 use futures::stream::{self, StreamExt};
-use tokio::time::{Instant, interval};
+use tokio::time::Instant;
 
 const PASS_INTERVAL: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -26,6 +26,7 @@ impl ReplicationGauges {
                     .set(lag as f64);
             }
         }
+        gauge!("raft_sleeping_groups").set(ctx.groups.list().iter().filter(|group| group.is_asleep()).count() as f64);
         gauge!("numshards_gauge", "service_name" => "history").set(status.shards.len() as f64);
         self.publish_peers(ctx, view);
         publish_health(ctx, status, view);

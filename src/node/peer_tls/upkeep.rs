@@ -11,8 +11,9 @@ use bristlecone_engine::metadata::{Meta, MetaView};
 use bristlecone_proto::node::{PeerCredentialsChange, meta_call, peer_credentials_change};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::record::{Authority, Keyring};
+use bristlecone_storage::runtime::{next_tick, tick};
 use bristlecone_transport::tls::{authority, token};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::rotation::{self, Step};
 use super::{Shared, sharing};
@@ -43,7 +44,7 @@ pub(super) async fn refresh(shared: Arc<Shared>) {
             tracing::warn!(expires = format_time(info.not_after), "the certificate in --peer-cert must be renewed");
             warned = Some(Instant::now());
         }
-        sleep(REFRESH_INTERVAL).await;
+        tick(REFRESH_INTERVAL).await;
     }
 }
 
@@ -69,7 +70,7 @@ pub(super) async fn confirm_view(shared: Arc<Shared>, meta: Meta) {
         let is_current = meta.catch_up().await.is_ok();
         shared.is_view_current.store(is_current, Ordering::Relaxed);
         shared.publish();
-        sleep(CONFIRM_INTERVAL).await;
+        tick(CONFIRM_INTERVAL).await;
     }
 }
 
@@ -83,7 +84,7 @@ pub(super) async fn maintain_keyring(shared: Arc<Shared>, meta: Meta, seeds: Vec
             Ok(has_progressed) => {
                 warn_at = None;
                 if !has_progressed {
-                    drop(timeout(REFRESH_INTERVAL, view.changed()).await);
+                    drop(timeout_at(next_tick(REFRESH_INTERVAL), view.changed()).await);
                 }
             }
             Err(error) => {

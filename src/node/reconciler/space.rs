@@ -10,8 +10,9 @@ use bristlecone_engine::metadata::{MetaView, SYSTEM_NAMESPACE, placement};
 use bristlecone_proto::Feature;
 use bristlecone_proto::node::{Notice, notice};
 use bristlecone_proto::record::Shard;
+use bristlecone_storage::runtime::{next_tick, tick};
 use bristlecone_storage::vfs::Space;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{ReconcilerContext, broadcast_clock};
 
@@ -68,7 +69,7 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
         if mine < Room::AMPLE {
             broadcast_clock(&ctx, &view);
         }
-        sleep(ctx.disk.check_interval(is_any_short)).await;
+        tick(ctx.disk.check_interval(is_any_short)).await;
     }
 }
 
@@ -84,10 +85,12 @@ fn room_of_quorum(ctx: &ReconcilerContext, shard: &Shard) -> Room {
 /// Sends the usage of the shards that this node leads to all other members.
 pub(super) async fn report_usage(ctx: Arc<ReconcilerContext>) {
     let quotas = &ctx.shard_context.quotas;
-    let (mut complete_at, mut has_warned) = (Instant::now(), false);
+    let (mut complete_at, mut has_warned, mut was_urgent) = (Instant::now(), false, false);
     loop {
-        sleep(REPORT_INTERVAL_MIN).await;
-        drop(timeout(REPORT_INTERVAL, quotas.report_is_urgent()).await);
+        if was_urgent {
+            sleep(REPORT_INTERVAL_MIN).await;
+        }
+        was_urgent = timeout_at(next_tick(REPORT_INTERVAL), quotas.report_is_urgent()).await.is_ok();
         let view = ctx.meta.view();
         if !view.has_feature(Feature::Quotas) {
             has_warned = has_warned || warn_of_ignored_quotas(&ctx, &view);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bristlecone_proto::admin::CheckReplicasResponse;
 use bristlecone_raft::Group;
-use bristlecone_storage::runtime::Clock;
+use bristlecone_storage::runtime::{Clock, tick};
 use bristlecone_storage::state::KeyRange;
 use bristlecone_storage::state::keys::{self, Slot};
 use metrics::gauge;
@@ -57,7 +57,7 @@ async fn scrub(ctx: Arc<ReconcilerContext>) {
         }
         let finished = Instant::now();
         while interval(&ctx).is_none_or(|interval| finished.elapsed() < interval) {
-            sleep(TICK).await;
+            tick(TICK).await;
         }
     }
 }
@@ -65,7 +65,7 @@ async fn scrub(ctx: Arc<ReconcilerContext>) {
 async fn compare_periodically(ctx: Arc<ReconcilerContext>, clock: Arc<dyn Clock>) {
     let mut now = clock.wall();
     loop {
-        sleep(TICK).await;
+        tick(TICK).await;
         let since = std::mem::replace(&mut now, clock.wall());
         let Some(interval) = interval(&ctx) else { continue };
         for group in ctx.groups.list().into_iter().filter(|group| group.leadership().borrow().is_local) {
@@ -85,7 +85,7 @@ async fn monitor(ctx: Arc<ReconcilerContext>, env: Env) {
             publish_history(&repairable.record, &env, &ctx.health);
         }
         gauge!("replica_check_disputed_groups").set(repair.disputes().len() as f64);
-        sleep(TICK).await;
+        tick(TICK).await;
         if compared.elapsed() < interval(&ctx).map_or(DISPUTE_INTERVAL, |interval| interval.min(DISPUTE_INTERVAL)) {
             continue;
         }

@@ -28,8 +28,9 @@ use anyhow::{Context, anyhow};
 use bristlecone_proto::record::repair::Phase;
 use bristlecone_proto::record::{Divergence, Repair};
 use bristlecone_raft::Group;
+use bristlecone_storage::runtime::next_tick;
 use bristlecone_storage::state::{self, StateStore};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout_at};
 
 pub(super) use checks::spawn_checks;
 pub(super) use rebuild::Repairer;
@@ -137,7 +138,7 @@ pub(super) async fn damaged(env: &Env, ctx: &ReconcilerContext) -> String {
         if let Some(reason) = damage(env, health) {
             return format!("{reason}; {REPLACE_ADVICE}");
         }
-        drop(timeout(CORRUPTION_POLL_INTERVAL, health.repair.diverged()).await);
+        drop(timeout_at(next_tick(CORRUPTION_POLL_INTERVAL), health.repair.diverged()).await);
     }
 }
 

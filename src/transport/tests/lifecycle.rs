@@ -205,8 +205,9 @@ async fn pings_keep_an_idle_connection_alive() {
     let call = tokio::spawn(one.peers.call(2, read("hold", 0), Duration::from_secs(3_000)));
     until(&two.handler.begun, |begun| begun.len() == 1).await;
     tokio::time::sleep(Duration::from_secs(1_000)).await;
-    for (node, other) in [(&one, 2), (&two, 1)] {
-        assert!(node.peers.last_heard(other).expect("heard").elapsed() <= Duration::from_millis(600));
+    // The side that holds calls pings twice a second, and the other side once.
+    for (node, other, millis) in [(&one, 2, 600), (&two, 1, 1_100)] {
+        assert!(node.peers.last_heard(other).expect("heard").elapsed() <= Duration::from_millis(millis));
     }
     two.handler.release.send_replace(true);
     assert!(call.await.expect("no panic").is_ok());

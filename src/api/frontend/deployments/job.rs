@@ -23,11 +23,12 @@ use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use bristlecone_query::Filter;
 use bristlecone_storage::planted;
+use bristlecone_storage::runtime::interval;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use prost_types::Timestamp;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +42,6 @@ const CONCURRENT_PER_NAMESPACE_MAX: usize = 4;
 pub async fn run(frontend: Frontend) {
     let mut job = Job { frontend, subjects: BTreeMap::new(), running: FuturesUnordered::new() };
     let mut ticker = interval(PASS_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             biased;

@@ -40,6 +40,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("raft_applied_index", "The last index that this node's replica has applied.").by(GROUP).transient(),
     gauge("raft_feature_level", "The highest feature level that the replica has applied.").by(GROUP).transient(),
     gauge("raft_has_leader", "1 if this node's replica knows a leader of the group.").by(GROUP).transient(),
+    gauge("raft_sleeping_groups", "Idle groups that this node leads without sending heartbeats.").transient(),
     gauge("raft_replica_lag_entries", "Log entries that the replica on `peer` lacks. Only the leader reports it.")
         .by(&["group", "peer"])
         .transient(),
@@ -64,9 +65,13 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("peer_reachable", "1 if this node has heard from the member in the last two seconds.")
         .by(&["peer", "peer_name"])
         .transient(),
-    histogram("peer_round_trip_latency", FineSeconds, "Seconds until the peer responded to a Raft heartbeat or vote.")
-        .by(&["peer"])
-        .transient(),
+    histogram(
+        "peer_round_trip_latency",
+        FineSeconds,
+        "Seconds until the peer responded to a heartbeat, pulse or vote.",
+    )
+    .by(&["peer"])
+    .transient(),
     counter("peer_received_bytes", "Bytes that this node received from the peer.").by(&["peer"]).transient(),
     counter("peer_sent_bytes", "Bytes that this node sent to all other nodes."),
     counter("metadata_barrier_failures", "Times that this node could not confirm that its metadata is current."),

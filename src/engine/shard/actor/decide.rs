@@ -356,7 +356,10 @@ impl Actor {
             }
             outcome.task_closed |=
                 was_speculative && cached.entity.current().is_none_or(|run| run.pending_task().is_none());
-            let soft = machine::deadline(&cached.entity).soft;
+            // The deadline of a speculative task is its timeout, which must not move.
+            let is_speculative = cached.entity.current().is_some_and(|run| run.speculative.is_some());
+            let allowance = if is_speculative { 0 } else { self.proposer.soft_start_allowance() };
+            let soft = machine::deadline(&cached.entity).soft.map(|due| due.saturating_add(allowance));
             self.deadlines.set_soft(key, soft);
             if let Some(clock) = &self.ctx.test_clock {
                 clock.track(key, machine::waits(&cached.entity));

@@ -1,0 +1,135 @@
+//! How waits grow with the distance between nodes.
+//!
+//! # Contract
+//! Every constant that waits for another node has a value that suits a LAN, to which its user adds an allowance of
+//! some round trips. [`RoundTrip::allowance`] lists them all. Safety depends on none of them.
+//!
+//! The round trip to a peer is the fastest response to a heartbeat, pulse or vote in the last 15 to 30 seconds. Load
+//! and jitter only add to a sample, so the minimum measures the distance, and the allowances cover the rest. It counts
+//! as zero below 5 ms, and as 250 ms at most.
+//!
+//! The heartbeat interval and the lease do not grow. Distance delays all heartbeats alike, and up to that limit each is
+//! acknowledged while the lease from the previous one lasts.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Nodes that are closer than this are on a LAN.
+const LAN_MAX: Duration = Duration::from_millis(5);
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(250);
+/// A sample counts for one to two of these periods.
+const PERIOD: Duration = Duration::from_secs(15);
+/// A snapshot has one more chunk in flight for each such part of the round trip.
+const TIME_PER_CHUNK: Duration = Duration::from_millis(10);
+const CHUNKS_MAX: usize = 8;
+
+/// The distance to another node. The default is that of a LAN.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RoundTrip(Duration);
+
+/// A wait that depends on the distance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wait {
+    /// The time after which a follower's response counts as a stall.
+    Stall,
+    /// The least silence of an awake leader that leads to an election.
+    Election,
+    /// The silence after which a peer is presumed down.
+    Silence,
+    /// How long a call waits for its shard to get a leader.
+    Leaderless,
+    /// The first limit on the pause for a restore point.
+    BackupPause,
+    /// How long a commit lets its leader deliver soft starts.
+    SoftStartLease,
+    /// How long a soft start waits for its task's completion before it is persisted.
+    SoftStartPersistence,
+    /// The age of a peer's clock reading on arrival.
+    ClockReading,
+}
+
+/// Estimates the [`RoundTrip`] to one peer. Without new samples, it keeps its estimate.
+#[derive(Debug, Default)]
+pub struct RoundTripEstimator {
+    /// When the current period began, and its fastest sample.
+    current: Option<(Instant, Duration)>,
+    previous: Option<Duration>,
+}
+
+impl RoundTrip {
+    /// Applies the bounds to a measured time.
+    pub fn new(measured: Duration) -> Self {
+        Self(if measured < LAN_MAX { Duration::ZERO } else { measured.min(ROUND_TRIP_MAX) })
+    }
+
+    /// Returns how much longer than on a LAN a wait lasts.
+    pub fn allowance(self, wait: Wait) -> Duration {
+        match wait {
+            // The response takes one round trip, and jitter gets another.
+            Wait::Stall => self.0 * 2,
+            // TCP takes a round trip longer to retransmit, and may have to do so twice.
+            Wait::Election | Wait::Silence => self.0 * 2,
+            // The longer silence, a pre-vote, a vote, and the first two commits.
+            Wait::Leaderless => self.0 * 6,
+            // The survey before it may take half of the limit, including jitter.
+            Wait::BackupPause => self.0 * 4,
+            // The commit itself uses up one round trip. The sum stays within Raft's lease.
+            Wait::SoftStartLease => self.0.min(Duration::from_millis(200)),
+            // The task and its completion may each pass through two other nodes.
+            Wait::SoftStartPersistence => self.0 * 2,
+            Wait::ClockReading => self.0 / 2,
+        }
+    }
+
+    pub(crate) fn is_lan(self) -> bool {
+        self.0.is_zero()
+    }
+
+    /// Returns how many chunks of a snapshot are in flight at once.
+    pub(crate) fn snapshot_window(self) -> usize {
+        usize::try_from(self.0.as_micros() / TIME_PER_CHUNK.as_micros()).map_or(1, |more| CHUNKS_MAX.min(more + 1))
+    }
+}
+
+impl RoundTripEstimator {
+    /// Records how long a small request took.
+    pub fn record(&mut self, took: Duration) {
+        match &mut self.current {
+            Some((began, fastest)) if began.elapsed() < PERIOD => *fastest = took.min(*fastest),
+            current => self.previous = current.replace((Instant::now(), took)).map(|(_, fastest)| fastest),
+        }
+    }
+
+    /// Returns the estimate, which is that of a LAN until there is a sample.
+    pub fn estimate(&self) -> RoundTrip {
+        let fastest = self.current.map(|(_, fastest)| fastest).into_iter().chain(self.previous).min();
+        RoundTrip::new(fastest.unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MILLI: Duration = Duration::from_millis(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn the_estimate_ignores_load_and_follows_a_lasting_change() {
+        let mut estimator = RoundTripEstimator::default();
+        let mut estimates = Vec::new();
+        for samples in [[1, 400], [300, 90], [80, 700], [900, 900], [900, 900], [2, 900]] {
+            for millis in samples {
+                estimator.record(MILLI * millis);
+            }
+            estimates.push(estimator.estimate().0.as_millis());
+            tokio::time::advance(PERIOD).await;
+        }
+        assert_eq!(estimates, [0, 0, 80, 80, 250, 0]);
+    }
+
+    #[test]
+    fn the_snapshot_window_grows_with_the_distance_up_to_its_limit() {
+        assert_eq!([1, 30, 80, 5_000].map(|millis| RoundTrip::new(MILLI * millis).snapshot_window()), [1, 4, 8, 8]);
+    }
+}
