@@ -16,6 +16,7 @@ mod pacing;
 mod purging;
 mod sleep;
 mod snapshots;
+mod splits;
 mod tombstones;
 
 pub(crate) use cluster::{Cluster, Driver};
