@@ -438,6 +438,8 @@ fn tuning(options: &Options) -> Tuning {
         },
         raft: RaftConfig {
             flush_interval: options.flush_interval,
+            // As early as possible, so that faults often meet sleeping groups.
+            sleep_after: Duration::ZERO,
             flush_log_bytes: options.flush_log_kib << 10,
             keep_log_bytes: options.keep_log_kib << 10,
             keep_log_for_slow_bytes: options.keep_log_kib << 12,

@@ -7,6 +7,7 @@ use futures::FutureExt;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{extent, put};
+use super::sleep::allow_sleep;
 use super::{Cluster, Driver};
 use crate::log_store::decode_vote;
 use crate::{Applied, Decision, GroupId, NodeId, ProposeError, RaftConfig, Replay, Split};
@@ -239,4 +240,19 @@ async fn a_split_waits_for_the_gate_and_a_cut_that_includes_it_lacks_the_slots_o
     proposal.await.expect("split");
     group.open_gate(8).expect("a known pause");
     assert_eq!(group.gated_position(8).await.expect("confirmed").extent.end_slot, 512);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sleeping_group_splits_at_once_and_both_halves_sleep() {
+    let cluster = Cluster::of_three(219).await;
+    allow_sleep(&cluster);
+    let shard = cluster.lead(1).await;
+    cluster.until("sleep", |_| shard.group.is_asleep()).await;
+    sleep(Duration::from_secs(2)).await;
+    let began = Instant::now();
+    split(&shard, HALF).await.expect("split");
+    let child = cluster.lead(2).await;
+    assert!(began.elapsed() < Duration::from_millis(250), "the child waited for an election timeout");
+    cluster.until("both halves to sleep", |_| shard.group.is_asleep() && child.group.is_asleep()).await;
+    cluster.assert_healthy();
 }
