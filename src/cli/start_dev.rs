@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use bristlecone_api::console::ConsoleOptions;
 use bristlecone_base::config::{self, Setting};
 use bristlecone_base::stdio::{self, Urgency};
@@ -197,6 +197,9 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
         config.settings.core.nexus.callback_template = callback_template(address, config.tls.is_some());
     }
     config::apply(&mut config.settings, &args.dynamic_config_value)?;
+    for namespace in &config.namespaces {
+        namespace.validate(&config.settings).with_context(|| format!("namespace {:?}", namespace.name))?;
+    }
     config.check_exposure()?;
     Ok(config)
 }
@@ -333,7 +336,7 @@ mod tests {
     fn accepts_the_flags_of_sdk_test_environments() {
         let config = parse(
             "server start-dev --port 4711 --namespace default --ip 127.0.0.1 --log-format json --log-level warn \
-             --dynamic-config-value frontend.enableServerVersionCheck=false --dynamic-config-value limit.maxIDLength=5 \
+             --dynamic-config-value frontend.enableServerVersionCheck=false --dynamic-config-value limit.maxIDLength=9 \
              --search-attribute Color=Keyword --headless --brand-new-flag value --another=x --last",
         );
         let config = config.expect("everything is known or ignored");
@@ -343,7 +346,7 @@ mod tests {
             config.namespaces,
             [RequestedNamespace { search_attributes, ..RequestedNamespace::named("default") }]
         );
-        assert_eq!(config.settings.core.id_bytes_max, 5);
+        assert_eq!(config.settings.core.id_bytes_max, 9);
         assert_eq!(config.data_dir, None);
     }
 
@@ -383,6 +386,23 @@ mod tests {
         assert!(parse("start-dev --tls-certificate server.crt").is_err());
         assert!(parse("start-dev --headless --ui-port 1").is_err());
         assert!(parse("start-dev --search-attribute Color=Colour").is_err());
+    }
+
+    #[test]
+    fn rejects_namespaces_and_attributes_that_the_api_would() {
+        let long = "n".repeat(1001);
+        let ints = |names: [&str; 4]| names.map(|name| format!("--search-attribute {name}=Int")).join(" ");
+        for (flags, expected) in [
+            ("--namespace=".to_string(), "Namespace not set"),
+            (format!("--namespace {long}"), "Namespace length exceeds limit"),
+            ("--search-attribute WorkflowId=Keyword".to_string(), "is reserved"),
+            (format!("--search-attribute {long}=Keyword"), "name of 1001 bytes"),
+            (ints(["A", "B", "C", "D"]), "only 3 search attributes"),
+        ] {
+            let error = parse(&format!("start-dev {flags}")).expect_err(expected);
+            assert!(format!("{error:#}").contains(expected), "{error:#}");
+        }
+        assert!(parse(&format!("start-dev {}", ints(["A", "B", "C", "A"]))).is_ok());
     }
 
     #[test]

@@ -57,9 +57,9 @@ pub(crate) use call::CONSOLE_CLIENT;
 pub use call::{Call, CallMetadata};
 pub use check::annotate_types;
 pub use context::Frontend;
-pub use namespaces::{check_retention, entity_id};
+pub use namespaces::{check_name as check_namespace_name, check_retention, entity_id};
 pub use rpcs::{RpcStatus, rpc_table};
-pub use search_attributes::max_of_type;
+pub use search_attributes::{check_name as check_search_attribute_name, max_of_type};
 pub use version::SERVER_VERSION;
 
 /// The result of a handler.

@@ -125,7 +125,10 @@ pub fn entity_id(namespace: &record::Namespace, workflow_id: &str) -> EntityId {
 }
 
 /// Checks that a namespace name is set and within the length limit.
-pub(super) fn check_name(name: &str, limits: &Limits) -> Result<()> {
+///
+/// # Errors
+/// `INVALID_ARGUMENT` if it is not.
+pub fn check_name(name: &str, limits: &Limits) -> Result<()> {
     if name.is_empty() {
         return Err(errors::namespace_not_set());
     }

@@ -324,7 +324,10 @@ impl ServerBuilder {
         });
         let source = (!self.in_memory).then(|| Arc::new(source) as _);
         let mut config = settings.resolve()?;
-        config.namespaces.extend(self.namespaces.into_iter().map(RequestedNamespace::named));
+        for namespace in self.namespaces.into_iter().map(RequestedNamespace::named) {
+            namespace.validate(&config.settings).with_context(|| format!("namespace {:?}", namespace.name))?;
+            config.namespaces.push(namespace);
+        }
         // The in-memory store can neither send nor receive a snapshot.
         ensure!(
             !self.in_memory || matches!(config.role, Role::Bootstrap { replication_factor: 1, .. }),

@@ -1,21 +1,40 @@
-//! Parses the namespaces and search attributes that a node is asked to create.
+//! Parses and validates the namespaces and search attributes that a node is asked to create.
+
+use std::collections::BTreeMap;
 
 use anyhow::{Context, anyhow, ensure};
 use bristlecone_machine::time::{Units, duration, parse_duration};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
 
 use crate::RequestedNamespace;
-use bristlecone_api::frontend::{check_retention, max_of_type};
+use bristlecone_api::frontend::{check_namespace_name, check_retention, check_search_attribute_name, max_of_type};
 use bristlecone_base::config::Settings;
 use bristlecone_query as query;
+
+impl RequestedNamespace {
+    /// Checks the name and the search attributes against the limits that the API applies.
+    ///
+    /// # Errors
+    /// The API would refuse to register the namespace, or to add one of its search attributes.
+    pub fn validate(&self, settings: &Settings) -> anyhow::Result<()> {
+        check_namespace_name(&self.name, &settings.core).map_err(|rejection| anyhow!(rejection.message))?;
+        let mut added = BTreeMap::new();
+        for (name, kind) in &self.search_attributes {
+            check_search_attribute_name(name).map_err(|rejection| anyhow!(rejection.message))?;
+            ensure!(!query::is_reserved(name), "the search attribute {name} is reserved");
+            added.entry(name).or_insert(*kind);
+            let limit = max_of_type(IndexedValueType::try_from(*kind).unwrap_or_default());
+            let used = added.values().filter(|other| *other == kind).count();
+            ensure!(used <= limit, "a namespace can have only {limit} search attributes of the type of {name}");
+        }
+        Ok(())
+    }
+}
 
 /// Parses `NAME[:RETENTION][:ATTRIBUTE=TYPE]...`, with the limits that the API applies.
 pub(super) fn namespace(text: &str, settings: &Settings) -> anyhow::Result<RequestedNamespace> {
     let mut parts = text.split(':').peekable();
     let mut namespace = RequestedNamespace::named(parts.next().unwrap_or_default());
-    ensure!(!namespace.name.is_empty(), "the name is empty");
-    let name_bytes_max = settings.core.id_bytes_max;
-    ensure!(namespace.name.len() <= name_bytes_max, "the name is longer than {name_bytes_max} bytes");
     if let Some(part) = parts.next_if(|part| !part.contains('=')) {
         let retention = check_retention(parse_duration(part, Units::GoAndDays).map(duration), settings).ok();
         let minimum = settings.frontend.retention_ms_min / 1000;
@@ -23,13 +42,9 @@ pub(super) fn namespace(text: &str, settings: &Settings) -> anyhow::Result<Reque
         namespace.retention = Some(retention.with_context(hint)?);
     }
     for part in parts {
-        let (name, kind) = search_attribute(part).map_err(|message| anyhow!(message))?;
-        ensure!(!query::is_reserved(&name), "the search attribute {name} is reserved");
-        let limit = max_of_type(IndexedValueType::try_from(kind).unwrap_or_default());
-        let used = namespace.search_attributes.iter().filter(|(_, other)| *other == kind).count();
-        ensure!(used < limit, "a namespace can have only {limit} search attributes of the type of {name}");
-        namespace.search_attributes.push((name, kind));
+        namespace.search_attributes.push(search_attribute(part).map_err(|message| anyhow!(message))?);
     }
+    namespace.validate(settings)?;
     Ok(namespace)
 }
 
