@@ -21,7 +21,7 @@ NONZERO = r"(0\.0*)?[1-9]"
 
 def test_charts_show_the_load(page, cluster, screenshot):
     page.goto("/cluster?range=1m")
-    expect(headline(page)).to_contain_text("Tolerates 1 more node failure")
+    expect(headline(page)).to_contain_text("Tolerates 1 more node failure. Survives the loss of any one node.")
     expect(page.get_by_role("meter", name="Disk")).to_have_count(3)
     expect(page.get_by_role("meter", name="Memory")).to_have_count(3)
     expect(page.get_by_text("Not configured")).to_be_visible()
@@ -52,19 +52,37 @@ def test_charts_show_the_load(page, cluster, screenshot):
     assert "statistics" not in cluster.rpc("ClusterStatus", statisticsSince="9999-01-01T00:00:00Z")
 
 
+def test_shows_zones_splits_and_moves_among_a_hundred_shards(page, cluster, screenshot):
+    status = healthy_status(cluster)
+    ids = [node["nodeId"] for node in status["overview"]["nodes"]]
+    for member, zone in zip(status["members"], "abc"):
+        member["locality"] = {"region": "west", "zone": zone}
+    status["cluster"]["placement"] = {"preferredRegion": "west"}
+    status["survives"] = "any one zone"
+    groups = status["overview"]["groups"]
+    groups[1:] = [shard(number, ids) for number in range(100)]
+    groups[7]["currentSplit"] = "splitting off the slots from 26 as shard 102"
+    groups[90]["currentMove"] = "adding a replica on node 4, waiting"
+    page.route("**/ClusterStatus", lambda route: route.fulfill(json=status))
+    page.goto("/cluster")
+    expect(headline(page)).to_contain_text("Survives the loss of any one zone")
+    expect(page.locator("td", has_text="west/")).to_have_text(["west/a", "west/b", "west/c"])
+    expect(page.get_by_text("Leaders prefer the region west")).to_be_visible()
+    expect(page.locator(".cluster-changes li")).to_contain_text(["Shard 8: splitting", "Shard 91: adding a replica"])
+    expect(page.locator(".cluster-grid table")).to_have_count(4)
+    screenshot("cluster-zones")
+
+
 @pytest.mark.full
 def test_many_shards_and_hostile_names(page, cluster, screenshot):
-    def healthy_status():
-        status = cluster.rpc("ClusterStatus", overview=True)
-        return status["overview"].get("healthy") and status
-
-    status = eventually(healthy_status, "a healthy cluster")
+    status = healthy_status(cluster)
     ids = [node["nodeId"] for node in status["overview"]["nodes"]]
     status["members"][0]["name"] = HOSTILE
     status["problems"] = [{"severity": "SEVERITY_ERROR", "summary": HOSTILE, "remedy": HOSTILE, "commands": [HOSTILE]}]
     status["overview"]["groups"][1:] = [shard(number, ids) for number in range(256)]
     status["overview"]["groups"][40]["replicas"][1] |= {"lag": "4900", "isFarBehind": True}
     status["overview"]["groups"][70]["replicas"][1]["role"] = "learner"
+    status["members"][1]["locality"] = {"zone": HOSTILE}
     page.route("**/ClusterStatus", lambda route: route.fulfill(json=status))
     page.goto("/cluster")
     # Queries by role are slow on a page with this many elements.
@@ -150,6 +168,14 @@ def test_failover_lost_quorum_and_recovery(page, cluster, screenshot):
         cluster.start_all()
         expect(headline(page)).to_contain_text("Healthy")
         next_document(process, lambda status: status.get("healthy"))
+
+
+def healthy_status(cluster):
+    def attempt():
+        status = cluster.rpc("ClusterStatus", overview=True)
+        return status["overview"].get("healthy") and status
+
+    return eventually(attempt, "a healthy cluster")
 
 
 def headline(page):

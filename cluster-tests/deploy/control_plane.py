@@ -37,7 +37,8 @@ class ControlPlane:
             "kube-apiserver",
             f"--etcd-servers={ETCD}",
             "--cert-dir=certificates",
-            "--bind-address=127.0.0.1",
+            # Pods call it too, on the bridge of this network namespace.
+            "--bind-address=0.0.0.0",
             "--advertise-address=127.0.0.1",
             "--endpoint-reconciler-type=none",
             "--token-auth-file=tokens.csv",
@@ -50,7 +51,7 @@ class ControlPlane:
         )
         until("the API server is ready", lambda: self.send("GET", "readyz"))
         flags = ["--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0", "--flex-volume-plugin-dir=flex"]
-        self.spawn("kube-controller-manager", *flags)
+        self.spawn("kube-controller-manager", *flags, "--root-ca-file=certificates/apiserver.crt")
 
     def write_credentials(self):
         run("openssl", "genrsa", "-out", self.directory / "accounts.key", "2048")

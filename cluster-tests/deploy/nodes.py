@@ -95,6 +95,11 @@ class Nodes:
     def start_proxy(self):
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
         run("ip", "route", "add", SERVICE_SUBNET, "dev", "bridge0")
+        # The API server keeps no endpoints for its own Service here.
+        metadata = {"name": "kubernetes", "labels": {"kubernetes.io/service-name": "kubernetes"}}
+        api = {"endpoints": [{"addresses": [GATEWAY]}], "ports": [{"name": "https", "port": 6443}]}
+        slices = "apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
+        self.control_plane.send("POST", slices, {"metadata": metadata, "addressType": "IPv4", **api})
         # With these at 0, it leaves the machine's settings alone.
         untouched = ["conntrack-max-per-core", "conntrack-tcp-timeout-established", "conntrack-tcp-timeout-close-wait"]
         flags = ["--kubeconfig=kubeconfig", "--proxy-mode=nftables", "--hostname-override=node1", "--masquerade-all"]

@@ -38,6 +38,7 @@ def test_lints_and_has_the_servers_version():
     "values, message",
     [
         ({"replicaCount": 5}, "replicaCount"),
+        ({"bootstrap": {"shards": 8}}, "shards"),
         ({"tls": {"enabled": False}}, "enabled"),
         ({"insecure": "false"}, "insecure"),
         ({"resources": {"limits": {"memory": None}}}, "memory"),
@@ -210,7 +211,7 @@ def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
     assert (secrets(), template()) == (expected, first_template)
 
     for values, message in [
-        ({"bootstrap": {"shards": 8}}, "was fixed"),
+        ({"bootstrap": {"replicationFactor": 5}}, "cluster configure"),
         ({"insecure": True}, "replicas=0"),
         ({"replicas": 6, "spread": {"hosts": "preferred"}}, "in one upgrade"),
         ({"restore": EVERYTHING["restore"]}, "a new release"),

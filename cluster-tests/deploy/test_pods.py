@@ -23,7 +23,8 @@ def procedure(heading):
 def test_forms_a_cluster_that_survives_an_upgrade_and_a_wiped_first_pod(release):
     orders = {"name": "orders", "retention": "7d", "searchAttributes": {"CustomerId": "Keyword"}}
     notes = release.deploy({"extraArgs": ["--feature-level-max=1"], "namespaces": [orders]}).split("NOTES:")[1]
-    release.wait_until_healthy(3)
+    zones = {node["name"]: node["zone"] for node in release.wait_until_healthy(3)["nodes"]}
+    assert zones == {name: pod["spec"]["nodeName"].replace("node", "zone") for name, pod in release.pods.items()}
     # The Service gets its backends a moment after the pods become ready.
     anonymous = [PROGRAM, "cluster", "status", "--address", release.address, f"--tls-ca-data={release.ca()}"]
     denial = re.compile("(?i)unauthenticated|unauthorized|credentials")
@@ -98,6 +99,7 @@ def test_scales_and_is_reinstalled(release, namespace):
         for _ in range(2):
             release.shell(*procedure("Scale up"))
             release.wait_until_healthy(4)
+            assert release.cli("cluster", "status")["survives"] == "any one zone"
             release.shell(*procedure("Scale down"))
             release.wait_until_healthy(3)
         release.shell(*procedure("Enlarge the volumes"))

@@ -125,6 +125,38 @@ def test_namespaces_become_flags_that_the_server_accepts(tmp_path):
     run(PROGRAM, "config", "validate", tmp_path / "node.toml", "--data-dir", tmp_path / "data", "--bootstrap", *flags)
 
 
+@pytest.mark.parametrize(
+    "version, source, reads_nodes", [("1.34.0", "auto", True), ("1.35.0", "auto", False), ("1.34.0", "none", False)]
+)
+def test_only_an_init_container_with_its_own_account_may_read_nodes(version, source, reads_nodes):
+    manifests = objects({"insecure": True, "locality": {"source": source}}, f"--kube-version={version}")
+    pod = manifests["StatefulSet/test-bristlecone"]["spec"]["template"]["spec"]
+    subjects = [subject["name"] for each in manifests.values() for subject in each.get("subjects", [])]
+    assert subjects == ([pod["serviceAccountName"]] if reads_nodes else [])
+    assert ("ServiceAccount/test-bristlecone" in manifests) == ("initContainers" in pod) == reads_nodes
+    assert "kubernetes" not in [mount["name"] for mount in pod["containers"][0]["volumeMounts"]]
+
+
+@pytest.mark.parametrize(
+    "variables, expected",
+    [
+        ({"POD_REGION": "west", "POD_ZONE": "a"}, {"region=west", "zone=a"}),
+        ({"POD_REGION": "", "POD_ZONE": "a"}, {"zone=a"}),
+        ({"POD_REGION": "", "POD_ZONE": ""}, set()),
+        ({"POD_REGION": "", "POD_ZONE": "a", "BRISTLECONE_LOCALITY": "zone=own"}, {"zone=own"}),
+    ],
+)
+def test_a_pods_topology_labels_become_its_locality(variables, expected, tmp_path):
+    [pod, *_] = pods(objects({"insecure": True, "locality": {"source": "pod"}}))
+    [node] = pod["spec"]["containers"]
+    assert {"POD_REGION", "POD_ZONE"} <= {variable["name"] for variable in node["env"]}
+    (tmp_path / "bristlecone").write_text('#!/bin/sh\necho "$1 $BRISTLECONE_LOCALITY"\n')
+    (tmp_path / "bristlecone").chmod(0o755)
+    output = run(*node["command"], *node["args"], env={"PATH": str(tmp_path), **variables})
+    command, _, locality = output.strip().partition(" ")
+    assert (command, set(filter(None, locality.split(",")))) == ("start", expected)
+
+
 def test_a_key_without_a_value_counts_as_empty():
     defaults = yaml.safe_load((CHART / "values.yaml").read_text())
     values = {key: None for key, value in defaults.items() if value in ({}, [])}

@@ -149,6 +149,7 @@ FIRING = {
     "never-joined": ("NodeNotReady", cluster(first={"node_ready": None})),
     "crash-loop": ("NodeRestarting", cluster(outages={1: range(30, END, 4)})),
     "move-stuck": ("MoveStuck", cluster(first={"cluster_moves_stuck": 1})),
+    "split-stuck": ("SplitStuck", cluster(first={"cluster_splits_stuck": 1})),
     "lagging": ("ReplicaLagging", cluster(first={LAG: 5_000})),
     "flapping": ("LeaderChangesFrequent", cluster({LEADER_CHANGES: per_minute(1)})),
     "clock-behind": ("ClockOffset", cluster(first={"clock_offset_seconds": -0.3})),

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::cluster::{Output, table};
 use super::output::{print_json, print_line};
-use super::{Outcome, rows};
+use super::{Outcome, kubernetes, rows};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
@@ -17,11 +17,14 @@ pub(super) enum Command {
     },
     /// Count the rows in each table of a stopped node's state store.
     Rows(rows::Rows),
+    /// Print the --locality that follows from a Kubernetes node's topology labels. The Helm chart runs this.
+    KubernetesLocality(kubernetes::Args),
 }
 
 pub(super) fn run(command: &Command) -> anyhow::Result<Outcome> {
     let output = match command {
         Command::Rows(args) => return rows::run(args),
+        Command::KubernetesLocality(args) => return kubernetes::run(args),
         Command::Rpcs { output } => output,
     };
     let rpcs = rpc_table();

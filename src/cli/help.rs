@@ -74,7 +74,7 @@ Examples:
 Exit codes:
   0  Success
   1  The command failed
-  2  The cluster is unhealthy (status, health), or the change is still in progress (drain, leave)
+  2  The cluster is unhealthy (status, health), or the change is still in progress (drain, leave, rebalance)
   4  The cluster has lost a quorum (status, health)";
 
 pub(super) const CLUSTER_TOKEN: &str = "\
@@ -106,6 +106,7 @@ Columns:
   SPARE   Number of voters that may still fail before the group loses its quorum
   BEHIND  Number of log entries by which the group's slowest replica lags its leader
   A dash means that there is no value, or that it is unknown.
+  Of more than 16 shards, only those that need attention are listed. `shard list` shows all.
 
 Examples:
   bristlecone cluster status --watch
@@ -177,6 +178,57 @@ Examples:
   # Replace a machine that is lost for good
   bristlecone start --data-dir n4 --listen 127.0.0.1:7533 --join 127.0.0.1:7234
   bristlecone cluster remove n3";
+
+pub(super) const CLUSTER_REBALANCE: &str = "\
+Examples:
+  # See what is left to do after adding nodes, and wait for it
+  bristlecone cluster rebalance --dry-run
+  bristlecone cluster rebalance
+
+  # Keep shards where they are during a busy hour
+  bristlecone cluster rebalance --freeze
+  bristlecone cluster rebalance --unfreeze
+
+Exit codes:
+  0  The cluster is balanced, or a flag did its work
+  1  The command failed
+  2  The cluster was not balanced at the timeout, or is frozen with steps left";
+
+pub(super) const CLUSTER_CONFIGURE: &str = "\
+Examples:
+  # Show the settings
+  bristlecone cluster configure
+
+  # Survive the loss of any two nodes
+  bristlecone cluster configure --replication-factor 5
+
+  # Run leaders and brokers near the workers, and wait longer for a silent node
+  bristlecone cluster configure --preferred-region west --rebuild-after 30m";
+
+pub(super) const SHARD_LIST: &str = "\
+Columns:
+  LIVE    Number of the shard's voters that respond and can vote
+  DATA    Estimated size of the shard's rows on its leader
+  LOAD    Share of recent time in which the shard was busy
+  CHANGE  The split or move in progress
+
+Examples:
+  bristlecone shard list
+  bristlecone shard describe 2";
+
+pub(super) const SHARD_SPLIT: &str = "\
+Examples:
+  # Prepare for a load that will start suddenly
+  bristlecone shard split 2";
+
+pub(super) const SHARD_MOVE: &str = "\
+Examples:
+  bristlecone shard move 2 --from n1 --to n4
+
+Exit codes:
+  0  The replica has moved
+  1  The move was refused or abandoned, or the command failed
+  2  The replica was still moving at the timeout";
 
 pub(super) const CLUSTER_RECOVER: &str = "\
 Examples:

@@ -25,12 +25,14 @@ mod doctor;
 mod duration;
 mod environment;
 mod help;
+mod kubernetes;
 mod logging;
 mod output;
 #[cfg(test)]
 mod reference;
 mod rows;
 mod serve;
+mod shard;
 mod signals;
 mod start;
 mod start_dev;
@@ -90,6 +92,9 @@ enum Command {
     /// Inspect and manage a cluster.
     #[command(subcommand, after_help = help::CLUSTER)]
     Cluster(cluster::Command),
+    /// Inspect, split and move shards.
+    #[command(subcommand)]
+    Shard(shard::Command),
     /// Check a cluster's clocks, disks, limits, certificates, versions and settings, and write a support bundle.
     ///
     /// Needs the cluster's admin role, but no quorum. With --data-dir, it checks this machine instead, before a node is
@@ -190,6 +195,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
         Command::Start(args) => start::run(*args),
         Command::StartDev(args) | Command::Server(Server::StartDev(args)) => start_dev::run(args),
         Command::Cluster(command) => cluster::run(command),
+        Command::Shard(command) => shard::run(command),
         Command::Doctor(args) => doctor::run(&args),
         Command::Auth(command) => auth::run(command),
         Command::TaskQueue(command) => task_queue::run(command),

@@ -128,7 +128,8 @@ fn metrics_reference_is_current() {
 #[test]
 fn configuration_reference_is_current() {
     let mut page = format!("# Configuration reference\n\n{NOTICE}\n\n{SETTINGS_INTRO}");
-    page.extend(start::Args::augment_args(Command::new("start")).get_arguments().map(setting_row));
+    let command = start::Args::augment_args(Command::new("start"));
+    page.extend(command.get_arguments().filter(|arg| !arg.is_hide_set()).map(setting_row));
     page += KEYS_INTRO;
     let mut keys: Vec<_> = KEYS.iter().collect();
     keys.sort_by_key(|key| key.name.to_ascii_lowercase());

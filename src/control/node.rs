@@ -3,6 +3,7 @@
 mod comparison;
 mod level_lock;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::{Clocks, Disk, Health};
 use bristlecone_base::tls::ServerTls;
 use bristlecone_engine::matching::Queues;
-use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_engine::routing::errors::{peer_failure, unavailable};
 use bristlecone_engine::routing::{Result, Router};
 use bristlecone_engine::shard::Quotas;
@@ -86,6 +87,8 @@ pub struct ClusterControl {
     sensors: Sensors,
     archives: Arc<ArchiveLocations>,
     moves: Mutex<Vec<MoveStatus>>,
+    /// When a status first showed each split in progress, by the group id of the child.
+    splits_seen: Mutex<BTreeMap<u64, Instant>>,
 }
 
 impl ClusterControl {
@@ -99,7 +102,17 @@ impl ClusterControl {
         sensors: Sensors,
         archives: Arc<ArchiveLocations>,
     ) -> Self {
-        Self { info, router, groups, queues, health, sensors, archives, moves: Mutex::default() }
+        Self {
+            info,
+            router,
+            groups,
+            queues,
+            health,
+            sensors,
+            archives,
+            moves: Mutex::default(),
+            splits_seen: Mutex::default(),
+        }
     }
 
     /// Sets the moves that this node's status reports.
@@ -206,7 +219,15 @@ impl ClusterControl {
             peer_tls: self.router.peers().tls_status(),
             samples: None,
             moves: self.moves.lock().clone(),
+            split_seconds: self.split_seconds(&view),
         }
+    }
+
+    fn split_seconds(&self, view: &MetaView) -> BTreeMap<u64, u64> {
+        let mut seen = self.splits_seen.lock();
+        let children = view.shards().filter_map(|shard| Some(shard.current_split.as_ref()?.child_group_id));
+        *seen = children.map(|child| (child, seen.get(&child).copied().unwrap_or_else(Instant::now))).collect();
+        seen.iter().map(|(child, since)| (*child, since.elapsed().as_secs())).collect()
     }
 
     /// Returns a replica's status. Raft remembers the last leader until a new one is elected, which never happens

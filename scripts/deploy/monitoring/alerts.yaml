@@ -151,6 +151,14 @@ groups:
           summary: "{{ $value }} moves of replicas are making no progress."
           runbook_url: docs/operate/runbook.md#bristleconemovestuck
 
+      - alert: BristleconeSplitStuck
+        expr: max by (job) (cluster_splits_stuck{job=~".*bristlecone.*"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} splits of shards do not finish."
+          runbook_url: docs/operate/runbook.md#bristleconesplitstuck
+
       # A rolling restart moves leaders more often the larger the cluster is, so no threshold can exclude it.
       - alert: BristleconeLeaderChangesFrequent
         expr: |

@@ -76,7 +76,7 @@ impl Target {
     }
 
     /// Fetches the cluster status from the first reachable node, on a new connection.
-    pub(super) async fn status(&self) -> anyhow::Result<ClusterStatusResponse> {
+    pub(crate) async fn status(&self) -> anyhow::Result<ClusterStatusResponse> {
         status(&mut self.connect(REQUEST_TIMEOUT).await?).await
     }
 }
@@ -114,7 +114,7 @@ pub(crate) async fn retry<T>(
 
 /// Makes an idempotent call that waits for a change, and repeats it while the cluster is unavailable, for at most
 /// `timeout`. `call` gets the remaining time.
-pub(super) async fn wait_with_retries<T>(
+pub(crate) async fn wait_with_retries<T>(
     timeout: Duration,
     mut call: impl AsyncFnMut(Duration) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
@@ -145,12 +145,17 @@ pub(super) fn is_unavailable(status: &Status) -> bool {
 }
 
 /// Fetches the cluster status as the connected node sees it.
-pub(super) async fn status(admin: &mut Admin) -> anyhow::Result<ClusterStatusResponse> {
+pub(crate) async fn status(admin: &mut Admin) -> anyhow::Result<ClusterStatusResponse> {
     Ok(admin.cluster_status(ClusterStatusRequest::default()).await.map_err(rpc_error)?.into_inner())
 }
 
+/// Like [`status`], for a command that waits, and so must outlast a broken connection.
+pub(crate) async fn status_with_retries(admin: &mut Admin) -> anyhow::Result<ClusterStatusResponse> {
+    retry(admin, async |admin| admin.cluster_status(ClusterStatusRequest::default()).await).await.map_err(rpc_error)
+}
+
 /// Resolves a node id or name to a member's id. Removed members can only be found by id.
-pub(super) fn find(status: &ClusterStatusResponse, node: &str) -> anyhow::Result<u64> {
+pub(crate) fn find(status: &ClusterStatusResponse, node: &str) -> anyhow::Result<u64> {
     use bristlecone_proto::record::member::State;
     if let Ok(id) = node.parse::<u64>() {
         ensure!(status.members.iter().any(|member| member.node_id == id), "the cluster has no node {id}");

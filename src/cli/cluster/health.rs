@@ -9,6 +9,9 @@ use super::Output;
 use super::client::Target;
 use crate::output::{print_json, print_line};
 
+/// With more problems than this, those that several groups share are combined.
+const PROBLEMS_LISTED_MAX: usize = 24;
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -29,6 +32,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                 "quorum_lost": view.quorum_lost,
                 "under_replicated": view.under_replicated,
                 "failures_tolerated": view.failures_tolerated,
+                "survives": view.survives,
                 "held": view.held,
                 "quarantined_workflows": view.quarantined_workflows,
                 "backup_warnings": view.backup_warnings,
@@ -36,11 +40,24 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             }));
         }
         Output::Table => {
-            let verdict = if view.healthy { vec!["healthy".to_string()] } else { view.problems.clone() };
+            let verdict = if view.healthy { vec!["healthy".to_string()] } else { problem_lines(&view) };
             verdict.into_iter().chain(notes(&view)).for_each(print_line);
         }
     }
     Ok(outcome(&view))
+}
+
+/// Returns a line for each problem that makes the cluster unhealthy, or for the first few of each kind.
+pub(super) fn problem_lines(view: &ClusterView) -> Vec<String> {
+    if view.problems.len() <= PROBLEMS_LISTED_MAX {
+        return view.problems.clone();
+    }
+    let mut lines = Vec::new();
+    for finding in view.findings.iter().filter(|finding| finding.severity() != Severity::Warning) {
+        lines.push(finding.summary.clone());
+        lines.extend(finding.details.iter().map(|detail| format!("  {detail}")));
+    }
+    lines
 }
 
 /// Returns the lines that follow the verdict: the tolerance for failures, the warnings, and the remedies.
@@ -48,6 +65,7 @@ pub(super) fn notes(view: &ClusterView) -> Vec<String> {
     let mut notes = Vec::new();
     if !view.quorum_lost {
         notes.push(format!("further node failures tolerated: {}", view.failures_tolerated));
+        notes.push(format!("survives: {}", view.survives));
     }
     let warnings = view.findings.iter().filter(|finding| finding.severity() == Severity::Warning);
     notes.extend(warnings.map(|warning| format!("warning: {}", warning.summary)));

@@ -3,13 +3,16 @@
 mod ca;
 mod check;
 pub(super) mod client;
+mod configure;
 mod drain;
 mod health;
 mod hold;
 mod join;
 mod leave;
 mod members;
+pub(super) mod progress;
 mod quarantined;
+mod rebalance;
 mod recover;
 mod release;
 mod remove;
@@ -72,6 +75,14 @@ pub(super) enum Command {
     /// Its replicas are recreated on other nodes. Node ids are never reused, so a replacement joins with a new id.
     #[command(after_help = help::CLUSTER_REMOVE)]
     Remove(remove::Args),
+    /// Wait until shards, replicas and leaders are balanced, and show the progress.
+    ///
+    /// The cluster balances itself, so this command is never needed to start that. See docs/operate/scaling.md.
+    #[command(after_help = help::CLUSTER_REBALANCE)]
+    Rebalance(rebalance::Args),
+    /// Show or change the replication factor and the settings of placement.
+    #[command(after_help = help::CLUSTER_CONFIGURE)]
+    Configure(configure::Args),
     /// Stop running workflows until `cluster resume`, to contain a mistake or to move the cluster.
     ///
     /// No task is dispatched and no timer fires, and applications' writes get UNAVAILABLE. Reads and backups continue.
@@ -121,6 +132,8 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Undrain(args) => drain::undrain(args).await,
             Command::Leave(args) => leave::run(args).await,
             Command::Remove(args) => remove::run(args).await,
+            Command::Rebalance(args) => rebalance::run(args).await,
+            Command::Configure(args) => configure::run(args).await,
             Command::Hold(args) => hold::run(args).await,
             Command::Resume(args) => resume::run(args).await,
             Command::Recover(args) => recover::run(args).await,

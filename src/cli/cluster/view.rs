@@ -2,19 +2,26 @@
 
 use std::fmt::Display;
 
-use bristlecone_control::cluster_status::ClusterView;
+use bristlecone_control::cluster_status::{ClusterView, GroupView};
 use comfy_table::Table;
 
 use super::{health, table};
+
+/// The most rows in the table of groups.
+const GROUPS_LISTED_MAX: usize = 17;
 
 /// Returns the text of `cluster status`: the tables, the verdict and the notes.
 pub(super) fn render(view: &ClusterView) -> String {
     let mut text = format!("cluster {} ({})\n\n", view.name, view.cluster_id);
     text += &format!("{}\n\n{}\n", node_table(view), group_table(view));
-    for current in &view.moves {
-        text += &format!("\nshard {}: {current}", current.group);
+    let omitted = view.groups.len() - listed_groups(view).len();
+    if omitted > 0 {
+        text += &format!("and {omitted} more shards; see `bristlecone shard list`\n");
     }
-    for problem in &view.problems {
+    for (group, change) in view.changes() {
+        text += &format!("\nshard {group}: {change}");
+    }
+    for problem in health::problem_lines(view) {
         text += &format!("\n! {problem}");
     }
     if view.healthy {
@@ -26,10 +33,13 @@ pub(super) fn render(view: &ClusterView) -> String {
 
 /// Returns a row for each current member.
 fn node_table(view: &ClusterView) -> Table {
-    let mut rows = table(&[
+    let mut header = vec![
         "NODE", "NAME", "STATE", "HEALTH", "VERSION", "LEADS", "REPLICAS", "API", "INTERNAL", "DATA", "FREE", "MEMORY",
         "UP", "SEEN",
-    ]);
+    ];
+    let has_zones = view.current_members().any(|node| !node.location().is_empty());
+    header.extend(has_zones.then_some("ZONE"));
+    let mut rows = table(&header);
     for node in view.current_members() {
         let responded = node.responded;
         let reported_size = |bytes| if responded { size(bytes) } else { "-".to_string() };
@@ -38,7 +48,7 @@ fn node_table(view: &ClusterView) -> Table {
             Some(seconds) => format!("{} ago", period(seconds)),
             None => "-".to_string(),
         };
-        rows.add_row([
+        let mut cells = vec![
             node.id.to_string(),
             node.name.clone(),
             node.state.clone(),
@@ -53,25 +63,39 @@ fn node_table(view: &ClusterView) -> Table {
             reported_size(node.memory_bytes),
             node.uptime_seconds.map_or_else(|| "-".to_string(), period),
             seen,
-        ]);
+        ];
+        let location = node.location();
+        cells.extend(has_zones.then(|| if location.is_empty() { "-".to_string() } else { location }));
+        rows.add_row(cells);
     }
     rows
 }
 
-/// Returns a row for each Raft group.
+/// Returns all groups if they are few, and otherwise the meta group and the first shards that need attention.
+fn listed_groups(view: &ClusterView) -> Vec<&GroupView> {
+    let is_notable = |group: &&GroupView| {
+        let is_sound = group.leader.is_some() && group.missing_voters.is_empty() && !group.under_replicated;
+        let is_keeping_up = group.learners.is_empty() && group.far_behind.is_empty() && group.problem.is_empty();
+        view.groups.len() <= GROUPS_LISTED_MAX || group.kind == "meta" || !is_sound || !is_keeping_up
+    };
+    let mut groups: Vec<&GroupView> = view.groups.iter().filter(is_notable).collect();
+    if groups.len() > GROUPS_LISTED_MAX {
+        groups.sort_by_key(|group| (group.kind != "meta", !group.quorum_lost, group.leader.is_some()));
+        groups.truncate(GROUPS_LISTED_MAX);
+    }
+    groups
+}
+
+/// Returns a row for each of the [listed](listed_groups) Raft groups.
 fn group_table(view: &ClusterView) -> Table {
     let mut rows =
         table(&["GROUP", "KIND", "SLOTS", "LEADER", "TERM", "VOTERS", "LIVE", "SPARE", "LEARNERS", "BEHIND"]);
-    for group in &view.groups {
-        let slots = match group.kind {
-            "meta" => "-".to_string(),
-            _ => format!("{}-{}", group.first_slot, group.end_slot.saturating_sub(1)),
-        };
+    for group in listed_groups(view) {
         rows.add_row([
             group.id.to_string(),
             group.kind.to_string(),
-            slots,
-            group.leader.map_or_else(|| "none".to_string(), |leader| leader.to_string()),
+            if group.kind == "meta" { "-".to_string() } else { slots(group.first_slot, group.end_slot) },
+            leader(group),
             group.term.to_string(),
             list(&group.voters),
             group.live_voters.len().to_string(),
@@ -83,8 +107,17 @@ fn group_table(view: &ClusterView) -> Table {
     rows
 }
 
+/// Formats a range of slots with its last slot, such as `0-511`.
+pub(crate) fn slots(first: u32, end: u32) -> String {
+    format!("{first}-{}", end.saturating_sub(1))
+}
+
+pub(crate) fn leader(group: &GroupView) -> String {
+    group.leader.map_or_else(|| "none".to_string(), |leader| leader.to_string())
+}
+
 /// Joins items with commas, or returns `-` if there are none.
-pub(super) fn list<T: Display>(items: &[T]) -> String {
+pub(crate) fn list<T: Display>(items: &[T]) -> String {
     match items {
         [] => "-".to_string(),
         items => items.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
@@ -115,6 +148,8 @@ pub(crate) fn period(seconds: i64) -> String {
 #[cfg(test)]
 mod tests {
     use bristlecone_control::cluster_status::example::three_nodes;
+    use bristlecone_proto::raft::GroupStatus;
+    use bristlecone_proto::record::Shard;
 
     use super::*;
 
@@ -139,6 +174,24 @@ mod tests {
         let node = row(&node_table(&view), 3);
         assert_eq!(node, "3 n3 active unreachable 0.1.0 0 2 127.0.0.1:7433 127.0.0.1:7434 - - - - 45s ago");
         assert_eq!(row(&group_table(&view), 2), "2 shard 0-1023 1 4 1,2,3 2 0 - -");
+    }
+
+    #[test]
+    fn a_hundred_shards_fit_on_a_screen() {
+        let mut status = three_nodes();
+        status.members[0].locality.insert("zone".into(), "a".into());
+        for group_id in 3..=101 {
+            status.shards.push(Shard { group_id, ..status.shards[0].clone() });
+            for reply in status.nodes.values_mut() {
+                reply.groups.push(GroupStatus { group_id, ..reply.groups[1].clone() });
+            }
+        }
+        let view = ClusterView::new(&status);
+        assert!(row(&node_table(&view), 1).ends_with("now a") && row(&node_table(&view), 2).ends_with("now -"));
+        assert!(render(&view).contains("and 100 more shards"));
+        status.nodes.remove(&3);
+        let text = render(&ClusterView::new(&status));
+        assert!(text.lines().count() < 50 && text.contains("! under-replicated: 101 groups"), "{text}");
     }
 
     /// Returns one line of a table with single spaces between its cells.

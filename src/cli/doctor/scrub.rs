@@ -11,6 +11,7 @@ use prost_reflect::{DynamicMessage, MapKey, Value};
 
 /// The fields whose text is a name or an address that the operator chose, or that the server composes of those.
 const SHOWN: &[&str] = &[
+    "bristlecone.admin.v1.ClusterStatusResponse.survives",
     "bristlecone.diagnostics.v1.Disk.file_system",
     "bristlecone.diagnostics.v1.Setting.name",
     "bristlecone.diagnostics.v1.Setting.value",
@@ -29,6 +30,7 @@ const SHOWN: &[&str] = &[
     "bristlecone.record.v1.Member.locality",
     "bristlecone.record.v1.Member.name",
     "bristlecone.record.v1.Member.version",
+    "bristlecone.record.v1.Placement.preferred_region",
 ];
 
 /// Returns a copy of `message` with only the allowed text. It serializes as canonical JSON.

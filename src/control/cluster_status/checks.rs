@@ -34,6 +34,7 @@ pub(super) fn faults(view: &ClusterView, status: &ClusterStatusResponse, criteri
         .chain(under_replication(view, criteria))
         .chain(groups.flatten())
         .chain(stuck_moves(view))
+        .chain(stuck_splits(view))
         .collect()
 }
 
@@ -41,6 +42,13 @@ fn stuck_moves(view: &ClusterView) -> impl Iterator<Item = Finding> {
     view.moves.iter().filter(|current| current.stuck).map(|current| {
         let summary = format!("{}: no progress for {} s in {current}", group_name(current.group), current.idle_seconds);
         kinds::MOVE_STUCK.found(summary).command("doctor")
+    })
+}
+
+fn stuck_splits(view: &ClusterView) -> impl Iterator<Item = Finding> {
+    view.splits.iter().filter(|current| current.stuck).map(|current| {
+        let summary = format!("{}: still {current} after {} s", group_name(current.group), current.seconds);
+        kinds::SPLIT_STUCK.found(summary).command(format_args!("shard describe {}", current.group))
     })
 }
 

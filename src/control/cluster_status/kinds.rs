@@ -85,7 +85,21 @@ kinds! {
         "A replica catches up by itself after a restart. If the lag grows, check the node's disk, CPU and network.";
     MOVE_STUCK: "move-stuck", Error, Some("{} moves of replicas are making no progress"),
         "Read the log of the shard's leader, and check the disks of that node and of the target, and the network \
-         between them. The move continues by itself. To abandon it, stop the target. See docs/operate/cluster.md.";
+         between them. The move continues by itself. To abandon it, stop the target. See docs/operate/scaling.md.";
+    SPLIT_STUCK: "split-stuck", Error, Some("{} splits of shards do not finish"),
+        "Check that the shard has a leader that can commit, and read the logs of that node and of the metadata \
+         group's leader. The split continues by itself. See docs/operate/scaling.md.";
+    ZONE_MAJORITY: "zone-majority", Warning, Some("in {} cases, one zone or region holds half of a group's voters"),
+        "Wait for the replicas to move. If they do not, unfreeze placement, or add nodes or disk space in the other \
+         zones or regions. See docs/operate/regions.md.";
+    LABELS_MISSING: "labels-missing", Warning, None,
+        "Restart those nodes with --locality, one at a time. Until then, they count as one zone or region of their \
+         own. See docs/operate/regions.md.";
+    PREFERRED_REGION: "preferred-region-down", Warning, None,
+        "Leaders run in the other regions meanwhile. Start the region's nodes, or choose another region with \
+         `bristlecone cluster configure --preferred-region`. See docs/operate/regions.md.";
+    PLACEMENT_FROZEN: "placement-frozen", Warning, None,
+        "Unfreeze placement when the maintenance is over. See docs/operate/scaling.md.";
     HELD: "held", Warning, None,
         "Ask the person who held or restored the cluster. Resume it only if no other cluster runs its workflows. \
          See docs/operate/restore.md.";

@@ -8,7 +8,9 @@ mod checks;
 pub mod example;
 mod kinds;
 mod moves;
+mod splits;
 mod summary;
+mod survival;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -19,6 +21,7 @@ use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 
 pub use checks::{REMOVABLE_AFTER, silence};
 pub use moves::MoveView;
+pub use splits::{SPLIT_SECONDS_MAX, SplitView};
 pub use summary::summarize;
 pub use view::{ClusterView, GroupView, NodeView, ReplicaView, RestoreView, is_development_server, shard_status};
 

@@ -1,7 +1,5 @@
 //! Condenses the view of the cluster into the `Overview` message that the console shows.
 
-use std::collections::BTreeSet;
-
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::overview::{Group, Node, Replica};
 use bristlecone_proto::admin::{ClusterStatusResponse, Overview};
@@ -32,13 +30,13 @@ pub fn summarize(view: &ClusterView, status: &ClusterStatusResponse, is_archivin
 }
 
 fn group(view: &ClusterView, group: &GroupView) -> Group {
-    let nodes: BTreeSet<&u64> = group.live_voters.iter().chain(&group.missing_voters).chain(&group.learners).collect();
-    let replicas = nodes.into_iter().map(|node| Replica {
-        node_id: *node,
-        role: role(group, *node).to_string(),
-        lag: group.lag.get(node).copied(),
-        is_far_behind: group.far_behind.contains_key(node),
+    let replicas = group.holders().into_iter().map(|node| Replica {
+        node_id: node,
+        role: group.role(node).to_string(),
+        lag: group.lag.get(&node).copied(),
+        is_far_behind: group.far_behind.contains_key(&node),
     });
+    let split = view.splits.iter().find(|of| of.group == group.id);
     Group {
         group_id: group.id,
         is_meta: group.id == META_GROUP,
@@ -49,20 +47,7 @@ fn group(view: &ClusterView, group: &GroupView) -> Group {
         quorum_lost: group.quorum_lost,
         replicas: replicas.collect(),
         current_move: view.moves.iter().find(|of| of.group == group.id).map(ToString::to_string).unwrap_or_default(),
-    }
-}
-
-fn role(group: &GroupView, node: u64) -> &'static str {
-    if group.suspended.contains(&node) {
-        "suspended"
-    } else if !group.replicas.contains_key(&node) {
-        "down"
-    } else if group.leader == Some(node) {
-        "leader"
-    } else if group.learners.contains(&node) {
-        "learner"
-    } else {
-        "follower"
+        current_split: split.map(ToString::to_string).unwrap_or_default(),
     }
 }
 

@@ -3,7 +3,7 @@
 use bristlecone_proto::node::{NodeStatus, PeerTlsStatus, RepairStatus, ServedCertificate, ShardStatus};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::raft::membership::Config;
-use bristlecone_proto::record::{Member, Restore, Shard, member::State};
+use bristlecone_proto::record::{Member, Placement, Restore, Shard, Split, member::State};
 
 use super::example::three_nodes;
 use super::*;
@@ -256,6 +256,127 @@ fn the_overview_has_the_role_and_lag_of_each_replica() {
         replicas.map(|replica| (replica.role.as_str(), replica.lag, replica.is_far_behind)).collect::<Vec<_>>(),
         [("leader", Some(0), false), ("follower", Some(4_900), true), ("down", Some(10), false), ("down", None, false)]
     );
+}
+
+/// Returns a cluster whose groups all have `voters`. Node `n` has the locality `labels[n - 1]`, as `REGION/ZONE`.
+fn located(labels: &[&str], voters: &[u64]) -> ClusterStatusResponse {
+    let mut status = three_nodes();
+    let (member, mut reply) = (status.members[0].clone(), status.nodes[&1].clone());
+    for group in &mut reply.groups {
+        (group.leader, group.voters) = (1, voters.to_vec());
+    }
+    status.members.clear();
+    for (node_id, text) in (1..).zip(labels) {
+        let pairs = ["region", "zone"].into_iter().zip(text.split('/')).filter(|(_, value)| !value.is_empty());
+        let locality = pairs.map(|(key, value)| (key.to_string(), value.to_string())).collect();
+        status.members.push(Member { node_id, name: format!("n{node_id}"), locality, ..member.clone() });
+        status.nodes.insert(node_id, reply.clone());
+    }
+    status
+}
+
+fn survives(status: &ClusterStatusResponse) -> String {
+    ClusterView::new(status).survives
+}
+
+#[test]
+fn names_the_largest_failures_that_the_cluster_survives() {
+    let cases: [(&[&str], &str); 10] = [
+        (&["", "", ""], "any one node"),
+        (&["/a", "/b", "/c"], "any one zone"),
+        (&["/a", "/a", "/b"], "any one node"),
+        (&["/a", "/b", ""], "any one node"),
+        (&["x/a", "x/b", "x/c"], "any one zone"),
+        (&["x/a", "y/a", "z/a"], "any one region"),
+        (&["x/a", "x/b", "y/a"], "any one zone"),
+        (&["", "", "", "", ""], "any two nodes"),
+        (&["/a", "/a", "/b", "/b", "/c"], "any one zone or any two nodes"),
+        (&["x/a", "x/b", "y/a", "y/b", "z/a"], "any one region or any two zones"),
+    ];
+    for (labels, expected) in cases {
+        let voters: Vec<u64> = (1..).take(labels.len()).collect();
+        assert_eq!(survives(&located(labels, &voters)), expected, "{labels:?}");
+    }
+    assert_eq!(survives(&located(&["/a", "/b", "/c"], &[1])), "no failure");
+}
+
+#[test]
+fn dead_voters_joint_configurations_and_the_meta_group_limit_what_is_survived() {
+    let mut status = located(&["/a", "/a", "/b", "/b", "/c"], &[1, 2, 3, 4, 5]);
+    status.nodes.remove(&5);
+    assert_eq!(survives(&status), "any one node");
+    status.nodes.retain(|node, _| *node < 3);
+    assert_eq!(survives(&status), "no failure");
+
+    let spread = located(&["/a", "/b", "/c", "/a"], &[1, 2, 3]);
+    assert_eq!(survives(&spread), "any one zone");
+    let mut joint = spread.clone();
+    for reply in joint.nodes.values_mut() {
+        reply.groups[1].voters = vec![1, 2, 3, 4];
+        reply.groups[1].joint_configs = vec![Config { voters: vec![1, 2, 3] }, Config { voters: vec![1, 2, 4] }];
+    }
+    assert_eq!(survives(&joint), "any one node");
+    let mut meta = spread;
+    for reply in meta.nodes.values_mut() {
+        reply.groups[0].voters = vec![1, 2, 4];
+    }
+    assert_eq!(survives(&meta), "any one node");
+    assert_eq!(problems(&meta)[0].summary, "zone a holds 2 of the 3 voters of the metadata group");
+}
+
+#[test]
+fn warns_about_labels_a_freeze_and_a_preferred_region_that_is_down() {
+    assert_eq!(problems(&located(&["/a", "/a", "/b"], &[1, 2, 3])), [], "two zones cannot do better");
+    let mixed = located(&["x/a", "x/b", "x/"], &[1, 2, 3]);
+    assert_eq!(kinds_of(&mixed), ["labels-missing"]);
+    assert_eq!(problems(&mixed)[0].summary, "no zone label on 1 of 3 members, such as node 3 (n3)");
+
+    let mut status = located(&["x/a", "y/a", "z/a"], &[1, 2, 3]);
+    let placement = Placement { is_frozen: true, preferred_region: "z".into(), ..Placement::default() };
+    status.cluster.as_mut().expect("it is set").placement = Some(placement);
+    assert!(ClusterView::new(&status).healthy);
+    assert_eq!(kinds_of(&status), ["placement-frozen"]);
+    status.nodes.remove(&3);
+    assert_eq!(kinds_of(&status)[2..], ["placement-frozen", "preferred-region-down"]);
+}
+
+#[test]
+fn follows_a_split_before_the_map_has_the_child() {
+    let slots = |status: &ClusterStatusResponse| {
+        let view = ClusterView::new(status);
+        assert_eq!(view.survives, "any one node");
+        view.shards().map(|shard| (shard.id, shard.first_slot, shard.end_slot)).collect::<Vec<_>>()
+    };
+    let mut status = three_nodes();
+    status.shards[0].current_split = Some(Split { child_group_id: 3, cut: 512 });
+    assert_eq!((slots(&status), problems(&status)), (vec![(2, 0, 1024)], Vec::new()));
+
+    // The leader has applied the split, and no node has opened the child.
+    let (halves, groups) = ([(2, 0, 512), (3, 512, 1024)], &mut status.nodes.get_mut(&1).expect("the leader").groups);
+    (groups[1].generation, groups[1].end_slot) = (1, 512);
+    let child = GroupStatus { group_id: 3, first_slot: 512, end_slot: 1024, ..groups[1].clone() };
+    assert_eq!(slots(&status), halves);
+    assert_eq!(kinds_of(&status), ["no-leader"]);
+
+    let leader = status.nodes.get_mut(&1).expect("the leader");
+    leader.groups.push(child);
+    leader.split_seconds.insert(3, SPLIT_SECONDS_MAX);
+    assert_eq!(problems_of(status.clone()), ["shard 2: still splitting off the slots from 512 as shard 3 after 60 s"]);
+
+    // The responding node's map may not even have the intent.
+    status.shards[0].current_split = None;
+    assert_eq!((slots(&status), problems(&status)), (halves.to_vec(), Vec::new()));
+}
+
+#[test]
+fn judges_the_actual_voters_after_a_change_of_the_replication_factor() {
+    let mut status = located(&["", "", "", "", ""], &[1, 2, 3]);
+    for (factor, is_healthy) in [(1, true), (3, true), (5, false)] {
+        status.cluster.as_mut().expect("it is set").replication_factor = factor;
+        let view = ClusterView::new(&status);
+        assert_eq!((view.healthy, view.survives.as_str()), (is_healthy, "any one node"), "{factor}");
+    }
+    assert_eq!(kinds_of(&status), ["under-replicated"]);
 }
 
 #[test]

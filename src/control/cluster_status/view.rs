@@ -3,11 +3,11 @@
 //! # Contract
 //! JSON fields may be added, but are never renamed or removed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_base::node_health::quorum::{Redundancy, is_far_behind};
+use bristlecone_base::node_health::quorum::{Redundancy, is_far_behind, voter_sets};
 use bristlecone_engine::metadata::hold::HoldKind;
-use bristlecone_engine::metadata::{META_GROUP, placement, voters_wanted};
+use bristlecone_engine::metadata::{META_GROUP, locality, placement, voters_wanted};
 use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 use bristlecone_proto::node::ShardStatus;
 use bristlecone_proto::raft::GroupStatus;
@@ -16,7 +16,7 @@ use bristlecone_proto::record::{Member, Shard};
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
-use super::{Criteria, checks, kinds, severity_name, warnings};
+use super::{Criteria, checks, kinds, severity_name, splits, survival, warnings};
 
 /// The cluster status. This is the JSON output of `cluster status`.
 #[derive(Debug, Serialize)]
@@ -42,6 +42,12 @@ pub struct ClusterView {
     pub under_replicated: bool,
     /// How many more nodes may fail, whichever they are, before a group loses its quorum. 0 if one has lost it.
     pub failures_tolerated: usize,
+    /// The largest failures that every group survives now, such as `any one zone` or `no failure`.
+    pub survives: String,
+    /// An operator has stopped automatic splits and moves.
+    pub frozen: bool,
+    /// The region in which leaders and brokers should run. Empty if there is no preference.
+    pub preferred_region: String,
     /// Workflows, schedules and standalone activities in quarantine. They do not make the cluster unhealthy.
     pub quarantined_workflows: u64,
     /// The cluster runs no workflows until it is resumed. That does not make it unhealthy.
@@ -58,6 +64,8 @@ pub struct ClusterView {
     pub groups: Vec<GroupView>,
     /// The moves of replicas that are in progress.
     pub moves: Vec<super::MoveView>,
+    /// The splits that are in progress.
+    pub splits: Vec<super::SplitView>,
 }
 
 /// The restore point that the cluster was created from.
@@ -82,6 +90,10 @@ pub struct NodeView {
     pub id: u64,
     /// The name that the operator chose.
     pub name: String,
+    /// The `region` label of its `--locality`. Empty if it has none.
+    pub region: String,
+    /// The same for `zone`.
+    pub zone: String,
     /// One of `joining`, `active`, `draining`, `leaving` and `removed`.
     pub state: String,
     /// One of `ready`, `starting`, `unready`, `no-quorum`, `stopping`, `repairing`, `shedding`, `unreachable` and
@@ -148,6 +160,9 @@ pub struct GroupView {
     pub term: u64,
     /// The node ids of the voters.
     pub voters: Vec<u64>,
+    /// Each set of voters that needs a majority. There are two during a membership change.
+    #[serde(skip)]
+    pub voter_sets: Vec<Vec<u64>>,
     /// The voters that responded and are not suspended.
     pub live_voters: Vec<u64>,
     /// The other voters.
@@ -170,6 +185,10 @@ pub struct GroupView {
     pub problem: String,
     /// Number of the shard's entities that are in quarantine.
     pub quarantined_workflows: u64,
+    /// The estimated size of the shard's rows. `None` unless its leader reports it.
+    pub data_bytes: Option<u64>,
+    /// The share of recent time in which the shard was busy, from 0 to 1. `None` unless its leader reports it.
+    pub load: Option<f32>,
     /// Last index of the leader's log.
     pub last_index: u64,
     /// The lag in entries of each responding voter that is too far behind to take part in commits soon, by node id.
@@ -198,8 +217,9 @@ impl ClusterView {
     /// Creates the view, with the problems that count under `criteria`.
     pub fn judged(status: &ClusterStatusResponse, criteria: Criteria) -> Self {
         let groups = groups(status);
-        let nodes = status.members.iter().map(|member| NodeView::new(member, status, &groups)).collect();
+        let nodes: Vec<_> = status.members.iter().map(|member| NodeView::new(member, status, &groups)).collect();
         let cluster = status.cluster.clone().unwrap_or_default();
+        let settings = cluster.placement.unwrap_or_default();
         let mut view = Self {
             cluster_id: cluster.cluster_id,
             name: cluster.name,
@@ -211,6 +231,9 @@ impl ClusterView {
             quorum_lost: groups.iter().any(|group| group.quorum_lost),
             under_replicated: groups.iter().any(|group| group.under_replicated),
             failures_tolerated: groups.iter().map(|group| group.failures_tolerated).min().unwrap_or(0),
+            survives: survival::survives(&nodes, &groups),
+            frozen: settings.is_frozen,
+            preferred_region: settings.preferred_region,
             quarantined_workflows: groups.iter().map(|group| group.quarantined_workflows).sum(),
             held: status.cluster.as_ref().and_then(HoldKind::of).is_some(),
             restored_from: cluster.restore.map(|restore| RestoreView {
@@ -223,6 +246,7 @@ impl ClusterView {
             backup_warnings: status.backup_warnings.clone(),
             archival_warnings: super::archival::warnings(status),
             moves: super::moves::in_progress(status, &groups),
+            splits: splits::in_progress(status),
             nodes,
             groups,
         };
@@ -239,6 +263,17 @@ impl ClusterView {
         self.nodes.iter().filter(|node| node.state != state_name(State::Removed))
     }
 
+    /// Returns the groups other than the meta group.
+    pub fn shards(&self) -> impl Iterator<Item = &GroupView> {
+        self.groups.iter().filter(|group| group.id != META_GROUP)
+    }
+
+    /// Describes the move or split of each shard that has one, by group id.
+    pub fn changes(&self) -> BTreeMap<u64, String> {
+        let moves = self.moves.iter().map(|current| (current.group, current.to_string()));
+        moves.chain(self.splits.iter().map(|current| (current.group, current.to_string()))).collect()
+    }
+
     /// Returns how messages refer to a node, such as `node 3 (n3)`.
     pub fn node_label(&self, id: u64) -> String {
         match self.nodes.iter().find(|node| node.id == id && !node.name.is_empty()) {
@@ -249,6 +284,12 @@ impl ClusterView {
 }
 
 impl NodeView {
+    /// Returns the node's region and zone, such as `west/a`, or the one of them that it has.
+    pub fn location(&self) -> String {
+        let separator = if self.region.is_empty() || self.zone.is_empty() { "" } else { "/" };
+        format!("{}{separator}{}", self.region, self.zone)
+    }
+
     fn new(member: &Member, status: &ClusterStatusResponse, groups: &[GroupView]) -> Self {
         let id = member.node_id;
         let node = status.nodes.get(&id).and_then(|reply| reply.node.clone());
@@ -272,9 +313,12 @@ impl NodeView {
         let replicas = replicas.count();
         let uptime_seconds = node.as_ref().and_then(|node| node.uptime).map(|uptime| uptime.seconds);
         let node = node.unwrap_or_default();
+        let (region, zone) = locality::zone(member);
         Self {
             id,
             name: member.name.clone(),
+            region: region.to_string(),
+            zone: zone.to_string(),
             state: state_name(member.state()).to_string(),
             health: health.to_string(),
             responded,
@@ -311,7 +355,28 @@ impl GroupView {
         Some(self.last_index.saturating_sub(slowest))
     }
 
-    fn new(id: u64, shard: Option<&Shard>, status: &ClusterStatusResponse) -> Self {
+    /// Returns the nodes that vote or learn.
+    pub fn holders(&self) -> BTreeSet<u64> {
+        self.live_voters.iter().chain(&self.missing_voters).chain(&self.learners).copied().collect()
+    }
+
+    /// Returns `leader`, `follower`, `learner`, `suspended` or `down` for one of the [holders](Self::holders).
+    pub fn role(&self, node: u64) -> &'static str {
+        if self.suspended.contains(&node) {
+            "suspended"
+        } else if !self.replicas.contains_key(&node) && !self.live_voters.contains(&node) {
+            "down"
+        } else if self.leader == Some(node) {
+            "leader"
+        } else if self.learners.contains(&node) {
+            "learner"
+        } else {
+            "follower"
+        }
+    }
+
+    /// `mapped` is the group to which the map assigns the slots. That is the parent until the map has a split's child.
+    fn new(id: u64, mapped: u64, shard: Option<&Shard>, status: &ClusterStatusResponse) -> Self {
         let reports: Vec<(u64, &GroupStatus)> = status
             .nodes
             .iter()
@@ -323,7 +388,7 @@ impl GroupView {
         let leader = reports.iter().filter(leads).max_by_key(|(_, group)| group.term);
         let best = leader.or_else(|| reports.iter().max_by_key(|(_, group)| (group.term, group.applied_index)));
         let best = best.map(|(_, group)| (*group).clone()).unwrap_or_default();
-        let redundancy = redundancy(&best, shard, &reports, status);
+        let (voter_sets, redundancy) = redundancy(&best, id, mapped, shard, status);
         // A leader without a quorum leads nothing, even if it has not noticed yet.
         let leader = leader.filter(|_| redundancy.has_quorum());
         let factor = status.cluster.as_ref().map_or(0, |cluster| cluster.replication_factor);
@@ -348,6 +413,7 @@ impl GroupView {
             preferred_leader: shard.map_or(0, |shard| shard.preferred_leader),
             term: best.term,
             voters: best.voters,
+            voter_sets,
             quorum_lost: !redundancy.has_quorum(),
             under_replicated: redundancy.live.len() < voters_wanted(id, factor) && !is_development_server(status),
             failures_tolerated: redundancy.failures_tolerated.unwrap_or(0),
@@ -363,27 +429,36 @@ impl GroupView {
                 .any(|own| own.disputed_groups.contains(&id)),
             problem: led.map(|led| led.problem.clone()).unwrap_or_default(),
             quarantined_workflows: led.map_or(0, |led| led.quarantined_count),
+            data_bytes: led.map(|led| led.data_bytes),
+            load: led.map(|led| led.load),
             last_index: best.last_index,
             replicas: reports.iter().map(replica).collect(),
         }
     }
 }
 
-/// Assesses a group from its most reliable report. A voter is live if it reports a replica that is not suspended.
+/// Assesses a group from its most reliable report, and returns its voter sets too. A voter is live if it reports a
+/// replica that is not suspended. A replica of the parent counts for a new child, which each node opens by itself.
 fn redundancy(
     best: &GroupStatus,
+    id: u64,
+    mapped: u64,
     shard: Option<&Shard>,
-    reports: &[(u64, &GroupStatus)],
     status: &ClusterStatusResponse,
-) -> Redundancy {
-    let is_live = |voter: u64| reports.iter().any(|(node, own)| *node == voter && !own.is_suspended());
+) -> (Vec<Vec<u64>>, Redundancy) {
+    let is_live = |voter: u64| {
+        let report = |group: u64| status.nodes.get(&voter)?.groups.iter().find(|own| own.group_id == group);
+        report(id).or_else(|| report(mapped)).is_some_and(|own| !own.is_suspended())
+    };
     if !best.voters.is_empty() {
-        return Redundancy::of_group(best, is_live);
+        return (voter_sets(best).into_iter().map(<[u64]>::to_vec).collect(), Redundancy::of_group(best, is_live));
     }
     // If no replica knows the voters, only the metadata can name them.
     let members = status.members.iter().filter(|member| member.state() != State::Removed);
-    let assigned = shard.map_or_else(|| members.map(|member| member.node_id).collect(), |shard| shard.replicas.clone());
-    Redundancy::of_voters(&[&assigned], |_| false)
+    let assigned: Vec<u64> =
+        shard.map_or_else(|| members.map(|member| member.node_id).collect(), |shard| shard.replicas.clone());
+    let redundancy = Redundancy::of_voters(&[&assigned], |voter| id != mapped && is_live(voter));
+    (vec![assigned], redundancy)
 }
 
 /// Returns whether the only member is a development server.
@@ -415,8 +490,11 @@ pub fn shard_status(status: &ClusterStatusResponse, node: u64, group_id: u64) ->
 }
 
 fn groups(status: &ClusterStatusResponse) -> Vec<GroupView> {
-    let shards = status.shards.iter().map(|shard| GroupView::new(shard.group_id, Some(shard), status));
-    std::iter::once(GroupView::new(META_GROUP, None, status)).chain(shards).collect()
+    let shards = status.shards.iter().flat_map(|mapped| {
+        let owners = splits::owners(status, mapped).into_iter();
+        owners.map(move |shard| GroupView::new(shard.group_id, mapped.group_id, Some(&shard), status))
+    });
+    std::iter::once(GroupView::new(META_GROUP, META_GROUP, None, status)).chain(shards).collect()
 }
 
 fn state_name(state: State) -> &'static str {

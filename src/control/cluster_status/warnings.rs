@@ -28,6 +28,7 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
     found.extend(backup.map(|warning| kinds::BACKUP.found(warning).command("backup status")));
     found.extend(unfinished_upgrade(view, status));
     found.extend(ignored_entries(view, status));
+    found.extend(super::survival::warnings(view));
     for node in view.current_members() {
         let label = view.node_label(node.id);
         found.extend(maintenance(&label, node));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use bristlecone_control::cluster_status::SPLIT_SECONDS_MAX;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_proto::node::StatusReply;
 use bristlecone_proto::raft::GroupStatus;
@@ -51,6 +52,8 @@ fn publish_moves(status: &StatusReply) {
     let snapshots = status.moves.iter().filter_map(|current| current.snapshot);
     let remaining: u64 = snapshots.map(|snapshot| snapshot.estimated_bytes.saturating_sub(snapshot.sent_bytes)).sum();
     gauge!("cluster_moves_remaining_bytes").set(remaining as f64);
+    let stuck_splits = status.split_seconds.values().filter(|seconds| **seconds >= SPLIT_SECONDS_MAX);
+    gauge!("cluster_splits_stuck").set(stuck_splits.count() as f64);
 }
 
 fn publish_health(ctx: &ReconcilerContext, status: &StatusReply, view: &MetaView) {

@@ -188,7 +188,8 @@ impl ServerBuilder {
         self.with(|settings| settings.join = Some(seeds.into_iter().map(|seed| seed.to_string()).collect()))
     }
 
-    /// Sets the number of shards of a new cluster. The default is 3.
+    /// Sets the number of shards that a new cluster starts with, for tests. Shards split by themselves.
+    #[doc(hidden)]
     pub fn shards(self, count: u32) -> Self {
         self.with(|settings| settings.shards = Some(count))
     }

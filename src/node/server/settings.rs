@@ -76,10 +76,10 @@ pub struct Settings {
     /// they have none. If one has a cluster, join it. Use the same value on every node.
     #[arg(long, env = "BRISTLECONE_BOOTSTRAP_EXPECT", value_name = "N")]
     pub(super) bootstrap_expect: Option<u32>,
-    /// Number of shards in a new cluster, from 1 to 1024 [default: 3, or --bootstrap-expect if that is more].
-    #[arg(long, env = "BRISTLECONE_SHARDS", value_name = "N")]
+    /// Number of shards that a new cluster starts with, for tests and benchmarks. Shards split by themselves.
+    #[arg(long, env = "BRISTLECONE_SHARDS", value_name = "N", hide = true)]
     pub(super) shards: Option<u32>,
-    /// Number of replicas per shard in a new cluster, from 1 to 7 [default: 3].
+    /// Number of replicas per shard in a new cluster, from 1 to 7. `cluster configure` changes it later [default: 3].
     #[arg(long, env = "BRISTLECONE_REPLICATION_FACTOR", value_name = "N")]
     pub(super) replication_factor: Option<u32>,
     /// Internal addresses at which to look for the cluster: to join it, or to find members that have moved. The list
@@ -90,8 +90,8 @@ pub struct Settings {
     /// as 5m, or "never" [default: 30s].
     #[arg(long, env = "BRISTLECONE_REPLACE_AFTER", value_name = "DURATION")]
     replace_after: Option<String>,
-    /// Where the node runs, such as zone=a,region=west. Shown by `cluster members`; it does not affect the placement of
-    /// replicas yet.
+    /// Where the node runs, such as region=west,zone=a. The replicas of each shard are spread over regions and zones.
+    /// Other labels are only shown by `cluster members`.
     #[arg(long, env = "BRISTLECONE_LOCALITY", value_delimiter = ',', value_name = "KEY=VALUE,...")]
     locality: Option<Vec<String>>,
     /// Namespaces to create at every start if they are missing, each with an optional retention and search attributes,

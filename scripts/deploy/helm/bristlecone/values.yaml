@@ -36,16 +36,15 @@ namespaces: []
 #    retention: 7d  # Replaces the current one. Without it, a new namespace gets 1d.
 #    searchAttributes: {CustomerId: Keyword}  # Or Text, Int, Double, Bool, Datetime, KeywordList.
 
-# Number of nodes. Run `bristlecone cluster leave` for a node BEFORE you lower this. 0 stops the cluster.
+# Number of nodes. Raise it to scale up. Run `bristlecone cluster leave` for a node BEFORE you lower this. 0 stops the cluster.
 replicas: 3
 
 # How a new cluster is created. Leave these alone when you scale: changing them restarts every pod.
 bootstrap:
   # The first `expect` pods create the cluster together, and are the seeds through which other pods join.
   expect: 3
-  # Fixed when the cluster is created. Only shards spread load, so choose at least the largest planned number of nodes.
-  shards: 3
-  # Copies of each shard. Fixed when the cluster is created. With fewer nodes, the cluster reports under-replication.
+  # Copies of each shard, until you run `bristlecone cluster configure --replication-factor`. With fewer nodes, the
+  # cluster reports under-replication.
   replicationFactor: 3
 
 # How long a pod with an empty volume waits before it replaces the member that had its name, or `never`.
@@ -290,6 +289,16 @@ spread:
   # The same number of pods in each zone. `required` needs a zone label on the Kubernetes nodes.
   zones: preferred
 
+# Each pod learns its zone and region from the topology.kubernetes.io labels of its Kubernetes node, so that replicas are
+# spread over them (docs/operate/regions.md).
+locality:
+  # pod:  from the copies that Kubernetes 1.35 and newer put on the pod. Needs no permission.
+  # node: an init container reads the node. Creates a ClusterRole that may get nodes, and a service account for it
+  #       unless serviceAccount.name is set.
+  # auto: pod where Kubernetes supports that, and otherwise node.
+  # none: pods have no zone.
+  source: auto
+
 # The port between nodes admits only this release's pods. The lists hold NetworkPolicy peers. An empty list admits
 # every source to a port that authenticates its callers, and only this namespace to one that does not.
 networkPolicy:
@@ -416,7 +425,8 @@ affinity: {}
 topologySpreadConstraints: []
 serviceAccount:
   create: false
-  # Defaults to the StatefulSet's name with `create`, and otherwise to the namespace's default account.
+  # Defaults to the StatefulSet's name with `create` or if locality.source needs an account, and otherwise
+  # to the namespace's default account.
   name: ""
   # Such as eks.amazonaws.com/role-arn.
   annotations: {}

@@ -105,6 +105,7 @@ async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
     let conclusions = ClusterView::new(&status);
     let overview = cluster_status::summarize(&conclusions, &status, is_archiving(&view));
     status.problems = conclusions.findings;
+    status.survives = conclusions.survives;
     Report { asked, status, overview }
 }
 

@@ -59,8 +59,12 @@ impl Survey {
 
     /// Returns the ids of the groups that would have no quorum of responding voters without `node`.
     pub(super) fn groups_needing(&self, node: u64) -> Vec<u64> {
-        let needing = self.placements.iter().filter(|(group, placement)| self.needs(**group, placement, node));
-        needing.map(|(group, _)| *group).collect()
+        // The child of a split exists before the map has it. Until a node opens it, its voters are the parent's.
+        let reported = self.reports.values().flatten().filter(|status| !status.voters.is_empty());
+        let groups: BTreeSet<u64> =
+            reported.map(|status| status.group_id).chain(self.placements.keys().copied()).collect();
+        let placement = |group: u64| self.placements.get(&group).map(Vec::as_slice).unwrap_or_default();
+        groups.into_iter().filter(|group| self.needs(*group, placement(*group), node)).collect()
     }
 
     fn needs(&self, group: u64, placement: &[u64], node: u64) -> bool {
@@ -152,6 +156,13 @@ mod tests {
             status.joint_configs = vec![Config { voters: vec![1, 2, 3] }, Config { voters: vec![1, 2] }];
         });
         assert!(is_needed(&joint, 2));
+    }
+
+    #[test]
+    fn a_group_that_the_map_lacks_needs_its_quorum_too() {
+        let unmapped = |up: &[u64]| Survey { placements: BTreeMap::new(), ..survey(&[1, 2, 3], up, 1) };
+        assert!(is_needed(&unmapped(&[1, 2]), 2));
+        assert!(!is_needed(&unmapped(&[1, 2, 3]), 2));
     }
 
     #[test]

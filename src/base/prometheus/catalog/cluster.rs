@@ -26,6 +26,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("cluster_moves_stuck", "Those moves that have made no progress for a minute or more.").transient(),
     gauge("cluster_moves_remaining_bytes", "Estimated bytes that the snapshots of those moves have yet to send.")
         .transient(),
+    gauge("cluster_splits_stuck", "Splits that this node has seen in progress for a minute or more.").transient(),
     gauge("cluster_unreachable_nodes", "Members that have been silent for two seconds.").transient(),
     gauge("cluster_held", "1 while a held or restored cluster waits for `cluster resume`.").transient(),
     gauge("cluster_feature_level", "The cluster's feature level, as this node knows it."),

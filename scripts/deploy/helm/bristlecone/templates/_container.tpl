@@ -16,6 +16,14 @@ env:
     valueFrom:
       resourceFieldRef:
         resource: limits.memory
+  {{- if eq (include "bristlecone.localitySource" .) "pod" }}
+  {{- range $label := list "region" "zone" }}
+  - name: POD_{{ upper $label }}
+    valueFrom:
+      fieldRef:
+        fieldPath: metadata.labels['topology.kubernetes.io/{{ $label }}']
+  {{- end }}
+  {{- end }}
   {{- if not .Values.insecure }}
   # For `kubectl exec POD -- bristlecone cluster …`.
   {{- include "bristlecone.cliEnv" . | nindent 2 }}
@@ -50,6 +58,9 @@ securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
 volumeMounts:
   - {name: data, mountPath: /var/lib/bristlecone}
   - {name: config, mountPath: /etc/bristlecone/config, readOnly: true}
+  {{- if eq (include "bristlecone.localitySource" .) "node" }}
+  - {name: locality, mountPath: /etc/bristlecone/locality, readOnly: true}
+  {{- end }}
   {{- range $volume, $_ := $secrets }}
   - {name: {{ $volume }}, mountPath: /etc/bristlecone/{{ $volume }}, readOnly: true}
   {{- end }}

@@ -118,7 +118,19 @@ spec:
 {{/* The service account of the server's pods. Empty for the namespace's default one. */}}
 {{- define "bristlecone.serviceAccount" -}}
 {{- $account := .Values.serviceAccount -}}
-{{ $account.name | default (ternary (include "bristlecone.fullname" .) "" $account.create) }}
+{{ $account.name | default (include "bristlecone.createsServiceAccount" . | empty | ternary "" (include "bristlecone.fullname" .)) }}
+{{- end -}}
+
+{{/* Not empty if the chart creates that account. The permission to read nodes never goes to the default one. */}}
+{{- define "bristlecone.createsServiceAccount" -}}
+{{- $account := .Values.serviceAccount -}}
+{{ if or $account.create (and (not $account.name) (eq (include "bristlecone.localitySource" .) "node")) }}true{{ end }}
+{{- end -}}
+
+{{/* Where pods get their zone and region: pod, node or none. Since 1.35, Kubernetes copies those labels to each pod. */}}
+{{- define "bristlecone.localitySource" -}}
+{{- $automatic := semverCompare ">=1.35.0-0" .Capabilities.KubeVersion.Version | ternary "pod" "node" -}}
+{{ eq .Values.locality.source "auto" | ternary $automatic .Values.locality.source }}
 {{- end -}}
 
 {{/* An image reference. Takes (list ROOT IMAGE_VALUES DEFAULT_TAG). */}}

@@ -2,6 +2,7 @@
 {{- $selector := include "bristlecone.selectorLabels" (list . "server") -}}
 {{- $secure := not .Values.insecure -}}
 {{- $scheme := include "bristlecone.metricsSecure" . | empty | ternary "HTTP" "HTTPS" -}}
+{{- $locality := include "bristlecone.localitySource" . -}}
 {{- $secrets := dict -}}
 {{- if $secure -}}
 {{- $secrets = dict "tls" (include "bristlecone.tlsSecret" .) "node" (include "bristlecone.nodeSecret" .) "admin" (include "bristlecone.adminKeySecret" .) -}}
@@ -27,7 +28,9 @@ spec:
   selector:
     matchLabels: {{- $selector | nindent 6 }}
   template:
-    metadata: {{- include "bristlecone.podMetadata" (list . "server" .Values) | nindent 6 }}
+    {{- /* Otherwise each `kubectl exec` says which container it has chosen. */}}
+    {{- $annotations := merge dict (.Values.podAnnotations | default dict) (dict "kubectl.kubernetes.io/default-container" "bristlecone") }}
+    metadata: {{- include "bristlecone.podMetadata" (list . "server" (dict "podLabels" .Values.podLabels "podAnnotations" $annotations)) | nindent 6 }}
     spec:
       {{- include "bristlecone.podSpec" . | nindent 6 }}
       {{- include "bristlecone.fields" (list .Values "nodeSelector" "tolerations") | indent 6 }}
@@ -63,12 +66,29 @@ spec:
           labelSelector:
             matchLabels: {{- $selector | nindent 14 }}
       {{- end }}
-      {{- if or .Values.extraInitContainers .Values.restore.from }}
+      {{- if or .Values.extraInitContainers .Values.restore.from (eq $locality "node") }}
       initContainers:
       {{- end }}
         {{- with .Values.extraInitContainers }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+      {{- if eq $locality "node" }}
+        # Only this container gets a token for the Kubernetes API.
+        - name: locality
+          {{- pick (include "bristlecone.nodeContainer" (list . dict) | fromYaml) "image" "imagePullPolicy" "resources" "securityContext" "terminationMessagePolicy" | toYaml | nindent 10 }}
+          command:
+            - /bin/sh
+            - -c
+            - bristlecone debug kubernetes-locality "$NODE_NAME" --credentials=/etc/bristlecone/kubernetes >/etc/bristlecone/locality/labels
+          env:
+            - name: NODE_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
+          volumeMounts:
+            - {name: kubernetes, mountPath: /etc/bristlecone/kubernetes, readOnly: true}
+            - {name: locality, mountPath: /etc/bristlecone/locality}
+      {{- end }}
       {{- if .Values.restore.from }}
         - name: restore
           command:
@@ -98,6 +118,21 @@ spec:
       {{- end }}
       containers:
         - name: bristlecone
+          {{- if ne $locality "none" }}
+          command:
+            - /bin/sh
+            - -c
+            # A Kubernetes node may lack either label. A locality in extraArgs or extraEnv takes precedence.
+            - |
+              {{- if eq $locality "node" }}
+              read -r labels </etc/bristlecone/locality/labels
+              {{- else }}
+              labels=${POD_REGION:+region=$POD_REGION},${POD_ZONE:+zone=$POD_ZONE}
+              {{- end }}
+              export BRISTLECONE_LOCALITY="${BRISTLECONE_LOCALITY:-$labels}"
+              exec bristlecone "$@"
+            - sh
+          {{- end }}
           args:
             - start
             - --data-dir=/var/lib/bristlecone/data
@@ -116,7 +151,6 @@ spec:
             {{- end }}
             - --bootstrap-expect={{ .Values.bootstrap.expect }}
             - --join={{ include "bristlecone.seeds" . }}
-            - --shards={{ .Values.bootstrap.shards }}
             - --replication-factor={{ .Values.bootstrap.replicationFactor }}
             - --replace-after={{ .Values.replaceAfter }}
             {{- range .Values.namespaces }}
@@ -205,6 +239,15 @@ spec:
         - name: config
           configMap:
             name: {{ $name }}
+        {{- if eq $locality "node" }}
+        - name: locality
+          emptyDir: {}
+        - name: kubernetes
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        {{- end }}
         {{- range $volume, $secret := $secrets }}
         - name: {{ $volume }}
           secret:

@@ -14,7 +14,7 @@ would also run them before the first install.
 {{- $_ := set $common "resources" (merge (dict "limits" (pick $node.resources.limits "memory")) .Values.jobs.resources) }}
 {{- /* An account that this upgrade creates does not exist yet. */}}
 {{- $account := dict }}
-{{- if or (not .Values.serviceAccount.create) (lookup "v1" "ServiceAccount" $namespace $pod.serviceAccountName) }}
+{{- if or (not (include "bristlecone.createsServiceAccount" .)) (lookup "v1" "ServiceAccount" $namespace $pod.serviceAccountName) }}
 {{- $account = $pod }}
 {{- end }}
 
@@ -87,7 +87,7 @@ data: {{- (include (print .Template.BasePath "/configmap.yaml") . | fromYaml).da
         - {name: data, emptyDir: {}}
         - {name: config, configMap: {name: {{ $name }}-validate}}
         {{- range $pod.volumes }}
-        {{- if ne .name "config" }}{{ list . | toYaml | nindent 8 }}{{ end }}
+        {{- if not (has .name (list "config" "kubernetes")) }}{{ list . | toYaml | nindent 8 }}{{ end }}
         {{- end }}
 {{- end }}
 {{- end }}

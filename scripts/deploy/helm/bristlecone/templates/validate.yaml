@@ -153,10 +153,8 @@ is (list CONDITION_HOLDS CONDITION PATHS...). The path of a map stands for all i
 {{- /* Changes that an existing cluster would ignore, or would not survive. Argo CD cannot check these. */ -}}
 {{- with lookup "apps/v1" "StatefulSet" (include "bristlecone.namespace" .) (include "bristlecone.fullname" .) -}}
 {{- $args := (first .spec.template.spec.containers).args -}}
-{{- range $key, $flag := dict "shards" "--shards" "replicationFactor" "--replication-factor" -}}
-{{- if not (has (printf "%s=%d" $flag (int (get $.Values.bootstrap $key))) $args) -}}
-{{- fail (printf "bootstrap.%s was fixed when the cluster was created. Restore its value" $key) -}}
-{{- end -}}
+{{- if not (has (printf "--replication-factor=%d" (int $.Values.bootstrap.replicationFactor)) $args) -}}
+{{- fail "bootstrap.replicationFactor applies only to a new cluster. Restore its value, and run `bristlecone cluster configure --replication-factor`" -}}
 {{- end -}}
 {{- $excludesHosts := dig "affinity" "podAntiAffinity" "requiredDuringSchedulingIgnoredDuringExecution" list .spec.template.spec -}}
 {{- if and $excludesHosts .spec.replicas (gt $replicas (int .spec.replicas)) (ne $.Values.spread.hosts "required") (not ($.Values.affinity).podAntiAffinity) -}}

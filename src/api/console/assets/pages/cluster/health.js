@@ -10,7 +10,7 @@ const SEVERITIES = {
   SEVERITY_WARNING: ['Warning', 'warning'],
 };
 
-/** Returns the verdict, with the number of failures that the cluster tolerates. */
+/** Returns the verdict, with the failures that the cluster survives. */
 export function headline(cluster) {
   const [tone, title] = verdict(cluster);
   return h('div', { class: 'cluster-headline' }, notice(tone, h('h2', null, title), h('p', null, tolerance(cluster))));
@@ -61,7 +61,10 @@ function tolerance(cluster) {
     return `${lost} of ${cluster.groups.length} Raft groups cannot commit. `
       + 'Calls that need them fail until enough nodes are back.';
   }
-  if (cluster.failuresTolerated > 0) return `Tolerates ${plural(cluster.failuresTolerated, 'more node failure')}.`;
+  if (cluster.failuresTolerated > 0) {
+    const nodes = `Tolerates ${plural(cluster.failuresTolerated, 'more node failure')}.`;
+    return cluster.survives ? `${nodes} Survives the loss of ${cluster.survives}.` : nodes;
+  }
   if (cluster.nodes.length === 1) return 'A single node tolerates no failure.';
   return 'Tolerates no further node failure. Do not stop a node now.';
 }

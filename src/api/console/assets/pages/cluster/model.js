@@ -15,7 +15,7 @@ const CLOCK_STEP_MS_MIN = 5000;
 /**
  * @typedef {Object} Cluster The fields of `Overview`, and:
  * @property {Object[]} nodes each `Overview.Node`, with its `member`, its `report` (a `NodeStatus`, unless it did not
- *   respond) and `lastSeenMs`
+ *   respond), `location` (such as `west/a`, or empty) and `lastSeenMs`. The nodes of a zone are adjacent
  * @property {number} time the responding node's time, in Unix milliseconds
  * @property {number} receivedAt the browser's time
  * @property {(nodeId: string) => string} label returns a name such as `node 3 (n3)`
@@ -28,15 +28,18 @@ export function describeCluster(status) {
   const nodes = status.overview.nodes.map((node) => ({
     ...node,
     member: members.get(node.nodeId),
+    location: locationOf(members.get(node.nodeId)),
     report: status.nodes?.[node.nodeId]?.node,
     lastSeenMs: status.lastSeenMs?.[node.nodeId],
-  }));
+  })).sort((a, b) => a.location.localeCompare(b.location));
   return {
     ...status.overview,
     nodes,
     id: status.cluster.clusterId,
     name: status.cluster.name,
     replicationFactor: status.cluster.replicationFactor,
+    preferredRegion: status.cluster.placement?.preferredRegion,
+    survives: status.survives,
     answeredBy: status.answeredBy,
     problems: status.problems ?? [],
     backup: status.backup,
@@ -44,6 +47,10 @@ export function describeCluster(status) {
     receivedAt: Date.now(),
     label: (id) => (members.get(id)?.name ? `node ${id} (${members.get(id).name})` : `node ${id}`),
   };
+}
+
+function locationOf(member) {
+  return [member?.locality?.region, member?.locality?.zone].filter(Boolean).join('/');
 }
 
 /** Accumulates the last 15 minutes of statistics. All times are those of the cluster, never the browser's. */

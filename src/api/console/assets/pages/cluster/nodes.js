@@ -24,6 +24,7 @@ export function nodes(cluster, point) {
   const reported = (cell) => (node) => (node.report ? cell(node.report) : null);
   const columns = [
     { title: 'Node', cell: identity },
+    cluster.nodes.some((node) => node.location) && { title: 'Zone', cell: (node) => node.location || null },
     { title: 'State', cell: state },
     { title: 'Version', cell: (node) => node.report?.version || node.member.version, class: 'nowrap' },
     { title: 'Uptime', cell: reported(uptime), class: 'numeric' },
@@ -32,8 +33,9 @@ export function nodes(cluster, point) {
     { title: 'Memory', cell: reported(memory) },
     { title: 'Disk', cell: reported(disk) },
     { title: 'Clock', cell: reported(clockOffset), class: 'numeric' },
-  ];
-  return card({ title: 'Nodes', flush: true },
+  ].filter(Boolean);
+  const subtitle = cluster.preferredRegion && `Leaders prefer the region ${cluster.preferredRegion}`;
+  return card({ title: 'Nodes', subtitle, flush: true },
     table({ label: 'Nodes', columns, rows: cluster.nodes, key: (node) => node.nodeId }));
 }
 

@@ -31,17 +31,28 @@ export function shards(cluster, chosen, onselect) {
   const nodeIds = [...new Set([...cluster.nodes, ...replicas].map(({ nodeId }) => nodeId))];
   const subtitle = `${plural(cluster.groups.length - 1, 'shard')} and the metadata group`;
   const actions = tabs({ label: 'Layout', current, items: LAYOUTS, onselect });
-  return card({ title: 'Shards', subtitle, actions, flush: true },
-    current === 'grid' ? grid(cluster.groups, nodeIds) : groupTable(cluster.groups, nodeIds));
+  const locations = new Map(cluster.nodes.map((node) => [node.nodeId, node.location]));
+  return card({ title: 'Shards', subtitle, actions, flush: true }, changes(cluster.groups),
+    current === 'grid' ? grid(cluster.groups, nodeIds) : groupTable(cluster.groups, nodeIds, locations));
 }
 
-function groupTable(groups, nodeIds) {
+function changes(groups) {
+  const changing = groups.filter((group) => group.currentMove || group.currentSplit);
+  if (changing.length === 0) return null;
+  return h('ul', { class: 'cluster-changes', key: 'changes', 'aria-label': 'Splits and moves' },
+    changing.map((group) => h('li', { key: group.groupId },
+      badge(group.currentSplit ? 'Split' : 'Move', 'info'),
+      ` ${groupName(group)}: ${group.currentSplit || group.currentMove}`)));
+}
+
+function groupTable(groups, nodeIds, locations) {
+  const nodeTitle = (id) => (locations.get(id) ? `Node ${id} · ${locations.get(id)}` : `Node ${id}`);
   const slots = (group) => (group.isMeta ? null : `${group.firstSlot ?? 0}–${group.endSlot - 1}`);
   const columns = [
     { title: 'Group', cell: (group) => [groupName(group), ' ', groupState(group)], class: 'nowrap' },
     { title: 'Slots', cell: slots, class: 'nowrap' },
     { title: 'Term', cell: (group) => group.term, class: 'numeric' },
-    ...nodeIds.map((id) => ({ title: `Node ${id}`, cell: (group) => tableCell(group, id), class: 'nowrap' })),
+    ...nodeIds.map((id) => ({ title: nodeTitle(id), cell: (group) => tableCell(group, id), class: 'nowrap' })),
   ];
   return h('div', { class: 'cluster-groups', key: 'table' },
     table({ label: 'Replicas', columns, rows: groups, key: (group) => group.groupId }));
@@ -103,8 +114,7 @@ function groupName(group) {
 
 function groupState(group) {
   if (group.quorumLost) return badge('No quorum', 'danger');
-  if (!group.leader) return badge('Electing', 'warning');
-  return Boolean(group.currentMove) && h('div', { class: 'hint' }, group.currentMove);
+  return !group.leader && badge('Electing', 'warning');
 }
 
 function lagText({ role: name, lag }) {

@@ -1,0 +1,62 @@
+//! `bristlecone cluster configure`: shows or changes the replication factor and the placement settings.
+
+use std::time::Duration;
+
+use bristlecone_proto::admin::ConfigureClusterRequest;
+use bristlecone_proto::node::ConfigurePlacement;
+use serde_json::json;
+
+use super::super::Outcome;
+use super::Output;
+use super::client::{Target, call_with_retries};
+use super::view::period;
+use crate::output::{print_json, print_line};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Number of replicas per shard: 1, 3 or 5. Replicas are then added or dropped while the cluster serves.
+    #[arg(long, value_name = "N")]
+    replication_factor: Option<u32>,
+    /// Run leaders and brokers on the nodes with this `region` label, if possible. An empty name ends the preference.
+    #[arg(long, value_name = "REGION")]
+    preferred_region: Option<String>,
+    /// How long a node may be silent before its replicas are rebuilt on other nodes, such as 30m.
+    #[arg(long, value_parser = crate::duration::seconds, value_name = "DURATION")]
+    rebuild_after: Option<u64>,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    let rebuild_after = args.rebuild_after.map(|seconds| prost_types::Duration::try_from(Duration::from_secs(seconds)));
+    let change = ConfigurePlacement {
+        replication_factor: args.replication_factor,
+        preferred_region: args.preferred_region,
+        rebuild_after: rebuild_after.transpose()?,
+        ..ConfigurePlacement::default()
+    };
+    apply(&args.target, change).await
+}
+
+/// Makes a change, which may be empty, and prints the resulting settings.
+pub(super) async fn apply(target: &Target, change: ConfigurePlacement) -> anyhow::Result<Outcome> {
+    let request = ConfigureClusterRequest { change: Some(change) };
+    let response = call_with_retries(target, async |admin| admin.configure_cluster(request.clone()).await).await?;
+    let (factor, placement) = (response.replication_factor, response.placement.unwrap_or_default());
+    let rebuild_after = placement.rebuild_after.unwrap_or_default().seconds;
+    match target.output {
+        Output::Json => print_json(&json!({
+            "replication_factor": factor,
+            "preferred_region": placement.preferred_region,
+            "rebuild_after_seconds": rebuild_after,
+            "frozen": placement.is_frozen,
+        })),
+        Output::Table => print_line(format_args!(
+            "replication factor: {factor}\npreferred region: {}\nrebuild after: {}\nplacement: {}",
+            if placement.preferred_region.is_empty() { "none" } else { placement.preferred_region.as_str() },
+            period(rebuild_after),
+            if placement.is_frozen { "frozen" } else { "automatic" },
+        )),
+    }
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,139 @@
+//! Works out which failures the cluster survives now, and where its labels and settings fall short.
+//!
+//! # Contract
+//! A failure is survived if every voter set of every group keeps a majority of live voters, whichever regions, zones or
+//! nodes fail. A member without a label could be anywhere, so one such voter rules out a claim about that label.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bristlecone_engine::metadata::group_name;
+
+use super::kinds::{self, Finding};
+use super::{ClusterView, GroupView, NodeView};
+
+/// With fewer zones, or fewer voters, one zone always holds at least half of a group.
+const SPREAD_MIN: usize = 3;
+
+/// The unit in which machines fail together.
+#[derive(Debug, Clone, Copy)]
+enum Domain {
+    Region,
+    Zone,
+    Node,
+}
+
+impl Domain {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Region => "region",
+            Self::Zone => "zone",
+            Self::Node => "node",
+        }
+    }
+
+    /// Returns the name of the domain that holds `node`, or `None` if it lacks the label.
+    fn of(self, node: &NodeView) -> Option<String> {
+        match self {
+            Self::Region => (!node.region.is_empty()).then(|| node.region.clone()),
+            Self::Zone => (!node.zone.is_empty()).then(|| node.location()),
+            Self::Node => Some(node.id.to_string()),
+        }
+    }
+
+    /// Returns the domain of each of `nodes` that has the label, by node id.
+    fn index<'a>(self, nodes: impl IntoIterator<Item = &'a NodeView>) -> BTreeMap<u64, String> {
+        nodes.into_iter().filter_map(|node| Some((node.id, self.of(node)?))).collect()
+    }
+}
+
+/// Describes the largest failures that all groups survive, such as `any one zone or any two nodes`.
+pub(super) fn survives(nodes: &[NodeView], groups: &[GroupView]) -> String {
+    let (mut claims, mut implied) = (Vec::new(), 0);
+    for domain in [Domain::Region, Domain::Zone, Domain::Node] {
+        let domains = domain.index(nodes);
+        let sets = groups.iter().flat_map(|group| group.voter_sets.iter().map(move |set| (group, set)));
+        let count = sets.map(|(group, set)| tolerated(set, &group.live_voters, &domains)).min().unwrap_or(0);
+        // Surviving a region implies surviving a zone, and so on.
+        if count > implied {
+            implied = count;
+            claims.push(match count {
+                1 => format!("any one {}", domain.name()),
+                2 => format!("any two {}s", domain.name()),
+                _ => format!("any {count} {}s", domain.name()),
+            });
+        }
+    }
+    if claims.is_empty() { "no failure".to_string() } else { claims.join(" or ") }
+}
+
+/// Returns how many domains may fail, the fullest first, before `voters` has no live majority.
+fn tolerated(voters: &[u64], live: &[u64], domains: &BTreeMap<u64, String>) -> usize {
+    let live: Vec<u64> = voters.iter().copied().filter(|voter| live.contains(voter)).collect();
+    if !live.iter().all(|voter| domains.contains_key(voter)) {
+        return 0;
+    }
+    let mut sizes: Vec<usize> = count_by_domain(&live, domains).into_values().collect();
+    sizes.sort_unstable();
+    let mut left = live.len();
+    let keeps_majority = |size: &usize| {
+        left -= *size;
+        left > voters.len() / 2
+    };
+    sizes.into_iter().rev().take_while(keeps_majority).count()
+}
+
+fn count_by_domain<'a>(voters: &[u64], domains: &'a BTreeMap<u64, String>) -> BTreeMap<&'a String, usize> {
+    let mut counts = BTreeMap::new();
+    for domain in voters.iter().filter_map(|voter| domains.get(voter)) {
+        *counts.entry(domain).or_insert(0) += 1;
+    }
+    counts
+}
+
+/// Returns the warnings about labels and placement.
+pub(super) fn warnings(view: &ClusterView) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for domain in [Domain::Region, Domain::Zone] {
+        found.extend(missing_labels(view, domain));
+        found.extend(concentrations(view, domain));
+    }
+    if view.frozen {
+        let summary = "placement is frozen, so new nodes get no shards, and busy shards are not split".to_string();
+        found.push(kinds::PLACEMENT_FROZEN.found(summary).command("cluster rebalance --unfreeze"));
+    }
+    let region = &view.preferred_region;
+    let can_lead = |node: &NodeView| node.region == *region && node.responded && node.state == "active";
+    if !region.is_empty() && !view.current_members().any(can_lead) {
+        let summary = format!("the preferred region {region} has no running, active member");
+        found.push(kinds::PREFERRED_REGION.found(summary).command("cluster members"));
+    }
+    found
+}
+
+fn missing_labels(view: &ClusterView, domain: Domain) -> Option<Finding> {
+    let (with, without): (Vec<&NodeView>, Vec<&NodeView>) =
+        view.current_members().partition(|node| domain.of(node).is_some());
+    let first = view.node_label(without.first().filter(|_| !with.is_empty())?.id);
+    let (count, all, label) = (without.len(), with.len() + without.len(), domain.name());
+    let summary = format!("no {label} label on {count} of {all} members, such as {first}");
+    Some(kinds::LABELS_MISSING.found(summary).command("cluster members"))
+}
+
+/// Reports each group that would lose its quorum with one domain, although there are enough of those to avoid that.
+fn concentrations(view: &ClusterView, domain: Domain) -> Vec<Finding> {
+    let domains = domain.index(view.current_members());
+    if domains.values().collect::<BTreeSet<_>>().len() < SPREAD_MIN {
+        return Vec::new();
+    }
+    // During a change, `voters` has both the old and the new ones.
+    let settled = view.groups.iter().filter(|group| group.voter_sets.len() == 1 && group.voters.len() >= SPREAD_MIN);
+    let check = |group: &GroupView| {
+        let voters = group.voters.len();
+        let (name, count) =
+            count_by_domain(&group.voters, &domains).into_iter().find(|(_, held)| 2 * held >= voters)?;
+        let summary =
+            format!("{} {name} holds {count} of the {voters} voters of {}", domain.name(), group_name(group.id));
+        Some(kinds::ZONE_MAJORITY.found(summary).command("cluster rebalance --dry-run"))
+    };
+    settled.filter_map(check).collect()
+}
