@@ -1,4 +1,4 @@
-//! `bristlecone debug kubernetes-locality`: prints the `--locality` of a Kubernetes node, for the chart's init container.
+//! `bristlecone debug kubernetes-locality`: prints the `--locality` of a Kubernetes node, for the Helm chart.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -43,6 +43,7 @@ mod rejections;
 mod release;
 mod repair;
 mod restore;
+mod scaling;
 mod shutdown;
 mod stalls;
 mod starvation;

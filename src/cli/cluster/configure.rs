@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use bristlecone_engine::metadata::placement::settings;
 use bristlecone_proto::admin::ConfigureClusterRequest;
 use bristlecone_proto::node::ConfigurePlacement;
+use bristlecone_proto::record::Placement;
 use serde_json::json;
 
 use super::super::Outcome;
@@ -35,16 +37,26 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         rebuild_after: rebuild_after.transpose()?,
         ..ConfigurePlacement::default()
     };
-    apply(&args.target, change).await
+    if change != ConfigurePlacement::default() {
+        return apply(&args.target, change).await;
+    }
+    // The status needs no quorum, no admin role and no finalized upgrade.
+    let cluster = args.target.status().await?.cluster.unwrap_or_default();
+    print_settings(args.target.output, cluster.replication_factor, &settings(&cluster));
+    Ok(Outcome::Done)
 }
 
-/// Makes a change, which may be empty, and prints the resulting settings.
+/// Makes a change, and prints the resulting settings.
 pub(super) async fn apply(target: &Target, change: ConfigurePlacement) -> anyhow::Result<Outcome> {
     let request = ConfigureClusterRequest { change: Some(change) };
     let response = call_with_retries(target, async |admin| admin.configure_cluster(request.clone()).await).await?;
-    let (factor, placement) = (response.replication_factor, response.placement.unwrap_or_default());
+    print_settings(target.output, response.replication_factor, &response.placement.unwrap_or_default());
+    Ok(Outcome::Done)
+}
+
+fn print_settings(output: Output, factor: u32, placement: &Placement) {
     let rebuild_after = placement.rebuild_after.unwrap_or_default().seconds;
-    match target.output {
+    match output {
         Output::Json => print_json(&json!({
             "replication_factor": factor,
             "preferred_region": placement.preferred_region,
@@ -58,5 +70,4 @@ pub(super) async fn apply(target: &Target, change: ConfigurePlacement) -> anyhow
             if placement.is_frozen { "frozen" } else { "automatic" },
         )),
     }
-    Ok(Outcome::Done)
 }

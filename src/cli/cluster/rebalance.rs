@@ -87,7 +87,7 @@ fn print_plan(output: Output, plan: &PlanRebalanceResponse, is_frozen: bool) {
         print_line(format_args!("waiting: {}", plan.obstacle));
     }
     if is_frozen {
-        print_line("placement is frozen; `bristlecone cluster rebalance --unfreeze` resumes it");
+        print_line("`bristlecone cluster rebalance --unfreeze` ends the freeze");
     }
 }
 

@@ -27,8 +27,8 @@ pub(super) enum Command {
     Split(split::Args),
     /// Move one replica of a shard to another node, and wait until it has arrived.
     ///
-    /// An unsafe move is refused with the reason. The cluster may move the replica again to restore its balance, unless
-    /// you run `cluster rebalance --freeze` first.
+    /// An unsafe move is refused with the reason. The cluster does not undo the move for the sake of balance until
+    /// another node joins.
     #[command(after_help = help::SHARD_MOVE)]
     Move(move_replica::Args),
 }
