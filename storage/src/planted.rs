@@ -126,6 +126,8 @@ bugs! {
     SnapshotViewReopened,
     /// A leader that is to lose its replica hands over at once, even to a voter that will do the same.
     OutgoingLeadersAlternate,
+    /// The parent of a split keeps the child's slots, so both write them.
+    ParentKeepsSlots,
     /// Shards follow wall clock jumps immediately.
     WallClock,
     /// A run that skips time advances the clock of its whole shard.
@@ -192,6 +194,8 @@ bugs! {
     PermitsForgotten,
     /// A broker enforces a concurrency limit before all shards have reported their running attempts.
     SilentShardUncounted,
+    /// A request to all shards trusts the shard map, and does not check which slots the responses cover.
+    FanOutIncomplete,
     /// Continue-as-new drops the receipts that deduplicate incoming messages.
     ReceiptsLost,
     /// Recovery mistakes a lost log tail for one that was never written.

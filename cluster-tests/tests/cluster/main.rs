@@ -45,6 +45,8 @@ mod repair;
 mod restore;
 mod scaling;
 mod shutdown;
+mod split_exactness;
+mod splits;
 mod stalls;
 mod starvation;
 mod stored_backups;

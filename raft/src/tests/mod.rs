@@ -13,7 +13,9 @@ mod mutated;
 mod network;
 mod pacing;
 mod purging;
+mod rebuild;
 mod snapshots;
+mod splits;
 mod tombstones;
 
 pub(crate) use cluster::{Cluster, Driver};
