@@ -1,7 +1,5 @@
 //! `bristlecone cluster configure`: shows or changes the replication factor and the placement settings.
 
-use std::time::Duration;
-
 use bristlecone_engine::metadata::placement::settings;
 use bristlecone_proto::admin::ConfigureClusterRequest;
 use bristlecone_proto::node::ConfigurePlacement;
@@ -30,11 +28,11 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    let rebuild_after = args.rebuild_after.map(|seconds| prost_types::Duration::try_from(Duration::from_secs(seconds)));
+    let seconds = args.rebuild_after.map(i64::try_from).transpose()?;
     let change = ConfigurePlacement {
         replication_factor: args.replication_factor,
         preferred_region: args.preferred_region,
-        rebuild_after: rebuild_after.transpose()?,
+        rebuild_after: seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
         ..ConfigurePlacement::default()
     };
     if change != ConfigurePlacement::default() {

@@ -130,7 +130,7 @@ fn concentrations(view: &ClusterView, domain: Domain) -> Vec<Finding> {
     let check = |group: &GroupView| {
         let voters = group.voters.len();
         let (name, count) =
-            count_by_domain(&group.voters, &domains).into_iter().find(|(_, held)| 2 * held >= voters)?;
+            count_by_domain(&group.voters, &domains).into_iter().find(|(_, held)| *held * 2 >= voters)?;
         let summary =
             format!("{} {name} holds {count} of the {voters} voters of {}", domain.name(), group_name(group.id));
         Some(kinds::ZONE_MAJORITY.found(summary).command("cluster rebalance --dry-run"))
