@@ -188,7 +188,8 @@ impl ServerBuilder {
         self.with(|settings| settings.join = Some(seeds.into_iter().map(|seed| seed.to_string()).collect()))
     }
 
-    /// Sets the number of shards of a new cluster. The default is 3.
+    /// Sets the number of shards that a new cluster starts with, for tests. Shards split by themselves.
+    #[doc(hidden)]
     pub fn shards(self, count: u32) -> Self {
         self.with(|settings| settings.shards = Some(count))
     }
@@ -324,7 +325,10 @@ impl ServerBuilder {
         });
         let source = (!self.in_memory).then(|| Arc::new(source) as _);
         let mut config = settings.resolve()?;
-        config.namespaces.extend(self.namespaces.into_iter().map(RequestedNamespace::named));
+        for namespace in self.namespaces.into_iter().map(RequestedNamespace::named) {
+            namespace.validate(&config.settings).with_context(|| format!("namespace {:?}", namespace.name))?;
+            config.namespaces.push(namespace);
+        }
         // The in-memory store can neither send nor receive a snapshot.
         ensure!(
             !self.in_memory || matches!(config.role, Role::Bootstrap { replication_factor: 1, .. }),
