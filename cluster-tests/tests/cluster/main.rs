@@ -44,6 +44,7 @@ mod rejections;
 mod release;
 mod repair;
 mod restore;
+mod scaling;
 mod shutdown;
 mod split_exactness;
 mod splits;

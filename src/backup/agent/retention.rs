@@ -3,12 +3,14 @@
 //! # Contract
 //! The metadata says how far each group's log is stored, so a restart changes nothing. Each node enforces the limit by
 //! itself, whether or not there is a coordinator. The limit leaves most of the free disk space unused.
+//!
+//! A group that the metadata does not list yet is the child of a split, and keeps its whole log.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Group;
-use tokio::time::sleep;
+use bristlecone_storage::runtime::tick;
 
 use super::BackupAgent;
 
@@ -25,7 +27,7 @@ impl BackupAgent {
             let is_keeping = view.borrow_and_update().backup.progress.as_ref().is_some_and(|it| !it.shipped.is_empty());
             self.update_retention();
             if is_keeping {
-                sleep(CHECK_INTERVAL).await;
+                tick(CHECK_INTERVAL).await;
             } else if view.changed().await.is_err() {
                 return;
             }
@@ -52,6 +54,8 @@ impl BackupAgent {
     }
 
     fn shipped_index(&self, group: &Group) -> Option<u64> {
-        self.ctx.meta.view().backup.progress.as_ref()?.shipped.get(&group.id()).copied()
+        let view = self.ctx.meta.view();
+        let shipped = &view.backup.progress.as_ref()?.shipped;
+        (!shipped.is_empty()).then(|| shipped.get(&group.id()).copied().unwrap_or(0))
     }
 }

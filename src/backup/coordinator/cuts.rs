@@ -5,6 +5,9 @@
 //! survey has just found a leader for every group, quickly enough. Each miss allows a longer pause, so that a busy
 //! cluster still gets its restore points, and each failed pause doubles the backoff before the next attempt. The limit
 //! that worked is kept until the leaders respond much faster. An idle cluster is paused only to end a run or a base.
+//!
+//! A split is a proposal, so it waits at a closed gate. If it had passed before, its child may have written without
+//! being paused. The parent's position then lacks the child's slots, and a cut that lacks a slot is taken again.
 
 use std::time::Duration;
 
@@ -12,6 +15,7 @@ use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::backup::is_continuous;
 use bristlecone_machine::time::duration;
 use bristlecone_proto::backup::{CloseGates, OpenGates, State, call};
+use bristlecone_raft::{RoundTrip, Wait};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::UnixNanos;
 use futures::future::join_all;
@@ -20,12 +24,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::catalog::{Catalog, Cut};
 use super::survey::{self, Positions, Survey};
 use super::{Attempt, Session, Step};
+use crate::plan::check_slots;
 
 /// The backoff after a round that failed without pausing anything, and after the first failed pause.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// The longest backoff after a failed pause.
 const BACKOFF_MAX: Duration = Duration::from_secs(16);
-/// How long the first attempt at a cut may pause the groups.
+/// How long the first attempt at a cut may pause the groups, on a LAN.
 const FIRST_PAUSE_LIMIT: Duration = Duration::from_millis(100);
 /// Timeout for a release, which includes the proposal in flight and a read barrier.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -94,7 +99,7 @@ impl Session<'_> {
             return Ok(Round::Done);
         }
         let (limit_max, (node, took)) = (self.agent.settings().gate_timeout(), survey.slowest);
-        let limit = misses.pause_limit(limit_max);
+        let limit = misses.pause_limit(limit_max, self.agent.context().peers.longest_round_trip());
         if took > limit / 2 {
             if limit < limit_max {
                 // Not a failure: a second survey tells a distant leader from one that is about to stall.
@@ -112,6 +117,9 @@ impl Session<'_> {
         let closed = self.close_all(&survey, limit).await;
         let (time, groups) = closed.inspect_err(|_| misses.failed_pauses = misses.failed_pauses.saturating_add(1))?;
         misses.note_cut(took, limit);
+        if check_slots(groups.values()).is_err() {
+            return Ok(Round::Repeat);
+        }
         self.update(|catalog| catalog.add_cut(Cut { time, groups, run, is_repeat: false }, meta_changes));
         Ok(Round::Done)
     }
@@ -124,18 +132,17 @@ impl Session<'_> {
             if !catalog.has_chain() {
                 return;
             }
+            catalog.add_children(&positions);
             if survey.unshipped_bytes_per_node(&view) > bytes_max {
                 catalog.break_chain(
                     state,
                     &format!("the unstored log exceeded bristlecone.backupMaxUnshippedBytes ({bytes_max})"),
                 );
-            } else if !catalog.progress().shipped.keys().eq(positions.keys()) {
-                catalog.break_chain(state, "the shards have changed");
             } else if !is_continuous(state) && catalog.is_log_useless(state, survey.unshipped_bytes(), now) {
                 catalog.break_chain(state, "the next backup will store a new base");
             }
         });
-        if self.read(|catalog| catalog.needs_base(state, now)) {
+        if self.read(|catalog| catalog.needs_base(state, now) || catalog.is_upload_split(&positions)) {
             let id = self.repository()?.new_base_id(now);
             self.update(|catalog| catalog.start_upload(id, &positions, now));
         }
@@ -209,9 +216,9 @@ impl Misses {
     }
 
     /// Returns how long the next attempt may pause the groups.
-    fn pause_limit(&self, limit_max: Duration) -> Duration {
+    fn pause_limit(&self, limit_max: Duration, farthest: RoundTrip) -> Duration {
         let doublings = self.slow_surveys.saturating_add(self.failed_pauses).min(16);
-        limit_max.min(FIRST_PAUSE_LIMIT * (1 << doublings))
+        limit_max.min((FIRST_PAUSE_LIMIT + farthest.allowance(Wait::BackupPause)) * (1 << doublings))
     }
 }
 
@@ -223,16 +230,24 @@ mod tests {
     fn the_limit_that_worked_is_kept_until_the_leaders_are_faster() {
         let (mut misses, max) = (Misses { slow_surveys: 2, failed_pauses: 0 }, Duration::from_secs(1));
         let limits = [120, 120, 1, 1, 1].map(|took_ms| {
-            misses.note_cut(Duration::from_millis(took_ms), misses.pause_limit(max));
-            misses.pause_limit(max).as_millis()
+            misses.note_cut(Duration::from_millis(took_ms), misses.pause_limit(max, RoundTrip::default()));
+            misses.pause_limit(max, RoundTrip::default()).as_millis()
         });
         assert_eq!(limits, [400, 400, 200, 100, 100]);
     }
 
     #[test]
+    fn distant_leaders_fit_into_the_first_limit() {
+        let round_trip = Duration::from_millis(80);
+        assert!(Misses::default().pause_limit(Duration::from_secs(1), RoundTrip::new(round_trip)) / 2 > round_trip * 2);
+    }
+
+    #[test]
     fn each_miss_doubles_the_pause_up_to_its_limit() {
         let limit_ms = |slow_surveys, failed_pauses, max_ms| {
-            Misses { slow_surveys, failed_pauses }.pause_limit(Duration::from_millis(max_ms)).as_millis()
+            Misses { slow_surveys, failed_pauses }
+                .pause_limit(Duration::from_millis(max_ms), RoundTrip::default())
+                .as_millis()
         };
         assert_eq!([limit_ms(0, 0, 1_000), limit_ms(1, 0, 1_000), limit_ms(1, 2, 1_000)], [100, 200, 800]);
         assert_eq!([limit_ms(u32::MAX, 1, 1_000), limit_ms(0, 0, 10)], [1_000, 10]);

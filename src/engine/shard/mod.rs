@@ -81,6 +81,7 @@ pub use self::metrics::announce_counters;
 pub use client::ClusterClient;
 pub use due_calls::{CallEpoch, Destination, DueCalls, OpenCircuits};
 pub use due_runs::{DueRuns, Floors};
+pub use group_commit::GroupCommit;
 pub use history::EventReader;
 pub use quotas::{NoRoom, Quotas};
 pub use test_clock::{TestClock, Unbalanced};
@@ -218,6 +219,8 @@ pub struct ShardContext {
     pub open_circuits: OpenCircuits,
     /// The event batches from which fan-outs take their inputs.
     pub wide_batches: WideBatches,
+    /// Aligns the commits of this node's shards.
+    pub group_commit: GroupCommit,
     /// Continues the traces of polls.
     pub tracer: Tracer,
 }
@@ -463,6 +466,16 @@ impl LocalShards for Shards {
         self.by_group.read().get(&group_id).map(|shard| shard.group.clone())
     }
 
+    fn group_of(&self, entity: &EntityId) -> Option<Group> {
+        self.of_entity(entity).map(|shard| shard.group)
+    }
+
+    fn confirm_offers(&self) {
+        for shard in self.by_group.read().values() {
+            shard.reoffer.request_confirmation();
+        }
+    }
+
     /// Re-offers every backlog, because the brokers may have changed.
     fn reoffer(&self) {
         for shard in self.by_group.read().values() {
@@ -470,11 +483,11 @@ impl LocalShards for Shards {
         }
     }
 
-    /// Asks the shards that this node leads to offer one queue again. The broker had to drop the earlier offers, and
-    /// needs them now that a worker polls the queue.
-    fn reoffer_queue(&self, queue: &QueueKey) {
-        for shard in self.by_group.read().values().filter(|shard| *shard.leads.borrow()) {
-            shard.reoffer.request(queue);
+    fn reoffer_queue(&self, queue: &QueueKey, group_id: Option<u64>) {
+        for (id, shard) in &*self.by_group.read() {
+            if group_id.is_none_or(|wanted| wanted == *id) && *shard.leads.borrow() {
+                shard.reoffer.request(queue);
+            }
         }
     }
 

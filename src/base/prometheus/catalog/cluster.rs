@@ -26,6 +26,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("cluster_moves_stuck", "Those moves that have made no progress for a minute or more.").transient(),
     gauge("cluster_moves_remaining_bytes", "Estimated bytes that the snapshots of those moves have yet to send.")
         .transient(),
+    gauge("cluster_splits_stuck", "Splits that this node has seen in progress for a minute or more.").transient(),
     counter("cluster_moves_started", "Moves of replicas that this node planned, or was asked for by an operator.")
         .by(&["reason"])
         .zeroed(&[&["factor", "leave", "rebuild", "drain", "spread", "disk", "balance", "operator"]]),
@@ -49,6 +50,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("raft_applied_index", "The last index that this node's replica has applied.").by(GROUP).transient(),
     gauge("raft_feature_level", "The highest feature level that the replica has applied.").by(GROUP).transient(),
     gauge("raft_has_leader", "1 if this node's replica knows a leader of the group.").by(GROUP).transient(),
+    gauge("raft_sleeping_groups", "Idle groups that this node leads without sending heartbeats.").transient(),
     gauge("raft_replica_lag_entries", "Log entries that the replica on `peer` lacks. Only the leader reports it.")
         .by(&["group", "peer"])
         .transient(),
@@ -73,9 +75,13 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("peer_reachable", "1 if this node has heard from the member in the last two seconds.")
         .by(&["peer", "peer_name"])
         .transient(),
-    histogram("peer_round_trip_latency", FineSeconds, "Seconds until the peer responded to a Raft heartbeat or vote.")
-        .by(&["peer"])
-        .transient(),
+    histogram(
+        "peer_round_trip_latency",
+        FineSeconds,
+        "Seconds until the peer responded to a heartbeat, pulse or vote.",
+    )
+    .by(&["peer"])
+    .transient(),
     counter("peer_received_bytes", "Bytes that this node received from the peer.").by(&["peer"]).transient(),
     counter("peer_sent_bytes", "Bytes that this node sent to all other nodes."),
     counter("metadata_barrier_failures", "Times that this node could not confirm that its metadata is current."),
