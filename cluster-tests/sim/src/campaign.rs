@@ -12,7 +12,7 @@ use bristlecone_storage::planted::Bug;
 use parking_lot::Mutex;
 
 use super::detection;
-use super::run::Outcome;
+use super::run::{Outcome, SPLIT_COUNTER};
 use super::world::CRASH_COUNTER_PREFIX;
 
 /// The parameters of a campaign.
@@ -119,6 +119,7 @@ impl Campaign {
             if let Some(second) = second {
                 summary.twice += 1;
                 if second.hash != outcome.hash {
+                    eprintln!("seed {seed} FAILED: two runs produced different traces");
                     summary.nondeterministic.push(seed);
                 }
             }
@@ -200,8 +201,9 @@ impl Summary {
             text.push_str(&format!("  seed {seed} FAILED: two runs produced different traces\n"));
         }
         text.push_str(&format!(
-            "{} runs, {:.2} virtual hours, {} failed, {} inconclusive; {} ran twice, {} nondeterministic\n",
+            "{} runs, {} with a split, {:.2} virtual hours, {} failed, {} inconclusive; {} ran twice, {} nondeterministic\n",
             self.runs,
+            self.in_runs.get(SPLIT_COUNTER).copied().unwrap_or(0),
             self.virtual_ms as f64 / 3_600_000.0,
             self.failed.len(),
             self.inconclusive.len(),

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::invariants::copies::{self, Wiretap};
+use super::invariants::copies;
 use super::nemesis::restart_later;
 use super::node::{NodeEvent, SimNode};
 use super::rng::Rng;
@@ -38,7 +38,7 @@ pub struct DiskCopy {
 
 impl DiskCopy {
     fn of(world: &Arc<World>, original: &Arc<SimNode>) -> Self {
-        let machine = original.copy(original.number + COPY_OFFSET, world.started_at, Wiretap::new(world));
+        let machine = original.copy(original.number + COPY_OFFSET, world.started_at, copies::wiretap(world));
         let (events, node_events) = mpsc::unbounded_channel();
         Self {
             machine: Arc::new(machine),

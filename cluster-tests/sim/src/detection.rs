@@ -12,19 +12,21 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
     match bug {
         // Acknowledged data is lost from histories, the log or one replica. Opening the log detects corruption.
         Bug::AckBeforeSync | Bug::SyncErrorIgnored => {
-            &["durability", "consistency", "exactly-once", "linearizability", "replay", "node: the log"]
+            &["durability", "consistency", "exactly-once", "linearizability", "lists", "replay", "node: the log"]
         }
         // These allow two leaders in one term. An assertion in openraft may catch that first.
         Bug::VoteNotKept | Bug::TermResumed => {
-            &["durability", "consistency", "exactly-once", "linearizability", "replay", "panic"]
+            &["durability", "consistency", "exactly-once", "linearizability", "lists", "replay", "panic"]
         }
         Bug::DeferredFollowerCounted | Bug::DeferralProlonged | Bug::LastCommitUnannounced => &["deferred-followers"],
-        Bug::ReadWithoutBarrier => &["linearizability"],
+        Bug::ReadWithoutBarrier => &["linearizability", "lists"],
         Bug::DedupOff | Bug::DoubleCompletion | Bug::RetriedAsNew | Bug::ReceiptsLost => &["exactly-once"],
         Bug::DeadlinesForgotten | Bug::OutboxForgotten | Bug::OfferedOnce | Bug::BrokerKept => &["liveness"],
         // Half of the slots lose their rows.
-        Bug::SnapshotCutShort | Bug::IngestOverOld => &["durability", "consistency", "liveness of rows"],
+        Bug::SnapshotCutShort | Bug::IngestOverOld => &["durability", "consistency", "lists", "liveness of rows"],
         Bug::OutgoingLeadersAlternate => &["moves"],
+        Bug::ParentKeepsSlots => &["ownership"],
+        Bug::FanOutIncomplete => &["lists"],
         Bug::SnapshotViewReopened => &["snapshots", "consistency"],
         Bug::RunOwnerUnchecked
         | Bug::StaleMetadataFinal
@@ -65,7 +67,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::StartedRewritten => &["consistency", "replay"],
         Bug::SoftStartUnapplied | Bug::SoftStartWithoutLease | Bug::ResultBeforeCommit => &["soft-starts"],
         // A node that lacks committed entries is elected leader.
-        Bug::LostTailAccepted => &["durability", "consistency", "exactly-once", "linearizability", "replay"],
+        Bug::LostTailAccepted => &["durability", "consistency", "exactly-once", "linearizability", "lists", "replay"],
         Bug::PollsNotWithdrawn => &["shutdown"],
         Bug::SilenceMeansEmpty => &["bootstrap"],
         Bug::ShortPages => &["consistency", "linearizability"],

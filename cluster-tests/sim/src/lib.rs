@@ -38,14 +38,17 @@ pub mod run;
 pub mod scenarios;
 mod schedules;
 mod script;
+mod splits;
 mod store_files;
 mod tenants;
 mod trace;
 mod updates;
 mod upgrade;
 mod wire;
+mod wiretap;
 mod worker;
 mod world;
+mod zones;
 
 use parking_lot::Mutex;
 

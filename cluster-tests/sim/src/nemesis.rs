@@ -4,6 +4,7 @@
 //! Faults never destroy data that a quorum has persisted. A power cut loses only unsynced writes, and a machine is
 //! wiped only when all replicas are caught up. Only faults that took effect are counted.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,9 +20,9 @@ use super::clients::NAMESPACE;
 use super::node::{CAPACITY, NodeEvent, SimNode};
 use super::options::Fault;
 use super::rng::Rng;
-use super::script;
 use super::wire::Wire;
 use super::world::World;
+use super::{script, splits, zones};
 
 /// Maximum number of machines in a run, including those that were removed.
 pub const MACHINES_MAX: u64 = 20;
@@ -46,7 +47,11 @@ pub async fn run(world: Arc<World>) {
     }
     let mut pace = Rng::of(world.options.seed, "quick faults");
     let mut copies_at = world.options.copies_after.map(|after| Instant::now() + after);
+    let (mut splits_at, mut aim) = (splits::schedule(&world), Rng::of(world.options.seed, "splits"));
     loop {
+        if splits_at.pop_if(|at| *at <= Instant::now()).is_some() {
+            splits::inject(&world, &mut aim).await;
+        }
         if copies_at.is_some_and(|at| at <= Instant::now()) && super::copies::inject(&world, &mut rng).await {
             world.counters.count("fault Copies");
             copies_at = None;
@@ -69,9 +74,7 @@ pub async fn run(world: Arc<World>) {
         {
             node = sender;
         }
-        if inject(&world, &mut rng, fault, &node).await {
-            world.counters.count(&format!("fault {fault:?}"));
-        }
+        inject(&world, &mut rng, fault, &node).await;
     }
 }
 
@@ -209,7 +212,15 @@ pub fn heal(world: &Arc<World>) {
     }
 }
 
-async fn inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimNode>) -> bool {
+/// Injects a fault at a node, and counts it if it took effect.
+pub async fn inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimNode>) {
+    // The machine may have been removed while the fault waited for its moment.
+    if world.node(node.number).is_some() && try_inject(world, rng, fault, node).await {
+        world.counters.count(&format!("fault {fault:?}"));
+    }
+}
+
+async fn try_inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimNode>) -> bool {
     let others: Vec<_> = world.nodes().into_iter().filter(|other| other.number != node.number).collect();
     let Some(other) = rng.pick(&others).cloned() else { return false };
     world.trace.line(&format!("fault {fault:?} at {}", node.number));
@@ -334,6 +345,8 @@ async fn inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimN
             arm_power_cut(world, &world.add_node());
         }
         Fault::Resize => return super::resize::inject(world, rng).await,
+        Fault::ZoneOutage => zones::outage(world, rng, zones::zone_of(node)).await,
+        Fault::ChangeFactor => return zones::change_factor(world, node).await,
         Fault::BitFlip => return flip_bit(world, rng, node, &other).await,
         Fault::CorruptionAtRest => return super::corruption::inject(world, rng, node, &other).await,
         Fault::Leave | Fault::Replace => return replace(world, fault, node, &other).await,
@@ -341,7 +354,7 @@ async fn inject(world: &Arc<World>, rng: &mut Rng, fault: Fault, node: &Arc<SimN
     true
 }
 
-fn heal_later(world: &Arc<World>, node: &SimNode, other: &SimNode, after: Duration) {
+pub fn heal_later(world: &Arc<World>, node: &SimNode, other: &SimNode, after: Duration) {
     let (world, one, other) = (Arc::clone(world), node.host.clone(), other.host.clone());
     tokio::spawn(async move {
         sleep(after).await;
@@ -437,15 +450,19 @@ pub fn has_spare_machines(world: &World) -> bool {
     world.machines() < (world.options.nodes + 3).max(8)
 }
 
-/// Returns whether every group has at least three voters and all replicas are caught up. Only then is it safe to
-/// destroy a machine.
+/// Returns whether every group has at least three voters, all replicas are caught up, and no split is in progress.
+/// Only then is it safe to destroy a machine.
 pub fn is_fully_replicated(world: &World) -> bool {
     replication_gap(world).is_none()
 }
 
 /// Describes why the cluster is not fully replicated, or returns `None` if it is.
 pub fn replication_gap(world: &World) -> Option<String> {
-    let mut led = std::collections::BTreeMap::new();
+    let shards = world.shards();
+    if let Some(shard) = shards.iter().find(|shard| shard.current_split.is_some()) {
+        return Some(format!("{shard:?} is being split"));
+    }
+    let mut led: BTreeMap<_, _> = shards.iter().map(|shard| (shard.group_id, Some("no leader".to_string()))).collect();
     for node in world.nodes() {
         let Some(up) = node.up() else { return Some(format!("node {} is not up", node.number)) };
         for group in up.internals.groups.list() {

@@ -6,8 +6,8 @@
 //! legitimate.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_api::grpc::ApiService;
@@ -27,10 +27,10 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use super::clock::SimClock;
-use super::invariants::copies::Wiretap;
 use super::options::Options;
 use super::rng::Rng;
 use super::store_files::ModelFiles;
+use super::wiretap::Wiretap;
 use super::world::World;
 
 /// Disk capacity in bytes. It is small so that crashes and full disks are cheap to simulate.
@@ -58,8 +58,8 @@ pub struct SimNode {
     pub corrupted: AtomicBool,
     /// The highest feature level of the installed binary, which the next process runs.
     pub installed_level: AtomicU32,
-    /// Inspects the machine's network traffic. Set only if its disk is a copy of another machine's.
-    wiretap: Option<Wiretap>,
+    /// Inspects the machine's network traffic, from its next start on.
+    pub wiretap: OnceLock<Wiretap>,
     /// Replaces the usual role, in which machine 1 bootstraps and the others join.
     pub role: Mutex<Option<Role>>,
     store: Mutex<Arc<ModelStore>>,
@@ -118,7 +118,7 @@ impl SimNode {
             clock: Arc::new(clock),
             corrupted,
             installed_level,
-            wiretap: None,
+            wiretap: OnceLock::new(),
             role: Mutex::default(),
             store,
             replacement: Mutex::default(),
@@ -135,7 +135,7 @@ impl SimNode {
         let store = self.store().durable_copy_on(Arc::new(disk.clone()));
         store.set_full(false);
         let store = Mutex::new(Arc::new(store));
-        Self { disk, store, wiretap: Some(wiretap), ..Self::new(number, 0, SimClock::new(started_at)) }
+        Self { disk, store, wiretap: wiretap.into(), ..Self::new(number, 0, SimClock::new(started_at)) }
     }
 
     pub fn fresh_store(disk: &ModelVfs) -> ModelStore {
@@ -235,7 +235,7 @@ impl SimNode {
         let entropy = Rng::of(options.seed, &format!("node {} start {starts}", self.number));
         let network = network.host(&self.host);
         let mut env = Env::new(
-            match &self.wiretap {
+            match self.wiretap.get() {
                 Some(wiretap) => wiretap.on(network),
                 None => Arc::new(network),
             },
@@ -417,6 +417,7 @@ impl SimNode {
             data_dir: Some(PathBuf::from(DATA)),
             node_name: format!("n{}", self.number),
             internal_listen: address(7234),
+            locality: super::zones::locality(options.topology, self),
             role: self.role.lock().clone().unwrap_or(role),
             replace_after: Some(Duration::from_secs(3)),
             settings: Settings { core: limits, deployments, repair, outbound, ..usual.settings.clone() },

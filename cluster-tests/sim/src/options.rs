@@ -62,6 +62,21 @@ pub enum Fault {
     CorruptionAtRest,
     /// One node cannot open connections to another, which can still connect to it.
     DialsDropped,
+    /// All machines of a zone lose power, usually during a move.
+    ZoneOutage,
+    /// The replication factor changes from three to five, or back.
+    ChangeFactor,
+}
+
+/// Where the machines are; see `zones.rs`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topology {
+    /// They have no locality.
+    Flat,
+    /// They are in three zones.
+    Zones,
+    /// They are in three distant regions.
+    Regions,
 }
 
 impl Fault {
@@ -102,8 +117,12 @@ pub struct Options {
     pub seed: u64,
     /// Initial number of nodes.
     pub nodes: u64,
-    /// Number of shards.
+    /// Initial number of shards.
     pub shards: u32,
+    /// Number of splits that an operator requests during the fault phase; see `splits.rs`.
+    pub splits: u64,
+    /// Where the machines are.
+    pub topology: Topology,
     /// How long each KiB of a snapshot takes.
     pub snapshot_pause_per_kib: Duration,
     /// Duration of the fault phase.
@@ -187,6 +206,8 @@ impl Options {
             seed,
             nodes,
             shards: u32::try_from(rng.between(1..=3)).unwrap_or(1),
+            splits: 0,
+            topology: Topology::Flat,
             snapshot_pause_per_kib: Duration::ZERO,
             fault_phase: Duration::from_secs(rng.between(25..=45)),
             faults,
@@ -221,8 +242,9 @@ impl Options {
         }
     }
 
-    /// Gives one seed in eight slow snapshots and an operator who resizes the cluster, and one in 32 a large cluster.
-    /// They are few because a run costs CPU time for each replica and second.
+    /// Gives seven seeds in eight splits, and one in four zones. One in eight gets slow snapshots and an operator who
+    /// resizes the cluster, and one in 32 a large cluster. Those are few because a run costs CPU time for each replica
+    /// and second.
     #[must_use]
     pub fn with_growth(mut self) -> Self {
         let mut rng = Rng::of(self.seed, "growth");
@@ -233,6 +255,19 @@ impl Options {
         if self.seed % 32 == 29 {
             self.nodes = rng.between(6..=14).min(super::resize::NODES_MAX);
             self.shards = u32::try_from(rng.between(4..=40).min(32)).unwrap_or(1);
+        }
+        let mut rng = Rng::of(self.seed, "splits and zones");
+        if !self.seed.is_multiple_of(8) {
+            // Fewer shards split more often, so that few runs end with more than four.
+            self.splits = rng.between(1..=u64::from(4_u32.saturating_sub(self.shards).max(1)));
+        }
+        let weight = self.faults.len().div_ceil(4);
+        if rng.per_mille(250) {
+            self.topology = Topology::Zones;
+            self.faults.extend(vec![Fault::ZoneOutage; weight]);
+        }
+        if self.nodes >= 5 && rng.per_mille(600) {
+            self.faults.extend(vec![Fault::ChangeFactor; weight]);
         }
         self
     }

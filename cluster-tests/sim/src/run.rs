@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::invariants::replicas::{self, Replicas};
 use super::invariants::{
-    coalescing, concurrency, durability, exactly_once, feature_levels, linearizability, liveness, readiness, rows,
-    shutdown, timers, visibility, waiters,
+    coalescing, concurrency, durability, exactly_once, feature_levels, linearizability, lists, liveness, ownership,
+    readiness, rows, shutdown, timers, visibility, waiters,
 };
 use super::ledger;
 use super::options::Options;
@@ -25,6 +25,8 @@ use super::{clients, copies, nemesis, schedules, tenants, updates, upgrade};
 
 /// How long a healthy cluster may take to form, converge or recover.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The counter of completed splits, whether requested or automatic.
+pub(crate) const SPLIT_COUNTER: &str = "shard split";
 
 /// The result of a run.
 #[derive(Debug, Serialize, Deserialize)]
@@ -99,6 +101,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
             for tick in 0_u64.. {
                 every.tick().await;
                 replicas.sample(&world);
+                ownership::sample(&world);
                 feature_levels::sample(&world);
                 coalescing::check(&world);
                 timers::track_readiness(&world);
@@ -177,6 +180,7 @@ fn workload(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
     for reader in 0..5 {
         tasks.push(tokio::spawn(clients::read(Arc::clone(world), Rng::of(seed, &format!("reader {reader}")))));
     }
+    tasks.push(tokio::spawn(lists::watch(Arc::clone(world), Rng::of(seed, "lists"))));
     tasks.push(tokio::spawn(updates::reset(Arc::clone(world), Rng::of(seed, "resets"))));
     for number in 0..world.options.schedules {
         let rng = Rng::of(seed, &format!("schedule {number}"));
@@ -212,6 +216,9 @@ async fn settle(world: &Arc<World>) {
     }
     replicas::rows(world);
     visibility::check(world);
+    if let splits @ 1.. = world.shards().len().saturating_sub(world.options.shards as usize) {
+        world.counters.add(SPLIT_COUNTER, splits as u64);
+    }
 }
 
 /// Cuts the power to all machines, and checks that everything acknowledged survives.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bristlecone_objects::ModelBlobs;
+use bristlecone_proto::record::Shard;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_transport::Model;
 use parking_lot::Mutex;
@@ -19,10 +20,11 @@ use super::internet::Internet;
 use super::ledger::Ledger;
 use super::linear::Calls;
 use super::node::{NodeEvent, SimNode};
-use super::options::Options;
+use super::options::{Options, Topology};
 use super::rng::Rng;
 use super::trace::Trace;
 use super::wire::{CallFaults, Service, Wire};
+use super::zones::{LATENCY, zone_of};
 
 /// Prefix of the counters that count crashes by crash point.
 pub const CRASH_COUNTER_PREFIX: &str = "died ";
@@ -91,6 +93,21 @@ impl World {
         self.nodes.lock().get(&number).cloned()
     }
 
+    /// Returns the machine that leads a group in the highest term, if any.
+    pub fn leader(&self, group: u64) -> Option<Arc<SimNode>> {
+        let leaders = self.nodes().into_iter().filter_map(|node| {
+            let leadership = *node.up()?.internals.groups.group(group)?.leadership().borrow();
+            leadership.is_local.then_some((leadership.term, node))
+        });
+        leaders.max_by_key(|(term, _)| *term).map(|(_, node)| node)
+    }
+
+    /// Returns the newest shard map that a running node has.
+    pub fn shards(&self) -> Vec<Arc<Shard>> {
+        let views = self.nodes().into_iter().filter_map(|node| Some(node.up()?.internals.meta.view()));
+        views.max_by_key(|view| view.index).map(|view| view.shards().cloned().collect()).unwrap_or_default()
+    }
+
     /// Adds a machine and starts a node on it.
     pub fn add_node(&self) -> Arc<SimNode> {
         let node = self.add_machine();
@@ -104,6 +121,12 @@ impl World {
         let node = Arc::new(SimNode::new(number, self.options.seed, SimClock::new(self.started_at)));
         if self.options.upgrade {
             node.installed_level.store(super::upgrade::OLD, Ordering::Relaxed);
+        }
+        if self.options.topology == Topology::Regions {
+            for other in self.nodes().iter().filter(|other| zone_of(other) != zone_of(&node)) {
+                self.network.set_latency(&node.host, &other.host, LATENCY);
+                self.network.set_latency(&other.host, &node.host, LATENCY);
+            }
         }
         self.nodes.lock().insert(number, Arc::clone(&node));
         node

@@ -62,6 +62,12 @@ fn scenarios_pass_and_detect_their_planted_bugs() {
 }
 
 #[test]
+fn fifty_nodes_settle() {
+    let status = Command::new(env!("CARGO_BIN_EXE_sim")).args(["scenario", "--name", "fifty-nodes"]).status();
+    assert!(status.expect("the program runs").success());
+}
+
+#[test]
 fn planted_bugs_are_found() {
     let seeds = seeds("BRISTLECONE_SIM_BUG_SEEDS", 100);
     let mut missed = Vec::new();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
 use bristlecone_proto::admin::{
     DescribeConcurrencyLimitRequest, SetConcurrencyLimitRequest, UnsetConcurrencyLimitRequest,
@@ -21,6 +22,7 @@ use bristlecone_storage::state::{Direction, Read};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
+use super::replicas::statuses;
 use crate::node::SimNode;
 use crate::rng::Rng;
 use crate::script::QUEUE;
@@ -115,8 +117,9 @@ fn running(world: &World) -> u64 {
         if let Some(namespace) = view.namespace(NAMESPACE) {
             namespace_id.clone_from(&namespace.record.id);
         }
-        for group in view.shards().filter_map(|shard| up.internals.groups.group(shard.group_id)) {
-            replicas.entry(group.id()).or_default().push((Arc::clone(&node), group.status()));
+        // A child runs attempts before the map has it.
+        for status in statuses(&up).into_iter().filter(|status| status.group_id != META_GROUP) {
+            replicas.entry(status.group_id).or_default().push((Arc::clone(&node), status));
         }
     }
     let current = replicas.values().filter_map(|replicas| {

@@ -4,20 +4,14 @@
 //! with an error that names both addresses. The other invariants check that the originals keep serving and lose no
 //! writes.
 
-use std::io;
-use std::pin::Pin;
-use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
 
-use bristlecone_transport::frame::{Decoder, Kind};
-use bristlecone_transport::{ByteStream, Listener, ModelNetwork, Network};
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use bristlecone_transport::frame::Kind;
 
 use crate::copies::{COPY_OFFSET, DiskCopy};
 use crate::nemesis::MACHINES_MAX;
 use crate::node::host;
+use crate::wiretap::Wiretap;
 use crate::world::World;
 
 /// Returns whether the process exited because it is a copy. If so, checks that `why` names both addresses.
@@ -49,97 +43,14 @@ fn is_copy(address: &str) -> bool {
     (1..=MACHINES_MAX).any(|number| address.starts_with(&format!("{}:", host(number + COPY_OFFSET))))
 }
 
-/// Inspects the frames exchanged between one copy and the originals.
-#[derive(Debug, Clone)]
-pub struct Wiretap(Weak<World>);
-
-impl Wiretap {
-    pub fn new(world: &Arc<World>) -> Self {
-        Self(Arc::downgrade(world))
-    }
-
-    /// Wraps the copy's network so that its traffic is inspected.
-    pub fn on(&self, network: ModelNetwork) -> Arc<dyn Network> {
-        Arc::new(Tapped { tap: self.clone(), inner: network })
-    }
-
-    fn stream(&self, stream: Box<dyn ByteStream>, other_end: &str) -> Box<dyn ByteStream> {
-        if is_copy(other_end) {
-            return stream;
+/// Returns a wiretap that checks the frames which a copy exchanges with the originals.
+pub fn wiretap(world: &Arc<World>) -> Wiretap {
+    let world = Arc::downgrade(world);
+    Wiretap::new(move |other_end, kind| {
+        let Some(world) = world.upgrade().filter(|_| !is_copy(other_end)) else { return };
+        match kind {
+            Kind::Hello => world.counters.count("handshake frame between a copy and an original"),
+            kind => world.report_violation(format!("copies: a copy and an original exchanged a {kind:?} frame")),
         }
-        Box::new(Tapped { tap: self.clone(), inner: (stream, Decoder::default(), Decoder::default()) })
-    }
-
-    fn inspect(&self, decoder: &mut Decoder, bytes: &[u8]) {
-        decoder.room().extend_from_slice(bytes);
-        while let Ok(Some(frame)) = decoder.next_frame() {
-            let Some(world) = self.0.upgrade() else { return };
-            match frame.kind {
-                Kind::Hello => world.counters.count("handshake frame between a copy and an original"),
-                kind => world.report_violation(format!("copies: a copy and an original exchanged a {kind:?} frame")),
-            }
-        }
-    }
-}
-
-#[derive(Debug)]
-struct Tapped<T> {
-    tap: Wiretap,
-    inner: T,
-}
-
-/// A stream with one frame decoder for reads and one for writes.
-type Stream = Tapped<(Box<dyn ByteStream>, Decoder, Decoder)>;
-
-impl Network for Tapped<ModelNetwork> {
-    fn listen(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        let (tap, listening) = (self.tap.clone(), self.inner.listen(address));
-        async move { Ok(Box::new(Tapped { tap, inner: listening.await? }) as Box<dyn Listener>) }.boxed()
-    }
-
-    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
-        let (tap, connecting, address) = (self.tap.clone(), self.inner.connect(address), address.to_string());
-        async move { Ok(tap.stream(connecting.await?, &address)) }.boxed()
-    }
-}
-
-impl Listener for Tapped<Box<dyn Listener>> {
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn ByteStream>, String)>> {
-        async move {
-            let (stream, from) = self.inner.accept().await?;
-            Ok((self.tap.stream(stream, &from), from))
-        }
-        .boxed()
-    }
-
-    fn local_address(&self) -> String {
-        self.inner.local_address()
-    }
-}
-
-impl AsyncRead for Stream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { tap, inner: (stream, read, _) } = self.get_mut();
-        let before = buf.filled().len();
-        ready!(Pin::new(stream).poll_read(cx, buf))?;
-        tap.inspect(read, &buf.filled()[before..]);
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let Self { tap, inner: (stream, _, written) } = self.get_mut();
-        let count = ready!(Pin::new(stream).poll_write(cx, bytes))?;
-        tap.inspect(written, &bytes[..count]);
-        Poll::Ready(Ok(count))
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().inner.0).poll_flush(cx)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().inner.0).poll_shutdown(cx)
-    }
+    })
 }

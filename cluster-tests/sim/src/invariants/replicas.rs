@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 
 use bristlecone_proto::raft::GroupStatus;
+use bristlecone_raft::Group;
 use bristlecone_storage::state::{Direction, Limit, ModelStore, Read, keys};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::node::SimNode;
+use crate::node::{Running, SimNode};
 use crate::world::World;
 
 /// State hashes by group and applied index.
@@ -25,8 +26,7 @@ impl Replicas {
         let mut line = String::new();
         for node in world.nodes() {
             let Some(up) = node.up() else { continue };
-            for group in up.internals.groups.list() {
-                let status = group.status();
+            for status in statuses(&up) {
                 line.push_str(&format!(
                     " {}:{}@{}{}",
                     node.number,
@@ -57,8 +57,7 @@ pub fn rows(world: &World) {
     let mut seen: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
     for node in world.nodes() {
         let Some(up) = node.up() else { continue };
-        for group in up.internals.groups.list() {
-            let status = group.status();
+        for status in statuses(&up) {
             let hash = rows_hash(&node.store(), &status);
             let key = (status.group_id, status.applied_index);
             let (first, of) = *seen.entry(key).or_insert((hash, node.number));
@@ -70,6 +69,11 @@ pub fn rows(world: &World) {
             }
         }
     }
+}
+
+/// Returns the status of each replica on a node that has rows. One that waits for a snapshot or a split has none.
+pub fn statuses(up: &Running) -> Vec<GroupStatus> {
+    up.internals.groups.list().iter().filter(|group| group.extent().is_some()).map(Group::status).collect()
 }
 
 fn rows_hash(store: &ModelStore, status: &GroupStatus) -> u64 {

@@ -7,6 +7,7 @@ use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_storage::state::ModelStore;
 use bristlecone_storage::state::keys::Slot;
 
+use super::replicas::statuses;
 use crate::world::World;
 
 /// Audits one replica of each group. A separate check ensures that replicas have identical rows.
@@ -16,8 +17,7 @@ pub fn check(world: &World) {
         let Some(up) = node.up() else { continue };
         let namespaces: Vec<String> =
             up.internals.meta.view().namespaces().map(|entry| entry.record.id.clone()).collect();
-        for group in up.internals.groups.list() {
-            let status = group.status();
+        for status in statuses(&up) {
             if audited.insert(status.group_id) {
                 let slots = status.first_slot..status.end_slot;
                 slots.filter_map(|slot| Slot::try_from(slot).ok()).for_each(|slot| {

@@ -89,11 +89,17 @@ pub(super) async fn distant_nodes(cluster: &TestCluster) -> anyhow::Result<()> {
     let repository = backups::schedule(world).await?;
     for number in 0..70 {
         bank.signal_through(cluster.api(&cluster.other(&[])?), "journal", &format!("note-{number}")).await?;
-        let reports = status(cluster).await?.nodes.into_values().filter_map(|report| report.coordinator);
-        let failures: Vec<_> = reports.flat_map(|report| report.failures).collect();
-        ensure!(failures.is_empty(), "a step failed: {failures:?}");
+        check_no_failure(cluster).await?;
     }
     ensure!(repository.all_points().await?.len() >= 3, "there are too few restore points");
+    Ok(())
+}
+
+/// Checks that the latest attempt of each of the coordinator's steps succeeded.
+pub(super) async fn check_no_failure(cluster: &TestCluster) -> anyhow::Result<()> {
+    let reports = status(cluster).await?.nodes.into_values().filter_map(|report| report.coordinator);
+    let failures: Vec<_> = reports.flat_map(|report| report.failures).collect();
+    ensure!(failures.is_empty(), "a step failed: {failures:?}");
     Ok(())
 }
 

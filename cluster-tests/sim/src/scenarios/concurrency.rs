@@ -1,4 +1,4 @@
-//! A concurrency limit holds while brokers and shard leaders change, and while the limit changes.
+//! A concurrency limit holds while brokers, shards and their leaders change, and while the limit changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use bristlecone_storage::state::{Direction, Limit, Read, keys};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::splits::split;
 use super::{TestCluster, internals, leads, until};
 use crate::invariants::concurrency as invariant;
 use crate::invariants::concurrency::{admin, status};
@@ -88,8 +89,28 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
     invariant::finish(world).await;
     until("the tasks that the limit held back", async || held.lock().len() > 10).await?;
     until("the deletion of the owner rows", async || !has_owner_rows(&third)).await?;
-    ensure!(!world.ledger.has_failed(), "violated: {:?}", world.ledger.violations());
-    Ok(())
+    cluster.check()
+}
+
+/// Splits the shard of a running attempt, again and again. No split frees or leaks a permit.
+pub(super) async fn across_splits(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, held, (_, [leader, ..])) = (&cluster.world, Held::default(), cluster.roles().await?);
+    set(cluster, &leader, MAX).await?;
+    tokio::spawn(invariant::watch(Arc::clone(world), MAX));
+    for node in world.nodes() {
+        tokio::spawn(work(cluster.api(&node), Arc::clone(&held)));
+    }
+    schedule(cluster, &leader, true, 30).await?;
+    for _ in 0..5 {
+        until("all permits", async || held.lock().len() >= MAX as usize).await.context("violated: concurrency")?;
+        let group_id = group_of(&leader, &held.lock()[0].activity_id)?;
+        let parent = world.shards().into_iter().find(|shard| shard.group_id == group_id).context("no such shard")?;
+        split(cluster, &parent).await?;
+        expect(&held, MAX, "a split").await?;
+        complete_all(cluster, &leader, &held).await;
+    }
+    invariant::finish(world).await;
+    cluster.check()
 }
 
 async fn changes_apply(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) -> anyhow::Result<()> {

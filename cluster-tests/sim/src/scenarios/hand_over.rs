@@ -1,4 +1,4 @@
-//! Scenarios in which leaders, epochs and connections change while workers run workflow tasks. They check the
+//! Scenarios in which leaders, epochs, shards and connections change while workers run workflow tasks. They check the
 //! `workflow-tasks` invariant.
 
 use std::time::Duration;
@@ -8,6 +8,7 @@ use bristlecone_proto::admin::LeaveNodeRequest;
 use tokio::time::sleep;
 
 use super::metadata::register;
+use super::splits::{split, widest};
 use super::{TestCluster, internals, until};
 use crate::invariants::{shutdown, workflow_tasks};
 use crate::nemesis::admin;
@@ -32,6 +33,15 @@ pub(super) async fn transfers(cluster: &TestCluster) -> anyhow::Result<()> {
         // The reconciler may be transferring the shard too.
         let transfer = async || cluster.transfer(shard, &cluster.other(&[&cluster.leader(shard)?])?).await;
         until("a transfer", async || transfer().await.is_ok()).await?;
+        sleep(PAUSE).await;
+    }
+    Ok(())
+}
+
+/// Splits one shard after another.
+pub(super) async fn splits(cluster: &TestCluster) -> anyhow::Result<()> {
+    for _ in 0..ROUNDS {
+        split(cluster, &widest(cluster)?).await?;
         sleep(PAUSE).await;
     }
     Ok(())

@@ -15,22 +15,27 @@ mod clock_jump;
 mod concurrency;
 mod deferred_follower;
 mod deployments;
+mod fifty_nodes;
 mod hand_over;
 mod hold;
 mod isolated_leader;
 mod metadata;
 mod moves;
 mod nexus;
+mod one_activity;
 mod one_way_link;
 mod recovery;
 mod redelivery;
+mod regions;
 mod repair;
 mod restore;
 mod slow_commit;
 mod snapshots;
+mod splits;
 mod time_skipping;
 mod upgrade;
 mod versions;
+mod zones;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,23 +43,28 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_node::Internals;
+use bristlecone_proto::node::ConfigurePlacement;
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, PollWorkflowTaskQueueResponse, RespondWorkflowTaskCompletedRequest,
+    StartWorkflowExecutionRequest,
 };
 use bristlecone_storage::planted::Bug;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::clients::NAMESPACE;
+use super::invariants::{exactly_once, lists};
 use super::node::{NodeEvent, SimNode};
 use super::options::Options;
-use super::run::is_formed;
+use super::rng::Rng;
+use super::run::{is_formed, retry_until_ok};
 use super::script;
-use super::tenants::timed;
+use super::tenants::{Client, Tenant, call, timed};
 use super::wire::Service;
 use super::world::World;
 
-/// Every scenario, and the planted bug that it must detect.
+/// Every scenario but `fifty-nodes`, which takes minutes, and the planted bug that it must detect.
 pub const ALL: &[(&str, Option<Bug>)] = &[
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
@@ -118,6 +128,21 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("stuck-move", None),
     ("move-with-stale-leader", None),
     ("snapshot-across-partition", Some(Bug::SnapshotViewReopened)),
+    ("split-with-stale-map", Some(Bug::FanOutIncomplete)),
+    ("split-with-stale-map", Some(Bug::ParentKeepsSlots)),
+    ("splits-with-crashes", None),
+    ("split-without-meta-group", None),
+    ("splits-behind-snapshots", None),
+    ("tasks-across-splits", None),
+    ("limit-across-splits", None),
+    ("repair-across-split", None),
+    ("restore-across-splits", None),
+    ("restore-across-splits-under-faults", None),
+    ("zone-lost-during-move", None),
+    ("replication-factor-changes", None),
+    ("region-lost", None),
+    ("round-trips-between-regions", None),
+    ("failover-between-regions", None),
     ("recovery-from-one-disk", Some(Bug::UncommittedTailDropped)),
     ("recovery-from-one-disk", Some(Bug::SendSequenceReused)),
     ("nexus-completion-outlasts-quarantine", None),
@@ -197,7 +222,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 let options = Options { upgrade: true, shards: 1, ..Options::draw(seed) };
                 upgrade::absent_member(&TestCluster::with_options(options).await?).await
             }
-            "restore-under-faults" => restore::under_faults(seed).await,
+            "restore-under-faults" => restore::under_faults(seed, 0).await,
             "point-across-slow-link" => restore::point_across_slow_link(&TestCluster::new(seed, 3).await?).await,
             "prune-in-corrupting-store" => backup_upkeep::corrupting_store(&TestCluster::new(seed, 1).await?).await,
             "backup-in-restricted-store" => backup_upkeep::restricted_store(&TestCluster::new(seed, 1).await?).await,
@@ -217,6 +242,21 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "stuck-move" => moves::stuck(seed).await,
             "move-with-stale-leader" => moves::stale_leader(seed).await,
             "snapshot-across-partition" => snapshots::across_partition(seed).await,
+            "split-with-stale-map" => splits::with_stale_map(&TestCluster::new(seed, 1).await?).await,
+            "splits-with-crashes" => splits::with_crashes(TestCluster::new(seed, 1).await?).await,
+            "split-without-meta-group" => splits::without_meta_group(&TestCluster::new(seed, 1).await?).await,
+            "splits-behind-snapshots" => splits::behind_snapshots(seed).await,
+            "tasks-across-splits" => hand_over::check(seed, hand_over::splits).await,
+            "limit-across-splits" => concurrency::across_splits(&TestCluster::new(seed, 1).await?).await,
+            "repair-across-split" => repair::across_split(&repair::cluster(seed, 1).await?).await,
+            "restore-across-splits" => restore::across_splits(&TestCluster::new(seed, 1).await?).await,
+            "restore-across-splits-under-faults" => restore::under_faults(seed, 3).await,
+            "zone-lost-during-move" => zones::lost_during_move(seed).await,
+            "replication-factor-changes" => zones::change_factor(seed).await,
+            "region-lost" => regions::lose_one(seed).await,
+            "round-trips-between-regions" => regions::round_trips(seed).await,
+            "failover-between-regions" => regions::failover(seed).await,
+            "fifty-nodes" => fifty_nodes::run(seed).await,
             "recovery-from-one-disk" => recovery::from_one_disk(&TestCluster::new(seed, 3).await?).await,
             "nexus-completion-outlasts-quarantine" => {
                 nexus::completion_outlasts_quarantine(&TestCluster::new(seed, 1).await?).await
@@ -247,16 +287,101 @@ impl TestCluster {
     }
 
     async fn with_options(options: Options) -> anyhow::Result<Self> {
-        let options = Options { nodes: 3, faults: Vec::new(), call_ms_max: 3, ..options };
-        let (world, node_events) = World::new(options, None)?;
-        world.call_faults.heal();
-        for _ in 0..world.options.nodes {
-            world.add_node();
+        Self::with_nodes(Options { nodes: 3, ..options }).await
+    }
+
+    /// Like [`Self::with_options`], with the options' number of nodes. More than three split shards by themselves.
+    async fn with_nodes(options: Options) -> anyhow::Result<Self> {
+        let cluster = Self::unstarted(options)?;
+        for _ in 0..cluster.world.options.nodes {
+            cluster.world.add_node();
         }
-        until("a formed cluster", async || is_formed(&world)).await?;
+        until("a formed cluster", async || is_formed(&cluster.world)).await?;
         // Let leadership move to the preferred nodes.
         sleep(Duration::from_secs(15)).await;
+        Ok(cluster)
+    }
+
+    fn unstarted(options: Options) -> anyhow::Result<Self> {
+        let (world, node_events) = World::new(Options { faults: Vec::new(), call_ms_max: 3, ..options }, None)?;
+        world.call_faults.heal();
         Ok(Self { world, node_events })
+    }
+
+    /// From now on, a node that exits is restarted, and that is a violation.
+    fn supervise(&mut self) {
+        let events = std::mem::replace(&mut self.node_events, tokio::sync::mpsc::unbounded_channel().1);
+        tokio::spawn(crate::nemesis::supervise(Arc::clone(&self.world), events));
+    }
+
+    /// Adds a node, and waits until it is ready.
+    async fn join(&self) -> anyhow::Result<Arc<SimNode>> {
+        let node = self.world.add_node();
+        until("a ready node", async || internals(&node).is_ok_and(|node| node.health.is_ready())).await?;
+        Ok(node)
+    }
+
+    async fn configure(&self, change: ConfigurePlacement) -> anyhow::Result<()> {
+        Ok(crate::zones::configure(&self.world, &self.leader(META_GROUP)?, change).await?)
+    }
+
+    /// A frozen cluster keeps its shards and their replicas when nodes join.
+    async fn freeze(&self, is_frozen: bool) -> anyhow::Result<()> {
+        self.configure(ConfigurePlacement { is_frozen: Some(is_frozen), ..Default::default() }).await
+    }
+
+    /// Waits until no split, move or change of leader is left.
+    async fn settle(&self) -> anyhow::Result<()> {
+        crate::invariants::moves::settle(&self.world).await.context("violated: moves")?;
+        self.check()
+    }
+
+    /// Starts workflows that no worker runs and that every list must have, with retries on any node.
+    async fn start_workflows(&self, count: usize) -> anyhow::Result<()> {
+        for _ in 0..count {
+            let start = self.next_start();
+            let (id, rng) = (start.workflow_id.clone(), Rng::of(self.world.options.seed, &start.workflow_id));
+            let mut client = Client { world: Arc::clone(&self.world), rng };
+            let outcome = call!(client, "liveness", start_workflow_execution, start);
+            let Some(started) = client.succeeded("liveness", "a start", outcome) else { break };
+            exactly_once::started(&self.world, &id, &id, &started.run_id);
+        }
+        self.check()
+    }
+
+    /// Like [`Self::start_workflows`], with a single call to one node.
+    async fn start_workflow_at(&self, node: &Arc<SimNode>) -> anyhow::Result<()> {
+        let start = self.next_start();
+        let id = start.workflow_id.clone();
+        let started = self.api(node).start_workflow_execution(timed(start)).await?;
+        exactly_once::started(&self.world, &id, &id, &started.get_ref().run_id);
+        Ok(())
+    }
+
+    fn next_start(&self) -> StartWorkflowExecutionRequest {
+        self.world.counters.count("workflow to start");
+        let id = format!("listed-{}", self.world.counters.get("workflow to start"));
+        Tenant { name: NAMESPACE.into(), id: String::new() }.start(&id)
+    }
+
+    /// Checks the `lists` invariant through every running node.
+    async fn check_lists(&self) -> anyhow::Result<()> {
+        for node in self.world.nodes().iter().filter(|node| node.up().is_some()) {
+            self.check_lists_at(node).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_lists_at(&self, node: &Arc<SimNode>) -> anyhow::Result<()> {
+        let rng = &mut Rng::of(self.world.counters.get("list checked"), "lists");
+        retry_until_ok(async || lists::check(&self.world, rng, Some(node)).await).await.context("violated: lists")?;
+        self.check()
+    }
+
+    /// Fails if an invariant has reported a violation.
+    fn check(&self) -> anyhow::Result<()> {
+        ensure!(!self.world.ledger.has_failed(), "violated: {:?}", self.world.ledger.violations());
+        Ok(())
     }
 
     fn api(&self, node: &Arc<SimNode>) -> Service {

@@ -26,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(300);
 pub(super) async fn replace_all(seed: u64, upgrade: bool) -> anyhow::Result<()> {
     let (cluster, tenant) = with_slow_snapshots(seed, upgrade, if upgrade { 20 } else { 130 }).await?;
     let (world, old) = (&cluster.world, cluster.world.nodes());
-    let new = [join(&cluster).await?, join(&cluster).await?, join(&cluster).await?];
+    let new = [cluster.join().await?, cluster.join().await?, cluster.join().await?];
     for node in old {
         tokio::spawn(leave(Arc::clone(world), node));
     }
@@ -53,7 +53,7 @@ pub(super) async fn replace_all(seed: u64, upgrade: bool) -> anyhow::Result<()> 
 pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, false, 20).await?;
     let (world, (_, [leader, meta_leader, third])) = (&cluster.world, cluster.roles().await?);
-    let (target, spare) = (join(&cluster).await?, join(&cluster).await?);
+    let (target, spare) = (cluster.join().await?, cluster.join().await?);
     tokio::spawn(leave(Arc::clone(world), third));
     let shows = async |holds: &dyn Fn(&ClusterView) -> bool| {
         status(&cluster, &meta_leader).await.is_ok_and(|view| holds(&view))
@@ -70,7 +70,7 @@ pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
     until("another target", async || shows(&|view| copies_to(view, &spare) && !is_reported(view)).await).await?;
     world.network.heal_both(&leader.host, &target.host);
     world.start(&target);
-    moves::settle(world).await.context("violated: moves")?;
+    cluster.settle().await?;
     until("the abandoned replica to go", async || internals(&target).is_ok_and(|node| node.groups.list().len() == 1))
         .await
 }
@@ -79,7 +79,7 @@ pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
 pub(super) async fn stale_leader(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, false, 20).await?;
     let (world, (shard, [leader, meta_leader, stale])) = (&cluster.world, cluster.roles().await?);
-    let target = join(&cluster).await?;
+    let target = cluster.join().await?;
     world.network.cut_both(&stale.host, &meta_leader.host);
     tokio::spawn(leave(Arc::clone(world), leader));
     let replica = internals(&stale)?.groups.group(shard).context("there is no replica")?;
@@ -92,7 +92,7 @@ pub(super) async fn stale_leader(seed: u64) -> anyhow::Result<()> {
         sleep(Duration::from_millis(50)).await;
     }
     world.network.heal_both(&stale.host, &meta_leader.host);
-    moves::settle(world).await.context("violated: moves")
+    cluster.settle().await
 }
 
 /// Without `--force`, a dead node is removed only after minutes, and only if enough other nodes run.
@@ -107,9 +107,9 @@ pub(super) async fn guarded_removal(seed: u64) -> anyhow::Result<()> {
         let outcome = remove().await;
         ensure!(outcome.as_ref().is_err_and(|status| status.message().contains(reason)), "violated: {outcome:?}");
     }
-    join(&cluster).await?;
+    cluster.join().await?;
     remove().await.context("violated: the removal is refused although a replacement has joined")?;
-    moves::settle(world).await.context("violated: moves")
+    cluster.settle().await
 }
 
 /// Returns a supervised cluster with one shard, whose snapshot takes more than half a second for each workflow.
@@ -117,20 +117,17 @@ async fn with_slow_snapshots(seed: u64, upgrade: bool, workflows: u32) -> anyhow
     let snapshot_pause_per_kib = Duration::from_millis(600);
     let options = Options { shards: 1, mixed: false, upgrade, snapshot_pause_per_kib, ..Options::draw(seed) };
     let mut cluster = TestCluster::with_options(options).await?;
-    let events = std::mem::replace(&mut cluster.node_events, tokio::sync::mpsc::unbounded_channel().1);
-    tokio::spawn(crate::nemesis::supervise(Arc::clone(&cluster.world), events));
+    cluster.supervise();
+    if !upgrade {
+        // Otherwise the shard would split when nodes join.
+        cluster.freeze(true).await?;
+    }
     let node = cluster.leader(META_GROUP)?;
     let tenant = register(&cluster, &node).await?;
     for number in 0..workflows {
         cluster.api(&node).start_workflow_execution(tenant.start(&format!("w{number}"))).await?;
     }
     Ok((cluster, tenant))
-}
-
-async fn join(cluster: &TestCluster) -> anyhow::Result<Arc<SimNode>> {
-    let node = cluster.world.add_node();
-    until("a ready node", async || internals(&node).is_ok_and(|node| node.health.is_ready())).await?;
-    Ok(node)
 }
 
 async fn status(cluster: &TestCluster, node: &Arc<SimNode>) -> anyhow::Result<ClusterView> {

@@ -11,9 +11,10 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::metadata::{exists, register};
+use super::splits::{split, widest};
 use super::{TestCluster, internals, until};
 use crate::invariants::repair;
-use crate::nemesis::admin;
+use crate::nemesis::{admin, restart_later};
 use crate::node::{NodeEvent, SimNode};
 use crate::options::Options;
 use crate::run::is_formed;
@@ -55,6 +56,29 @@ pub(super) async fn from_stale_replica(cluster: &TestCluster, has_power_cuts: bo
     ensure!(exists(cluster, &stale, "last").await?, "violated: repair: an acknowledged start is lost");
     world.start(&leader);
     check_rows(cluster).await
+}
+
+/// The parent of a split is damaged, and at first the only source is a replica from before that split.
+pub(super) async fn across_split(cluster: &TestCluster) -> anyhow::Result<()> {
+    let world = &cluster.world;
+    let (shard, [leader, victim, stale]) = cluster.roles().await?;
+    populate(cluster, &leader).await?;
+    world.crash(&stale, false);
+    split(cluster, &widest(cluster)?).await?;
+    cluster.start_workflows(16).await?;
+    let row = history_row(&victim, shard)?;
+    victim.store().flush()?;
+    world.crash(&leader, false);
+    world.crash(&victim, false);
+    ensure!(victim.store().flip_bit(&row, 0), "the row is empty");
+
+    world.start(&victim);
+    until("the corruption to be found", async || victim.wants_restart()).await?;
+    world.start(&stale);
+    restart_later(world, leader, Duration::from_secs(10));
+    repair(cluster, &victim, false).await?;
+    check_rows(cluster).await?;
+    cluster.check_lists().await
 }
 
 /// A row of the leader changes without a trace. The leader is outvoted and repaired, until it has happened too often.

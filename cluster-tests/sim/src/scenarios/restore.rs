@@ -11,6 +11,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCo
 use tokio::time::{Instant, sleep};
 
 use super::redelivery::id_led_by;
+use super::splits::{split, widest};
 use super::{TestCluster, WAIT_TIMEOUT, complete_task, deployments, internals, poll, until};
 use crate::bank::Bank;
 use crate::clients::NAMESPACE;
@@ -40,11 +41,11 @@ const LATE_MS_MAX: u64 = 8_000;
 const TASK_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// Moves money under faults of the nodes and the store, destroys all disks, restores a random point, and lets the
-/// transfers finish.
-pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
+/// transfers finish. Some of the faults are aimed at the `splits`.
+pub(super) async fn under_faults(seed: u64, splits: u64) -> anyhow::Result<()> {
     let options = Options { nodes: 3, shards: 3, call_ms_max: 3, fault_pause_ms: 9_000, ..Options::draw(seed) };
     let options = Options { faults: FAULTS.into(), targeted_power_cuts: false, copies_after: None, ..options };
-    let (world, node_events) = World::new(Options { external_signals: false, ..options }, None)?;
+    let (world, node_events) = World::new(Options { external_signals: false, splits, ..options }, None)?;
     world.call_faults.heal();
     tokio::spawn(nemesis::supervise(Arc::clone(&world), node_events));
     for _ in 0..world.options.nodes {
@@ -68,6 +69,38 @@ pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
     check_books(&bank.close().await.context("violated: restore")?, point, &bank.writes())?;
     let violations = [world.ledger.violations(), crate::panics()].concat();
     ensure!(violations.is_empty(), "violated: {violations:?}");
+    Ok(())
+}
+
+/// A shard and then its child split during a continuous backup, which needs no new base for that. Points from before
+/// and after are restored.
+pub(super) async fn across_splits(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, bank) = (&cluster.world, Bank::new(&cluster.world));
+    bank.open_accounts().await?;
+    let workload = (bank.spawn_workers(), bank.spawn_clients());
+    let repository = backups::schedule(world).await?;
+    let before = first_point(&repository).await?;
+    for _ in 0..2 {
+        let newest = world.shards().pop().context("there is no shard")?;
+        split(cluster, &newest).await?;
+        let wanted = repository.all_points().await?.len() + 2;
+        let has_more = async || repository.all_points().await.is_ok_and(|all| all.len() >= wanted);
+        until("points after the split", has_more).await.context("violated: restore")?;
+    }
+    drop(workload);
+    backups::destroy_cluster(world).await;
+    let after = check_points(&repository, &bank.writes()).await?.pop().context("there is no restore point")?;
+    ensure!(after.base_id == before.base_id, "violated: restore: a split ended the chain of points");
+    for (point, shards) in [(&before, 1), (&after, 3)] {
+        backups::restore_cluster(world, &repository, point).await?;
+        ensure!(world.shards().len() == shards, "violated: restore: {point:?} has {:?}", world.shards());
+        backups::resume(world).await?;
+        let _workers = bank.spawn_workers();
+        check_books(&bank.close().await.context("violated: restore")?, point, &bank.writes())?;
+        // A restored cluster must not use the id of one of its groups for a child.
+        split(cluster, &widest(cluster)?).await?;
+        backups::destroy_cluster(world).await;
+    }
     Ok(())
 }
 

@@ -19,8 +19,10 @@ pub(super) fn under_faults(first_seed: u64) -> anyhow::Result<()> {
     crate::notice_panics();
     for seed in first_seed..first_seed + SEEDS {
         let fault_phase = Duration::from_secs(60);
-        let outcome =
-            run::run(Options { upgrade: true, fault_phase, copies_after: None, ..Options::draw(seed) }, None)?;
+        let outcome = run::run(
+            Options { upgrade: true, splits: 3, fault_phase, copies_after: None, ..Options::draw(seed) },
+            None,
+        )?;
         ensure!(outcome.violations.is_empty(), "violated in seed {seed}: {}", outcome.violations.join("; "));
     }
     Ok(())

@@ -1,0 +1,150 @@
+//! Splits with stale maps, crashes, no meta group, and a replica that misses them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_proto::record::Shard;
+use tokio::time::sleep;
+
+use super::{TestCluster, internals, until};
+use crate::invariants::{ownership, replicas};
+use crate::nemesis::restart_later;
+use crate::options::Options;
+use crate::run::is_formed;
+use crate::splits::{Step, request};
+
+/// Enough to put some on both sides of a split.
+const WORKFLOWS: usize = 24;
+
+/// A node without a replica misses a split. Its lists are complete, and its calls reach both halves.
+pub(super) async fn with_stale_map(cluster: &TestCluster) -> anyhow::Result<()> {
+    cluster.freeze(true).await?;
+    let (_, [_, meta_leader, _]) = cluster.roles().await?;
+    let stale = cluster.join().await?;
+    cluster.start_workflows(WORKFLOWS).await?;
+    cluster.world.network.cut_both(&stale.host, &meta_leader.host);
+    split(cluster, &widest(cluster)?).await?;
+    ensure!(internals(&stale)?.meta.view().shards().count() == 1, "the map is not stale");
+    cluster.check_lists_at(&stale).await?;
+    for _ in 0..WORKFLOWS {
+        cluster.start_workflow_at(&stale).await.context("violated: a start with a stale map")?;
+    }
+    cluster.check_lists_at(&stale).await
+}
+
+/// At each step of a split, the parent's leader, the meta group's leader or every node loses power.
+pub(super) async fn with_crashes(mut cluster: TestCluster) -> anyhow::Result<()> {
+    cluster.supervise();
+    let world = &cluster.world;
+    cluster.start_workflows(WORKFLOWS).await?;
+    for step in Step::ALL {
+        for case in 0..3 {
+            until("a formed cluster", async || is_formed(world)).await?;
+            let parent = widest(&cluster)?;
+            let victims = match case {
+                0 => vec![cluster.leader(parent.group_id)?],
+                1 => vec![cluster.leader(META_GROUP)?],
+                _ => world.nodes(),
+            };
+            let crash = async {
+                ensure!(step.wait(world, &parent).await, "the split is not {step:?}");
+                for node in victims {
+                    world.crash(&node, true);
+                    restart_later(world, node, Duration::from_secs(2));
+                }
+                cluster.start_workflows(2).await
+            };
+            let outcome = tokio::try_join!(biased; split(&cluster, &parent), crash);
+            outcome.with_context(|| format!("violated: case {case} when {step:?}"))?;
+            until("a formed cluster", async || is_formed(world)).await.context("violated")?;
+            cluster.check_lists().await?;
+        }
+    }
+    ensure!(world.shards().len() == 1 + 3 * Step::ALL.len(), "violated: a retry split again: {:?}", world.shards());
+    check_rows(&cluster).await
+}
+
+/// The meta group loses its quorum before it has published a split. Both halves serve meanwhile.
+pub(super) async fn without_meta_group(cluster: &TestCluster) -> anyhow::Result<()> {
+    let world = &cluster.world;
+    cluster.freeze(true).await?;
+    // Three of the meta group's five voters are then lost, but only one of the shard's three.
+    let mut lost = vec![cluster.join().await?, cluster.join().await?];
+    cluster.settle().await?;
+    cluster.start_workflows(WORKFLOWS).await?;
+    let parent = widest(cluster)?;
+    lost.push(cluster.other(&[&cluster.leader(parent.group_id)?])?);
+    tokio::spawn(request(Arc::clone(world), Arc::clone(&parent)));
+    ensure!(Step::Applied.wait(world, &parent).await, "the shard did not split");
+    for node in &lost {
+        world.crash(node, true);
+    }
+    cluster.start_workflows(WORKFLOWS).await?;
+    cluster.check_lists().await?;
+    ensure!(world.shards().len() == 1, "the split was published");
+
+    for node in &lost {
+        world.start(node);
+    }
+    until("both halves", async || world.shards().len() == 2).await.context("violated")?;
+    check_rows(cluster).await
+}
+
+/// A replica misses two splits and the log that has them. It gets snapshots of all three shards, and then leads them.
+pub(super) async fn behind_snapshots(seed: u64) -> anyhow::Result<()> {
+    let flush_interval = Duration::from_secs(1);
+    let options = Options { shards: 1, mixed: false, flush_interval, keep_log_kib: 0, ..Options::draw(seed) };
+    let cluster = TestCluster::with_options(options).await?;
+    let (world, (shard, [leader, _, lagging])) = (&cluster.world, cluster.roles().await?);
+    cluster.start_workflows(WORKFLOWS).await?;
+    lagging.store().flush()?;
+    world.crash(&lagging, false);
+    for _ in 0..2 {
+        split(&cluster, &widest(&cluster)?).await?;
+    }
+    let parent = internals(&leader)?.groups.group(shard).context("the leader has no replica")?;
+    let missed = parent.applied();
+    cluster.start_workflows(4 * WORKFLOWS).await?;
+    until("the log to be purged", async || parent.status().purged_index >= missed).await?;
+
+    world.start(&lagging);
+    check_rows(&cluster).await?;
+    for shard in world.shards() {
+        let is_led = || super::leads(&lagging, shard.group_id);
+        until("a transfer", async || is_led() || cluster.transfer(shard.group_id, &lagging).await.is_ok()).await?;
+        cluster.check_lists_at(&lagging).await?;
+    }
+    Ok(())
+}
+
+/// Splits a shard, and waits until the map has both halves.
+pub(super) async fn split(cluster: &TestCluster, parent: &Arc<Shard>) -> anyhow::Result<()> {
+    let world = &cluster.world;
+    let is_acknowledged = tokio::spawn(request(Arc::clone(world), Arc::clone(parent)));
+    Step::Applied.wait(world, parent).await;
+    ownership::sample(world);
+    cluster.check()?;
+    ensure!(is_acknowledged.await?, "violated: {parent:?} was not split");
+    let is_split = |shard: &Arc<Shard>| shard.group_id == parent.group_id && shard.generation > parent.generation;
+    until("both halves", async || world.shards().iter().any(is_split)).await?;
+    ownership::sample(world);
+    cluster.check()
+}
+
+/// Returns the shard with the most slots.
+pub(super) fn widest(cluster: &TestCluster) -> anyhow::Result<Arc<Shard>> {
+    let shards = cluster.world.shards().into_iter();
+    shards.max_by_key(|shard| shard.end_slot - shard.first_slot).context("there is no shard")
+}
+
+/// Waits until all replicas have caught up, and compares them.
+async fn check_rows(cluster: &TestCluster) -> anyhow::Result<()> {
+    until("all replicas to catch up", async || is_formed(&cluster.world)).await.context("violated")?;
+    // The followers apply the last entry shortly after they have stored it.
+    sleep(Duration::from_secs(1)).await;
+    replicas::rows(&cluster.world);
+    ownership::sample(&cluster.world);
+    cluster.check_lists().await
+}
