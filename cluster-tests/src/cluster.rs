@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
-use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
+use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, PlanRebalanceRequest, rebalance_step};
 use bristlecone_proto::record::member::State;
 use bristlecone_storage::state::keys::slot_of;
 use tonic::transport::Channel;
@@ -305,6 +305,18 @@ impl Cluster {
             };
             ensure!(meta.voters.iter().all(is_member), "the metadata group still has a removed voter");
         }
+        Ok(())
+    }
+
+    /// Checks that automatic placement has no split or move left to make.
+    ///
+    /// # Errors
+    /// Fails if it has, or if the first node does not respond.
+    pub async fn check_no_step_left(&self) -> anyhow::Result<()> {
+        let mut admin = AdminServiceClient::new(connect(&self.address(self.numbers()[0])).await?);
+        let mut steps = admin.plan_rebalance(PlanRebalanceRequest {}).await?.into_inner().steps;
+        steps.retain(|step| !matches!(step.kind, Some(rebalance_step::Kind::TransferLeader(_))));
+        ensure!(steps.is_empty(), "placement has steps left: {steps:?}");
         Ok(())
     }
 

@@ -10,6 +10,7 @@
 //! packets.
 
 use std::io::{BufRead, BufReader, Read};
+use std::ops::RangeInclusive;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, ensure};
@@ -20,9 +21,9 @@ use crate::node::Location;
 const LOSSY_FORWARDER: &str = r"
 import ctypes, fcntl, heapq, os, random, select, socket, struct, sys, time
 
-lost, twice, late = (float(value) for value in sys.argv[1:4])
+lost, twice, least, most = (float(value) for value in sys.argv[1:5])
 own, ends = ctypes.CDLL(None), {}
-for end in sys.argv[4:]:
+for end in sys.argv[5:]:
     namespace, address = end.split('=')
     if own.setns(os.open('/run/netns/' + namespace, os.O_RDONLY), 0x40000000):
         sys.exit('cannot enter namespace ' + namespace)
@@ -31,7 +32,7 @@ for end in sys.argv[4:]:
     fcntl.ioctl(tunnel, 0x400454CA, struct.pack('16sH22s', b'rough', 0x1001, b''))
     ends[socket.inet_aton(address)] = tunnel
 print('ready', flush=True)
-waiting, passed, gone, doubled = [], 0, 0, 0
+waiting, last_due, passed, gone, doubled = [], {}, 0, 0, 0
 while True:
     now = time.monotonic()
     while waiting and waiting[0][0] <= now:
@@ -59,7 +60,10 @@ while True:
             doubled += copies - 1
             for _ in range(copies):
                 passed += 1
-                heapq.heappush(waiting, (time.monotonic() + random.random() * late, passed, to, packet))
+                due = time.monotonic() + random.uniform(least, most)
+                if not lost:
+                    due = last_due[tunnel, to] = max(due, last_due.get((tunnel, to), 0))
+                heapq.heappush(waiting, (due, passed, to, packet))
 print(f'{passed} packets forwarded, {doubled} duplicated, {gone} dropped')
 ";
 
@@ -149,17 +153,23 @@ impl Network {
     }
 
     /// Drops packets between nodes with probability `drop_rate`, duplicates them with probability `duplicate_rate`,
-    /// and delays each by up to `delay_ms_max`, until the returned guard is dropped.
+    /// and delays each by a random time in `delay_ms`, until the returned guard is dropped. A network that drops no
+    /// packet also keeps their order.
     ///
     /// # Errors
     /// Fails if Python or TUN devices are unavailable.
-    pub fn make_lossy(&self, drop_rate: f64, duplicate_rate: f64, delay_ms_max: u32) -> anyhow::Result<LossyGuard> {
+    pub fn make_lossy(
+        &self,
+        drop_rate: f64,
+        duplicate_rate: f64,
+        delay_ms: RangeInclusive<u32>,
+    ) -> anyhow::Result<LossyGuard> {
         let ends = (1..=self.count).map(|node| format!("{}={}", self.namespace(node), self.address(node)));
-        let delay_max = f64::from(delay_ms_max) / 1_000.0;
+        let [delay_min, delay_max] = [delay_ms.start(), delay_ms.end()].map(|ms| f64::from(*ms) / 1_000.0);
         let mut command = Command::new("python3");
         command
             .args(["-c", LOSSY_FORWARDER])
-            .args([drop_rate, duplicate_rate, delay_max].map(|value| value.to_string()))
+            .args([drop_rate, duplicate_rate, delay_min, delay_max].map(|value| value.to_string()))
             .args(ends);
         let mut helper = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("python3 is missing")?;
         let mut stdout = BufReader::new(helper.stdout.take().context("the helper has no stdout")?);

@@ -40,6 +40,7 @@ impl Cluster {
     async fn status_if_entries_equal(&self) -> anyhow::Result<ClusterStatusResponse> {
         let status = self.status().await?;
         for shard in &status.shards {
+            ensure!(shard.current_move.is_none() && shard.current_split.is_none(), "{shard:?} is changing");
             let state_of = |node| {
                 let replica = status.nodes.get(node)?.groups.iter().find(|group| group.group_id == shard.group_id)?;
                 Some((replica.applied_index, replica.state_hash))

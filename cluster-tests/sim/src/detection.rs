@@ -60,10 +60,10 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         Bug::SkipMovesShardTime => &["time-skipping"],
         Bug::PermitsForgotten | Bug::SilentShardUncounted => &["concurrency"],
         Bug::LostMemoryApplied | Bug::HoleApplied => {
-            &["durability", "consistency", "liveness of rows", "exactly-once", "linearizability", "replay"]
+            &["durability", "consistency", "liveness of rows", "exactly-once", "linearizability", "lists", "replay"]
         }
         // The state store loses rows that the log can no longer restore.
-        Bug::PurgeAboveFlushed => &["durability", "consistency", "node: the log"],
+        Bug::PurgeAboveFlushed => &["durability", "consistency", "lists", "node: the log"],
         Bug::StartedRewritten => &["consistency", "replay"],
         Bug::SoftStartUnapplied | Bug::SoftStartWithoutLease | Bug::ResultBeforeCommit => &["soft-starts"],
         // A node that lacks committed entries is elected leader.

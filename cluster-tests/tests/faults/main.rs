@@ -15,6 +15,7 @@ mod moves;
 mod network;
 mod overload;
 mod power;
+mod regions;
 mod requests;
 mod restarts;
 mod sequence;
@@ -58,6 +59,8 @@ struct Harness {
     remarks: Vec<String>,
     /// Latency and throughput targets, and whether each was met.
     targets: Vec<(String, bool)>,
+    /// The highest group id at the start. The first election of a split's child is not due to any fault.
+    last_group: u64,
     workers: Vec<Worker>,
     load: Load,
     probes: Probes,
@@ -109,6 +112,7 @@ impl Harness {
             times: Timings::default(),
             remarks: Vec::new(),
             targets: Vec::new(),
+            last_group: status.shards.iter().map(|shard| shard.group_id).max().unwrap_or_default(),
             workers: started,
             load,
             probes,
@@ -164,7 +168,7 @@ impl Harness {
         }
     }
 
-    /// Returns the sum of all groups' terms, which grows with each election.
+    /// Returns the sum of the first groups' terms, which grows with each election.
     async fn terms(&self) -> u64 {
         self.terms_by_group().await.values().sum()
     }
@@ -172,7 +176,8 @@ impl Harness {
     async fn terms_by_group(&self) -> BTreeMap<u64, u64> {
         let status = self.status().await;
         let mut terms = BTreeMap::<u64, u64>::new();
-        for group in status.nodes.values().flat_map(|reply| &reply.groups) {
+        let groups = status.nodes.values().flat_map(|reply| &reply.groups);
+        for group in groups.filter(|group| group.group_id <= self.last_group) {
             let term = terms.entry(group.group_id).or_default();
             *term = group.term.max(*term);
         }

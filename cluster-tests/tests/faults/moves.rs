@@ -89,13 +89,14 @@ async fn wait_for_move(harness: &Harness) -> u64 {
     until("a moving shard", SETTLE_TIMEOUT, || async { moving(&harness.status().await).ok_or("none yet") }).await
 }
 
-/// Waits until every node has a replica and no shard is moving.
+/// Waits until every node has a replica and no shard has yet to split or move.
 async fn wait_settled(harness: &mut Harness) {
-    until("shard moves to finish", SETTLE_TIMEOUT, || async {
+    until("shard moves to finish", RECOVERY_TIMEOUT, || async {
         let status = harness.status().await;
         let homes: BTreeSet<&u64> = status.shards.iter().flat_map(|shard| &shard.replicas).collect();
         let is_settled = moving(&status).is_none() && homes.len() == harness.cluster.numbers().len();
-        if is_settled { Ok(()) } else { Err(status) }
+        anyhow::ensure!(is_settled, "{status:?}");
+        harness.cluster.check_no_step_left().await
     })
     .await;
     harness.recover().await;

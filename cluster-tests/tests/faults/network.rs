@@ -185,7 +185,7 @@ async fn packet_loss_duplication_and_delay() {
     let offered_before = offer.end();
     let terms = harness.terms().await;
     let lossy =
-        harness.cluster.network().make_lossy(LOST, DUPLICATED, DELAY_MS_MAX).unwrap_or_else(|error| skip(error));
+        harness.cluster.network().make_lossy(LOST, DUPLICATED, 0..=DELAY_MS_MAX).unwrap_or_else(|error| skip(error));
     harness.begin_outage();
     let offer = harness.load.offer(OFFERED);
     let during = harness.measure_throughput(LOSSY_DURATION * rounds as u32).await;

@@ -59,6 +59,11 @@ impl Soak {
         staying.shuffle(&mut self.random);
         let leaving = staying.split_off(self.random.random_range(NODES_MIN..staying.len()));
         self.has_grown = false;
+        self.retire(leaving, staying).await;
+    }
+
+    /// Makes nodes leave at the same time, and deletes their data.
+    pub async fn retire(&mut self, leaving: Vec<usize>, mut staying: Vec<usize>) {
         self.log(format_args!("nodes {leaving:?} leave"));
         // The node that serves the commands is not disturbed.
         let (server, timeout) = (staying.pop().expect("nodes stay"), self.timeout());
@@ -149,7 +154,7 @@ impl Soak {
         *candidates.choose(&mut self.random).expect("there are candidates")
     }
 
-    fn draw_time(&mut self, ms_max: u64) -> Duration {
+    pub fn draw_time(&mut self, ms_max: u64) -> Duration {
         Duration::from_millis(self.random.random_range(ms_max / 10..=ms_max))
     }
 }

@@ -33,6 +33,18 @@ pub async fn verify(api: &Api, megabytes: u64) {
     stream::iter(0..megabytes * WORKFLOWS_PER_MEGABYTE).for_each_concurrent(CONCURRENCY, verify).await;
 }
 
+/// Checks that a list and a count have each workflow of [`store`] once.
+pub async fn verify_lists(api: &Api, megabytes: u64) {
+    let (query, count) = ("WorkflowType = 'Data'", megabytes * WORKFLOWS_PER_MEGABYTE);
+    let runs = api.list(query).await.expect("listed").into_iter().filter_map(|info| info.execution);
+    let mut listed: Vec<String> = runs.map(|run| run.workflow_id).collect();
+    let mut stored: Vec<String> = (0..count).map(id).collect();
+    listed.sort();
+    stored.sort();
+    assert!(listed == stored, "a list has {} of {count} workflows, or some twice", listed.len());
+    assert_eq!(api.count(query).await.expect("counted"), count as i64);
+}
+
 fn id(number: u64) -> String {
     format!("data-{number}")
 }

@@ -6,6 +6,8 @@
 mod actions;
 mod applications;
 mod data;
+mod watchers;
+mod zones;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -52,7 +54,7 @@ struct Soak {
 #[tokio::test(flavor = "multi_thread")]
 async fn applications_see_nothing_of_operations_and_faults() {
     let duration = Duration::from_secs(60 * setting("BRISTLECONE_SOAK_MINUTES", 0));
-    let mut soak = Soak::start(duration).await;
+    let mut soak = Soak::start(duration, NODES_MAX, false).await;
     let (begun, mut count) = (Instant::now(), 0);
     while count == 0 || begun.elapsed() < duration {
         for action in soak.draw_round() {
@@ -63,20 +65,24 @@ async fn applications_see_nothing_of_operations_and_faults() {
         }
     }
     soak.log(format_args!("{count} actions in {:.0?}; peak memory {} MiB", begun.elapsed(), soak.peak_mib));
-    soak.restore().await;
+    soak.restore(None).await;
 }
 
 impl Soak {
-    async fn start(duration: Duration) -> Self {
+    /// Starts three of `nodes_max` nodes. With `has_zones`, each node is in one of three zones.
+    async fn start(duration: Duration, nodes_max: usize, has_zones: bool) -> Self {
         let seed = setting("BRISTLECONE_SOAK_SEED", 1);
         // Each node has that much even in the largest cluster.
-        let megabytes = setting("BRISTLECONE_SOAK_MEGABYTES", 15) * (NODES_MAX / NODES_MIN) as u64;
+        let megabytes = setting("BRISTLECONE_SOAK_MEGABYTES", 15) * (nodes_max / NODES_MIN) as u64;
         println!("seed {seed}; storing {megabytes} MB");
-        let (store, mut cluster) = (ObjectStore::s3().await, Cluster::secured("soak", NODES_MAX));
+        let (store, mut cluster) = (ObjectStore::s3().await, Cluster::secured("soak", nodes_max));
         let backups = Backups::in_store(&store).encrypted(cluster.certs().dir.join("backup.key"));
         configure(&mut cluster, &store, &backups);
         let balancer = Balancer::start(&mut cluster);
-        (NODES_MIN + 1..=NODES_MAX).for_each(|number| cluster.forget(number));
+        for number in cluster.numbers().into_iter().filter(|_| has_zones) {
+            cluster.node(number).flags.push(format!("--locality=zone=z{}", zones::zone_of(number)));
+        }
+        (NODES_MIN + 1..=nodes_max).for_each(|number| cluster.forget(number));
         cluster.start_all();
         cluster.wait_healthy().await;
 
@@ -84,7 +90,9 @@ impl Soak {
         archival::enable(&api, "", RETENTION).await;
         data::store(&api, megabytes).await;
         // Each period has a full backup, and the object store has room for only a few large ones.
-        backups.schedule(&cluster, &["--continuous", "--keep", &format!("{}m", 10 + megabytes / 200)]).await;
+        // The test with zones restores one of its first points.
+        let keep_minutes = if has_zones { 24 * 60 } else { 10 + megabytes / 200 };
+        backups.schedule(&cluster, &["--continuous", "--keep", &format!("{keep_minutes}m")]).await;
         let applications = Applications::start(&balancer.address, Transfers::default()).await;
         let (random, pause_ms_max) = (StdRng::seed_from_u64(seed), if duration.is_zero() { 5_000 } else { 60_000 });
         Self {
@@ -101,7 +109,7 @@ impl Soak {
         }
     }
 
-    /// Waits until exactly the running nodes are members, and no replica has yet to move.
+    /// Waits until exactly the running nodes are members, and no shard has yet to split or move.
     async fn wait_settled(&mut self) {
         let (begun, cluster) = (Instant::now(), &self.cluster);
         until("the end of all moves", self.timeout(), || async {
@@ -118,6 +126,7 @@ impl Soak {
             }
             let used: BTreeSet<_> = status.shards.iter().flat_map(|shard| &shard.replicas).collect();
             ensure!(used.len() == count, "only the nodes {used:?} have replicas");
+            cluster.check_no_step_left().await?;
             let health = cluster.cli(*cluster.numbers().first().context("no node")?, &["health"]);
             ensure!(health.status.success(), "{health:?}");
             Ok(())
@@ -128,8 +137,9 @@ impl Soak {
         self.log(format_args!("settled in {:.1?}", begun.elapsed()));
     }
 
-    /// Destroys the cluster, restores it from its backup, and checks everything that it has acknowledged.
-    async fn restore(mut self) {
+    /// Destroys the cluster, restores it from its backup, and checks everything that it has acknowledged. With
+    /// `earlier`, also restores the point of that time, at which the applications had made those transfers.
+    async fn restore(mut self, earlier: Option<(String, Transfers)>) {
         let transfers = self.applications.pause().await;
         backup::wait_current(&self.cluster).await;
         self.check_memory();
@@ -137,20 +147,25 @@ impl Soak {
         self.cluster.assert_equal_replicas().await;
         self.cluster.numbers().into_iter().for_each(|number| self.cluster.node(number).wipe());
 
-        let mut restored = Cluster::first_members("soak-restored", NODES_MIN);
-        configure(&mut restored, &self.store, &self.backups);
-        for number in restored.numbers() {
-            self.cluster.certs().secure(restored.node(number));
-            let output = restored.restore(number, &["--from", &self.backups.uri]);
-            assert!(output.status.success(), "{output:?}");
+        let restore = |flags: &[&str]| {
+            let mut restored = Cluster::first_members("soak-restored", NODES_MIN);
+            configure(&mut restored, &self.store, &self.backups);
+            for number in restored.numbers() {
+                self.cluster.certs().secure(restored.node(number));
+                let output = restored.restore(number, &[&["--from", &self.backups.uri], flags].concat());
+                assert!(output.status.success(), "{output:?}");
+            }
+            restored
+        };
+        let mut restored = restore(&[]);
+        if let Some((time, transfers)) = earlier {
+            // A clone leaves the archive alone.
+            let mut clone = restore(&["--clone", "--to", &time]);
+            println!("restored the point of {time}");
+            continue_on(&mut clone, transfers, self.megabytes).await;
         }
-        restored.start_all();
-        restored.wait_healthy().await;
-        restored.resume().await;
-        let transfers = Applications::start(&restored.address(1), transfers).await.finish().await;
+        let transfers = continue_on(&mut restored, transfers, self.megabytes).await;
         let api = Api::new(&restored.addresses());
-        assert_eq!(api.list("ExecutionStatus = 'Running' AND WorkflowType != 'Data'").await.expect("listed"), []);
-        data::verify(&api, self.megabytes).await;
         archival::wait_archived(&restored, 1).await;
         verify_archive(&api, transfers.iter().sum()).await;
         peak_memory(&mut restored);
@@ -172,6 +187,18 @@ impl Soak {
         let time = prost_types::Timestamp { nanos: 0, ..SystemTime::now().into() };
         println!("{time} {:?}: {event}", self.cluster.numbers());
     }
+}
+
+/// Starts a restored cluster, lets the applications continue after `transfers` and finish, and reads the data back.
+async fn continue_on(restored: &mut Cluster, transfers: Transfers, megabytes: u64) -> Transfers {
+    restored.start_all();
+    restored.wait_healthy().await;
+    restored.resume().await;
+    let transfers = Applications::start(&restored.address(1), transfers).await.finish().await;
+    let api = Api::new(&restored.addresses());
+    assert_eq!(api.list("ExecutionStatus = 'Running' AND WorkflowType != 'Data'").await.expect("listed"), []);
+    data::verify(&api, megabytes).await;
+    transfers
 }
 
 fn configure(cluster: &mut Cluster, store: &ObjectStore, backups: &Backups) {
