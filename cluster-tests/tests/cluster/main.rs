@@ -44,6 +44,8 @@ mod release;
 mod repair;
 mod restore;
 mod shutdown;
+mod split_exactness;
+mod splits;
 mod stalls;
 mod starvation;
 mod stored_backups;
