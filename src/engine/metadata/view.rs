@@ -203,6 +203,12 @@ impl MetaView {
         self.shards.get(&group_id)
     }
 
+    /// Like [`MetaView::shard`], but for the child of a split in progress returns its parent, which has the same nodes.
+    pub fn shard_or_parent(&self, group_id: u64) -> Option<&Arc<record::Shard>> {
+        let parent = || self.shards().find(|it| it.current_split.is_some_and(|split| split.child_group_id == group_id));
+        self.shard(group_id).or_else(parent)
+    }
+
     /// Returns the shard that owns a slot, or `None` if there is no shard map yet.
     pub fn shard_of(&self, slot: Slot) -> Option<&Arc<record::Shard>> {
         let slot = u32::from(slot % SLOTS);
