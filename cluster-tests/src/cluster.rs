@@ -311,13 +311,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that automatic placement has no split or move left to make.
+    /// Checks that automatic placement has no split or move left to make, other than the splits for a single new node,
+    /// which wait for minutes.
     ///
     /// # Errors
     /// Fails if it has, or if the first node does not respond.
     pub async fn check_no_step_left(&self) -> anyhow::Result<()> {
         let mut admin = AdminServiceClient::new(connect(&self.address(self.numbers()[0])).await?);
         let mut steps = admin.plan_rebalance(PlanRebalanceRequest {}).await?.into_inner().steps;
+        let sized_for = self.status().await?.cluster.map_or(0, |cluster| cluster.sized_for_nodes).max(3);
+        let has_spare_node = self.numbers().len() == sized_for as usize + 1;
+        steps.retain(|step| step.is_in_progress || !has_spare_node);
         steps.retain(|step| !matches!(step.kind, Some(rebalance_step::Kind::TransferLeader(_))));
         ensure!(steps.is_empty(), "placement has steps left: {steps:?}");
         Ok(())

@@ -256,6 +256,10 @@ impl Options {
             self.nodes = rng.between(6..=14).min(super::resize::NODES_MAX);
             self.shards = u32::try_from(rng.between(4..=40).min(32)).unwrap_or(1);
         }
+        if (self.nodes, self.shards) == (5, 3) {
+            // Three shards would split into twelve, which costs several times as much.
+            self.shards = 5;
+        }
         let mut rng = Rng::of(self.seed, "splits and zones");
         if !self.seed.is_multiple_of(8) {
             // Fewer shards split more often, so that few runs end with more than four.

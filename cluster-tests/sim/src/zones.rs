@@ -21,6 +21,8 @@ pub const ZONES: u64 = 3;
 pub const ROUND_TRIP: Duration = Duration::from_millis(80);
 /// The latency of one direction between two regions.
 pub const LATENCY: RangeInclusive<Duration> = Duration::from_millis(35)..=Duration::from_millis(45);
+/// Counts the requests for five replicas. After one, a shard may have five voters.
+pub const FIVE_REPLICAS_COUNTER: &str = "five replicas requested";
 /// How long an outage waits for a move.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(4);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,6 +77,9 @@ pub async fn change_factor(world: &World, node: &Arc<SimNode>) -> bool {
 
 /// Changes the cluster's placement settings through `node`.
 pub async fn configure(world: &World, node: &Arc<SimNode>, change: ConfigurePlacement) -> Result<(), Status> {
+    if change.replication_factor == Some(5) {
+        world.counters.count(FIVE_REPLICAS_COUNTER);
+    }
     let (mut client, request) = (admin(world, node), ConfigureClusterRequest { change: Some(change) });
     let response = timeout(CALL_TIMEOUT, client.configure_cluster(request)).await;
     response.map_err(|_| Status::deadline_exceeded("no response"))?.map(drop)

@@ -1,21 +1,27 @@
 //! Moves: a shard never has more voters than the replication factor. After the last fault, each move ends within three
-//! changes of leader, replicas are spread evenly, and leaders settle where the shard map prefers them.
+//! changes of leader, every split ends, replicas are spread evenly over zones and nodes, and leaders settle where the
+//! shard map prefers them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone_engine::metadata::{META_GROUP, meta_voter_count};
+use bristlecone_engine::metadata::{META_GROUP, MetaView, locality, meta_voter_count};
 use bristlecone_node::Internals;
+use bristlecone_proto::Feature;
 use bristlecone_proto::raft::GroupStatus;
+use bristlecone_proto::record::Shard;
 use bristlecone_proto::record::member::State;
 use tokio::time::{Instant, sleep};
 
 use crate::nemesis;
+use crate::options::Topology;
 use crate::world::World;
+use crate::zones::FIVE_REPLICAS_COUNTER;
 
-const FACTOR: usize = 3;
+/// The shards of a new cluster count as made for this many nodes.
+const NODES_MIN: usize = 3;
 const LEADER_CHANGES_MAX: u32 = 3;
 /// Elections may still be due to a fault for this long after all nodes are up.
 const AFTERMATH: Duration = Duration::from_secs(10);
@@ -46,8 +52,16 @@ pub async fn settle(world: &Arc<World>) -> anyhow::Result<()> {
             down_at = Instant::now();
         }
         let leaders = leaders(world);
+        if leaders.keys().any(|group| !seen.contains_key(group)) {
+            // After a split, all leaders are balanced anew.
+            for (_, changes) in seen.values_mut() {
+                *changes = 0;
+            }
+            (moved_at, unsettled_at) = (Instant::now(), Instant::now());
+        }
         for (group, (_, now)) in &leaders {
-            let has_extra_voter = *group != META_GROUP && now.joint_configs.is_empty() && now.voters.len() > FACTOR;
+            let voters_max = if world.counters.get(FIVE_REPLICAS_COUNTER) > 0 { 5 } else { 3 };
+            let has_extra_voter = *group != META_GROUP && now.joint_configs.is_empty() && now.voters.len() > voters_max;
             ensure!(!has_extra_voter, "shard {group} has the voters {:?}", now.voters);
             let (before, changes) = seen.entry(*group).or_insert_with(|| (now.clone(), 0));
             if before.voters != now.voters {
@@ -83,18 +97,50 @@ fn check_settled(world: &World, leaders: &Leaders) -> anyhow::Result<()> {
     let mut held: BTreeMap<u64, usize> = view.present_members().map(|member| (member.node_id, 0)).collect();
     ensure!(held.len() == world.nodes().len(), "a node is joining or being removed");
     ensure!(held.keys().all(|node| view.state_of(*node) == State::Active), "a node is drained or leaving");
-    ensure!(meta.voters.len() == meta_voter_count(held.len()), "the meta group has the voters {:?}", meta.voters);
+    // Five voters may be unable to survive the loss of a zone.
+    let prefers_three = world.options.topology != Topology::Flat && meta.voters.len() == 3;
+    let has_voters = meta.voters.len() == meta_voter_count(held.len()) || prefers_three;
+    ensure!(has_voters, "the meta group has the voters {:?}", meta.voters);
+    let factor = held.len().min(view.cluster.replication_factor as usize);
     for shard in view.shards() {
         let (node, led) = leaders.get(&shard.group_id).with_context(|| format!("{shard:?} has no leader"))?;
-        let is_placed = shard.current_move.is_none() && led.voters == shard.replicas && led.voters.len() == FACTOR;
+        let is_placed = shard.current_move.is_none() && led.voters == shard.replicas && led.voters.len() == factor;
+        ensure!(shard.current_split.is_none(), "{shard:?} is being split");
         ensure!(is_placed && led.learners.is_empty() && led.snapshots.is_empty(), "{shard:?} is at {led:?}");
         // Both outlast a slow disk, by up to several minutes.
         let is_cautious = node.clocks.is_starved() || node.clocks.declines_leadership(shard.preferred_leader);
         ensure!(led.leader == shard.preferred_leader || is_cautious, "{shard:?} is led by {}", led.leader);
         for voter in &led.voters {
-            *held.get_mut(voter).context("a removed node votes")? += 1;
+            *held.get_mut(voter).context("a removed node votes")? += weight(&view, shard);
         }
     }
-    ensure!(held.values().all(|one| held.values().all(|other| one.abs_diff(*other) <= 1)), "uneven replicas: {held:?}");
+    if view.cluster.placement.as_ref().is_some_and(|placement| placement.is_frozen) {
+        return Ok(());
+    }
+    // The splits for a single new node wait for minutes, in case it replaces another.
+    let is_sized = held.len() <= NODES_MIN.max(view.cluster.sized_for_nodes as usize) + 1;
+    ensure!(is_sized || !view.has_feature(Feature::Splits), "the shards have yet to split for {} nodes", held.len());
+    view.shards().try_for_each(|shard| check_balanced(&view, shard, &held))
+}
+
+/// Checks that no move of a shard would improve its spread over zones, or even out the weights that nodes have `held`.
+fn check_balanced(view: &MetaView, shard: &Shard, held: &BTreeMap<u64, usize>) -> anyhow::Result<()> {
+    let zone = |node: &u64| view.member(*node).map(|member| locality::zone(member));
+    let voters_beside = |node: &u64| shard.replicas.iter().filter(|voter| zone(voter) == zone(node)).count();
+    for source in &shard.replicas {
+        for target in held.keys().filter(|node| !shard.replicas.contains(node)) {
+            ensure!(voters_beside(source) <= voters_beside(target) + 1, "{shard:?} crowds the zone of node {source}");
+            let is_even = held[source] <= held[target] + weight(view, shard);
+            let was_moved_by_hand = shard.pinned_until_node != 0;
+            ensure!(is_even || was_moved_by_hand || zone(source) != zone(target), "uneven replicas: {held:?}");
+        }
+    }
     Ok(())
+}
+
+/// Returns the size of a shard, such that the halves of a split weigh the same even if one has a slot more.
+fn weight(view: &MetaView, shard: &Shard) -> usize {
+    let slots = |shard: &Shard| shard.end_slot - shard.first_slot;
+    let widest = view.shards().map(|other| slots(other)).max().unwrap_or(1);
+    1_024 >> (widest * 3 / 2 / slots(shard)).ilog2()
 }

@@ -7,8 +7,8 @@ use bristlecone_proto::admin::MoveShardRequest;
 use bristlecone_proto::node::ConfigurePlacement;
 use tokio::time::sleep;
 
-use super::TestCluster;
 use super::splits::widest;
+use super::{TestCluster, until};
 use crate::nemesis::admin;
 use crate::options::{Options, Topology};
 use crate::zones::{ZONES, machines_in, zone_of};
@@ -32,7 +32,8 @@ pub(super) async fn lost_during_move(seed: u64) -> anyhow::Result<()> {
             pair.iter().filter_map(|node| node.id()).partition(|id| shard.replicas.contains(id));
         ensure!(sources.len() == 1, "violated: moves: {shard:?} has {sources:?} in one zone");
         let request = MoveShardRequest { group_id: shard.group_id, source: sources[0], target: targets[0] };
-        admin(world, &pair[0]).move_shard(request).await?;
+        // The target may still be deleting its replica from the first round.
+        until("the move", async || admin(world, &pair[0]).move_shard(request).await.is_ok()).await?;
         sleep(Duration::from_millis(700)).await;
         ensure!(world.shards().iter().any(|shard| shard.current_move.is_some()), "the move has ended");
 
