@@ -201,7 +201,8 @@ impl Summary {
             text.push_str(&format!("  seed {seed} FAILED: two runs produced different traces\n"));
         }
         text.push_str(&format!(
-            "{} runs, {} with a split, {:.2} virtual hours, {} failed, {} inconclusive; {} ran twice, {} nondeterministic\n",
+            "{} runs, {} with a split, {:.2} virtual hours, {} failed, {} inconclusive; \
+             {} ran twice, {} nondeterministic\n",
             self.runs,
             self.in_runs.get(SPLIT_COUNTER).copied().unwrap_or(0),
             self.virtual_ms as f64 / 3_600_000.0,

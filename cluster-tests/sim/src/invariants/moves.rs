@@ -52,12 +52,13 @@ pub async fn settle(world: &Arc<World>) -> anyhow::Result<()> {
             down_at = Instant::now();
         }
         let leaders = leaders(world);
-        if leaders.keys().any(|group| !seen.contains_key(group)) {
-            // After a split, all leaders are balanced anew.
-            for (_, changes) in seen.values_mut() {
+        if leaders.iter().any(|(group, (_, now))| seen.get(group).is_none_or(|(before, _)| before.voters != now.voters))
+        {
+            // After a split or a move, the leaders of the shards that are not moving are balanced anew.
+            for (_, changes) in seen.values_mut().filter(|(before, _)| before.learners.is_empty()) {
                 *changes = 0;
             }
-            (moved_at, unsettled_at) = (Instant::now(), Instant::now());
+            moved_at = Instant::now();
         }
         for (group, (_, now)) in &leaders {
             let voters_max = if world.counters.get(FIVE_REPLICAS_COUNTER) > 0 { 5 } else { 3 };
@@ -65,7 +66,7 @@ pub async fn settle(world: &Arc<World>) -> anyhow::Result<()> {
             ensure!(!has_extra_voter, "shard {group} has the voters {:?}", now.voters);
             let (before, changes) = seen.entry(*group).or_insert_with(|| (now.clone(), 0));
             if before.voters != now.voters {
-                (*changes, moved_at) = (0, Instant::now());
+                *changes = 0;
             } else if before.term != now.term {
                 (*changes, unsettled_at) = (*changes + u32::from(down_at.elapsed() > AFTERMATH), Instant::now());
             }
