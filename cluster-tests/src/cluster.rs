@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use bristlecone_proto::admin::admin_service_client::AdminServiceClient;
-use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, SplitShardRequest};
+use bristlecone_proto::admin::{
+    ClusterStatusRequest, ClusterStatusResponse, PlanRebalanceRequest, SplitShardRequest, rebalance_step,
+};
 use bristlecone_proto::record::Shard;
 use bristlecone_proto::record::member::State;
 use bristlecone_storage::state::keys::slot_of;
@@ -306,6 +308,22 @@ impl Cluster {
             };
             ensure!(meta.voters.iter().all(is_member), "the metadata group still has a removed voter");
         }
+        Ok(())
+    }
+
+    /// Checks that automatic placement has no split or move left to make, other than the splits for a single new node,
+    /// which wait for minutes.
+    ///
+    /// # Errors
+    /// Fails if it has, or if the first node does not respond.
+    pub async fn check_no_step_left(&self) -> anyhow::Result<()> {
+        let mut admin = AdminServiceClient::new(connect(&self.address(self.numbers()[0])).await?);
+        let mut steps = admin.plan_rebalance(PlanRebalanceRequest {}).await?.into_inner().steps;
+        let sized_for = self.status().await?.cluster.map_or(0, |cluster| cluster.sized_for_nodes).max(3);
+        let has_spare_node = self.numbers().len() == sized_for as usize + 1;
+        steps.retain(|step| step.is_in_progress || !has_spare_node);
+        steps.retain(|step| !matches!(step.kind, Some(rebalance_step::Kind::TransferLeader(_))));
+        ensure!(steps.is_empty(), "placement has steps left: {steps:?}");
         Ok(())
     }
 
