@@ -1,5 +1,6 @@
 //! Handles requests from replicas on other nodes.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use openraft::Snapshot;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 use prost::Message;
 
-use crate::error::{Error, UnsupportedLevel};
+use crate::error::UnsupportedLevel;
 use crate::frame::{
     self, AppendResponse, Kind, Request, SnapshotChunk, SnapshotDone, SnapshotOpen, SnapshotResponse, Status,
     Suspension, TransferRequest, TransferResponse,
@@ -17,6 +18,7 @@ use crate::frame::{
 use crate::group::Group;
 use crate::groups::{Groups, Node};
 use crate::log_store::decode_vote;
+use crate::snapshot::SnapshotData;
 use crate::transport::Lane;
 use crate::types::{self, LogId, Vote};
 use crate::{NodeId, sleep, snapshot_send, tombstone};
@@ -46,7 +48,7 @@ impl Groups {
     }
 }
 
-async fn serve(node: &Node, from: NodeId, request: Request) -> Result<Bytes, Status> {
+async fn serve(node: &Arc<Node>, from: NodeId, request: Request) -> Result<Bytes, Status> {
     let group = node.group(request.group).ok_or(Status::NoSuchGroup);
     match request.kind {
         Kind::Append => append(&group?, from, request.body).await,
@@ -175,21 +177,30 @@ fn snapshot_open(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Statu
     Ok(snapshot_response(node.snapshots.open(group.id(), &open)))
 }
 
-async fn snapshot_done(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Status> {
+async fn snapshot_done(node: &Arc<Node>, group: &Group, body: Bytes) -> Result<Bytes, Status> {
     let SnapshotDone { transfer } = decode(body)?;
-    let (replica, room) = (group.clone(), node.require_room_to_flush());
-    let install = async move { install_snapshot(&replica, transfer, room).await.unwrap_or_else(frame::error_response) };
+    let (host, replica) = (Arc::clone(node), group.clone());
+    let install =
+        async move { install_snapshot(&host, &replica, transfer).await.unwrap_or_else(frame::error_response) };
     node.snapshots.install_once(group.id(), transfer, install).await.ok_or(Status::Stopped)
 }
 
-/// Installs a complete transfer, or discards it if there is no `room` for the flush that an installation begins with.
-async fn install_snapshot(group: &Group, transfer: u64, room: Result<(), Error>) -> Result<Bytes, Status> {
-    let _installing = group.inner.link.snapshots.installing.lock().await;
-    let received = group.inner.link.snapshots.done(group.id(), transfer).await;
-    let (vote, meta, snapshot) = match room.map_err(|error| error.to_string()).and(received) {
+/// Installs a complete transfer. Discards it if, once its turn has come, another group has some of its slots or there
+/// is no room for the flush that an installation begins with.
+async fn install_snapshot(node: &Node, group: &Group, transfer: u64) -> Result<Bytes, Status> {
+    // Complete the transfer first, or it could be evicted as idle while it waits.
+    let (vote, meta, snapshot) = match node.snapshots.done(group.id(), transfer).await {
         Ok(complete) => complete,
         Err(rejection) => return Ok(snapshot_response(Err(rejection))),
     };
+    let _installing = node.snapshots.installing.lock().await;
+    let free = match &snapshot {
+        SnapshotData::Files(files) => node.snapshots.require_free(group.id(), &files.applied),
+        SnapshotData::Rows(_) => Ok(()),
+    };
+    if let Err(rejection) = node.require_room_to_flush().map_err(|error| error.to_string()).and(free) {
+        return Ok(snapshot_response(Err(rejection)));
+    }
     let installed = group.inner.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
     let response = installed.map_err(|_| Status::Stopped)?;
     Ok(frame::response(&SnapshotResponse { vote: Some(types::vote_to(&response.vote)), ..Default::default() }))
