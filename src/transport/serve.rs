@@ -122,8 +122,8 @@ async fn serve_connection(
             () = replaced(peer_state, &lane_guard) => ConnectionError::Superseded("the peer reconnected"),
         }
     };
-    // Long polls wait on this lane. More frequent pings let them outlast a longer pause of this process.
-    let ping_after = if lane == Lane::Calls { PING_AFTER / 2 } else { PING_AFTER };
+    // Long polls wait on this lane. A Ping at every tick lets them outlast a pause of this process of 1.5 s.
+    let ping_after = if lane == Lane::Calls { Duration::ZERO } else { PING_AFTER };
     let error = tokio::select! {
         biased;
         error = session.read(&mut reader) => error,

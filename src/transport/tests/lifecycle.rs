@@ -213,6 +213,19 @@ async fn pings_keep_an_idle_connection_alive() {
     assert!(call.await.expect("no panic").is_ok());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_response_does_not_lengthen_the_silence_before_the_next_ping() {
+    let (one, _two) = pair(&Net::Model(Model::new(3))).await;
+    // Each response is written at another point between two ticks.
+    for _ in 0..10 {
+        assert!(one.ask(2, "hello").await.is_ok());
+        for _ in 0..105 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            assert!(one.peers.last_heard(2).expect("heard").elapsed() <= Duration::from_millis(600));
+        }
+    }
+}
+
 /// A network that refuses every connection and records when it was dialled.
 #[derive(Debug, Default)]
 struct RefusingNetwork {
