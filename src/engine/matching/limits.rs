@@ -8,6 +8,7 @@ use bristlecone_base::prometheus::{Namespace, SampledGauges};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{DescribeLimits, LimitStatus, LimitStatuses, PermitReport, Throttle, notice};
 use bristlecone_proto::record::Ballot;
+use bristlecone_storage::runtime::next_tick;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -27,7 +28,7 @@ impl Queues {
             let request_at = self.maintain_limiters(&view);
             if publish_at <= Instant::now() {
                 self.publish_limits(&view, &mut gauges);
-                publish_at = Instant::now() + METRICS_INTERVAL;
+                publish_at = next_tick(METRICS_INTERVAL);
             }
             let is_idle = view.concurrency_limits().is_empty() && gauges.is_empty();
             tokio::select! {

@@ -38,7 +38,7 @@ use bristlecone_proto::node::{
     QueueKey, QueuesEvicted, Subscribe, deliver, notice,
 };
 use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Clock, Tasks};
+use bristlecone_storage::runtime::{Clock, Tasks, interval};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -161,7 +161,7 @@ impl Queues {
 
     /// Refreshes registrations and offers, and applies changes of the metadata. Runs until the node stops.
     pub async fn run(self, mut meta: watch::Receiver<Arc<MetaView>>) {
-        let mut every = tokio::time::interval(REFRESH_INTERVAL);
+        let mut every = interval(REFRESH_INTERVAL);
         let mut connections = self.inner.peers.changes();
         meta.mark_changed();
         loop {
