@@ -96,10 +96,7 @@ impl Router {
         let shards = self.local_shards();
         let shard = first.map_or_else(|| shards.get(group_id), |slot| shards.of_slot(slot, group_id));
         let Some(shard) = shard else {
-            // The caller may have missed a split whose child has moved away since.
-            let view = self.meta();
-            let leader = first.and_then(|slot| view.shard_of(slot)).and_then(|owner| self.leader_of(owner));
-            let node_id = leader.filter(|leader| *leader != self.node_id()).unwrap_or(0);
+            let node_id = first.and_then(|slot| self.redirect_for(slot)).unwrap_or(0);
             return Err(response::Kind::NotLeader(NotLeader { node_id }));
         };
         match shard.group.read_barrier().await {

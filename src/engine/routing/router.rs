@@ -331,6 +331,22 @@ impl Router {
         half.and_then(|half| half.group.leadership().borrow().leader).or_else(|| self.leader_of(shard))
     }
 
+    /// Returns another node to ask about a slot that this node has failed to serve, if it knows one.
+    pub(super) fn redirect_for(&self, slot: Slot) -> Option<u64> {
+        let (view, shards) = (self.meta(), &self.inner.shards);
+        let owner = view.shard_of(slot)?;
+        let is_other = |node: &u64| *node != self.inner.me;
+        if let Some(local) = shards.of_slot(slot, owner.group_id) {
+            return local.group.leadership().borrow().leader.filter(is_other);
+        }
+        // The replica may be waiting for its snapshot, or the caller may have missed a split whose child has moved.
+        let empty = shards.get(owner.group_id).filter(|local| local.group.extent().is_none());
+        let leader = empty.and_then(|local| local.group.leadership().borrow().leader).or_else(|| self.leader_of(owner));
+        // A replica that learned of a split through a snapshot lacks the child, and may still lead the parent.
+        let replica = || owner.replicas.iter().copied().filter(is_other).find(|node| !self.peers().is_silent(*node));
+        leader.filter(is_other).or_else(replica)
+    }
+
     /// Returns this node's best guess at the leader of a shard.
     pub(super) fn leader_of(&self, shard: &record::Shard) -> Option<u64> {
         let local = self.inner.shards.get(shard.group_id);
@@ -366,7 +382,7 @@ impl Router {
                     Some(outcome) => local_outcome(outcome),
                     None => Attempt::Failed(deadline_exceeded()),
                 },
-                None => Attempt::NotExecuted(None),
+                None => Attempt::NotExecuted(self.redirect_for(slot)),
             };
         }
         let message = match ask {
@@ -425,13 +441,7 @@ impl Router {
     pub async fn serve_entity(&self, group_id: u64, entity: &EntityId, ask: Ask, deadline: Instant) -> response::Kind {
         let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
         let Some(local) = self.inner.shards.of_slot(slot, group_id) else {
-            // The replica may be waiting for its snapshot, or the sender may have missed a split whose child has moved.
-            let view = self.meta();
-            let leader = view.shard_of(slot).and_then(|owner| {
-                let empty = self.inner.shards.get(owner.group_id).filter(|local| local.group.extent().is_none());
-                empty.and_then(|local| local.group.leadership().borrow().leader).or_else(|| self.leader_of(owner))
-            });
-            return match leader.filter(|leader| *leader != self.inner.me) {
+            return match self.redirect_for(slot) {
                 Some(node_id) => response::Kind::NotLeader(NotLeader { node_id }),
                 None => response::Kind::WrongShard(Default::default()),
             };
