@@ -222,10 +222,7 @@ impl PeerService {
                 let entity = head.entity.clone().unwrap_or_default();
                 self.router.serve_entity(head.group_id, &entity, Ask::AwaitHistory(head), deadline).await
             }
-            request::Kind::History(read) => match self.history.read_local(&read).await {
-                Ok(page) => response::Kind::History(page),
-                Err(rejection) => response::Kind::Failed(rejection),
-            },
+            request::Kind::History(read) => self.history.serve_read(&read).await,
             request::Kind::Claim(claim) => {
                 let outcome = self.queues.decide(claim).await;
                 response::Kind::Claimed(ClaimResult { outcome: outcome.into(), ..ClaimResult::default() })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bristlecone_base::memory::{self, Budget};
 use bristlecone_machine::reply::code;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
-use bristlecone_proto::node::{AwaitHistory, EventPage, HistoryRead, request, response};
+use bristlecone_proto::node::{AwaitHistory, EventPage, HistoryRead, NotLeader, request, response};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_storage::state::keys::slot_of;
@@ -101,12 +101,13 @@ impl HistoryClient {
             generation: 0,
         };
         let (me, peers) = (self.router.node_id(), self.router.peers());
+        let mut hint = None;
         loop {
             let view = self.router.meta();
             let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
             let shard = view.shard_of(slot);
-            let response = match shard.and_then(|shard| self.router.leader_of_slot(shard, slot)) {
-                Some(node) if node == me => self.read_local(&read).await.ok().map(response::Kind::History),
+            let response = match hint.take().or_else(|| self.router.leader_of_slot(shard?, slot)) {
+                Some(node) if node == me => Some(self.serve_read(&read).await),
                 Some(node) => match peers.ask(node, request::Kind::History(read.clone()), deadline).await {
                     Err(error @ PeerError::TimedOut { sent: true }) => return Err(peer_failure(&error)),
                     response => response.ok().flatten(),
@@ -121,6 +122,7 @@ impl HistoryClient {
                 Some(response::Kind::Failed(rejection)) if rejection.code == code::RESOURCE_EXHAUSTED => {
                     return Err(rejection);
                 }
+                Some(response::Kind::NotLeader(not)) => hint = Some(not.node_id).filter(|node| *node != 0),
                 // The node that was asked may be a former leader that lacks the events. Retry until this node learns
                 // which node leads now.
                 _ => {}
@@ -153,11 +155,21 @@ impl HistoryClient {
         find_event(page, event_id).map_err(|error| corrupt_history(&error))
     }
 
+    /// Serves a read from this node's store. If that fails, redirects the caller, whose map may be stale.
+    pub async fn serve_read(&self, read: &HistoryRead) -> response::Kind {
+        let rejection = match self.read_local(read).await {
+            Ok(page) => return response::Kind::History(page),
+            Err(rejection) => rejection,
+        };
+        let slot = read.entity.as_ref().map(|entity| slot_of(&entity.namespace_id, &entity.encoded_id));
+        match slot.and_then(|slot| self.router.redirect_for(slot)) {
+            Some(node_id) => response::Kind::NotLeader(NotLeader { node_id }),
+            None => response::Kind::Failed(rejection),
+        }
+    }
+
     /// Reads a page from this node's store.
-    ///
-    /// # Errors
-    /// The store failed, or the history is corrupt.
-    pub async fn read_local(&self, read: &HistoryRead) -> Result<EventPage> {
+    async fn read_local(&self, read: &HistoryRead) -> Result<EventPage> {
         let entity = read.entity.clone().unwrap_or_default();
         let range = EventRange {
             run_id: read.run_id.clone(),
