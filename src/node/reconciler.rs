@@ -25,7 +25,7 @@ use bristlecone_engine::shard::{ShardContext, Shards};
 use bristlecone_proto::node::{MetaCall, Notice, Refusal, Request, StopPhase, meta_call, notice, request};
 use bristlecone_proto::record::Member;
 use bristlecone_proto::record::member::State;
-use bristlecone_raft::{Group, Groups, Leadership};
+use bristlecone_raft::{Group, Groups};
 use bristlecone_storage::runtime::{interval, next_tick};
 use bristlecone_transport::{Peers, ProbeResult};
 use parking_lot::Mutex;
@@ -211,12 +211,13 @@ impl Pace {
         Self { view: ctx.meta.watch(), liveness: ctx.liveness.subscribe(), interval: PASS_INTERVAL }
     }
 
-    /// Waits after a pass that found nothing to do: for any change that could matter, and at most `until`.
-    async fn rest(&mut self, leadership: &mut watch::Receiver<Leadership>, until: Instant) {
+    /// Waits after a pass that found nothing to do: for a change of `subject`, of the metadata or of the live members,
+    /// and at most `until`.
+    async fn rest<T: Send + Sync>(&mut self, subject: &mut watch::Receiver<T>, until: Instant) {
         let earliest = Instant::now() + PASS_INTERVAL_MIN;
         tokio::select! {
             biased;
-            _ = leadership.changed() => {}
+            _ = subject.changed() => {}
             _ = self.view.changed() => {}
             _ = self.liveness.changed() => {}
             () = sleep_until(until) => {}

@@ -15,9 +15,10 @@ use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::member::State;
 use bristlecone_raft::Group;
+use bristlecone_storage::runtime::{next_tick, tick};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, interval};
+use tokio::time::Instant;
 
 use super::membership::{LAG_MAX, Situation, Step, ready_replicas};
 use super::{
@@ -44,42 +45,55 @@ enum Pass {
     Settled,
 }
 
-/// Runs a loop for each group while this node leads it.
+/// Runs a loop for each local replica.
 pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
-    let mut ticker = interval(PASS_INTERVAL);
-    let (mut led, mut loops) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut list = ctx.groups.watch_list();
+    let (mut attended, mut loops) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
+        let new = ctx.groups.list().into_iter().filter(|group| is_running(group) && attended.insert(group.id()));
+        loops.extend(new.map(|group| attend(&ctx, group)));
         tokio::select! {
             biased;
-            Some(ended) = loops.next() => led.retain(|group| *group != ended),
-            _ = ticker.tick() => {
-                let new = ctx.groups.list().into_iter().filter(|group| leads(&ctx, group) && led.insert(group.id()));
-                loops.extend(new.map(|group| lead(&ctx, group)));
-            }
+            Some(ended) = loops.next() => attended.retain(|group| *group != ended),
+            Ok(()) = list.changed() => {}
+            else => return,
         }
     }
 }
 
-/// Reconciles a group until this node stops leading it, and returns its id.
-async fn lead(ctx: &ReconcilerContext, group: Group) -> u64 {
+/// Reconciles a group whenever this node leads it. Returns its id once the replica has stopped.
+async fn attend(ctx: &ReconcilerContext, group: Group) -> u64 {
+    let mut leadership = group.leadership();
+    while is_running(&group) && leadership.wait_for(|current| current.is_local).await.is_ok() {
+        // A stopping node can still be the leader when `lead` returns.
+        tick(PASS_INTERVAL).await;
+        lead(ctx, &group).await;
+    }
+    group.id()
+}
+
+/// Reconciles a group until this node stops leading it.
+async fn lead(ctx: &ReconcilerContext, group: &Group) {
     let (mut since, mut pace, mut leadership) = (Instant::now(), Pace::new(ctx), group.leadership());
-    while leads(ctx, &group) {
-        match reconcile(ctx, &group, &mut since).await {
+    while leads(ctx, group) {
+        match reconcile(ctx, group, &mut since).await {
             Ok(Pass::Changed) => pace.wait(true).await,
             Ok(Pass::Waiting) => pace.wait(false).await,
-            Ok(Pass::Settled) => pace.rest(&mut leadership, Instant::now() + REST_MAX).await,
+            Ok(Pass::Settled) => pace.rest(&mut leadership, next_tick(REST_MAX)).await,
             Err(error) => {
                 tracing::info!(group = group.id(), %error, "group reconciliation failed; will retry");
                 tokio::time::sleep(PASS_INTERVAL).await;
             }
         }
     }
-    group.id()
+}
+
+fn is_running(group: &Group) -> bool {
+    group.leadership().has_changed().is_ok()
 }
 
 fn leads(ctx: &ReconcilerContext, group: &Group) -> bool {
-    let leadership = group.leadership();
-    let is_leader = leadership.has_changed().is_ok() && leadership.borrow().is_local;
+    let is_leader = is_running(group) && group.leadership().borrow().is_local;
     // A stopping node transfers its leaderships itself.
     is_leader && ctx.health.stop_phase() < StopPhase::TransferringLeadership
 }

@@ -14,6 +14,7 @@ use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_proto::node::{MoveStatus, meta_call};
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::{Move, Shard};
+use bristlecone_storage::runtime::next_tick;
 use futures::StreamExt;
 use metrics::counter;
 use tokio::time::Instant;
@@ -41,7 +42,7 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
         let has_changed = leads && planner.pass(&ctx).await;
         ctx.control.set_moves(planner.moves.values().map(|progress| progress.status).collect());
         *ctx.lost.lock() = placement::lost(&ctx.meta.view(), &planner.observed);
-        match if is_leader { planner.quiet_until } else { Some(Instant::now() + REST_MAX) } {
+        match if is_leader { planner.quiet_until } else { Some(next_tick(REST_MAX)) } {
             Some(until) => pace.rest(&mut leadership, until).await,
             None => pace.wait(has_changed).await,
         }

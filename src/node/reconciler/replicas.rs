@@ -14,15 +14,16 @@ use bristlecone_proto::node::StopPhase;
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::Shard;
 use bristlecone_raft::{Error, Group};
+use bristlecone_storage::runtime::next_tick;
 use tokio::time::Instant;
 
-use super::{Pace, REPORT_TIMEOUT, ReconcilerContext};
+use super::{Pace, REPORT_TIMEOUT, REST_MAX, ReconcilerContext};
 
 /// How long a replica must be unassigned before it is deleted. Meanwhile it redirects callers with older metadata.
 const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
-    let mut pace = Pace::new(&ctx);
+    let (mut pace, mut list) = (Pace::new(&ctx), ctx.groups.watch_list());
     let mut unassigned: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
         // The shutdown is about to close the groups. Skip the pass, which would mistake them for missing replicas.
@@ -30,8 +31,17 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
             create_assigned(&ctx).await;
             remove_dropped(&ctx, &mut unassigned).await;
         }
-        pace.wait(false).await;
+        if has_assigned_replicas_only(&ctx) {
+            pace.rest(&mut list, next_tick(REST_MAX)).await;
+        } else {
+            pace.wait(false).await;
+        }
     }
+}
+
+/// Returns whether no replica is left to create or to delete.
+fn has_assigned_replicas_only(ctx: &ReconcilerContext) -> bool {
+    ctx.meta.view().shards().all(|shard| is_assigned(shard, ctx.me) == ctx.groups.group(shard.group_id).is_some())
 }
 
 async fn create_assigned(ctx: &ReconcilerContext) {
