@@ -353,13 +353,17 @@ impl ClusterControl {
     /// Checks what the metadata cannot know about a shard that is to be split. Members have `time` to respond.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if a member reports that its replicas are in dispute, or the server skips time.
+    /// `FAILED_PRECONDITION` if its replicas are in dispute or short of disk space, or the server skips time.
     pub async fn check_splittable(&self, group_id: u64, time: Duration) -> Result<()> {
         let refuse = |reason| Err(reply::failed_precondition(format!("shard {group_id} cannot be split: {reason}")));
         if self.router.local_shards().get(group_id).is_some_and(|shard| shard.skips_time()) {
             return refuse("a server that can skip time has only one shard");
         }
-        if self.reports(time).await.is_disputed(group_id) {
+        let reports = self.reports(time).await;
+        if reports.lacks_room_to_split(group_id) {
+            return refuse("the disks of too many of its replicas are nearly full");
+        }
+        if reports.is_disputed(group_id) {
             return refuse("its replicas differ, and no majority agrees; see `bristlecone cluster health`");
         }
         Ok(())

@@ -85,6 +85,14 @@ impl Reports {
         self.nodes.values().flat_map(|reply| &reply.repair).any(|repair| repair.disputed_groups.contains(&group))
     }
 
+    /// Returns whether so many of a group's voters have a nearly full disk that the others are no quorum. A split
+    /// would then wait for a flush, without end, while it excludes the moves that could free those disks.
+    pub fn lacks_room_to_split(&self, group: u64) -> bool {
+        let is_full = |voter: &&u64| self.statuses().any(|node| node.node_id == **voter && !node.shedding.is_empty());
+        let voters = self.of_leader(group).map(|led| led.voters.as_slice()).unwrap_or_default();
+        !voters.is_empty() && voters.iter().filter(is_full).count() * 2 >= voters.len()
+    }
+
     /// Returns the number of announced leadership transfers to `node`.
     pub fn transfers_to(&self, node: u64) -> usize {
         self.statuses().flat_map(|status| &status.transfer_targets).filter(|target| **target == node).count()
@@ -99,7 +107,7 @@ impl Reports {
             holders: self.replicas(group).map(|(node, _)| node).collect(),
             suspended: led.suspended.iter().copied().collect(),
             is_stuck: false,
-            cannot_split: self.is_disputed(group),
+            cannot_split: self.is_disputed(group) || self.lacks_room_to_split(group),
             data_bytes: status.map_or(0, |status| status.data_bytes),
             load: status.map_or(0.0, |status| status.load),
             quieter_half_share: status.map_or(0.0, |status| status.quieter_half_share),
@@ -133,5 +141,20 @@ mod tests {
         assert_eq!(leader(&[(1, 5, 0), (2, 4, 0), (0, 9, 0)]), Some(1));
         assert_eq!(leader(&[(1, 5, 0), (3, 6, 0)]), None, "node 2 follows a later leader");
         assert_eq!(leader(&[(1, 5, 2)]), None);
+    }
+
+    #[test]
+    fn a_shard_splits_only_if_a_quorum_of_its_voters_has_room() {
+        let cannot_split = |full: &[u64]| {
+            let replies = (1..=4).map(|node_id| {
+                let shedding = if full.contains(&node_id) { "the disk is full".to_string() } else { String::new() };
+                let node = Some(NodeStatus { node_id, shedding, ..Default::default() });
+                let groups = vec![GroupStatus { group_id: 2, leader: 1, voters: vec![1, 2, 3], ..Default::default() }];
+                (node_id, StatusReply { node, groups, ..Default::default() })
+            });
+            Reports::new(replies.collect(), BTreeSet::new()).shard(2).map(|shard| shard.cannot_split)
+        };
+        assert_eq!(cannot_split(&[3, 4]), Some(false));
+        assert_eq!(cannot_split(&[2, 3]), Some(true));
     }
 }

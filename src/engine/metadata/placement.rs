@@ -93,7 +93,7 @@ pub struct ObservedShard {
     pub suspended: BTreeSet<u64>,
     /// Whether its move makes no progress.
     pub is_stuck: bool,
-    /// Whether its split is overdue, or its replicas are in dispute.
+    /// Whether its split is overdue, or its replicas are in dispute or short of disk space.
     pub cannot_split: bool,
     /// The estimated size of one replica.
     pub data_bytes: u64,
