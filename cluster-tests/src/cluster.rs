@@ -284,21 +284,32 @@ impl Cluster {
             }
             let factor = status.cluster.as_ref().map_or(3, |cluster| cluster.replication_factor as usize);
             let wanted = factor.min(running.len());
-            let mut leads = vec![0; running.len()];
+            let placement = status.cluster.as_ref().and_then(|cluster| cluster.placement.as_ref());
+            let region = placement.map(|it| &it.preferred_region).filter(|region| !region.is_empty());
+            let mut leading: Vec<_> = present.iter().filter(|member| running.contains(&member.api_address)).collect();
+            if region.is_some() && leading.iter().any(|member| member.locality.get("region") == region) {
+                leading.retain(|member| member.locality.get("region") == region);
+            }
+            let (mut leads, mut slots, mut widest) = (vec![0_u32; leading.len()], vec![0_u32; leading.len()], 0_u32);
             for shard in &status.shards {
                 let (leader, group) = leader_of(&status, shard.group_id)
                     .ok_or_else(|| anyhow!("shard {} has no leader", shard.group_id))?;
                 ensure!(shard.current_move.is_none() && group.voters == shard.replicas, "{shard:?} is moving");
+                ensure!(shard.current_split.is_none(), "{shard:?} is being split");
                 let live = group.voters.iter().filter(|voter| status.nodes.contains_key(voter)).count();
                 ensure!(live >= wanted, "shard {} has {live} of {wanted} replicas", shard.group_id);
                 ensure!(group.voters.len() == live, "shard {} has an unreachable voter", shard.group_id);
-                let address = present.iter().find(|member| member.node_id == leader).map(|member| &member.api_address);
-                if let Some(index) = running.iter().position(|known| Some(known) == address) {
+                let width = shard.end_slot - shard.first_slot;
+                widest = width.max(widest);
+                if let Some(index) = leading.iter().position(|member| member.node_id == leader) {
                     leads[index] += 1;
+                    slots[index] += width;
                 }
             }
-            let (least, most) = (leads.iter().min().copied().unwrap_or(0), leads.iter().max().copied().unwrap_or(0));
-            ensure!(most - least <= 1, "leaders are unbalanced: {leads:?}");
+            // Placement evens out slots, so the numbers of shards can differ by more if some have split.
+            let range = |values: &[u32]| values.iter().max().unwrap_or(&0) - values.iter().min().unwrap_or(&0);
+            let is_balanced = range(&leads) <= 1 || range(&slots) < widest * 3 / 2;
+            ensure!(is_balanced, "leaders are unbalanced: {leads:?} shards with {slots:?} slots");
             let (_, meta) =
                 leader_of(&status, META_GROUP).ok_or_else(|| anyhow!("the metadata group has no leader"))?;
             let live = meta.voters.iter().filter(|voter| status.nodes.contains_key(voter)).count();
