@@ -172,7 +172,7 @@ pub async fn finish(config: &NodeConfig, env: &Env) -> anyhow::Result<()> {
     dir.remove_restored()
 }
 
-/// Assigns each shard to candidates that have its rows. If all have all rows, this is the placement of a new cluster.
+/// Assigns each shard to candidates that have its rows. Placement later spreads the replicas over the zones.
 fn place(shards: &[Extent], candidates: &[Candidate], settings: BootstrapSettings) -> Result<Vec<Shard>, String> {
     let factor = (settings.replication_factor as usize).max(1).min(candidates.len());
     let nodes: Vec<(u64, &Candidate)> = (FIRST_NODE_ID..).zip(candidates).collect();
