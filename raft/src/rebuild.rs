@@ -8,15 +8,16 @@
 //!   contradict the new rows. That is durable before the rows are.
 //! - Sources may be on different sides of a split. A parent's rows from before it are refused if the child's are there,
 //!   and are otherwise discarded when those arrive, after which the parent is missing again.
+//! - A split that the other replicas have lost is only reported ([`Rebuild::lost_split`]). Its child has a log here.
 //! - Groups that are complete are served to other nodes, so nodes that rebuild at the same time can help each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bristlecone_raft_proto::record::{Extent, GroupState};
+use bristlecone_raft_proto::record::Extent;
 use bristlecone_storage::planted;
 use bristlecone_storage::state::{self, Batch, BatchBuilder, Direction, StateStore, keys};
 use bytes::Bytes;
@@ -31,7 +32,7 @@ use crate::groups::{Env, FIRST_INDEX, groups_with_entries, wait_for};
 use crate::inbound::{decode, snapshot_response};
 use crate::log_store::decode_vote;
 use crate::network::Link;
-use crate::shared::{Shared, overlap, slots, storage};
+use crate::shared::{AppliedState, Shared, overlap, slots, storage};
 use crate::snapshot::{Files, IDLE_TIMEOUT, SnapshotData, Snapshots};
 use crate::transport::{Lane, TransportError};
 use crate::types::{self, Vote};
@@ -58,6 +59,9 @@ struct Inner {
     needed: Mutex<BTreeSet<GroupId>>,
     /// The extents of the groups whose rows are complete.
     installed: Mutex<BTreeMap<GroupId, Extent>>,
+    /// The state of each group in the previous store.
+    previous: Mutex<BTreeMap<GroupId, AppliedState>>,
+    lost_split: OnceLock<GroupId>,
 }
 
 impl Rebuild {
@@ -67,9 +71,10 @@ impl Rebuild {
     /// [`Error::Storage`] if the staging directory is unusable.
     pub fn new(env: Env) -> Result<Self, Error> {
         let snapshots = Arc::new(Snapshots::new(env.vfs.clone(), env.tasks.clone(), env.entropy.clone(), &env.config)?);
-        let (expected, installed) = (Mutex::default(), Mutex::default());
+        let (expected, installed, previous) = (Mutex::default(), Mutex::default(), Mutex::default());
+        let (received_requests, lost_split) = (AtomicU64::new(0), OnceLock::new());
         let needed = Mutex::new(groups_with_entries(&env.log).into_iter().collect());
-        let inner = Inner { env, snapshots, expected, received_requests: AtomicU64::new(0), needed, installed };
+        let inner = Inner { env, snapshots, expected, received_requests, needed, installed, previous, lost_split };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -79,19 +84,31 @@ impl Rebuild {
         self.inner.needed.lock().iter().copied().filter(|group| !installed.contains_key(group)).collect()
     }
 
-    /// Adds the children of splits that the previous store has, but that were never opened and so have no log. They may
-    /// have no other replica. Blocks on the disk.
-    pub fn add_unopened(&self, previous: &dyn StateStore) {
-        let add = &mut |key: &[u8], value: &[u8]| {
-            if let Ok((_, keys::Key::Group { group, row: keys::GroupRow::State })) = keys::Key::parse(key)
-                && GroupState::decode(value).is_ok_and(|state| state.applied.is_some_and(|id| id.index == FIRST_INDEX))
-            {
-                self.inner.needed.lock().insert(group);
+    /// Returns a group that this node has split, but that a source has continued without that split. That happens if a
+    /// majority starts from older copies of its disks. The rebuild cannot finish then, because the child has the slots.
+    pub fn lost_split(&self) -> Option<GroupId> {
+        self.inner.lost_split.get().copied()
+    }
+
+    /// Notes the groups of the previous store. The children of splits that were never opened have no log, but need rows
+    /// too, because they may have no other replica. Blocks on the disk.
+    pub fn read_previous(&self, previous: &dyn StateStore) {
+        let mut groups = Vec::new();
+        let add = &mut |key: &[u8], _: &[u8]| {
+            if let Ok((_, keys::Key::Group { group, row: keys::GroupRow::State })) = keys::Key::parse(key) {
+                groups.push(group);
             }
             ControlFlow::Continue(())
         };
         if let Err(error) = previous.scan(&keys::one_slot(keys::GROUP_SLOT), Direction::Forward, add) {
             tracing::warn!(%error, "cannot list the groups of the old store");
+        }
+        for group in groups {
+            let Ok(Some(applied)) = AppliedState::read(group, previous) else { continue };
+            if applied.index() == FIRST_INDEX {
+                self.inner.needed.lock().insert(group);
+            }
+            self.inner.previous.lock().insert(group, applied);
         }
     }
 
@@ -137,6 +154,9 @@ impl Rebuild {
                     return Err(Status::NoSuchGroup);
                 }
                 received_requests.fetch_add(1, Ordering::Relaxed);
+                if self.lacks_split(group, &open) {
+                    self.inner.lost_split.get_or_init(|| group);
+                }
                 self.discard_ancestor(open.extent).await.map_err(|_| Status::Stopped)?;
                 Ok(snapshot_response(snapshots.open(group, &open)))
             }
@@ -230,6 +250,16 @@ impl Rebuild {
         }
         self.inner.installed.lock().insert(group, extent.unwrap_or_default());
         Ok(())
+    }
+
+    /// Returns whether a snapshot is newer than the group's previous rows, and yet of a lower generation. That of a
+    /// source that only lags is older.
+    fn lacks_split(&self, group: GroupId, open: &SnapshotOpen) -> bool {
+        let offered = open.state.as_ref().and_then(|state| AppliedState::from_records(state, open.extent));
+        let previous = self.inner.previous.lock();
+        let (Some(offered), Some(own)) = (offered, previous.get(&group)) else { return false };
+        let generations = offered.extent.zip(own.extent);
+        offered.log_id > own.log_id && generations.is_some_and(|(offered, own)| offered.generation < own.generation)
     }
 
     /// Deletes the rows of the group that has the slots of `extent` from before a split, if there is one.

@@ -90,6 +90,10 @@ impl Repairer<'_> {
             for group in rebuild.missing() {
                 problems.extend(self.fetch(&rebuild, group).await?.err());
             }
+            if let Some(group) = rebuild.lost_split().filter(|group| rebuild.missing().contains(group)) {
+                let why = format!("this node has split {}, but the others went on without that", group_name(group));
+                return Err(self.give_up(&why, REPLACE_ADVICE));
+            }
             if let Some(problem) = problems.first() {
                 self.report(problem);
                 sleep(pause).await;
@@ -135,7 +139,7 @@ impl Repairer<'_> {
     async fn copy_sound_groups(&self, rebuild: &Rebuild) -> anyhow::Result<()> {
         self.report("opening the old store");
         let (files, handle) = (Arc::clone(&self.repairable.files), rebuild.clone());
-        let open = move || files.open_read_only().inspect(|old| handle.add_unopened(&**old));
+        let open = move || files.open_read_only().inspect(|old| handle.read_previous(&**old));
         let Ok(old) = self.env.tasks.blocking(open).await else { return Ok(()) };
         for group in rebuild.missing() {
             if !self.diverged_nodes(group).is_empty() && !planted!(RepairKeepsDivergedRows) {
