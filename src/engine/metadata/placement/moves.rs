@@ -154,7 +154,8 @@ impl<'a> Plan<'a> {
     fn continued(&self, shard: &Shard, actual: &ObservedShard, current: Move) -> Result<Move, &'static str> {
         let (Move { source, target }, Observed { live, expected, full, .. }) = (current, self.observed);
         if target == 0 {
-            return if self.is_surplus(shard, source) { Ok(current) } else { Err("obsolete") };
+            let is_wrong_voter = shard.replicas.len() > self.factor() && !self.can_spare(shard, actual, source);
+            return if self.is_surplus(shard, source) && !is_wrong_voter { Ok(current) } else { Err("obsolete") };
         }
         if !self.view.keeps_replicas(target) {
             return Err("target_leaving");
@@ -203,7 +204,10 @@ impl<'a> Plan<'a> {
         let best_target = |is_eligible: &dyn Fn(u64) -> bool| self.best_target(shard, actual, departing, is_eligible);
         let choice = |source, target, reason| new_move(source, target).map(|chosen| (chosen, reason));
         match (shard.replicas.len().cmp(&self.factor()), departing) {
-            (Ordering::Greater, _) => choice(departing.or_else(|| self.least_useful(shard, actual, 0)), None, "factor"),
+            (Ordering::Greater, _) => {
+                let spare = departing.filter(|node| self.can_spare(shard, actual, *node));
+                choice(spare.or_else(|| self.least_useful(shard, actual, 0)), None, "factor")
+            }
             (Ordering::Less, _) => choice(None, best_target(&|_| true), "factor")
                 .or_else(|| choice(departing.filter(|node| self.is_surplus(shard, *node)), None, "leave")),
             (Ordering::Equal, Some(source)) if self.is_surplus(shard, source) => choice(departing, None, "leave"),
@@ -355,6 +359,12 @@ impl<'a> Plan<'a> {
             self.view.members().map(|member| member.node_id).filter(|node| self.view.keeps_replicas(*node));
         shard.replicas.len() > self.factor()
             || (!self.view.keeps_replicas(voter) && staying.all(|node| shard.replicas.contains(&node)))
+    }
+
+    /// Returns whether a majority of a shard's other voters works. If not, its leader refuses to drop `voter`.
+    fn can_spare(&self, shard: &Shard, actual: &ObservedShard, voter: u64) -> bool {
+        let others = || shard.replicas.iter().copied().filter(|node| *node != voter);
+        others().filter(|node| self.is_live(*node) && !actual.suspended.contains(node)).count() > others().count() / 2
     }
 
     /// Returns whether all of a shard's voters work and stay.

@@ -333,6 +333,26 @@ fn meta_voters_are_spread_and_are_three_if_five_would_give_a_zone_the_majority()
 }
 
 #[test]
+fn a_lower_replication_factor_drops_the_voters_that_are_down_first() {
+    for state in [Active, Leaving] {
+        let mut model = Model::new(5, 1, 5, FEATURE_LEVEL_MAX);
+        model.view.cluster.replication_factor = 3;
+        model.set([3], state);
+        model.silence(&[4, 5], Duration::ZERO);
+        assert_eq!(model.next_move(), Some((5, 0)));
+    }
+}
+
+#[test]
+fn a_voter_is_not_dropped_after_all_if_the_quorum_has_come_to_need_it() {
+    let mut model = Model::new(3, 1, 3, FEATURE_LEVEL_MAX);
+    model.view.cluster.replication_factor = 1;
+    assert_eq!(model.next_move(), Some((3, 0)));
+    model.silence(&[2], Duration::ZERO);
+    assert_eq!(model.next_move(), Some((2, 0)));
+}
+
+#[test]
 fn settings_are_validated() {
     let mut model = Model::in_places("a b c", 3);
     assert!(model.configure(|it| it.replication_factor = Some(2)).unwrap_err().contains("1, 3 or 5"));
