@@ -268,7 +268,8 @@ mod tests {
     async fn the_delay_of_a_rebuild_begins_anew_under_a_new_leader_and_after_an_outage() {
         let member = |node_id| Member { node_id, state: State::Active.into(), ..Member::default() };
         let cluster = Some(Cluster { feature_level: FEATURE_LEVEL_MAX, ..Cluster::default() });
-        let founding = Founding { cluster, members: (1..=4).map(member).collect(), ..Founding::default() };
+        let shards = vec![Shard { group_id: 2, replicas: vec![2, 3, 4], ..Shard::default() }];
+        let founding = Founding { cluster, members: (1..=4).map(member).collect(), shards, ..Founding::default() };
         let (rows, _) = decide(&MetaView::default(), meta_call::Kind::Initialize(founding), 0).unwrap();
         let view = MetaView::default().after(1, &rows.finish().unwrap()).unwrap();
         let mut planner = Planner::default();

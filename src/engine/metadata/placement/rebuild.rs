@@ -22,7 +22,8 @@ pub fn lost(view: &MetaView, observed: &Observed) -> BTreeSet<u64> {
 }
 
 /// Describes the outage that prevents rebuilds, if there is one: more than a third of the members are silent, or all
-/// of a zone that has several.
+/// of a zone that has several. The third leaves out silent members without replicas, or else the nodes that died and
+/// were rebuilt over time would add up to an outage that never ends.
 pub fn outage(view: &MetaView, observed: &Observed) -> Option<String> {
     let mut zones: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();
     for member in view.members().filter(|member| view.keeps_replicas(member.node_id)) {
@@ -38,5 +39,8 @@ pub fn outage(view: &MetaView, observed: &Observed) -> Option<String> {
         });
     }
     let (nodes, silent) = zones.values().fold((0, 0), |sum, zone| (sum.0 + zone.0, sum.1 + zone.1));
+    let is_empty = |node: u64| view.shards().all(|shard| !shard.replicas.contains(&node));
+    let rebuilt = observed.silent.keys().filter(|node| view.keeps_replicas(**node) && is_empty(**node)).count();
+    let (nodes, silent) = (nodes - rebuilt, silent - rebuilt);
     (silent * 3 > nodes).then(|| format!("{silent} of {nodes} nodes are silent, which is more than a third"))
 }

@@ -267,6 +267,17 @@ fn a_lost_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() {
 }
 
 #[test]
+fn nodes_that_die_and_are_replaced_one_after_another_are_all_rebuilt() {
+    let mut model = Model::in_places("a b c", 3);
+    for (node, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "a")] {
+        model.silence(&[node], Duration::MAX);
+        model.join(zone);
+        model.settle();
+        assert_eq!(model.share(node), (0, 0), "node {node}");
+    }
+}
+
+#[test]
 fn nothing_is_rebuilt_during_a_large_outage_or_onto_a_full_disk() {
     let cases: [(&str, &[u64], &str); 3] = [
         ("a b c a b c", &[1, 4], "zone a"),
