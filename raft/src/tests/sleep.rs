@@ -153,6 +153,34 @@ async fn a_follower_that_misses_the_pulses_does_not_depose_the_leader() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_loses_its_followers_one_by_one_is_replaced_by_the_one_with_the_last_write() {
+    let (cluster, mut shard, [leader, behind, current]) = asleep(109).await;
+    cluster.network.isolate(leader, &[behind]);
+    shard.put(1, "b", b"2").await.expect("committed with one follower");
+    sleep(SECOND * 10).await;
+    cluster.network.isolate(leader, &[current]);
+    // No request wakes the followers.
+    cluster.until("an election", |cluster| cluster.group(current, 1).leadership().borrow().is_local).await;
+    cluster.until("the write", |cluster| cluster.value(behind, 1, "b").is_some()).await;
+    cluster.assert_healthy();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_missed_its_removal_neither_wakes_nor_deposes_the_leader() {
+    let (mut cluster, shard, [_, removed, _]) = asleep(120).await;
+    let term = shard.group.status().term;
+    cluster.crash(removed);
+    shard.group.remove_member(removed).await.expect("removed");
+    cluster.until("sleep", |_| shard.group.is_asleep()).await;
+    cluster.start(removed).await;
+    for _ in 0..20 {
+        sleep(SECOND).await;
+        assert!(shard.group.is_asleep());
+    }
+    assert_eq!(shard.group.status().term, term);
+}
+
 /// Lets the groups of all nodes sleep.
 pub(super) fn allow_sleep(cluster: &Cluster) {
     for node in cluster.nodes.keys() {

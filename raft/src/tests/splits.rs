@@ -173,6 +173,47 @@ async fn a_removed_child_does_not_return_after_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_late_child_on_a_node_that_it_has_left_disturbs_neither_half() {
+    let mut cluster = Cluster::of_three(231).await;
+    let shard = cluster.lead(1).await;
+    let away = follower(&shard);
+    cluster.converge(1).await;
+    cluster.crash(away);
+    split(&shard, HALF).await.expect("split");
+    let mut child = cluster.lead(2).await;
+    child.group.remove_member(away).await.expect("removed");
+
+    // The parent's log creates the child with its first members, so it campaigns.
+    cluster.start(away).await;
+    wait_for_halves(&cluster, &[away]).await;
+    sleep(Duration::from_secs(10)).await;
+    child.put(600, "a", b"1").await.expect("the epoch continues");
+    cluster.groups(away).remove(2).await.expect("removed");
+    cluster.lead(1).await.put(1, "a", b"2").await.expect("applied");
+    cluster.converge(1).await;
+    assert_eq!((cluster.value(away, 1, "a"), cluster.value(away, 512, "copied")), (Some(b"2".to_vec()), None));
+    cluster.assert_healthy();
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_voters_in_distant_regions_split_without_a_change_of_leader() {
+    let cluster = Cluster::new(232, 5).await;
+    cluster.create(1, extent(0, 1024), &[1, 2, 3, 4, 5]).await;
+    let shard = cluster.lead(1).await;
+    let leader = shard.group.status().leader;
+    for (one, other) in (1..=5).flat_map(|one| (1..one).map(move |other| (one, other))) {
+        cluster.network.set_distance(one, other, Duration::from_millis(80));
+    }
+    split(&shard, HALF).await.expect("split");
+    let mut child = cluster.lead(2).await;
+    assert_eq!(child.group.status().leader, leader);
+    child.put(600, "a", b"1").await.expect("applied");
+    wait_for_halves(&cluster, &[1, 2, 3, 4, 5]).await;
+    assert_eq!(cluster.installs(), Vec::new());
+    cluster.assert_healthy();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_of_the_parent_releases_and_clears_the_slots_of_the_child() {
     let config = RaftConfig {
         staging_dir: "/data/snapshots".into(),
