@@ -267,6 +267,17 @@ fn a_lost_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() {
 }
 
 #[test]
+fn nodes_that_die_and_are_replaced_one_after_another_are_all_rebuilt() {
+    let mut model = Model::in_places("a b c", 3);
+    for (node, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "a")] {
+        model.silence(&[node], Duration::MAX);
+        model.join(zone);
+        model.settle();
+        assert_eq!(model.share(node), (0, 0), "node {node}");
+    }
+}
+
+#[test]
 fn nothing_is_rebuilt_during_a_large_outage_or_onto_a_full_disk() {
     let cases: [(&str, &[u64], &str); 3] = [
         ("a b c a b c", &[1, 4], "zone a"),
@@ -330,6 +341,26 @@ fn meta_voters_are_spread_and_are_three_if_five_would_give_a_zone_the_majority()
     assert_eq!(Model::in_places("a a a b b c", 3).meta_voters(&[1, 2, 3, 4, 5]), [1, 2, 4, 5, 6]);
     assert_eq!(Model::in_places("a a a b c", 3).meta_voters(&[1, 2, 3, 4, 5]), [1, 4, 5]);
     assert_eq!(Model::in_places("a a a b c", 5).meta_voters(&[1, 4, 5]), [1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn a_lower_replication_factor_drops_the_voters_that_are_down_first() {
+    for state in [Active, Leaving] {
+        let mut model = Model::new(5, 1, 5, FEATURE_LEVEL_MAX);
+        model.view.cluster.replication_factor = 3;
+        model.set([3], state);
+        model.silence(&[4, 5], Duration::ZERO);
+        assert_eq!(model.next_move(), Some((5, 0)));
+    }
+}
+
+#[test]
+fn a_voter_is_not_dropped_after_all_if_the_quorum_has_come_to_need_it() {
+    let mut model = Model::new(3, 1, 3, FEATURE_LEVEL_MAX);
+    model.view.cluster.replication_factor = 1;
+    assert_eq!(model.next_move(), Some((3, 0)));
+    model.silence(&[2], Duration::ZERO);
+    assert_eq!(model.next_move(), Some((2, 0)));
 }
 
 #[test]
