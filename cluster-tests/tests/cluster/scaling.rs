@@ -41,7 +41,7 @@ async fn a_cluster_over_three_regions_grows_as_documented() {
     start(&mut cluster, &[1, 2, 3]).await;
     let api = Api::new(&cluster.addresses()[..3]);
     for number in 0..WORKFLOWS {
-        api.start(&number.to_string(), "W", "unpolled", "", &number.to_string()).await.expect("started");
+        api.start(&number.to_string(), "W", "unpolled", &"", &number.to_string()).await.expect("started");
     }
     let [health] = section("What the cluster survives");
     wait_for(&cluster, health, "survives: any one region").await;

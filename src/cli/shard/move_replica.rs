@@ -43,7 +43,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     match args.target.output {
         Output::Json => print_json(&json!({ "group": group_id, "source": source, "target": target, "done": is_done })),
         Output::Table if is_done => {
-            print_line(format_args!("shard {group_id} moved from node {source} to node {target}"))
+            print_line(format_args!("shard {group_id} moved from node {source} to node {target}"));
         }
         Output::Table => print_line(format_args!("shard {group_id}: timed out, but the replica is still moving")),
     }

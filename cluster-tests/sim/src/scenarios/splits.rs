@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::record::Shard;
+use bristlecone_storage::state::StateStore;
 use tokio::time::sleep;
 
 use super::{TestCluster, internals, until};

@@ -223,7 +223,9 @@ fn no_ticket_is_issued_until_both_halves_of_a_split_are_counted() {
     let mut cluster = Cluster::new(0);
     cluster.ask(0, Duration::ZERO);
     cluster.deliver_all();
-    ["a", "b"].into_iter().for_each(|key| cluster.claim(0, 1, key));
+    for key in ["a", "b"] {
+        cluster.claim(0, 1, key);
+    }
     cluster.deliver_all();
     cluster.split(1);
     let state = |cluster: &Cluster| (cluster.limiters[0].queue_throttle(), cluster.limiters[0].used());

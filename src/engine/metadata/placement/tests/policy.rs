@@ -145,7 +145,8 @@ fn random_changes_converge_to_the_best_spread() {
                 }
                 2 => drop(model.configure(|it| it.replication_factor = Some(rng.random_range(0..3_u32) * 2 + 1))),
                 3 => {
-                    drop(model.configure(|it| it.preferred_region = Some(format!("r{}", rng.random_range(0..regions)))))
+                    let region = format!("r{}", rng.random_range(0..regions));
+                    drop(model.configure(|it| it.preferred_region = Some(region)));
                 }
                 _ if nodes.len() < 47 => {
                     let count = rng.random_range(1..=3);
