@@ -3,6 +3,7 @@
 //! # Contract
 //! Progress is judged here and not by the shard's leader, so a move counts as stuck even if that leader keeps changing.
 //! All times are kept in memory only. A new meta leader starts them over, so it acts late and never early.
+//! Only the delay of a rebuild continues if this node leads again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +38,8 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
         let is_leader = leadership.borrow_and_update().is_local;
         let leads = is_leader && !ctx.meta.lost_quorums().contains(META_GROUP);
         if !leads {
-            planner = Planner::default();
+            // A voter that keeps crashing may take the quorum with it each time.
+            planner = Planner { silences: Silences { was_calm: false, ..planner.silences }, ..Planner::default() };
         }
         let has_changed = leads && planner.pass(&ctx).await;
         ctx.control.set_moves(planner.moves.values().map(|progress| progress.status).collect());
@@ -59,8 +61,7 @@ struct Planner {
     /// The state of each member, and whether it is alive and live.
     members: Vec<(u64, i32, bool, bool)>,
     stable_since: Option<Instant>,
-    /// Since when there has been no outage that prevents rebuilds.
-    calm_since: Option<Instant>,
+    silences: Silences,
     moves: BTreeMap<u64, Progress>,
     /// When each split in progress was first seen, by the group id of its child.
     splits: BTreeMap<u64, Instant>,
@@ -108,11 +109,8 @@ impl Planner {
             (self.members, self.stable_since) = (members, None);
         }
         observed.stable_for = now - *self.stable_since.get_or_insert(now);
-        // After an outage the nodes return one by one, and the last ones get the whole delay too.
-        self.calm_since = placement::outage(view, &observed).is_none().then(|| self.calm_since.unwrap_or(now));
-        for silence in observed.silent.values_mut() {
-            *silence = (*silence).min(now - self.calm_since.unwrap_or(now));
-        }
+        let is_calm = placement::outage(view, &observed).is_none();
+        self.silences.count(&mut observed.silent, is_calm, now);
         let mut splits = BTreeMap::new();
         for shard in view.shards() {
             let is_stuck = self.follow(view, shard, reports.of_settled_leader(shard.group_id));
@@ -197,6 +195,30 @@ async fn call(ctx: &ReconcilerContext, change: meta_call::Kind) -> bool {
     outcome.is_ok()
 }
 
+/// The time that counts towards the rebuild of each silent member. It stands still during an outage: the last nodes to
+/// return from one get the whole delay, but short outages cannot postpone a rebuild for ever.
+#[derive(Debug, Default)]
+struct Silences {
+    counted: BTreeMap<u64, Duration>,
+    counted_at: Option<Instant>,
+    /// Whether there was no outage then, and this node has led since.
+    was_calm: bool,
+}
+
+impl Silences {
+    /// Replaces each reported silence with the part of it that counts.
+    fn count(&mut self, silent: &mut BTreeMap<u64, Duration>, is_calm: bool, now: Instant) {
+        let elapsed = now - self.counted_at.unwrap_or(now);
+        let added = if is_calm && self.was_calm { elapsed } else { Duration::ZERO };
+        for (node, silence) in silent.iter_mut() {
+            // A member that was heard in between starts over.
+            let before = self.counted.get(node).copied().filter(|_| *silence >= elapsed).unwrap_or_default();
+            *silence = (*silence).min(before + added);
+        }
+        *self = Self { counted: silent.clone(), counted_at: Some(now), was_calm: is_calm };
+    }
+}
+
 /// The progress of one move.
 #[derive(Debug)]
 struct Progress {
@@ -266,7 +288,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_delay_of_a_rebuild_begins_anew_under_a_new_leader_and_after_an_outage() {
+    async fn the_delay_of_a_rebuild_begins_anew_under_a_new_leader_and_stands_still_during_an_outage() {
         let member = |node_id| Member { node_id, state: State::Active.into(), ..Member::default() };
         let cluster = Some(Cluster { feature_level: FEATURE_LEVEL_MAX, ..Cluster::default() });
         let shards = vec![Shard { group_id: 2, replicas: vec![2, 3, 4], ..Shard::default() }];
@@ -285,10 +307,14 @@ mod tests {
             planner.observe(&view, &Reports::new((1..=running).map(reply).collect(), BTreeSet::new()));
             placement::lost(&view, &planner.observed).len()
         };
-        for _ in 0..2 {
+        assert_eq!((lost(3), lost(2)), (0, 0));
+        tokio::time::advance(placement::REBUILD_AFTER_DEFAULT).await;
+        // Node 3 keeps falling silent.
+        for expected in [0, 0, 0, 1] {
             assert_eq!(lost(3), 0);
-            tokio::time::advance(placement::REBUILD_AFTER_DEFAULT).await;
-            assert_eq!((lost(3), lost(2)), (1, 0));
+            tokio::time::advance(placement::REBUILD_AFTER_DEFAULT / 4).await;
+            assert_eq!((lost(3), lost(2)), (expected, 0));
         }
+        assert_eq!((lost(3), lost(4), lost(3)), (1, 0, 0));
     }
 }
