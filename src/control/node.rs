@@ -20,6 +20,7 @@ use bristlecone_engine::routing::{Result, Router};
 use bristlecone_engine::shard::Quotas;
 use bristlecone_machine::reply;
 use bristlecone_machine::time::duration;
+use bristlecone_proto::Feature;
 use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{
     Done, MoveStatus, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response,
@@ -237,12 +238,17 @@ impl ClusterControl {
         let groups: Vec<GroupStatus> = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let mut shards: Vec<_> =
             self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
-        // Slots are hash buckets, so they are about equal in size.
-        let slots = |group: &GroupStatus| u64::from(group.end_slot.saturating_sub(group.first_slot));
-        let slot_bytes = data_bytes / groups.iter().map(slots).sum::<u64>().max(1);
+        let counted = |group: &GroupStatus| {
+            if view.has_feature(Feature::Quotas) {
+                self.quotas().stored_bytes(|id| id == group.group_id).max(0).cast_unsigned()
+            } else {
+                // Slots are hash buckets, so they are about equal in size.
+                data_bytes.saturating_mul(group.end_slot.saturating_sub(group.first_slot).into())
+            }
+        };
+        let counts: BTreeMap<u64, u64> = groups.iter().map(|group| (group.group_id, counted(group))).collect();
         for shard in &mut shards {
-            shard.data_bytes =
-                slot_bytes * groups.iter().find(|group| group.group_id == shard.group_id).map_or(0, slots);
+            shard.data_bytes = size_on_disk(shard.group_id, &counts, data_bytes);
         }
         StatusReply {
             node: Some(node),
@@ -378,5 +384,26 @@ impl ClusterControl {
     pub async fn retire_peer(&self, node_id: u64, deadline: Instant) {
         // Ignore errors, because the node may exit before it sends the response.
         drop(self.router.peers().ask(node_id, request::Kind::Retire(Done {}), deadline).await);
+    }
+}
+
+/// Estimates the size of a replica from the usage `counts` of all local ones, which are before compression. The store
+/// cannot tell, because its blob files mix all slots. What `disk_bytes` has beyond the counts is not reclaimed yet.
+fn size_on_disk(group_id: u64, counts: &BTreeMap<u64, u64>, disk_bytes: u64) -> u64 {
+    let own = counts.get(&group_id).copied().unwrap_or(0);
+    let all: u128 = counts.values().copied().map(u128::from).sum();
+    u64::try_from(u128::from(disk_bytes) * u128::from(own) / all.max(1)).map_or(own, |share| share.min(own))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_of_a_replica_follows_its_rows_and_not_the_unreclaimed_space() {
+        let counts = BTreeMap::from([(1, 0), (2, 900), (3, 100)]);
+        assert_eq!([2, 3].map(|group| size_on_disk(group, &counts, 500)), [450, 50]);
+        assert_eq!([2, 3].map(|group| size_on_disk(group, &counts, 50_000)), [900, 100]);
+        assert_eq!(size_on_disk(2, &BTreeMap::new(), 500), 0);
     }
 }

@@ -109,6 +109,7 @@ impl Reports {
             is_stuck: false,
             cannot_split: self.is_disputed(group) || self.lacks_room_to_split(group),
             data_bytes: status.map_or(0, |status| status.data_bytes),
+            oversized_for: Duration::ZERO,
             load: status.map_or(0.0, |status| status.load),
             quieter_half_share: status.map_or(0.0, |status| status.quieter_half_share),
         })

@@ -45,6 +45,7 @@ pub use moves::requested_move;
 pub use rebuild::{lost, outage};
 pub(super) use settings::configure;
 pub use settings::{REBUILD_AFTER_DEFAULT, REBUILD_AFTER_MIN, is_home, settings};
+pub use sizing::SHARD_BYTES_MAX;
 pub(super) use sizing::record_size;
 pub use spread::first_replicas;
 
@@ -97,6 +98,8 @@ pub struct ObservedShard {
     pub cannot_split: bool,
     /// The estimated size of one replica.
     pub data_bytes: u64,
+    /// For how long that has been above [`SHARD_BYTES_MAX`].
+    pub oversized_for: Duration,
     /// The share of the last minute or so that its actor spent deciding, from 0 to 1.
     pub load: f32,
     /// The share of those decisions that concerned the less busy half of its slots, from 0 to 0.5.

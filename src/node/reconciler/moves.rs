@@ -65,6 +65,8 @@ struct Planner {
     moves: BTreeMap<u64, Progress>,
     /// When each split in progress was first seen, by the group id of its child.
     splits: BTreeMap<u64, Instant>,
+    /// Since when each shard has been too large, by group id and generation.
+    oversized: BTreeMap<(u64, u64), Instant>,
 }
 
 impl Planner {
@@ -111,7 +113,7 @@ impl Planner {
         observed.stable_for = now - *self.stable_since.get_or_insert(now);
         let is_calm = placement::outage(view, &observed).is_none();
         self.silences.count(&mut observed.silent, is_calm, now);
-        let mut splits = BTreeMap::new();
+        let (mut splits, mut oversized) = (BTreeMap::new(), BTreeMap::new());
         for shard in view.shards() {
             let is_stuck = self.follow(view, shard, reports.of_settled_leader(shard.group_id));
             let child = shard.current_split.map(|split| split.child_group_id);
@@ -120,9 +122,15 @@ impl Planner {
             if let Some(actual) = observed.shards.get_mut(&shard.group_id) {
                 actual.is_stuck = is_stuck;
                 actual.cannot_split |= began.is_some_and(|(_, at)| now - at > SPLIT_TIME_MAX);
+                if actual.data_bytes > placement::SHARD_BYTES_MAX {
+                    let key = (shard.group_id, shard.generation);
+                    let since = self.oversized.get(&key).copied().unwrap_or(now);
+                    oversized.insert(key, since);
+                    actual.oversized_for = now - since;
+                }
             }
         }
-        (self.observed, self.splits) = (observed, splits);
+        (self.observed, self.splits, self.oversized) = (observed, splits, oversized);
     }
 
     /// Updates the progress of a shard's move from its leader's report, and returns whether the move is stuck.

@@ -24,6 +24,9 @@ pub fn forecast(view: &MetaView, observed: &Observed) -> PlanRebalanceResponse {
     let (mut copy, mut steps) = (Rehearsal { view: view.clone(), observed: observed.clone() }, Vec::new());
     copy.view.cluster.placement.get_or_insert_default().is_frozen = false;
     copy.observed.stable_for = Duration::MAX;
+    for actual in copy.observed.shards.values_mut() {
+        actual.oversized_for = Duration::MAX;
+    }
     for shard in view.shards() {
         let leader = observed.shards.get(&shard.group_id).map_or(shard.preferred_leader, |actual| actual.leader);
         copy.carry_out(Shard::clone(shard), leader, true, &mut steps);
@@ -71,11 +74,19 @@ fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[Reba
     if is_frozen(view) {
         return steps.iter().any(|step| !step.is_in_progress).then(|| "placement is frozen".to_string());
     }
-    let wait = sizing::wait_for_nodes(&plan).filter(|_| steps.iter().all(|step| !step.is_in_progress))?;
+    if steps.iter().any(|step| step.is_in_progress) {
+        return None;
+    }
+    let will_split = steps.iter().any(|step| matches!(step.kind, Some(Kind::Split(_))));
+    let Some(wait) = sizing::wait_for_nodes(&plan) else {
+        let is_oversized = observed.shards.values().any(|actual| actual.data_bytes > sizing::SHARD_BYTES_MAX);
+        let seconds = sizing::OVERSIZED_TIME.as_secs();
+        return (will_split && is_oversized)
+            .then(|| format!("a shard splits once it has been too large for {seconds} s"));
+    };
     if view.is_storing_base() {
         return Some("shards split once the full backup has been stored".to_string());
     }
-    let will_split = steps.iter().any(|step| matches!(step.kind, Some(Kind::Split(_))));
     will_split.then(|| format!("shards split once the members have not changed for {} s", wait.as_secs()))
 }
 

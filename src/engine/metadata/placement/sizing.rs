@@ -30,7 +30,9 @@ const CORES_PER_LEADER: u32 = 4;
 /// The most shards per node that cores ask for.
 const LEADERS_PER_NODE_MAX: u32 = 4;
 /// A shard splits above this size, which bounds the time of a move.
-pub(super) const SHARD_BYTES_MAX: u64 = 16 << 30;
+pub const SHARD_BYTES_MAX: u64 = 16 << 30;
+/// How long that size must last. The estimate is too high for a while after a split, a move or a mass deletion.
+pub(super) const OVERSIZED_TIME: Duration = Duration::from_secs(300);
 /// A shard splits if its actor decides for this share of the time, while the cluster has more cores than shards. The
 /// actor also waits for its commits, so this is close to its limit.
 const LOAD_MAX: f32 = 0.4;
@@ -61,7 +63,7 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
             None
         } else if wait.is_some_and(|wait| stable_for >= wait) && plan.weight(shard) == WEIGHT_MAX {
             Some("nodes")
-        } else if actual.data_bytes > SHARD_BYTES_MAX {
+        } else if actual.data_bytes > SHARD_BYTES_MAX && actual.oversized_for >= OVERSIZED_TIME {
             Some("size")
         } else {
             let is_busy = actual.load >= LOAD_MAX && actual.quieter_half_share >= HALF_SHARE_MIN;

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::metadata::placement::moves::WEIGHT_MAX;
-use crate::metadata::placement::sizing::{SETTLE_TIME, SHARD_BYTES_MAX, SPARE_NODE_TIME};
+use crate::metadata::placement::sizing::{OVERSIZED_TIME, SETTLE_TIME, SPARE_NODE_TIME};
 
 const GIB: u64 = 1 << 30;
 
@@ -225,14 +225,23 @@ fn a_shard_splits_for_size_and_for_load_on_both_halves() {
         model.set_cores(cores);
         let actual = model.actual();
         (actual.data_bytes, actual.load, actual.quieter_half_share) = (data_bytes, load, quieter_half_share);
+        actual.oversized_for = OVERSIZED_TIME;
         assert_eq!(model.settled_shards(), shards);
     }
 }
 
 #[test]
+fn a_size_that_has_not_lasted_splits_nothing() {
+    let mut model = Model::in_places("a b c", 3);
+    (model.actual().data_bytes, model.actual().oversized_for) = (SHARD_BYTES_MAX + 1, OVERSIZED_TIME / 2);
+    assert_eq!(model.settled_shards(), 3);
+    assert!(forecast(&model.view, &model.observed).obstacle.contains("too large"));
+}
+
+#[test]
 fn a_development_server_and_an_older_cluster_split_nothing() {
     let mut model = Model::in_places("a", 1);
-    model.actual().data_bytes = 2 * SHARD_BYTES_MAX;
+    (model.actual().data_bytes, model.actual().oversized_for) = (2 * SHARD_BYTES_MAX, OVERSIZED_TIME);
     model.observed.nodes.insert(1, ObservedNode { is_development: true, ..ObservedNode::default() });
     assert!(!model.plan());
     model.observed.nodes.clear();
