@@ -57,13 +57,18 @@ impl Reports {
             let NodeStatus { node_id, cores, disk_bytes, free_bytes, is_development, .. } = *node;
             (node_id, ObservedNode { cores, disk_bytes, free_bytes, is_development })
         };
+        let shards = view.shards().filter_map(|shard| Some((shard.group_id, self.shard(shard.group_id)?)));
+        let mut shards: BTreeMap<u64, ObservedShard> = shards.collect();
+        for shard in shards.values_mut() {
+            shard.unreachable.retain(|node| live.contains(node));
+        }
         Observed {
             silent: absent.map(|node| (node, silence(self.statuses(), node))).collect(),
             live,
             expected: self.expected.clone(),
             full: self.statuses().filter(|node| !node.shedding.is_empty()).map(|node| node.node_id).collect(),
             nodes: self.statuses().map(resources).collect(),
-            shards: view.shards().filter_map(|shard| Some((shard.group_id, self.shard(shard.group_id)?))).collect(),
+            shards,
             stable_for: Duration::ZERO,
         }
     }
@@ -100,12 +105,16 @@ impl Reports {
 
     fn shard(&self, group: u64) -> Option<ObservedShard> {
         let led = self.of_settled_leader(group)?;
-        let status = self.nodes.get(&led.leader)?.shards.iter().find(|status| status.group_id == group);
+        let reply = self.nodes.get(&led.leader)?;
+        let status = reply.shards.iter().find(|status| status.group_id == group);
+        let seen = reply.node.iter().flat_map(|node| &node.last_seen_ms);
+        let unheard = seen.filter(|(_, ms)| Duration::from_millis(**ms) > RETURN_GRACE).map(|(peer, _)| peer);
         Some(ObservedShard {
             leader: led.leader,
             voters: led.voters.iter().copied().collect(),
             holders: self.replicas(group).map(|(node, _)| node).collect(),
             suspended: led.suspended.iter().copied().collect(),
+            unreachable: reply.node.iter().flat_map(|node| &node.unreachable_peers).chain(unheard).copied().collect(),
             is_stuck: false,
             cannot_split: self.is_disputed(group) || self.lacks_room_to_split(group),
             data_bytes: status.map_or(0, |status| status.data_bytes),

@@ -92,6 +92,8 @@ pub struct ObservedShard {
     pub holders: BTreeSet<u64>,
     /// The replicas that lost entries which they had acknowledged.
     pub suspended: BTreeSet<u64>,
+    /// The live members that its leader cannot reach.
+    pub unreachable: BTreeSet<u64>,
     /// Whether its move makes no progress.
     pub is_stuck: bool,
     /// Whether its split is overdue, or its replicas are in dispute or short of disk space.

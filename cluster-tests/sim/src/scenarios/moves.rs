@@ -49,11 +49,11 @@ pub(super) async fn replace_all(seed: u64, upgrade: bool) -> anyhow::Result<()> 
     outcome.context("violated: moves")
 }
 
-/// A move whose target the shard's leader cannot reach is reported. Once the target dies, another node takes its place.
+/// A move whose target the shard's leader cannot reach is reported. Once there is another node, that takes its place.
 pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, false, 20).await?;
     let (world, (_, [leader, meta_leader, third])) = (&cluster.world, cluster.roles().await?);
-    let (target, spare) = (cluster.join().await?, cluster.join().await?);
+    let target = cluster.join().await?;
     tokio::spawn(leave(Arc::clone(world), third));
     let shows = async |holds: &dyn Fn(&ClusterView) -> bool| {
         status(&cluster, &meta_leader).await.is_ok_and(|view| holds(&view))
@@ -66,10 +66,9 @@ pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
     until("a copy", async || shows(&|view| copies_to(view, &target)).await).await?;
     world.network.cut_both(&leader.host, &target.host);
     until("the problem", async || shows(&is_reported).await).await.context("violated")?;
-    world.crash(&target, true);
+    let spare = cluster.join().await?;
     until("another target", async || shows(&|view| copies_to(view, &spare) && !is_reported(view)).await).await?;
     world.network.heal_both(&leader.host, &target.host);
-    world.start(&target);
     cluster.settle().await?;
     until("the abandoned replica to go", async || internals(&target).is_ok_and(|node| node.groups.list().len() == 1))
         .await

@@ -32,7 +32,7 @@ pub(super) const METRICS: &[Metric] = &[
         .zeroed(&[&["factor", "leave", "rebuild", "drain", "spread", "disk", "balance", "operator"]]),
     counter("cluster_moves_abandoned", "Moves that this node gave up as the metadata leader.")
         .by(&["reason"])
-        .zeroed(&[&["target_down", "target_full", "target_leaving", "obsolete"]]),
+        .zeroed(&[&["target_down", "target_full", "target_leaving", "target_unreachable", "obsolete"]]),
     counter("cluster_automatic_splits", "Splits that this node began as the metadata leader.")
         .by(&["reason"])
         .zeroed(&[&["nodes", "size", "load"]]),

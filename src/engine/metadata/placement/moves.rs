@@ -166,6 +166,14 @@ impl<'a> Plan<'a> {
         if actual.is_stuck && full.contains(&target) {
             return Err("target_full");
         }
+        // Without another target the move remains, and is reported as stuck.
+        let is_alternative = |node: &u64| {
+            let is_free = !actual.voters.contains(node) && !actual.unreachable.contains(node);
+            is_free && self.view.keeps_replicas(*node) && self.fits(*node, actual)
+        };
+        if actual.is_stuck && actual.unreachable.contains(&target) && live.iter().any(is_alternative) {
+            return Err("target_unreachable");
+        }
         // If a voter has been lost since, or is leaving, the copy in progress replaces that one.
         if shard.replicas.len() < self.factor() {
             return Ok(Move { source: 0, target });
@@ -232,6 +240,7 @@ impl<'a> Plan<'a> {
         let is_free = |node: &u64| !actual.voters.contains(node) && !actual.holders.contains(node);
         let mut targets: Vec<u64> = self.observed.live.iter().copied().filter(is_free).collect();
         targets.retain(|node| self.is_active(*node) && self.fits(*node, actual) && !self.load(*node).is_stuck);
+        targets.retain(|node| !actual.unreachable.contains(node));
         targets.sort_by_cached_key(|node| self.burden(*node, actual));
         let mut places = BTreeSet::new();
         targets.retain(|node| places.insert(self.domains.place(*node)));
@@ -324,7 +333,8 @@ impl<'a> Plan<'a> {
         });
         let must_wait = |node: u64| !self.is_live(node) || actual.holders.contains(&node);
         let rank = |&target: &u64| {
-            let is_last_resort = !self.fits(target, actual) || self.load(target).is_stuck;
+            let is_last_resort =
+                (actual.unreachable.contains(&target), !self.fits(target, actual) || self.load(target).is_stuck);
             let crowding = self.crowding_after(shard, Move { source: source.unwrap_or(0), target });
             (is_last_resort, crowding, !self.is_active(target), must_wait(target), self.burden(target, actual))
         };

@@ -192,11 +192,12 @@ fn a_silent_member_keeps_its_replicas_and_leads_only_while_it_is_expected_back()
 
 #[test]
 fn a_move_is_abandoned_if_its_target_cannot_finish_it() {
-    let faults: [fn(&mut Model); 4] = [
+    let faults: [fn(&mut Model); 5] = [
         |model| model.observed.live.retain(|node| *node != 4),
         |model| model.set([4], Leaving),
         |model| (model.actual().suspended, model.actual().holders) = ([4].into(), [4].into()),
         |model| (model.actual().is_stuck, model.observed.full) = (true, [4].into()),
+        |model| (model.actual().is_stuck, model.actual().unreachable) = (true, [4].into()),
     ];
     for fault in faults {
         let mut model = Model::moving();
@@ -211,6 +212,15 @@ fn a_move_outlasts_a_restart_of_its_target_and_an_election() {
     (model.observed.live, model.observed.expected) = ([1, 2, 3, 5].into(), [4].into());
     assert!(!model.plan());
     model.observed = Observed { live: [5].into(), ..Observed::default() };
+    assert!(!model.plan());
+}
+
+#[test]
+fn a_move_keeps_an_unreachable_target_until_it_is_stuck_and_has_another() {
+    let mut model = Model::moving();
+    model.actual().unreachable = [4].into();
+    assert!(!model.plan());
+    (model.actual().is_stuck, model.actual().unreachable) = (true, [4, 5].into());
     assert!(!model.plan());
 }
 
