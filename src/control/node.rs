@@ -359,11 +359,17 @@ impl ClusterControl {
     /// Checks what the metadata cannot know about a shard that is to be split. Members have `time` to respond.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if its replicas are in dispute or short of disk space, or the server skips time.
+    /// `FAILED_PRECONDITION` if its replicas are in dispute or short of disk space, the server skips time, or a part
+    /// of a full backup would have to be stored again.
     pub async fn check_splittable(&self, group_id: u64, time: Duration) -> Result<()> {
         let refuse = |reason| Err(reply::failed_precondition(format!("shard {group_id} cannot be split: {reason}")));
         if self.router.local_shards().get(group_id).is_some_and(|shard| shard.skips_time()) {
             return refuse("a server that can skip time has only one shard");
+        }
+        if self.router.meta().unfinished_base_rows() > 0 {
+            return refuse(
+                "a full backup is being stored; retry when `bristlecone backup status` shows that it has ended",
+            );
         }
         let reports = self.reports(time).await;
         if reports.lacks_room_to_split(group_id) {

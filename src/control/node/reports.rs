@@ -70,6 +70,7 @@ impl Reports {
             nodes: self.statuses().map(resources).collect(),
             shards,
             stable_for: Duration::ZERO,
+            base_idle_for: Duration::ZERO,
         }
     }
 

@@ -66,6 +66,8 @@ pub struct Observed {
     pub shards: BTreeMap<u64, ObservedShard>,
     /// The time since a member last joined, changed its state, fell silent or came back.
     pub stable_for: Duration,
+    /// The time since the unfinished base of a backup last made progress.
+    pub base_idle_for: Duration,
 }
 
 /// The resources of a node.

@@ -35,8 +35,6 @@ pub fn cut_of(view: &MetaView, shard: &Shard) -> Result<u32, Rejection> {
         format!("the cluster has reached its limit of {SHARDS_MAX} shards")
     } else if shard.current_move.is_some() {
         "one of its replicas is moving; retry when `bristlecone cluster status` no longer shows the move".to_string()
-    } else if view.is_storing_base() {
-        "a full backup is being stored; retry when `bristlecone backup status` shows that it has ended".to_string()
     } else {
         return Ok(shard.first_slot + slots / 2);
     };

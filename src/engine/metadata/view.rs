@@ -146,10 +146,10 @@ impl MetaView {
         self.cluster.restore.as_ref().is_some_and(|restore| restore.is_clone && !restore.allows_outbound)
     }
 
-    /// Returns whether the base of a backup is being stored. Splits wait for it, because one would make it start over.
-    pub fn is_storing_base(&self) -> bool {
+    /// Returns the rows that are stored of a backup's unfinished base. A split could make that base start over.
+    pub fn unfinished_base_rows(&self) -> u64 {
         let upload = self.backup.progress.as_ref().and_then(|progress| progress.upload.as_ref());
-        upload.is_some_and(|upload| upload.finished.is_none())
+        upload.filter(|upload| upload.finished.is_none()).map_or(0, |upload| upload.rows)
     }
 
     /// Describes the cluster for its restore points.

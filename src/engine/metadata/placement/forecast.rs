@@ -84,8 +84,8 @@ fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[Reba
         return (will_split && is_oversized)
             .then(|| format!("a shard splits once it has been too large for {seconds} s"));
     };
-    if view.is_storing_base() {
-        return Some("shards split once the full backup has been stored".to_string());
+    if sizing::waits_for_base(&plan) {
+        return Some("shards split once the full backup has been stored, or has stalled".to_string());
     }
     will_split.then(|| format!("shards split once the members have not changed for {} s", wait.as_secs()))
 }

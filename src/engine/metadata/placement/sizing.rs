@@ -38,6 +38,8 @@ pub(super) const OVERSIZED_TIME: Duration = Duration::from_secs(300);
 const LOAD_MAX: f32 = 0.4;
 /// That is only if each half has this share of the work, because a split cannot divide one busy workflow.
 const HALF_SHARE_MIN: f32 = 0.25;
+/// Splits wait for the base of a backup until it has made no progress for this long.
+pub(super) const BASE_IDLE_MAX: Duration = Duration::from_secs(300);
 /// How many shards may be splitting at once.
 pub(super) const SPLITS_MAX: usize = 2;
 
@@ -72,7 +74,7 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
     };
     let mut due: Vec<(&'static str, &mut Shard)> =
         shards.iter_mut().filter_map(|shard| Some((reason(shard, plan.actual(shard)?)?, shard))).collect();
-    due.retain(|(_, shard)| splits::cut_of(plan.view, shard).is_ok());
+    due.retain(|(_, shard)| !waits_for_base(plan) && splits::cut_of(plan.view, shard).is_ok());
     due.sort_by_key(|(_, shard)| Reverse(width(shard)));
     due.truncate(SPLITS_MAX.min(splits::SHARDS_MAX.saturating_sub(count)).saturating_sub(running));
 
@@ -110,6 +112,11 @@ pub(super) fn wait_for_nodes(plan: &Plan<'_>) -> Option<Duration> {
     let growth = nodes.saturating_sub(sized_for(plan.view));
     let is_needed = (growth > 0 && is_uneven) || (per_node > 1 && shares < nodes * per_node);
     is_needed.then_some(if growth == 1 { SPARE_NODE_TIME } else { SETTLE_TIME })
+}
+
+/// Returns whether splits wait for the base of a backup, which they would make start over.
+pub(super) fn waits_for_base(plan: &Plan<'_>) -> bool {
+    plan.view.unfinished_base_rows() > 0 && plan.observed.base_idle_for < BASE_IDLE_MAX
 }
 
 /// Records that the shards suit `nodes` nodes, so that no smaller number of nodes splits them.

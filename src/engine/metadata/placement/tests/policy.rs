@@ -2,13 +2,14 @@
 
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::admin::rebalance_step;
+use bristlecone_proto::backup::{self, BaseProgress, Progress};
 use bristlecone_proto::node::ConfigurePlacement;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::metadata::placement::moves::WEIGHT_MAX;
-use crate::metadata::placement::sizing::{OVERSIZED_TIME, SETTLE_TIME, SPARE_NODE_TIME};
+use crate::metadata::placement::sizing::{BASE_IDLE_MAX, OVERSIZED_TIME, SETTLE_TIME, SPARE_NODE_TIME};
 
 const GIB: u64 = 1 << 30;
 
@@ -236,6 +237,19 @@ fn a_size_that_has_not_lasted_splits_nothing() {
     (model.actual().data_bytes, model.actual().oversized_for) = (SHARD_BYTES_MAX + 1, OVERSIZED_TIME / 2);
     assert_eq!(model.settled_shards(), 3);
     assert!(forecast(&model.view, &model.observed).obstacle.contains("too large"));
+}
+
+#[test]
+fn splits_wait_only_for_a_base_that_makes_progress() {
+    for (rows, idle_for, shards) in [(1, BASE_IDLE_MAX / 2, 3), (1, BASE_IDLE_MAX, 6), (0, Duration::ZERO, 6)] {
+        let mut model = Model::in_places("a b c", 3);
+        let upload = Some(BaseProgress { rows, ..BaseProgress::default() });
+        let progress = Some(Progress { upload, ..Progress::default() });
+        model.write(&Key::Backup, &backup::State { progress, ..backup::State::default() });
+        model.observed.base_idle_for = idle_for;
+        model.join("a b c");
+        assert_eq!(model.settled_shards(), shards);
+    }
 }
 
 #[test]
