@@ -40,8 +40,10 @@ const LOAD_MAX: f32 = 0.4;
 const HALF_SHARE_MIN: f32 = 0.25;
 /// Splits wait for the base of a backup until it has made no progress for this long.
 pub(super) const BASE_IDLE_MAX: Duration = Duration::from_secs(300);
-/// How many shards may be splitting at once.
+/// How many shards may be splitting at once, besides those that are stuck.
 pub(super) const SPLITS_MAX: usize = 2;
+/// The same with those. So many are stuck for a common reason, and each is kept from moving.
+const UNFINISHED_SPLITS_MAX: usize = 8;
 
 /// The splits of one round.
 #[derive(Debug, Default)]
@@ -59,6 +61,8 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
     }
     let (stable_for, wait) = (plan.observed.stable_for, wait_for_nodes(plan));
     let (count, running) = (shards.len(), shards.iter().filter(|shard| shard.current_split.is_some()).count());
+    let advances = |shard: &Shard| plan.observed.shards.get(&shard.group_id).is_some_and(|actual| !actual.cannot_split);
+    let advancing = shards.iter().filter(|shard| shard.current_split.is_some() && advances(shard)).count();
     let cores: usize = plan.observed.nodes.values().map(|node| node.cores as usize).sum();
     let reason = |shard: &Shard, actual: &ObservedShard| {
         if shard.current_move.is_some() || actual.cannot_split || !plan.is_sound(shard, actual) {
@@ -76,7 +80,8 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
         shards.iter_mut().filter_map(|shard| Some((reason(shard, plan.actual(shard)?)?, shard))).collect();
     due.retain(|(_, shard)| !waits_for_base(plan) && splits::cut_of(plan.view, shard).is_ok());
     due.sort_by_key(|(_, shard)| Reverse(width(shard)));
-    due.truncate(SPLITS_MAX.min(splits::SHARDS_MAX.saturating_sub(count)).saturating_sub(running));
+    due.truncate(SPLITS_MAX.saturating_sub(advancing));
+    due.truncate(UNFINISHED_SPLITS_MAX.min(splits::SHARDS_MAX.saturating_sub(count)).saturating_sub(running));
 
     let is_imminent = !due.is_empty() || (wait.is_some() && stable_for < SETTLE_TIME);
     let is_under_way = plan

@@ -78,7 +78,9 @@ impl Model {
 
     fn finish_splits(&mut self) {
         let shards: Vec<Shard> = self.view.shards().map(|shard| Shard::clone(shard)).collect();
-        assert!(shards.iter().filter(|shard| shard.current_split.is_some()).count() <= sizing::SPLITS_MAX);
+        let splitting = shards.iter().filter(|shard| shard.current_split.is_some());
+        let advancing = splitting.filter(|shard| !self.observed.shards[&shard.group_id].cannot_split).count();
+        assert!(advancing <= sizing::SPLITS_MAX);
         for shard in shards {
             let actual = self.observed.shards.get_mut(&shard.group_id).unwrap();
             let Some(split) = shard.current_split.filter(|_| !actual.cannot_split) else { continue };

@@ -275,6 +275,17 @@ fn a_split_that_cannot_finish_holds_up_only_its_own_shard() {
 }
 
 #[test]
+fn stuck_splits_leave_room_for_others() {
+    let mut model = Model::in_places("a b c", 3);
+    model.join("a b c");
+    for group in [SHARD, SHARD + 1] {
+        model.call(Kind::BeginSplit(Shard::clone(model.view.shard(group).unwrap()))).unwrap();
+        model.observed.shards.get_mut(&group).unwrap().cannot_split = true;
+    }
+    assert_eq!(model.settled_shards(), 4);
+}
+
+#[test]
 fn a_lost_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() {
     let mut model = Model::in_places("a b c a b c", 3);
     model.silence(&[1], REBUILD_AFTER_DEFAULT / 2);
