@@ -52,6 +52,7 @@ pub struct Comparison<'a> {
     nodes: Vec<u64>,
     /// How far ahead of the replicas the index is chosen, so that a busy group has not passed it when they are asked.
     margin: u64,
+    is_overtaken: bool,
     report: CheckReplicasResponse,
 }
 
@@ -83,7 +84,16 @@ impl ClusterControl {
             None if group_id == META_GROUP => (view.present_members().map(|it| it.node_id).collect(), None, range),
             None => return Err(reply::not_found(format!("the cluster has no group {group_id}"))),
         };
-        Ok(Comparison { control: self, group_id, generation, rest, nodes, margin: 0, report: Default::default() })
+        Ok(Comparison {
+            control: self,
+            group_id,
+            generation,
+            rest,
+            nodes,
+            margin: 0,
+            is_overtaken: false,
+            report: Default::default(),
+        })
     }
 
     /// Moves each of this node's disputes to the shards that now own its rows.
@@ -139,6 +149,12 @@ impl Comparison<'_> {
         self.rest.is_empty()
     }
 
+    /// Returns the shard's generation in the map if a step has failed because a replica is beyond it. Another comparison
+    /// can continue from the report's `next`, once the map has the split.
+    pub fn overtaken_generation(&self) -> Option<u64> {
+        self.generation.filter(|_| self.is_overtaken)
+    }
+
     /// Returns the results of all steps so far.
     pub fn into_report(self) -> CheckReplicasResponse {
         self.report
@@ -189,6 +205,7 @@ impl Comparison<'_> {
             let index = newest.saturating_add(self.margin);
             let replies = self.ask_all(index).await;
             if self.generation.is_some_and(|known| replies.values().any(|reply| reply.generation > known)) {
+                (self.is_overtaken, self.report.next) = (true, self.rest.start.clone());
                 return Err(unavailable(&format!("{name} has split during the comparison; retry")));
             }
             if replies.values().any(|reply| reply.digest.is_none() && reply.applied_index >= index) {

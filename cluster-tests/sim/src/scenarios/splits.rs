@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_proto::admin::CheckReplicasRequest;
 use bristlecone_proto::record::Shard;
 use bristlecone_storage::state::StateStore;
 use tokio::time::sleep;
 
 use super::{TestCluster, internals, until};
 use crate::invariants::{ownership, replicas};
-use crate::nemesis::restart_later;
+use crate::nemesis::{admin, restart_later};
 use crate::options::Options;
 use crate::run::is_formed;
 use crate::splits::{Step, request};
@@ -91,6 +92,23 @@ pub(super) async fn without_meta_group(cluster: &TestCluster) -> anyhow::Result<
     }
     until("both halves", async || world.shards().len() == 2).await.context("violated")?;
     check_rows(cluster).await
+}
+
+/// A check of the replicas waits until a split is published, and then continues.
+pub(super) async fn during_check(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, parent, node) = (&cluster.world, widest(cluster)?, cluster.leader(META_GROUP)?);
+    tokio::spawn(request(Arc::clone(world), Arc::clone(&parent)));
+    ensure!(Step::Applied.wait(world, &parent).await, "the shard did not split");
+    internals(&node)?.groups.group(META_GROUP).context("no replica")?.pause_proposals(Duration::from_secs(1));
+    let mut check = CheckReplicasRequest { group_id: parent.group_id, ..Default::default() };
+    for _ in 0..2 {
+        let report = admin(world, &node).check_replicas(check.clone()).await.context("violated")?.into_inner();
+        if report.next.is_empty() {
+            return Ok(());
+        }
+        check.start = report.next;
+    }
+    bail!("violated: the check does not end")
 }
 
 /// A replica misses two splits and the log that has them. It gets snapshots of all three shards, and then leads them.
