@@ -1,4 +1,4 @@
-//! Moves whose snapshots take more than a minute, and moves that cannot finish.
+//! Moves whose snapshots take more than a minute, moves that cannot finish, removals and drains.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_control::cluster_status::{ClusterView, REMOVABLE_AFTER};
 use bristlecone_engine::metadata::META_GROUP;
-use bristlecone_proto::admin::{ClusterStatusRequest, RemoveNodeRequest};
-use tokio::time::{Instant, sleep};
+use bristlecone_proto::admin::{ClusterStatusRequest, DrainNodeRequest, RemoveNodeRequest};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::metadata::register;
 use super::{TestCluster, internals, until};
@@ -109,6 +109,41 @@ pub(super) async fn guarded_removal(seed: u64) -> anyhow::Result<()> {
     cluster.join().await?;
     remove().await.context("violated: the removal is refused although a replacement has joined")?;
     cluster.settle().await
+}
+
+/// A removal succeeds although the meta group's leader dies while it has the request.
+pub(super) async fn removal_across_election(seed: u64) -> anyhow::Result<()> {
+    let (cluster, _) = with_slow_snapshots(seed, false, 0).await?;
+    let (world, dead) = (&cluster.world, cluster.join().await?);
+    let request = RemoveNodeRequest { node_id: dead.id().context("no id")?, force: true, accept_data_loss: false };
+    world.drop_node(dead.number);
+    sleep(Duration::from_secs(10)).await;
+    let meta_leader = cluster.leader(META_GROUP)?;
+    let mut client = admin(world, &cluster.other(&[&meta_leader])?);
+    internals(&meta_leader)?.groups.group(META_GROUP).context("no replica")?.pause_proposals(Duration::from_secs(60));
+    let crash = async {
+        // By then the survey has given up on the dead node.
+        sleep(Duration::from_millis(2_500)).await;
+        world.crash(&meta_leader, false);
+    };
+    let (outcome, ()) = tokio::join!(biased; client.remove_node(request), crash);
+    outcome.map(drop).context("violated: a removal failed during an election")
+}
+
+/// A node is not drained while another has announced a transfer to it.
+pub(super) async fn drain_during_transfer(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (_, [leader, meta_leader, drained]) = cluster.roles().await?;
+    let (node_id, control) = (drained.id().context("no id")?, internals(&leader)?.control);
+    let is_drained = async || {
+        let mut client = admin(&cluster.world, &meta_leader);
+        let outcome = timeout(Duration::from_secs(5), client.drain_node(DrainNodeRequest { node_id })).await;
+        matches!(outcome, Ok(Ok(response)) if response.get_ref().leaderships_left == 0)
+    };
+    let announced = control.announce_transfer(node_id);
+    ensure!(!is_drained().await, "violated: a drain did not wait for an announced transfer");
+    drop(announced);
+    ensure!(is_drained().await, "violated: a drain did not end");
+    Ok(())
 }
 
 /// Returns a supervised cluster with one shard, whose snapshot takes more than half a second for each workflow.
