@@ -149,8 +149,8 @@ impl Comparison<'_> {
         self.rest.is_empty()
     }
 
-    /// Returns the shard's generation in the map if a step has failed because a replica is beyond it. Another comparison
-    /// can continue from the report's `next`, once the map has the split.
+    /// Returns the shard's generation in the map if a step has failed because a replica is beyond it. Another
+    /// comparison can continue from the report's `next`, once the map has the split.
     pub fn overtaken_generation(&self) -> Option<u64> {
         self.generation.filter(|_| self.is_overtaken)
     }
