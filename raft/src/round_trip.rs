@@ -49,12 +49,12 @@ pub enum Wait {
     ClockReading,
 }
 
-/// Estimates the [`RoundTrip`] to one peer. Without new samples, it keeps its estimate.
+/// Estimates the [`RoundTrip`] to one peer. Samples expire, because some peers exchange only a vote, which may be slow.
 #[derive(Debug, Default)]
 pub struct RoundTripEstimator {
     /// When the current period began, and its fastest sample.
     current: Option<(Instant, Duration)>,
-    previous: Option<Duration>,
+    previous: Option<(Instant, Duration)>,
 }
 
 impl RoundTrip {
@@ -97,14 +97,14 @@ impl RoundTripEstimator {
     pub fn record(&mut self, took: Duration) {
         match &mut self.current {
             Some((began, fastest)) if began.elapsed() < PERIOD => *fastest = took.min(*fastest),
-            current => self.previous = current.replace((Instant::now(), took)).map(|(_, fastest)| fastest),
+            current => self.previous = current.replace((Instant::now(), took)),
         }
     }
 
-    /// Returns the estimate, which is that of a LAN until there is a sample.
+    /// Returns the estimate, which is that of a LAN unless there is a recent sample.
     pub fn estimate(&self) -> RoundTrip {
-        let fastest = self.current.map(|(_, fastest)| fastest).into_iter().chain(self.previous).min();
-        RoundTrip::new(fastest.unwrap_or_default())
+        let recent = self.current.into_iter().chain(self.previous).filter(|(began, _)| began.elapsed() < PERIOD * 2);
+        RoundTrip::new(recent.map(|(_, fastest)| fastest).min().unwrap_or_default())
     }
 }
 
@@ -126,6 +126,16 @@ mod tests {
             tokio::time::advance(PERIOD).await;
         }
         assert_eq!(estimates, [0, 0, 80, 80, 250, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_single_slow_sample_expires() {
+        let mut estimator = RoundTripEstimator::default();
+        estimator.record(MILLI * 200);
+        tokio::time::advance(PERIOD).await;
+        assert_eq!(estimator.estimate(), RoundTrip::new(MILLI * 200));
+        tokio::time::advance(PERIOD).await;
+        assert!(estimator.estimate().is_lan());
     }
 
     #[test]
