@@ -149,7 +149,11 @@ impl Groups {
         let stored = self.node.stored_groups()?;
         self.node.require_rows(&stored)?;
         for id in stored {
-            self.node.open(id).await?;
+            match self.node.open(id).await {
+                // Its parent has just replayed the split. `open_children` waits for room to flush it.
+                Err(Error::Busy(_)) if self.node.snapshots.splits.is_unopened(id) => {}
+                opened => drop(opened?),
+            }
         }
         let Env { tasks, config, .. } = &self.node.env;
         let background_tasks =
@@ -376,6 +380,7 @@ impl Node {
         drop(own_rows);
         // The child of a split is not durable yet. A crash must not leave its log without its rows.
         if shared.persisted()?.last_log_id < applied.log_id {
+            self.require_room_to_flush()?;
             self.flush().await?;
         }
         self.align_log(id, &applied).await?;

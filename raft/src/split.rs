@@ -125,6 +125,11 @@ impl Splits {
             unopened.insert(child, parent);
         });
     }
+
+    /// Returns whether [`open_children`] has yet to open a group.
+    pub fn is_unopened(&self, child: GroupId) -> bool {
+        self.unopened.borrow().contains_key(&child)
+    }
 }
 
 /// Opens the child of each split that this node applies. A state machine cannot do that itself: it would wait for the

@@ -1,8 +1,10 @@
 //! A split gives each slot to exactly one half, on every replica, whatever crashes or lags behind.
 
+use std::path::Path;
 use std::time::Duration;
 
 use bristlecone_raft_proto::record;
+use bristlecone_storage::vfs::Vfs;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep};
 
@@ -153,6 +155,31 @@ async fn an_empty_child_is_adopted_and_keeps_its_vote() {
     assert!(vote.leader_id.term >= promised.term);
     cluster.lead(2).await;
     cluster.converge(2).await;
+    cluster.assert_healthy();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_that_replays_a_split_into_an_empty_child_waits_for_room_to_flush() {
+    let mut cluster = Cluster::new(233, 1).await;
+    cluster.create(1, extent(0, 1024), &[1]).await;
+    cluster.groups(1).create_empty(2).await.expect("created");
+    let mut shard = cluster.lead(1).await;
+    for _ in 0..512 {
+        shard.put(600, "a", &[1; 16 << 10]).await.expect("applied");
+    }
+    // This leaves room for the log, but not for 8 MiB of rows.
+    let vfs = cluster.node(1).vfs.clone();
+    let space = vfs.space(Path::new("/data")).expect("a directory");
+    vfs.set_capacity(space.total - space.free + (3 << 20));
+    split(&shard, HALF).await.expect("split");
+    // The next entry makes the split's commit durable.
+    cluster.lead(1).await;
+
+    cluster.restart(1).await;
+    cluster.lead(1).await;
+    assert_eq!((slots_of(&cluster, 1, 1), slots_of(&cluster, 1, 2)), (Some((0, 512)), None));
+    vfs.set_capacity(space.total);
+    wait_for_halves(&cluster, &[1]).await;
     cluster.assert_healthy();
 }
 
