@@ -183,8 +183,12 @@ async fn open_child(node: &Node, id: GroupId) -> Result<Group, Error> {
 /// Starts the child's first election as soon as a quorum would vote. After one lease, the usual timers take over.
 async fn campaign(child: Group) {
     let until = Instant::now() + child.inner.config.lease();
-    let has_no_election = || child.inner.leadership.borrow().term <= FIRST_LOG_ID.leader_id.term;
-    while Instant::now() < until && has_no_election() && child.elect().await.is_ok() {
+    // The published term lags while the vote is being synced, and a pre-vote at that time would cause another election.
+    while Instant::now() < until
+        && let Ok(term) = child.inner.core.with_raft_state(|state| state.vote_ref().leader_id.term).await
+        && term <= FIRST_LOG_ID.leader_id.term
+        && child.elect().await.is_ok()
+    {
         sleep(CAMPAIGN_INTERVAL).await;
     }
 }

@@ -69,6 +69,20 @@ async fn each_half_writes_only_its_own_slots() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_child_needs_only_one_election_although_votes_sync_slowly() {
+    let cluster = Cluster::of_three(234).await;
+    let shard = cluster.lead(1).await;
+    for node in 1..=3 {
+        cluster.network.set_distance(node, node % 3 + 1, Duration::from_millis(2));
+        cluster.node(node).vfs.set_sync_delay(Duration::from_millis(20));
+    }
+    split(&shard, HALF).await.expect("split");
+    cluster.lead(2).await;
+    sleep(Duration::from_secs(1)).await;
+    assert!(cluster.statuses(2).iter().all(|status| status.term == 2), "{:?}", cluster.statuses(2));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_invalid_split_changes_nothing() {
     let cluster = Cluster::of_three(202).await;
     let mut shard = cluster.lead(1).await;
