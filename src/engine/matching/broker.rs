@@ -61,9 +61,11 @@ use pool::Pool;
 /// offer is dropped. A shard offers more only as earlier tasks are dispatched, so a dropped offer would delay later
 /// tasks until the next digest.
 const TASKS_PER_SHARD: usize = OFFERED_PER_QUEUE_MAX;
-/// Lower and upper bound on the number of shards for which a queue holds tasks.
-const SHARDS_MIN: usize = 2;
-const SHARDS_MAX: usize = 32;
+/// Lower and upper bound on the tasks that a pool may hold. A shard usually offers 512 tasks for each priority, so the
+/// upper one has room for two priorities of 256 shards. Beyond it, the least urgent task of the fairness key with the
+/// most tasks is dropped.
+const POOL_TASKS_MIN: usize = 2 * TASKS_PER_SHARD;
+const POOL_TASKS_MAX: usize = 32 * TASKS_PER_SHARD;
 /// Most per-key rate limiters in one queue. Beyond this, all of them are reset.
 const KEY_RATES_MAX: usize = 10_000;
 /// Most pollers that a queue remembers for `DescribeTaskQueue`.
@@ -714,7 +716,7 @@ impl Queue {
     fn keep(&mut self, order: TaskOrder, offered: Offered, now: Instant) {
         // A later offer replaces an earlier one, because it is more likely to come from the current leader.
         self.drop_other_offers(&order, &offered.task);
-        let tasks_max = TASKS_PER_SHARD * self.backlogs.len().clamp(SHARDS_MIN, SHARDS_MAX);
+        let tasks_max = (TASKS_PER_SHARD * self.backlogs.len()).clamp(POOL_TASKS_MIN, POOL_TASKS_MAX);
         let (priority, fairness_key) = (offered.task.priority, offered.task.fairness_key.clone());
         let pool = self.pool(pool::of_task(&offered.task), now);
         pool.offered_at = now;

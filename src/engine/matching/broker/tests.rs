@@ -151,14 +151,18 @@ fn a_version_has_its_pinned_tasks_and_its_share_of_the_others() {
 }
 
 #[test]
-fn holds_the_offers_of_all_shards() {
+fn holds_two_priorities_of_all_shards_and_then_drops_the_least_urgent_tasks() {
+    let shards = crate::metadata::splits::SHARDS_MAX;
     let now = Instant::now();
     let mut brokers = Brokers::default();
-    for group_id in 0..40 {
-        let tasks = (0..512).map(|n| task(&format!("{group_id}-{n}"), 3, n)).collect();
+    let windows = (0..shards as u64).flat_map(|group_id| [(group_id, 3), (group_id, 5)]);
+    for (group_id, priority) in windows.chain([(0, 1)]) {
+        let tasks = (0..512).map(|n| task(&format!("{group_id}-{n}"), priority, n)).collect();
         brokers.offer(1, Offer { group_id, ..offer(tasks) }, now);
     }
-    assert_eq!(brokers.queues[&key()].lock().pools[""].tasks.len(), 40 * 512);
+    let queue = brokers.queues[&key()].lock();
+    let held = |priority: u32| queue.pools[""].tasks.values().filter(|it| it.task.priority == priority).count();
+    assert_eq!([1, 3, 5].map(held), [512, shards * 512, (shards - 1) * 512]);
 }
 
 #[test]
