@@ -36,6 +36,8 @@ use crate::shard::{CallError, Shard, Shards};
 /// How long a call waits for a shard to elect a leader. This is longer than an election takes, because some clients
 /// never retry. It is well under ten seconds, because no client retries a call that has already lasted ten seconds.
 pub(super) const LEADERLESS_MAX: Duration = Duration::from_secs(2);
+/// A redirect that takes this long has waited at a leader. It is longer than any round trip.
+const WAITED_MIN: Duration = Duration::from_millis(500);
 /// Maximum number of consecutive redirects to another leader that a call follows without pausing.
 const HOPS_MAX: u32 = 2;
 /// Pause before an entity request is retried.
@@ -193,10 +195,11 @@ impl Router {
                 None => Attempt::NotExecuted(None),
             };
             let now = Instant::now();
-            // Give up once `LEADERLESS_MAX` has passed since the first failed attempt. If this attempt itself took
-            // that long, as a long poll does, the timeout starts again from now.
-            let begun = give_up.filter(|_| now.duration_since(asked) < LEADERLESS_MAX);
-            let give_up = *give_up.insert(begun.unwrap_or_else(|| deadline.min(now + self.leaderless_max())));
+            // Give up once `LEADERLESS_MAX` has passed since the first failed attempt.
+            let is_redirect =
+                matches!(attempt, Attempt::NotExecuted(_)) && node.is_some_and(|node| !self.peers().cannot_dial(node));
+            let begun = give_up.and_then(|at| limit_after_attempt(at, now.duration_since(asked), is_redirect));
+            let give_up = *give_up.insert(deadline.min(begun.unwrap_or_else(|| now + self.leaderless_max())));
             match attempt {
                 Attempt::Done(reply) => return Ok(*reply),
                 Attempt::Failed(rejection) => return Err(rejection),
@@ -458,6 +461,13 @@ impl Router {
     }
 }
 
+/// Returns when a call gives up after a further attempt, or `None` if its timeout starts again, as after a long poll.
+/// The time that the call has waited at a leader does not count, so that it outlasts a split or a transfer.
+fn limit_after_attempt(give_up: Instant, took: Duration, is_redirect: bool) -> Option<Instant> {
+    let waited = if is_redirect && took >= WAITED_MIN { took } else { Duration::ZERO };
+    (took < LEADERLESS_MAX).then_some(give_up + waited)
+}
+
 /// Calls a local shard. Returns `None` once the deadline passes, just as a forwarded call would time out.
 async fn ask_shard(
     shard: &Shard,
@@ -504,5 +514,20 @@ fn local_outcome(outcome: std::result::Result<Reply, CallError>) -> Attempt {
             | CallError::Quarantined(_)
             | CallError::StaleMetadata),
         ) => Attempt::Failed(shard_failure(&error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_at_a_leader_does_not_use_up_the_time_for_retries() {
+        let limit = Instant::now();
+        let [short, long] = [250, 1_900].map(Duration::from_millis);
+        assert_eq!(limit_after_attempt(limit, long, true), Some(limit + long));
+        assert_eq!(limit_after_attempt(limit, short, true), Some(limit));
+        assert_eq!(limit_after_attempt(limit, long, false), Some(limit));
+        assert_eq!(limit_after_attempt(limit, LEADERLESS_MAX, false), None);
     }
 }
