@@ -156,6 +156,10 @@ bugs! {
     SoftStartWithoutLease,
     /// A history long poll gets a run's result before the batch that closes the run is committed.
     ResultBeforeCommit,
+    /// An early offer from a batch that failed starts the task that later got its event id.
+    FailedOfferClaimed,
+    /// Claims of early offers keep their polls however long the commit takes.
+    EarlyClaimsKept,
     /// A failed sync is treated as successful.
     SyncErrorIgnored,
     /// A request with an unknown outcome is retried as a new request.

@@ -15,6 +15,7 @@ mod clock_jump;
 mod concurrency;
 mod deferred_follower;
 mod deployments;
+mod early_offers;
 mod fifty_nodes;
 mod hand_over;
 mod hold;
@@ -77,6 +78,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("tasks-during-slow-commit", Some(Bug::SoftStartUnapplied)),
     ("tasks-during-slow-commit", Some(Bug::SoftStartWithoutLease)),
     ("result-during-slow-commit", Some(Bug::ResultBeforeCommit)),
+    ("offer-from-failed-batch", Some(Bug::FailedOfferClaimed)),
+    ("offer-during-slow-commit", Some(Bug::EarlyClaimsKept)),
     ("remote-broker", None),
     ("clock-jump", Some(Bug::WallClock)),
     ("limit-across-failovers", Some(Bug::PermitsForgotten)),
@@ -181,6 +184,12 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 slow_commit::delivers_only_settled_tasks(&TestCluster::with_full_caches(seed, 1).await?).await
             }
             "result-during-slow-commit" => slow_commit::withholds_result(&TestCluster::new(seed, 1).await?).await,
+            "offer-from-failed-batch" => {
+                early_offers::from_failed_batch(&TestCluster::with_full_caches(seed, 1).await?).await
+            }
+            "offer-during-slow-commit" => {
+                early_offers::during_slow_commit(&TestCluster::with_full_caches(seed, 2).await?).await
+            }
             "remote-broker" => remote_broker::costs_no_round_trip(&TestCluster::with_full_caches(seed, 1).await?).await,
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
             "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,

@@ -15,6 +15,7 @@ use bristlecone_machine as machine;
 use bristlecone_machine::time::nanos;
 use bristlecone_proto::Feature;
 use bristlecone_proto::node::claim_result::Outcome;
+use bristlecone_storage::planted;
 use tokio::time::Instant;
 
 use super::Actor;
@@ -48,7 +49,7 @@ impl EarlyOffers {
 
     /// Returns when the claims have waited too long, or `None` if there are none.
     pub fn release_at(&self) -> Option<Instant> {
-        self.until.filter(|_| !self.claims.is_empty())
+        self.until.filter(|_| !self.claims.is_empty() && !planted!(EarlyClaimsKept))
     }
 }
 
@@ -95,7 +96,7 @@ impl Actor {
     /// the batch failed and the worker ran again, so the poll may even be for another queue.
     pub(super) fn is_from_failed_batch(&mut self, key: &EntityKey, claim: &Claim) -> bool {
         let task = &claim.task;
-        if !task.is_early {
+        if !task.is_early || planted!(FailedOfferClaimed) {
             return false;
         }
         let run = self.entities.loaded(key).and_then(|cached| cached.entity.runs.get(&task.run_id));
