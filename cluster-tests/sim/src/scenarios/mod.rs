@@ -113,6 +113,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("key-created-again", Some(Bug::RevokedKeyRecreated)),
     ("upgrade-under-faults", Some(Bug::LevelUsedEarly)),
     ("upgrade-with-absent-member", Some(Bug::AbsentMemberTrusted)),
+    ("upgrade-moves-brokers", None),
     ("restore-under-faults", Some(Bug::EntryReplayedTwice)),
     ("point-across-slow-link", Some(Bug::PointWithoutGates)),
     ("point-while-log-fails", Some(Bug::PointBeforeLog)),
@@ -234,6 +235,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 let options = Options { upgrade: true, shards: 1, ..Options::draw(seed) };
                 upgrade::absent_member(&TestCluster::with_options(options).await?).await
             }
+            "upgrade-moves-brokers" => upgrade::brokers_move(seed).await,
             "restore-under-faults" => restore::under_faults(seed, 0).await,
             "point-across-slow-link" => restore::point_across_slow_link(&TestCluster::new(seed, 3).await?).await,
             "prune-in-corrupting-store" => backup_upkeep::corrupting_store(&TestCluster::new(seed, 1).await?).await,
