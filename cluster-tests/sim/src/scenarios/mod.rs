@@ -137,6 +137,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("split-with-stale-map", Some(Bug::FanOutIncomplete)),
     ("split-with-stale-map", Some(Bug::ParentKeepsSlots)),
     ("splits-with-crashes", None),
+    ("split-with-waiting-calls", None),
+    ("split-without-actor", None),
     ("split-without-meta-group", None),
     ("splits-behind-snapshots", None),
     ("tasks-across-splits", None),
@@ -258,6 +260,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "snapshot-across-partition" => snapshots::across_partition(seed).await,
             "split-with-stale-map" => splits::with_stale_map(&TestCluster::new(seed, 1).await?).await,
             "splits-with-crashes" => splits::with_crashes(TestCluster::new(seed, 1).await?).await,
+            "split-with-waiting-calls" => {
+                splits::with_waiting_calls(&TestCluster::with_full_caches(seed, 1).await?).await
+            }
+            "split-without-actor" => splits::without_actor(&TestCluster::new(seed, 1).await?).await,
             "split-without-meta-group" => splits::without_meta_group(&TestCluster::new(seed, 1).await?).await,
             "splits-behind-snapshots" => splits::behind_snapshots(seed).await,
             "tasks-across-splits" => hand_over::check(seed, hand_over::splits).await,

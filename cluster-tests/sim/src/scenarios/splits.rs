@@ -1,20 +1,34 @@
-//! Splits with stale maps, crashes, no meta group, and a replica that misses them.
+//! Splits with stale maps, crashes, waiting callers, no actor, no meta group, and a replica that misses them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Shard;
+use bristlecone_proto::temporal::api::enums::v1::{QueryResultType, UpdateWorkflowExecutionLifecycleStage as Stage};
+use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
+use bristlecone_proto::temporal::api::update::v1 as update;
+use bristlecone_proto::temporal::api::workflowservice::v1::{
+    QueryWorkflowRequest, RespondQueryTaskCompletedRequest, RespondWorkflowTaskCompletedRequest,
+    UpdateWorkflowExecutionRequest,
+};
 use bristlecone_storage::state::StateStore;
-use tokio::time::sleep;
+use futures::future::try_join_all;
+use tokio::time::{Instant, sleep};
 
-use super::{TestCluster, internals, until};
+use super::metadata::register;
+use super::{TestCluster, complete_task, internals, poll, until};
 use crate::invariants::{ownership, replicas};
 use crate::nemesis::restart_later;
 use crate::options::Options;
+use crate::rng::Rng;
 use crate::run::is_formed;
 use crate::splits::{Step, request};
+use crate::tenants::{Tenant, execution};
+use crate::wire::Service;
+use crate::{script, updates};
 
 /// Enough to put some on both sides of a split.
 const WORKFLOWS: usize = 24;
@@ -65,6 +79,54 @@ pub(super) async fn with_crashes(mut cluster: TestCluster) -> anyhow::Result<()>
     }
     ensure!(world.shards().len() == 1 + 3 * Step::ALL.len(), "violated: a retry split again: {:?}", world.shards());
     check_rows(&cluster).await
+}
+
+/// Queries and updates wait for a worker during a split. Each single call gets its result afterwards.
+pub(super) async fn with_waiting_calls(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (_, [_, _, follower]) = cluster.roles().await?;
+    let (api, tenant) = (cluster.api(&follower), register(cluster, &follower).await?);
+    for number in 0..WORKFLOWS {
+        api.clone().start_workflow_execution(tenant.start(&number.to_string())).await?;
+        complete_task(&api, &tenant.name, Vec::new()).await?;
+    }
+    let calls = try_join_all((0..WORKFLOWS).map(|number| query_or_update(api.clone(), &tenant, number)));
+    let split_and_work = async {
+        sleep(Duration::from_secs(1)).await;
+        split(cluster, &widest(cluster)?).await?;
+        let mut rng = Rng::of(cluster.world.options.seed, "worker");
+        for _ in 0..WORKFLOWS {
+            answer_task(api.clone(), &tenant, &mut rng).await?;
+        }
+        anyhow::Ok(())
+    };
+    tokio::try_join!(biased; calls, split_and_work).context("violated: a call that waited during a split")?;
+    cluster.check()
+}
+
+/// No node trusts its clock, so no leader runs an actor. The shard splits all the same.
+pub(super) async fn without_actor(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, nodes) = (&cluster.world, cluster.world.nodes());
+    cluster.start_workflows(WORKFLOWS).await?;
+    for node in &nodes {
+        world.crash(node, false);
+    }
+    for (node, offset_ms) in nodes.iter().zip([0, 20_000, 40_000]) {
+        node.clock.set_offset_ms(offset_ms);
+        world.start(node);
+    }
+    let begin = async || {
+        let meta = internals(&*cluster.leader(META_GROUP)?)?.meta;
+        let call = meta_call::Kind::BeginSplit(Shard::clone(&*widest(cluster)?));
+        meta.call(call, Instant::now() + Duration::from_secs(5)).await.map_err(|rejection| anyhow!(rejection.message))
+    };
+    until("the intent", async || world.shards().len() > 1 || begin().await.is_ok()).await?;
+    until("both halves", async || world.shards().len() > 1).await.context("violated")?;
+    ensure!(!nodes.iter().any(|node| internals(node).is_ok_and(|node| node.clocks.is_trusted())), "an actor could run");
+
+    for node in &nodes {
+        node.clock.set_offset_ms(0);
+    }
+    check_rows(cluster).await
 }
 
 /// The meta group loses its quorum before it has published a split. Both halves serve meanwhile.
@@ -148,4 +210,47 @@ async fn check_rows(cluster: &TestCluster) -> anyhow::Result<()> {
     replicas::rows(&cluster.world);
     ownership::sample(&cluster.world);
     cluster.check_lists().await
+}
+
+/// Queries a workflow if its number is even, and otherwise updates it.
+async fn query_or_update(mut api: Service, tenant: &Tenant, number: usize) -> anyhow::Result<()> {
+    let (namespace, execution) = (tenant.name.clone(), execution(&number.to_string(), ""));
+    if number.is_multiple_of(2) {
+        let query = Some(WorkflowQuery { query_type: "state".into(), ..Default::default() });
+        api.query_workflow(QueryWorkflowRequest { namespace, execution, query, ..Default::default() }).await?;
+        return Ok(());
+    }
+    let meta = Some(update::Meta { update_id: "waiting".into(), ..Default::default() });
+    let input = Some(update::Input { name: "note".into(), ..Default::default() });
+    let request = UpdateWorkflowExecutionRequest {
+        namespace,
+        workflow_execution: execution,
+        request: Some(update::Request { meta, input, ..Default::default() }),
+        wait_policy: Some(update::WaitPolicy { lifecycle_stage: Stage::Completed.into() }),
+        ..Default::default()
+    };
+    let response = api.update_workflow_execution(request).await?;
+    ensure!(response.get_ref().outcome.is_some(), "the update of workflow {number} has no outcome");
+    Ok(())
+}
+
+/// Polls for a task, and answers its query or its updates.
+async fn answer_task(mut api: Service, tenant: &Tenant, rng: &mut Rng) -> anyhow::Result<()> {
+    let task = poll(&api, &tenant.name).await?;
+    let task_token = task.task_token;
+    if task.query.is_some() {
+        let answer = RespondQueryTaskCompletedRequest {
+            namespace: tenant.name.clone(),
+            task_token,
+            completed_type: QueryResultType::Answered.into(),
+            query_result: Some(script::payload("")),
+            ..Default::default()
+        };
+        api.respond_query_task_completed(answer).await?;
+    } else {
+        let updates::UpdateResponses { messages, commands } = updates::respond(&task.messages, rng);
+        let completion = RespondWorkflowTaskCompletedRequest { task_token, messages, commands, ..Default::default() };
+        api.respond_workflow_task_completed(completion).await?;
+    }
+    Ok(())
 }
