@@ -61,7 +61,7 @@ pub(super) async fn during_slow_commit(cluster: &TestCluster) -> anyhow::Result<
     let view = internals(&leader)?.meta.view();
     let is_slow = |id: &String| view.shard_of(slot_of(&tenant.id, id)).is_some_and(|owner| owner.group_id == shard);
     let ids = || (0..100).map(|number| format!("w-{number}"));
-    let (slow, quick) = ids().find(|id| is_slow(id)).zip(ids().find(|id| !is_slow(id))).context("one shard has all")?;
+    let (slow, quick) = ids().find(is_slow).zip(ids().find(|id| !is_slow(id))).context("one shard has all")?;
     let start = async |id: &str, after: Duration| {
         sleep(after).await;
         api.clone().start_workflow_execution(timed(tenant.start(id))).await.map(drop)
