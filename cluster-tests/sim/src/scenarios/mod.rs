@@ -15,6 +15,7 @@ mod clock_jump;
 mod concurrency;
 mod deferred_follower;
 mod deployments;
+mod early_offers;
 mod fifty_nodes;
 mod hand_over;
 mod hold;
@@ -77,6 +78,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("tasks-during-slow-commit", Some(Bug::SoftStartUnapplied)),
     ("tasks-during-slow-commit", Some(Bug::SoftStartWithoutLease)),
     ("result-during-slow-commit", Some(Bug::ResultBeforeCommit)),
+    ("offer-from-failed-batch", Some(Bug::FailedOfferClaimed)),
+    ("offer-during-slow-commit", Some(Bug::EarlyClaimsKept)),
     ("remote-broker", None),
     ("clock-jump", Some(Bug::WallClock)),
     ("limit-across-failovers", Some(Bug::PermitsForgotten)),
@@ -110,6 +113,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("key-created-again", Some(Bug::RevokedKeyRecreated)),
     ("upgrade-under-faults", Some(Bug::LevelUsedEarly)),
     ("upgrade-with-absent-member", Some(Bug::AbsentMemberTrusted)),
+    ("upgrade-moves-brokers", None),
     ("restore-under-faults", Some(Bug::EntryReplayedTwice)),
     ("point-across-slow-link", Some(Bug::PointWithoutGates)),
     ("point-while-log-fails", Some(Bug::PointBeforeLog)),
@@ -135,6 +139,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("split-with-stale-map", Some(Bug::FanOutIncomplete)),
     ("split-with-stale-map", Some(Bug::ParentKeepsSlots)),
     ("splits-with-crashes", None),
+    ("split-with-waiting-calls", None),
+    ("split-without-actor", None),
     ("split-without-meta-group", None),
     ("split-during-check", None),
     ("splits-behind-snapshots", None),
@@ -184,6 +190,12 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 slow_commit::delivers_only_settled_tasks(&TestCluster::with_full_caches(seed, 1).await?).await
             }
             "result-during-slow-commit" => slow_commit::withholds_result(&TestCluster::new(seed, 1).await?).await,
+            "offer-from-failed-batch" => {
+                early_offers::from_failed_batch(&TestCluster::with_full_caches(seed, 1).await?).await
+            }
+            "offer-during-slow-commit" => {
+                early_offers::during_slow_commit(&TestCluster::with_full_caches(seed, 2).await?).await
+            }
             "remote-broker" => remote_broker::costs_no_round_trip(&TestCluster::with_full_caches(seed, 1).await?).await,
             "clock-jump" => clock_jump::fires_no_timeout(&TestCluster::new(seed, 1).await?).await,
             "limit-across-failovers" => concurrency::across_failovers(&TestCluster::new(seed, 3).await?).await,
@@ -228,6 +240,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
                 let options = Options { upgrade: true, shards: 1, ..Options::draw(seed) };
                 upgrade::absent_member(&TestCluster::with_options(options).await?).await
             }
+            "upgrade-moves-brokers" => upgrade::brokers_move(seed).await,
             "restore-under-faults" => restore::under_faults(seed, 0).await,
             "point-across-slow-link" => restore::point_across_slow_link(&TestCluster::new(seed, 3).await?).await,
             "prune-in-corrupting-store" => backup_upkeep::corrupting_store(&TestCluster::new(seed, 1).await?).await,
@@ -252,6 +265,10 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "snapshot-across-partition" => snapshots::across_partition(seed).await,
             "split-with-stale-map" => splits::with_stale_map(&TestCluster::new(seed, 1).await?).await,
             "splits-with-crashes" => splits::with_crashes(TestCluster::new(seed, 1).await?).await,
+            "split-with-waiting-calls" => {
+                splits::with_waiting_calls(&TestCluster::with_full_caches(seed, 1).await?).await
+            }
+            "split-without-actor" => splits::without_actor(&TestCluster::new(seed, 1).await?).await,
             "split-without-meta-group" => splits::without_meta_group(&TestCluster::new(seed, 1).await?).await,
             "split-during-check" => splits::during_check(&TestCluster::new(seed, 1).await?).await,
             "splits-behind-snapshots" => splits::behind_snapshots(seed).await,
