@@ -115,6 +115,14 @@ impl Run {
         }
     }
 
+    /// Few random faults outlast an election timeout, so each round begins under a new leader.
+    async fn replace_leader(&mut self) {
+        let leader = self.cluster.lead(1).await.group.inner.me;
+        self.cluster.crash(leader);
+        drop(self.cluster.lead(1).await);
+        self.cluster.start(leader).await;
+    }
+
     async fn heal(&mut self) {
         self.cluster.network.heal();
         self.cluster.network.set_loss_and_delay(0, 2);
@@ -143,6 +151,7 @@ async fn run(seed: u64) -> usize {
     let mut run = Run::new(seed).await;
     run.load(Duration::from_secs(2)).await;
     for _ in 0..4 {
+        run.replace_leader().await;
         for _ in 0..4 {
             run.fault().await;
             let span = Duration::from_millis(run.rng.random_range(50..1500));

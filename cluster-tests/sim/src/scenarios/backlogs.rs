@@ -93,11 +93,11 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     let task_token = poll(&api, &tenant.name).await?.task_token;
 
     cluster.transfer(shard, &next).await?;
+    // From now on the receiver takes whichever message comes first, and the new leader has not read the older one yet.
+    send_to_leader(cluster, shard, entity("receiver"), input::Kind::Release(Default::default())).await?;
     let commands = vec![script::signal("receiver", "second")];
     let completion = RespondWorkflowTaskCompletedRequest { task_token, commands, ..Default::default() };
     api.respond_workflow_task_completed(completion).await?;
-    // At once, because leadership soon moves back, and the next leader finds both messages in order.
-    send_to_leader(cluster, shard, entity("receiver"), input::Kind::Release(Default::default())).await?;
     until("both signals", async || received(&api, &tenant).await.is_ok_and(|names| names.len() >= 2)).await?;
     let names = received(&api, &tenant).await?;
     ensure!(names == ["first", "second"], "violated: backlogs: the signals arrived as {names:?}");

@@ -96,6 +96,6 @@ pub(super) async fn gets_activity(
     let task_queue = Some(TaskQueue { name: queue.into(), ..script::queue() });
     let request = PollActivityTaskQueueRequest { namespace: tenant.name.clone(), task_queue, ..Default::default() };
     let mut api = api.clone();
-    let Ok(task) = timeout(within, api.poll_activity_task_queue(request)).await else { return Ok(false) };
+    let Ok(task) = timeout(within, api.poll_activity_task_queue(timed(request))).await else { return Ok(false) };
     Ok(!task?.get_ref().task_token.is_empty())
 }
