@@ -381,8 +381,11 @@ impl<'a> Search<'a> {
         }
         let (close, start) = order_of(&run);
         let mut key = self.filter.sort_values(&run);
+        let close_end = key.len() + size_of::<i64>();
         default_sort_key(close.0, start.0, &Id::new(&run.run_id), &mut key);
-        if key.as_slice() > &self.list.after[..] && self.bound().is_none_or(|(bound, _)| key < *bound) {
+        // If the last run of the previous page has closed since, it sorts after its old key.
+        let was_last = key.get(close_end..).is_some_and(|start_and_id| self.list.after.ends_with(start_and_id));
+        if !was_last && key.as_slice() > &self.list.after[..] && self.bound().is_none_or(|(bound, _)| key < *bound) {
             let bytes = page_bytes(&key, record);
             self.keep(key, run, bytes);
         }

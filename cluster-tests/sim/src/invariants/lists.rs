@@ -48,14 +48,18 @@ pub async fn check(world: &World, rng: &mut Rng, node: Option<&Arc<SimNode>>) ->
     if is_paged {
         (request.query, request.page_size) = (STABLE_ORDER.into(), i32::try_from(known.len() / 3 + 1).unwrap_or(1));
     }
-    let mut listed = BTreeSet::new();
+    let (mut listed, mut page_end) = (BTreeSet::new(), None);
     loop {
         let page = api(rng).list_workflow_executions(timed(request.clone())).await?.into_inner();
-        for run in page.executions.into_iter().filter_map(|info| info.execution) {
-            if !listed.insert(run.run_id.clone()) {
+        let runs = Vec::from_iter(page.executions.into_iter().filter_map(|it| Some((it.start_time, it.execution?))));
+        for (start, run) in &runs {
+            // Runs that started at the same instant are in the default order, so one that closes can cross a page's end.
+            let is_tied = page_end.as_ref().is_some_and(|(at, last)| at == start && last != run);
+            if !listed.insert(run.run_id.clone()) && !is_tied {
                 world.report_violation(format!("lists: {} {} is listed twice", run.workflow_id, run.run_id));
             }
         }
+        page_end = runs.last().cloned();
         match (page.next_page_token.is_empty(), is_paged) {
             (true, _) => break,
             (false, true) => request.next_page_token = page.next_page_token,
