@@ -141,10 +141,15 @@ fn is_reached_by(ctx: &ReconcilerContext, node: u64) -> bool {
 /// Reports a working peer whose link with this node fails. A peer that has a problem of its own does not count, or a
 /// single one could keep a restarted cluster out of service.
 fn one_way_link(ctx: &ReconcilerContext, reports: &BTreeMap<u64, Option<StatusReply>>) -> Option<String> {
+    let others = reports.iter().filter(|(node, _)| **node != ctx.me).filter_map(|(_, it)| it.as_ref()?.node.as_ref());
+    let is_dialled_by_others = |node| others.clone().any(|peer| peer.ready && !peer.unreachable_peers.contains(&node));
+    // A node that no peer reaches declines leadership, because it cannot confirm its clock. So does one that is drained
+    // or was stalled lately, but only this node fails to connect to that one.
+    let works =
+        |node| !ctx.clocks.declines_leadership(node) || (ctx.peers.cannot_dial(node) && is_dialled_by_others(node));
     reports.iter().find_map(|(&node, report)| match report {
         Some(report) => link_fault(ctx, node).filter(|_| report.node.as_ref().is_some_and(|peer| peer.ready)),
-        // A node that no peer reaches declines leadership, because it cannot confirm its clock.
-        None => (is_reached_by(ctx, node) && !ctx.clocks.declines_leadership(node))
+        None => (is_reached_by(ctx, node) && works(node))
             .then(|| format!("it gets no response from node {node}, which is running")),
     })
 }
