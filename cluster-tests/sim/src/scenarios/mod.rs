@@ -72,6 +72,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
     ("restart-with-one-way-link", Some(Bug::ReadyWhileUnreachable)),
+    ("restart-without-link-to-drained-node", None),
     ("deferred-follower", Some(Bug::DeferredFollowerCounted)),
     ("deferred-follower", Some(Bug::DeferralProlonged)),
     ("deferred-follower", Some(Bug::LastCommitUnannounced)),
@@ -181,6 +182,9 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "read-on-isolated-leader" => isolated_leader::serves_no_read(&TestCluster::new(seed, 1).await?).await,
             "write-on-isolated-leader" => {
                 isolated_leader::acknowledges_no_write(&TestCluster::new(seed, 1).await?).await
+            }
+            "restart-without-link-to-drained-node" => {
+                one_way_link::drained_peer(&TestCluster::new(seed, 1).await?).await
             }
             "restart-with-one-way-link" => {
                 one_way_link::preferred_leader_restarts(&TestCluster::new(seed, 1).await?).await

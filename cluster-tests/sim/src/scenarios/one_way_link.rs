@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
+use bristlecone_proto::admin::DrainNodeRequest;
 use tokio::time::sleep;
 
 use super::{TestCluster, internals, leads, until};
+use crate::nemesis::admin;
 
 /// The shard's preferred leader restarts at an address that only the node without any leadership cannot reach.
 pub(super) async fn preferred_leader_restarts(cluster: &TestCluster) -> anyhow::Result<()> {
@@ -26,4 +28,23 @@ pub(super) async fn preferred_leader_restarts(cluster: &TestCluster) -> anyhow::
     }
     world.network.heal_both(&third.host, &preferred.host);
     cluster.recovered().await
+}
+
+/// A restarted node cannot connect to a drained one, which declines leadership but is still a voter.
+pub(super) async fn drained_peer(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (world, (_, [restarted, meta_leader, drained])) = (&cluster.world, cluster.roles().await?);
+    let node_id = drained.id().context("the node has no id")?;
+    admin(world, &meta_leader).drain_node(DrainNodeRequest { node_id }).await?;
+    restarted.request_shutdown();
+    until("the stop", async || restarted.has_stopped()).await?;
+    world.crash(&restarted, false);
+    world.network.drop_dials(&restarted.host, &drained.host);
+    world.start(&restarted);
+    let is_ready = || internals(&restarted).is_ok_and(|node| node.health.is_ready());
+    for _ in 0..60 {
+        sleep(Duration::from_millis(250)).await;
+        ensure!(!is_ready(), "violated: readiness: a node is ready although it cannot reach a drained voter");
+    }
+    world.network.heal_both(&restarted.host, &drained.host);
+    until("readiness", async || is_ready()).await
 }
