@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
+use bristlecone_proto::admin::TransferLeaderRequest;
 use bristlecone_proto::entity::{EntityId, Quarantine, input};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -20,6 +21,7 @@ use tonic::Code;
 use super::concurrency::send_to_leader;
 use super::metadata::register;
 use super::{TestCluster, WAIT_TIMEOUT, complete_task, internals, poll, until};
+use crate::nemesis::admin;
 use crate::node::SimNode;
 use crate::script;
 use crate::tenants::{Tenant, execution, timed};
@@ -92,7 +94,12 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     api.signal_workflow_execution(wake).await?;
     let task_token = poll(&api, &tenant.name).await?.task_token;
 
-    cluster.transfer(shard, &next).await?;
+    // Through the API, so that leadership stays there. Another leader would find both messages in order.
+    let transfer = TransferLeaderRequest { group_id: shard, node_id: next.id().context("the node has no id")? };
+    admin(&cluster.world, &next).transfer_leader(transfer).await?;
+    // This waits until the new leader serves.
+    let (namespace, execution) = (tenant.name.clone(), execution(&sender, ""));
+    api.describe_workflow_execution(timed(DescribeWorkflowExecutionRequest { namespace, execution })).await?;
     // From now on the receiver takes whichever message comes first, and the new leader has not read the older one yet.
     send_to_leader(cluster, shard, entity("receiver"), input::Kind::Release(Default::default())).await?;
     let commands = vec![script::signal("receiver", "second")];
