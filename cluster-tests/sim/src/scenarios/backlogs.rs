@@ -84,6 +84,8 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     }
     api.start_workflow_execution(tenant.start(&sender)).await?;
     complete_task(&api, &tenant.name, vec![script::signal("receiver", "first")]).await?;
+    // The old leader retries for up to a second after its epoch, unless it has backed off for longer by then.
+    sleep(Duration::from_secs(4)).await;
     let (namespace, workflow_execution) = (tenant.name.clone(), execution(&sender, ""));
     let wake = SignalWorkflowExecutionRequest {
         namespace,
