@@ -63,10 +63,21 @@ pub(super) fn finish(view: &MetaView, rows: &mut BatchBuilder, parent: &Shard) -
     let known = known_shard(view, parent.group_id)?;
     if let Some(Split { child_group_id, cut }) = known.current_split.filter(|_| known.generation == parent.generation) {
         let half = Shard { generation: known.generation + 1, current_split: None, ..known.clone() };
-        put(rows, Shard { group_id: child_group_id, first_slot: cut, ..half.clone() });
+        put(rows, child_of(&half, Split { child_group_id, cut }));
         put(rows, Shard { end_slot: cut, ..half });
     }
     Ok(())
+}
+
+/// Returns the upper half of `parent`. It has no pins, or one move by an operator would come to pin many shards.
+pub(super) fn child_of(parent: &Shard, Split { child_group_id, cut }: Split) -> Shard {
+    Shard {
+        group_id: child_group_id,
+        first_slot: cut,
+        pinned_until_node: 0,
+        pinned_moves: Vec::new(),
+        ..parent.clone()
+    }
 }
 
 /// Rejects a replacement of a shard's record that would interfere with a split. One that is based on another version

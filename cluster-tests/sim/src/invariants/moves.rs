@@ -132,7 +132,7 @@ fn check_balanced(view: &MetaView, shard: &Shard, held: &BTreeMap<u64, usize>) -
         for target in held.keys().filter(|node| !shard.replicas.contains(node)) {
             ensure!(voters_beside(source) <= voters_beside(target) + 1, "{shard:?} crowds the zone of node {source}");
             let is_even = held[source] <= held[target] + weight(view, shard);
-            let was_moved_by_hand = shard.pinned_until_node != 0;
+            let was_moved_by_hand = shard.pinned_moves.iter().any(|pin| pin.target == *source || pin.source == *target);
             ensure!(is_even || was_moved_by_hand || zone(source) != zone(target), "uneven replicas: {held:?}");
         }
     }

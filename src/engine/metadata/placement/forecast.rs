@@ -13,6 +13,7 @@ use super::moves::{Plan, width};
 use super::settings::{is_frozen, rebuild_after};
 use super::{Observed, changes, outage, planned_voters, sizing};
 use crate::metadata::MetaView;
+use crate::metadata::splits::child_of;
 
 /// The limits of a forecast. Growing from 3 to 50 nodes stays well within them.
 const ROUNDS_MAX: usize = 500;
@@ -131,7 +132,7 @@ impl Rehearsal {
             }
         }
         if let Some(Split { child_group_id, cut }) = split {
-            self.store(&Shard { group_id: child_group_id, first_slot: cut, ..shard.clone() });
+            self.store(&child_of(&shard, Split { child_group_id, cut }));
             self.view.cluster.next_group_id = self.view.cluster.next_group_id.max(child_group_id + 1);
             shard.end_slot = cut;
         }

@@ -35,7 +35,8 @@ type Choice = Option<(Move, &'static str)>;
 
 /// Returns the record that starts the move which an operator asks for, or `None` if that is under way or done.
 ///
-/// The record pins the shard: until another node joins, its replicas do not move just to even out the slots.
+/// The record pins the move: until another node joins, no replica of the shard leaves the target or returns to the
+/// source just to even out the slots.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` with the reason if the move is impossible or unsafe, `NOT_FOUND` for an unknown shard, or
@@ -48,9 +49,7 @@ pub fn requested_move(
 ) -> Result<Option<Shard>, Rejection> {
     view.require(Feature::Placement, "moving a replica")?;
     let shard = view.shard(group).ok_or_else(|| reply::not_found(format!("there is no shard {group}")))?;
-    let planned = planned_voters(shard);
-    let is_repeated = shard.pinned_until_node != 0 && !planned.contains(&wanted.source);
-    if is_repeated && planned.contains(&wanted.target) && view.member(wanted.source).is_some() {
+    if shard.pinned_moves.contains(&wanted) && is_in_effect(wanted, &planned_voters(shard)) {
         return Ok(None);
     }
     let unavailable = |message: String| reply::plain(reply::code::UNAVAILABLE, message);
@@ -64,7 +63,18 @@ pub fn requested_move(
     if actual.holders.contains(&target) {
         return Err(unavailable(format!("node {target} is deleting an old replica of shard {group}; retry")));
     }
-    Ok(Some(Shard { current_move: Some(wanted), pinned_until_node: view.cluster.next_node_id, ..Shard::clone(shard) }))
+    let pinned_moves = pins(view, shard).iter().copied().chain([wanted]).collect();
+    let pinned_until_node = view.cluster.next_node_id;
+    Ok(Some(Shard { current_move: Some(wanted), pinned_until_node, pinned_moves, ..Shard::clone(shard) }))
+}
+
+/// Returns the moves of a shard that balancing must not undo.
+fn pins<'a>(view: &MetaView, shard: &'a Shard) -> &'a [Move] {
+    if view.cluster.next_node_id <= shard.pinned_until_node { shard.pinned_moves.as_slice() } else { &[] }
+}
+
+fn is_in_effect(change: Move, planned: &BTreeSet<u64>) -> bool {
+    planned.contains(&change.target) && !planned.contains(&change.source)
 }
 
 /// One round of planning.
@@ -134,7 +144,7 @@ impl<'a> Plan<'a> {
         WEIGHT_MAX >> (self.widest * 3 / 2 / width(shard)).max(1).ilog2()
     }
 
-    /// Records a shard's actual voters, and completes, abandons or adjusts its move.
+    /// Records a shard's actual voters, and completes, abandons or adjusts its move. A pin ends with its effect.
     fn revised(&mut self, stored: &Shard) -> Shard {
         let Some(actual) = self.actual(stored) else { return stored.clone() };
         let replicas = actual.voters.iter().copied().collect();
@@ -146,6 +156,11 @@ impl<'a> Plan<'a> {
                     self.abandoned.insert(shard.group_id, reason);
                 }
             }
+        }
+        let planned = planned_voters(&shard);
+        shard.pinned_moves.retain(|pin| is_in_effect(*pin, &planned));
+        if shard.pinned_moves.is_empty() {
+            shard.pinned_until_node = 0;
         }
         shard
     }
@@ -243,7 +258,9 @@ impl<'a> Plan<'a> {
         targets.retain(|node| !actual.unreachable.contains(node));
         targets.sort_by_cached_key(|node| self.burden(*node, actual));
         let mut places = BTreeSet::new();
-        targets.retain(|node| places.insert(self.domains.place(*node)));
+        // The source of a pinned move must not hide the next best node in its place.
+        let is_relieved = |node: u64| pins(self.view, shard).iter().any(|pin| pin.source == node);
+        targets.retain(|node| is_relieved(*node) || places.insert(self.domains.place(*node)));
 
         let before = self.domains.crowding(shard.replicas.iter().copied());
         let all = shard.replicas.iter().flat_map(|&source| targets.iter().map(move |&target| Move { source, target }));
@@ -275,7 +292,7 @@ impl<'a> Plan<'a> {
         }
         // Slots never flow from a roomy disk to one that is not, or this would undo the relief of a disk.
         let suits_disks = to >= DISK_ROOMY_PERCENT || (from < DISK_ROOMY_PERCENT && to + 1 >= from);
-        let is_pinned = shard.pinned_until_node != 0 && self.view.cluster.next_node_id <= shard.pinned_until_node;
+        let is_pinned = pins(self.view, shard).iter().any(|pin| pin.target == source || pin.source == target);
         let is_more_even = self.load(source).weight > self.load(target).weight + self.weight(shard);
         (suits_disks && !is_pinned && is_more_even).then_some("balance")
     }

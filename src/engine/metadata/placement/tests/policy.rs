@@ -459,8 +459,49 @@ fn a_requested_move_is_idempotent_and_lasts_until_another_node_joins() {
     model.observed.stable_for = Duration::MAX;
     model.settle();
     let pinned = || model.view.shards().filter(|shard| shard.pinned_until_node != 0);
-    assert!(pinned().count() == 4 && pinned().all(|shard| shard.replicas == [2, 3, 4]));
+    assert!(pinned().map(|shard| shard.group_id).eq([SHARD]), "the children of a split are not pinned");
+    assert!(model.shard().replicas.contains(&4) && !model.shard().replicas.contains(&1));
     model.join("c");
     model.settle();
     model.assert_optimal();
+}
+
+#[test]
+fn only_the_same_request_counts_as_a_repetition() {
+    let mut model = Model::in_places("a b c", 3);
+    model.join("a b");
+    assert_eq!(model.request(1, 4), Ok(true));
+    model.observed.stable_for = Duration::ZERO;
+    model.settle();
+    for target in [3, 4] {
+        assert!(model.request(5, target).unwrap_err().contains("node 5 has no replica"));
+    }
+}
+
+#[test]
+fn a_pin_ends_when_its_move_is_abandoned() {
+    let mut model = Model::in_places("a b c", 3);
+    model.join("a b");
+    assert_eq!(model.request(1, 4), Ok(true));
+    model.silence(&[4], Duration::ZERO);
+    model.plan();
+    assert_eq!((model.shard().pinned_moves, model.shard().pinned_until_node), (Vec::new(), 0));
+}
+
+#[test]
+fn a_node_that_returns_after_a_rebuild_gets_its_share_despite_earlier_requests() {
+    let mut model = Model::in_places("a b c a b c", 3);
+    let shards = Vec::from_iter(model.view.shards().filter(|it| it.replicas.contains(&4)).map(|it| it.group_id));
+    model.configure(|it| it.is_frozen = Some(true)).unwrap();
+    for group in shards {
+        let shard = requested_move(&model.view, &model.observed, group, Move { source: 4, target: 1 });
+        model.put(shard.unwrap().unwrap()).unwrap();
+        model.settle();
+    }
+    model.silence(&[1], Duration::MAX);
+    model.settle();
+    model.revive();
+    model.configure(|it| it.is_frozen = Some(false)).unwrap();
+    model.settle();
+    assert_eq!((model.share(1).0, model.share(4).0), (3, 3));
 }
