@@ -173,6 +173,14 @@ impl MetaView {
         self.members.get(&node_id)
     }
 
+    /// Returns how messages refer to a node, such as `node 3 (n3)`.
+    pub fn node_label(&self, node_id: u64) -> String {
+        match self.member(node_id).filter(|member| !member.name.is_empty()) {
+            Some(member) => format!("node {node_id} ({})", member.name),
+            None => format!("node {node_id}"),
+        }
+    }
+
     /// Returns the state of a member, or `Unspecified` if the node is unknown.
     pub fn state_of(&self, node_id: u64) -> record::member::State {
         self.member(node_id).map(|member| member.state()).unwrap_or_default()

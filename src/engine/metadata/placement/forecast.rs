@@ -63,13 +63,14 @@ fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[Reba
         Some((shard.group_id, *node))
     });
     if let Some((group, node)) = left_behind {
+        let label = view.node_label(node);
         return Some(if plan.lost.contains(&node) || !view.keeps_replicas(node) {
-            format!("no running node with enough disk space can take the replica of shard {group} from node {node}")
+            format!("no running node with enough disk space can take the replica of shard {group} from {label}")
         } else if view.has_feature(Feature::Placement) {
-            let delay = rebuild_after(&view.cluster).as_secs();
-            format!("node {node} is down, and its replicas are rebuilt once it has been silent for {delay} s")
+            let delay = in_largest_unit(rebuild_after(&view.cluster));
+            format!("{label} is down, and its replicas are rebuilt once it has been silent for {delay}")
         } else {
-            format!("node {node} is down, and no replica is rebuilt until the upgrade is finalized")
+            format!("{label} is down, and no replica is rebuilt until the upgrade is finalized")
         });
     }
     if is_frozen(view) {
@@ -89,6 +90,16 @@ fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[Reba
         return Some("shards split once the full backup has been stored, or has stalled".to_string());
     }
     will_split.then(|| format!("shards split once the members have not changed for {} s", wait.as_secs()))
+}
+
+/// Formats whole seconds as an operator would type them, such as `30m`.
+fn in_largest_unit(time: Duration) -> String {
+    let seconds = time.as_secs();
+    match (seconds % 3_600, seconds % 60) {
+        (0, _) => format!("{}h", seconds / 3_600),
+        (_, 0) => format!("{}m", seconds / 60),
+        _ => format!("{seconds}s"),
+    }
 }
 
 /// A cluster in which every step succeeds at once.

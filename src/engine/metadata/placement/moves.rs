@@ -55,13 +55,13 @@ pub fn requested_move(
     let unavailable = |message: String| reply::plain(reply::code::UNAVAILABLE, message);
     let actual =
         observed.shards.get(&group).ok_or_else(|| unavailable(format!("shard {group} has no leader; retry")))?;
-    let Move { source, target } = wanted;
+    let (from, to) = (view.node_label(wanted.source), view.node_label(wanted.target));
     if let Some(reason) = Plan::new(view, observed).0.objection(shard, actual, wanted) {
-        let message = format!("shard {group} cannot move from node {source} to node {target}: {reason}");
+        let message = format!("shard {group} cannot move from {from} to {to}: {reason}");
         return Err(reply::failed_precondition(message));
     }
-    if actual.holders.contains(&target) {
-        return Err(unavailable(format!("node {target} is deleting an old replica of shard {group}; retry")));
+    if actual.holders.contains(&wanted.target) {
+        return Err(unavailable(format!("{to} is deleting an old replica of shard {group}; retry")));
     }
     let pinned_moves = pins(view, shard).iter().copied().chain([wanted]).collect();
     let pinned_until_node = view.cluster.next_node_id;
@@ -300,6 +300,7 @@ impl<'a> Plan<'a> {
     /// Returns why an operator's move must not start.
     fn objection(&self, shard: &Shard, actual: &ObservedShard, wanted: Move) -> Option<String> {
         let Move { source, target } = wanted;
+        let (from, to) = (self.view.node_label(source), self.view.node_label(target));
         let remaining = || shard.replicas.iter().copied().filter(|node| *node != source);
         let able = remaining().filter(|node| self.is_live(*node) && !actual.suspended.contains(node)).count() + 1;
         let (before, after) =
@@ -309,15 +310,15 @@ impl<'a> Plan<'a> {
         } else if shard.current_move.is_some() || !actual.voters.iter().eq(&shard.replicas) {
             "the shard is already moving".to_string()
         } else if !shard.replicas.contains(&source) {
-            format!("node {source} has no replica of it")
+            format!("{from} has no replica of it")
         } else if shard.replicas.contains(&target) {
-            format!("node {target} already has a replica of it")
+            format!("{to} already has a replica of it")
         } else if !self.is_active(target) {
-            format!("node {target} is not an active member")
+            format!("{to} is not an active member")
         } else if !self.is_live(target) {
-            format!("node {target} is down")
+            format!("{to} is down")
         } else if !self.fits(target, actual) {
-            format!("node {target} has too little free disk space")
+            format!("{to} has too little free disk space")
         } else if able <= shard.replicas.len() / 2 {
             "too few of its new voters are running to form a quorum".to_string()
         } else if after <= before {

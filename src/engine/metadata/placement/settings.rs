@@ -1,5 +1,6 @@
 //! The replication factor and the placement settings, which an operator can change at any time.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bristlecone_machine::reply;
@@ -63,9 +64,12 @@ pub(in crate::metadata) fn configure(
         cluster.placement.get_or_insert_default().is_frozen = is_frozen;
     }
     if let Some(region) = change.preferred_region {
-        if !region.is_empty() && staying().all(|member| locality::region(member) != region) {
+        let mut regions: BTreeSet<&str> = staying().map(|member| locality::region(member)).collect();
+        regions.remove("");
+        if !region.is_empty() && !regions.contains(region.as_str()) {
+            let known = if regions.is_empty() { "none".to_string() } else { Vec::from_iter(regions).join(", ") };
             return Err(reply::failed_precondition(format!(
-                "no member is in the region {region}; a node gets its region from --locality region=NAME"
+                "no member is in the region {region} (existing regions: {known}); a node gets its region from --locality region=NAME"
             )));
         }
         cluster.placement.get_or_insert_default().preferred_region = region;

@@ -505,3 +505,15 @@ fn a_node_that_returns_after_a_rebuild_gets_its_share_despite_earlier_requests()
     model.settle();
     assert_eq!((model.share(1).0, model.share(4).0), (3, 3));
 }
+
+#[test]
+fn messages_name_nodes_regions_and_times_as_an_operator_does() {
+    let mut model = Model::in_places("east/a west/b west/c", 3);
+    let named = Member { name: "n6".to_string(), ..Member::clone(model.view.member(2).unwrap()) };
+    model.write(&Key::Member { node: 2 }, &named);
+    assert!(model.request(1, 2).unwrap_err().contains("to node 2 (n6): node 2 (n6) already has"));
+    assert!(model.configure(|it| it.preferred_region = Some("v".into())).unwrap_err().contains("east, west)"));
+    model.silence(&[2], Duration::ZERO);
+    let obstacle = forecast(&model.view, &model.observed).obstacle;
+    assert!(obstacle.starts_with("node 2 (n6) is down") && obstacle.ends_with("for 10m"), "{obstacle}");
+}
