@@ -13,12 +13,15 @@ pub(crate) async fn move_shard(
     request: MoveShardRequest,
     deadline: Instant,
 ) -> Result<MoveShardResponse> {
+    admin.meta.lost_quorums().check(request.group_id)?;
     admin.retry(deadline, || begin(admin, request, deadline)).await.map(|()| MoveShardResponse {})
 }
 
 async fn begin(admin: &Admin, request: MoveShardRequest, deadline: Instant) -> Result<()> {
     let MoveShardRequest { group_id, source, target } = request;
     admin.meta.catch_up().await?;
+    // The quorum may have been lost since the first attempt.
+    admin.meta.lost_quorums().check(group_id)?;
     let view = admin.meta.view();
     let observed = admin.control.reports(STATUS_TIMEOUT * 2).await.observe(&view);
     if let Some(shard) = placement::requested_move(&view, &observed, group_id, Move { source, target })? {

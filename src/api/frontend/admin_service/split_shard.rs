@@ -33,6 +33,7 @@ pub(crate) async fn split_shard(
         if shard.generation > generation || shard.current_split.is_some() {
             break;
         }
+        admin.meta.lost_quorums().check(group_id)?;
         admin.control.check_splittable(group_id, STATUS_TIMEOUT).await?;
         match admin.meta.call(meta_call::Kind::BeginSplit(Shard::clone(&shard)), deadline).await {
             Ok(_) => break,
@@ -45,7 +46,12 @@ pub(crate) async fn split_shard(
     }
     let mut views = admin.meta.watch();
     let published = views.wait_for(|view| view.shard(group_id).is_some_and(|shard| shard.generation > generation));
-    if !timeout_at(deadline, published).await.is_ok_and(|view| view.is_ok()) {
+    let is_published = tokio::select! {
+        biased;
+        is_published = async { timeout_at(deadline, published).await.is_ok_and(|view| view.is_ok()) } => is_published,
+        lost = admin.meta.lost_quorums().wait(group_id) => return Err(lost),
+    };
+    if !is_published {
         let message = format!("shard {group_id} is still being split; the split completes once it has a quorum");
         return Err(reply::plain(reply::code::DEADLINE_EXCEEDED, message));
     }
