@@ -10,5 +10,9 @@ pub(crate) async fn plan_rebalance(admin: &Admin) -> Result<PlanRebalanceRespons
     admin.await_first_metadata().await?;
     let view = admin.meta.view();
     let observed = admin.control.reports(STATUS_TIMEOUT * 2).await.observe(&view);
-    Ok(compute(|| placement::forecast(&view, &observed)))
+    let mut plan = compute(|| placement::forecast(&view, &observed));
+    if let Some(lost) = admin.meta.lost_quorums().first() {
+        plan.obstacle = lost;
+    }
+    Ok(plan)
 }

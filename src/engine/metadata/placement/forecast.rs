@@ -42,7 +42,8 @@ pub fn forecast(view: &MetaView, observed: &Observed) -> PlanRebalanceResponse {
             Shard { current_split: Some(Split { child_group_id: child, cut }), ..shard }
         });
         for shard in round.shards.into_iter().chain(splits) {
-            let leader = copy.view.shard(shard.group_id).map_or(0, |known| known.preferred_leader);
+            let preferred = copy.view.shard(shard.group_id).map_or(0, |known| known.preferred_leader);
+            let leader = copy.observed.shards.get(&shard.group_id).map_or(preferred, |actual| actual.leader);
             copy.carry_out(shard, leader, false, &mut steps);
         }
     }
@@ -51,11 +52,11 @@ pub fn forecast(view: &MetaView, observed: &Observed) -> PlanRebalanceResponse {
 
 /// Returns the most serious reason why placement waits.
 fn obstacle(view: &MetaView, observed: &Observed, end: &Rehearsal, steps: &[RebalanceStep]) -> Option<String> {
-    if let Some(outage) = outage(view, observed) {
-        return Some(format!("{outage}, so no replica is rebuilt"));
-    }
     if let Some(shard) = view.shards().find(|shard| !observed.shards.contains_key(&shard.group_id)) {
         return Some(format!("shard {} has no leader, or is changing its voters", shard.group_id));
+    }
+    if let Some(outage) = outage(view, observed) {
+        return Some(format!("{outage}, so no replica is rebuilt"));
     }
     let (plan, _) = Plan::new(view, observed);
     let left_behind = end.view.shards().find_map(|shard| {
@@ -112,7 +113,9 @@ impl Rehearsal {
     /// Completes what a shard's record asks for, and appends the steps. `leader` is the node that leads it so far.
     fn carry_out(&mut self, mut shard: Shard, leader: u64, is_in_progress: bool, steps: &mut Vec<RebalanceStep>) {
         let group_id = shard.group_id;
-        let transfer = (shard.preferred_leader != leader).then_some(Kind::TransferLeader(shard.preferred_leader));
+        let can_lead = self.observed.live.contains(&shard.preferred_leader);
+        let transfer =
+            (can_lead && shard.preferred_leader != leader).then_some(Kind::TransferLeader(shard.preferred_leader));
         let kinds = [shard.current_split.map(Kind::Split), shard.current_move.map(Kind::MoveReplica), transfer];
         steps.extend(kinds.into_iter().flatten().map(|kind| RebalanceStep {
             group_id,
@@ -135,7 +138,9 @@ impl Rehearsal {
                 .and_modify(|node| node.free_bytes = node.free_bytes.saturating_sub(bytes));
             actual.voters = shard.replicas.iter().copied().collect();
             actual.holders.clear();
-            actual.leader = shard.preferred_leader;
+            if can_lead || !actual.voters.contains(&actual.leader) {
+                actual.leader = shard.preferred_leader;
+            }
             if let Some(split) = split {
                 (actual.data_bytes, actual.load) = (bytes / 2, actual.load / 2.0);
                 let half = actual.clone();

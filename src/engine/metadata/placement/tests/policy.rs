@@ -517,3 +517,16 @@ fn messages_name_nodes_regions_and_times_as_an_operator_does() {
     let obstacle = forecast(&model.view, &model.observed).obstacle;
     assert!(obstacle.starts_with("node 2 (n6) is down") && obstacle.ends_with("for 10m"), "{obstacle}");
 }
+
+#[test]
+fn the_forecast_puts_a_missing_leader_first_and_transfers_nothing_to_a_silent_node() {
+    let mut model = Model::in_places("a b c a b c", 3);
+    model.silence(&[1, 4], Duration::ZERO);
+    for actual in model.observed.shards.values_mut() {
+        actual.leader = *actual.voters.iter().find(|node| ![1, 4].contains(*node)).unwrap();
+    }
+    model.observed.shards.remove(&SHARD);
+    let plan = forecast(&model.view, &model.observed);
+    assert!(plan.obstacle.starts_with("shard 2 has no leader"), "{plan:?}");
+    assert!(!plan.steps.iter().any(|step| matches!(step.kind, Some(rebalance_step::Kind::TransferLeader(1 | 4)))));
+}
