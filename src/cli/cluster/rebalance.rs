@@ -46,7 +46,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         // A frozen cluster finishes only the steps that it has begun.
         let is_halted = view.frozen && !plan.steps.iter().any(|step| step.is_in_progress);
         if args.dry_run || is_halted || is_balanced(&plan) || !progress.wait(progress_text(&plan, &view)).await {
-            print_plan(args.target.output, &plan, view.frozen);
+            print_plan(args.target.output, &plan, &view);
             return Ok(if args.dry_run || is_balanced(&plan) { Outcome::Done } else { Outcome::Unhealthy });
         }
     }
@@ -70,7 +70,8 @@ fn progress_text(plan: &PlanRebalanceResponse, view: &ClusterView) -> String {
     lines.join("\n")
 }
 
-fn print_plan(output: Output, plan: &PlanRebalanceResponse, is_frozen: bool) {
+fn print_plan(output: Output, plan: &PlanRebalanceResponse, view: &ClusterView) {
+    let is_frozen = view.frozen;
     if output == Output::Json {
         let steps: Vec<Value> = plan.steps.iter().map(step_json).collect();
         let balanced = is_balanced(plan);
@@ -79,7 +80,7 @@ fn print_plan(output: Output, plan: &PlanRebalanceResponse, is_frozen: bool) {
     }
     for step in &plan.steps {
         let state = if step.is_in_progress { " (in progress)" } else { "" };
-        print_line(format_args!("{}: {}{state}", group_name(step.group_id), step_text(step)));
+        print_line(format_args!("{}: {}{state}", group_name(step.group_id), step_text(step, view)));
     }
     if is_balanced(plan) {
         print_line("the cluster is balanced");
@@ -91,15 +92,16 @@ fn print_plan(output: Output, plan: &PlanRebalanceResponse, is_frozen: bool) {
     }
 }
 
-fn step_text(step: &RebalanceStep) -> String {
+fn step_text(step: &RebalanceStep, view: &ClusterView) -> String {
+    let label = |node| view.node_label(node);
     match &step.kind {
         Some(Kind::Split(split)) => format!("split off the slots from {} as shard {}", split.cut, split.child_group_id),
         Some(Kind::MoveReplica(change)) => match (change.source, change.target) {
-            (0, target) => format!("add a replica on node {target}"),
-            (source, 0) => format!("drop the replica on node {source}"),
-            (source, target) => format!("move a replica from node {source} to node {target}"),
+            (0, target) => format!("add a replica on {}", label(target)),
+            (source, 0) => format!("drop the replica on {}", label(source)),
+            (source, target) => format!("move a replica from {} to {}", label(source), label(target)),
         },
-        Some(Kind::TransferLeader(node)) => format!("let node {node} lead"),
+        Some(Kind::TransferLeader(node)) => format!("let {} lead", label(*node)),
         None => "a step that this version does not know".to_string(),
     }
 }

@@ -43,7 +43,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     match args.target.output {
         Output::Json => print_json(&json!({ "group": group_id, "source": source, "target": target, "done": is_done })),
         Output::Table if is_done => {
-            print_line(format_args!("shard {group_id} moved from node {source} to node {target}"));
+            let view = ClusterView::new(&before);
+            let (source, target) = (view.node_label(source), view.node_label(target));
+            print_line(format_args!("shard {group_id} moved from {source} to {target}"));
         }
         Output::Table => print_line(format_args!("shard {group_id}: timed out, but the replica is still moving")),
     }
@@ -65,8 +67,10 @@ async fn follow(
         }
         // The node's copy of the map may not have the move yet.
         let is_moving = shard.version == version || shard.current_move.is_some_and(|current| current.target == target);
-        ensure!(is_moving, "the move was abandoned; check node {target} with `bristlecone cluster status`");
-        let change = ClusterView::new(&status).changes().remove(&group_id);
+        let view = ClusterView::new(&status);
+        let label = view.node_label(target);
+        ensure!(is_moving, "the move was abandoned; check {label} with `bristlecone cluster status`");
+        let change = view.changes().remove(&group_id);
         if !progress.wait(format!("shard {group_id}: {}", change.as_deref().unwrap_or("starting the move"))).await {
             return Ok(false);
         }

@@ -40,7 +40,8 @@ pub(super) fn faults(view: &ClusterView, status: &ClusterStatusResponse, criteri
 
 fn stuck_moves(view: &ClusterView) -> impl Iterator<Item = Finding> {
     view.moves.iter().filter(|current| current.stuck).map(|current| {
-        let summary = format!("{}: no progress for {} s in {current}", group_name(current.group), current.idle_seconds);
+        let change = current.describe(view);
+        let summary = format!("{}: no progress for {} s in {change}", group_name(current.group), current.idle_seconds);
         kinds::MOVE_STUCK.found(summary).command("doctor")
     })
 }

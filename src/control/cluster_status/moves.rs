@@ -1,13 +1,11 @@
 //! Describes the moves of replicas that are in progress.
 
-use std::fmt;
-
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::node::MoveStatus;
 use serde::Serialize;
 
-use super::GroupView;
+use super::{ClusterView, GroupView};
 
 /// A change of a shard's voters.
 #[derive(Debug, Serialize)]
@@ -54,21 +52,22 @@ impl MoveView {
             stuck: status.is_stuck,
         }
     }
-}
 
-impl fmt::Display for MoveView {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.source, self.target) {
-            (Some(source), Some(target)) => write!(f, "moving a replica from node {source} to node {target}")?,
-            (None, target) => write!(f, "adding a replica on node {}", target.unwrap_or(0))?,
-            (Some(source), None) => write!(f, "dropping the replica on node {source}")?,
-        }
+    /// Describes the move and its progress, with the node names of `view`.
+    pub(super) fn describe(&self, view: &ClusterView) -> String {
+        let label = |node| view.node_label(node);
+        let change = match (self.source, self.target) {
+            (Some(source), Some(target)) => format!("moving a replica from {} to {}", label(source), label(target)),
+            (None, target) => format!("adding a replica on {}", label(target.unwrap_or(0))),
+            (Some(source), None) => format!("dropping the replica on {}", label(source)),
+        };
         match (self.phase, self.lag) {
-            (_, Some(lag)) => write!(f, ", {lag} entries behind"),
+            (_, Some(lag)) => format!("{change}, {lag} entries behind"),
             ("copying", _) => {
-                write!(f, ", copied {} of about {} MiB", self.sent_bytes >> 20, self.estimated_bytes.div_ceil(1 << 20))
+                let (sent, estimated) = (self.sent_bytes >> 20, self.estimated_bytes.div_ceil(1 << 20));
+                format!("{change}, copied {sent} of about {estimated} MiB")
             }
-            (phase, _) => write!(f, ", {phase}"),
+            (phase, _) => format!("{change}, {phase}"),
         }
     }
 }

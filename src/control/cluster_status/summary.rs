@@ -36,6 +36,7 @@ fn group(view: &ClusterView, group: &GroupView) -> Group {
         lag: group.lag.get(&node).copied(),
         is_far_behind: group.far_behind.contains_key(&node),
     });
+    let current_move = view.moves.iter().find(|of| of.group == group.id);
     let split = view.splits.iter().find(|of| of.group == group.id);
     Group {
         group_id: group.id,
@@ -46,7 +47,7 @@ fn group(view: &ClusterView, group: &GroupView) -> Group {
         term: group.term,
         quorum_lost: group.quorum_lost,
         replicas: replicas.collect(),
-        current_move: view.moves.iter().find(|of| of.group == group.id).map(ToString::to_string).unwrap_or_default(),
+        current_move: current_move.map(|of| of.describe(view)).unwrap_or_default(),
         current_split: split.map(ToString::to_string).unwrap_or_default(),
     }
 }

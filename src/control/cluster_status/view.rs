@@ -270,7 +270,7 @@ impl ClusterView {
 
     /// Describes the move or split of each shard that has one, by group id.
     pub fn changes(&self) -> BTreeMap<u64, String> {
-        let moves = self.moves.iter().map(|current| (current.group, current.to_string()));
+        let moves = self.moves.iter().map(|current| (current.group, current.describe(self)));
         moves.chain(self.splits.iter().map(|current| (current.group, current.to_string()))).collect()
     }
 

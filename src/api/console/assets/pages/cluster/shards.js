@@ -31,9 +31,8 @@ export function shards(cluster, chosen, onselect) {
   const nodeIds = [...new Set([...cluster.nodes, ...replicas].map(({ nodeId }) => nodeId))];
   const subtitle = `${plural(cluster.groups.length - 1, 'shard')} and the metadata group`;
   const actions = tabs({ label: 'Layout', current, items: LAYOUTS, onselect });
-  const locations = new Map(cluster.nodes.map((node) => [node.nodeId, node.location]));
   return card({ title: 'Shards', subtitle, actions, flush: true }, changes(cluster.groups),
-    current === 'grid' ? grid(cluster.groups, nodeIds) : groupTable(cluster.groups, nodeIds, locations));
+    current === 'grid' ? grid(cluster.groups, nodeIds) : groupTable(cluster, nodeIds));
 }
 
 function changes(groups) {
@@ -45,8 +44,11 @@ function changes(groups) {
       ` ${groupName(group)}: ${group.currentSplit || group.currentMove}`)));
 }
 
-function groupTable(groups, nodeIds, locations) {
-  const nodeTitle = (id) => (locations.get(id) ? `Node ${id} · ${locations.get(id)}` : `Node ${id}`);
+function groupTable(cluster, nodeIds) {
+  const locations = new Map(cluster.nodes.map((node) => [node.nodeId, node.location]));
+  const nodeTitle = (id) => [cluster.label(id).replace('node', 'Node'), locations.get(id)].filter(Boolean).join(' · ');
+  const position = (group) => (group.isMeta ? -1 : group.firstSlot ?? 0);
+  const groups = [...cluster.groups].sort((a, b) => position(a) - position(b));
   const slots = (group) => (group.isMeta ? null : `${group.firstSlot ?? 0}–${group.endSlot - 1}`);
   const columns = [
     { title: 'Group', cell: (group) => [groupName(group), ' ', groupState(group)], class: 'nowrap' },
