@@ -5,7 +5,7 @@ use bristlecone_control::cluster_status::{ClusterView, GroupView, NodeView};
 use comfy_table::Table;
 use serde_json::json;
 
-use super::list::shard_table;
+use super::list::{print_lost_quorums, shard_table};
 use super::unknown_shard;
 use crate::Outcome;
 use crate::cluster::client::Target;
@@ -30,12 +30,13 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         return Ok(Outcome::Done);
     }
     print_line(format_args!("{}\n\n{}\n", shard_table(&view, &[shard]), replica_table(&view, shard)));
+    let term = if shard.replicas.is_empty() { "unknown".to_string() } else { shard.term.to_string() };
     print_line(format_args!(
-        "generation {}, term {}, preferred leader: {}",
+        "generation {}, term {term}, preferred leader: {}",
         shard.generation,
-        shard.term,
         view.node_label(shard.preferred_leader)
     ));
+    print_lost_quorums(&[shard]);
     if !shard.problem.is_empty() {
         print_line(format_args!("! cannot commit: {}", shard.problem));
     }

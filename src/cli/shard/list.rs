@@ -16,9 +16,19 @@ pub(super) async fn run(target: Target) -> anyhow::Result<Outcome> {
     shards.sort_by_key(|shard| shard.first_slot);
     match target.output {
         Output::Json => print_json(&json!(shards)),
-        Output::Table => print_line(shard_table(&view, &shards)),
+        Output::Table => {
+            print_line(shard_table(&view, &shards));
+            print_lost_quorums(&shards);
+        }
     }
     Ok(Outcome::Done)
+}
+
+/// Prints a line for each of `shards` that has lost its quorum.
+pub(super) fn print_lost_quorums(shards: &[&GroupView]) {
+    for shard in shards.iter().filter(|shard| shard.quorum_lost) {
+        print_line(format_args!("! shard {} has lost its quorum; see `bristlecone cluster health`", shard.id));
+    }
 }
 
 /// Returns a row for each of `shards`.

@@ -6,6 +6,7 @@ mod move_replica;
 mod split;
 
 use anyhow::Context;
+use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::record::Shard;
 use clap::Subcommand;
@@ -50,5 +51,8 @@ fn find_shard(status: &ClusterStatusResponse, id: u64) -> anyhow::Result<&Shard>
 }
 
 fn unknown_shard(id: u64) -> String {
+    if id == META_GROUP {
+        return format!("group {id} is the metadata group, not a shard; see `bristlecone cluster status`");
+    }
     format!("the cluster has no shard {id}; see `bristlecone shard list`")
 }

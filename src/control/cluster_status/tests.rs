@@ -105,6 +105,17 @@ fn reports_shedding_unready_and_stopping_nodes() {
 }
 
 #[test]
+fn the_map_describes_a_shard_without_a_running_replica() {
+    let mut status = three_nodes();
+    (status.shards[0].replicas, status.shards[0].generation) = (vec![2, 3], 7);
+    status.nodes.values_mut().for_each(|reply| reply.groups.truncate(1));
+    let view = ClusterView::new(&status);
+    let shard = &view.groups[1];
+    assert_eq!(shard.voters, [2, 3]);
+    assert_eq!((shard.generation, shard.quorum_lost), (7, true));
+}
+
+#[test]
 fn reports_replicas_that_lag_or_need_a_snapshot() {
     let problems = |last_index, purged_index, matched: [u64; 2]| {
         let mut status = three_nodes();

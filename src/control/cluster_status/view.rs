@@ -156,7 +156,7 @@ pub struct GroupView {
     pub leader: Option<u64>,
     /// The leader that the shard map names, or 0.
     pub preferred_leader: u64,
-    /// The Raft term.
+    /// The Raft term, or 0 if no replica responded.
     pub term: u64,
     /// The node ids of the voters.
     pub voters: Vec<u64>,
@@ -401,6 +401,8 @@ impl GroupView {
         let replicas = best.voters.iter().chain(&best.learners).filter(|_| leader.is_some());
         let own_report = |node: u64| reports.iter().find(|(of, _)| *of == node).map(|(_, own)| *own);
         let lag = replicas.filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?))).collect();
+        // If no replica describes the shard, the map still does.
+        let unreported = shard.filter(|_| best.voters.is_empty() && id == mapped);
         Self {
             id,
             far_behind,
@@ -408,11 +410,11 @@ impl GroupView {
             kind: if id == META_GROUP { "meta" } else { "shard" },
             first_slot: shard.map_or(best.first_slot, |shard| shard.first_slot),
             end_slot: shard.map_or(best.end_slot, |shard| shard.end_slot),
-            generation: best.generation,
+            generation: unreported.map_or(best.generation, |shard| shard.generation),
             leader: leader.map(|(node, _)| *node),
             preferred_leader: shard.map_or(0, |shard| shard.preferred_leader),
             term: best.term,
-            voters: best.voters,
+            voters: unreported.map_or(best.voters, |shard| shard.replicas.clone()),
             voter_sets,
             quorum_lost: !redundancy.has_quorum(),
             under_replicated: redundancy.live.len() < voters_wanted(id, factor) && !is_development_server(status),
