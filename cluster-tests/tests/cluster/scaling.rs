@@ -71,6 +71,7 @@ async fn a_cluster_over_three_regions_grows_as_documented() {
     let [delay, show] = section("When a node stays down");
     wait_for(&cluster, delay, "rebuild after: 30m").await;
     wait_for(&cluster, show, "preferred region: west\nrebuild after: 30m").await;
+    assert_error(&run(&cluster, "cluster configure --replication-factor 1"), "pass --force");
     let [factor] = section("Change the replication factor");
     wait_for(&cluster, factor, "replication factor: 5").await;
     if is_full() {

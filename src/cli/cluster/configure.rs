@@ -1,5 +1,6 @@
 //! `bristlecone cluster configure`: shows or changes the replication factor and the placement settings.
 
+use anyhow::ensure;
 use bristlecone_engine::metadata::placement::settings;
 use bristlecone_proto::admin::ConfigureClusterRequest;
 use bristlecone_proto::node::ConfigurePlacement;
@@ -23,11 +24,21 @@ pub(crate) struct Args {
     /// How long a node may be silent before its replicas are rebuilt on other nodes, such as 30m.
     #[arg(long, value_parser = crate::duration::seconds, value_name = "DURATION")]
     rebuild_after: Option<u64>,
+    /// Lower the replication factor to 1, although that deletes all redundancy.
+    #[arg(long, requires = "replication_factor")]
+    force: bool,
     #[command(flatten)]
     target: Target,
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    if args.replication_factor == Some(1) && !args.force {
+        ensure!(
+            args.target.status().await?.cluster.is_some_and(|cluster| cluster.replication_factor == 1),
+            "a replication factor of 1 deletes all replicas of each shard but one, so the loss of one disk loses \
+             workflows. Nothing was changed; pass --force if this is intended"
+        );
+    }
     let seconds = args.rebuild_after.map(i64::try_from).transpose()?;
     let change = ConfigurePlacement {
         replication_factor: args.replication_factor,
