@@ -119,14 +119,16 @@ pub(crate) async fn wait_with_retries<T>(
     mut call: impl AsyncFnMut(Duration) -> Result<Response<T>, Status>,
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + timeout;
+    let mut reported = String::new();
     loop {
         match call(deadline - Instant::now()).await {
             // The next attempt needs some time too.
             Err(status) if is_unavailable(&status) && Instant::now() + 2 * RETRY_PAUSE < deadline => {
-                bristlecone_base::stdio::report(format_args!(
-                    "{}; will retry",
-                    status.message().trim_end_matches("; retry")
-                ));
+                let reason = status.message().trim_end_matches("; retry");
+                if reason != reported {
+                    bristlecone_base::stdio::report(format_args!("{reason}; will retry"));
+                    reason.clone_into(&mut reported);
+                }
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
             outcome => return outcome.map(Response::into_inner).map_err(rpc_error),
