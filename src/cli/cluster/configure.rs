@@ -21,7 +21,7 @@ pub(crate) struct Args {
     /// Run leaders and brokers on the nodes with this `region` label, if possible. An empty name ends the preference.
     #[arg(long, value_name = "REGION")]
     preferred_region: Option<String>,
-    /// How long a node may be silent before its replicas are rebuilt on other nodes, such as 30m.
+    /// How long a node may be silent before its replicas are rebuilt on other nodes, such as 30m: 5 seconds to a year.
     #[arg(long, value_parser = crate::duration::seconds, value_name = "DURATION")]
     rebuild_after: Option<u64>,
     /// Lower the replication factor to 1, although that deletes all redundancy.
