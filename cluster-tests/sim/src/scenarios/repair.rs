@@ -44,11 +44,7 @@ pub(super) async fn from_stale_replica(cluster: &TestCluster, has_power_cuts: bo
     cluster.api(&leader).start_workflow_execution(tenant.start("last")).await?;
     let vote = repair::vote(&victim, shard)?;
     world.crash(&leader, false);
-    world.crash(&victim, false);
-    ensure!(victim.store().flip_bit(&row, 0), "the row is empty");
-
-    world.start(&victim);
-    until("the corruption to be found", async || victim.wants_restart()).await?;
+    corrupt_at_rest(cluster, &victim, &row).await?;
     world.start(&stale);
     repair(cluster, &victim, has_power_cuts).await?;
     repair::check_vote(&victim, shard, vote)?;
@@ -69,16 +65,20 @@ pub(super) async fn across_split(cluster: &TestCluster) -> anyhow::Result<()> {
     let row = history_row(&victim, shard)?;
     victim.store().flush()?;
     world.crash(&leader, false);
-    world.crash(&victim, false);
-    ensure!(victim.store().flip_bit(&row, 0), "the row is empty");
-
-    world.start(&victim);
-    until("the corruption to be found", async || victim.wants_restart()).await?;
+    corrupt_at_rest(cluster, &victim, &row).await?;
     world.start(&stale);
     restart_later(world, leader, Duration::from_secs(10));
     repair(cluster, &victim, false).await?;
     check_rows(cluster).await?;
     cluster.check_lists().await
+}
+
+/// Flips a bit of `row` while the node is down, restarts it, and waits until it has found the corruption.
+async fn corrupt_at_rest(cluster: &TestCluster, node: &Arc<SimNode>, row: &[u8]) -> anyhow::Result<()> {
+    cluster.world.crash(node, false);
+    ensure!(node.store().flip_bit(row, 0), "the row is empty");
+    cluster.world.start(node);
+    until("the corruption to be found", async || node.wants_restart()).await
 }
 
 /// A row of the leader changes without a trace. The leader is outvoted and repaired, until it has happened too often.
