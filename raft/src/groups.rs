@@ -23,7 +23,7 @@ use bristlecone_raft_proto::record;
 use bristlecone_storage::log::{Log, LogError};
 use bristlecone_storage::planted;
 use bristlecone_storage::runtime::{Entropy, Tasks};
-use bristlecone_storage::state::{BatchBuilder, Direction, StateStore, keys};
+use bristlecone_storage::state::{self, BatchBuilder, Direction, StateStore, keys};
 use bristlecone_storage::vfs::Vfs;
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
@@ -146,7 +146,8 @@ impl Groups {
     /// - [`Error::Unsupported`]: a group has applied an entry of a feature level that this node does not support.
     pub async fn open_existing(&self) -> Result<(), Error> {
         let _changing = self.node.changing.lock().await;
-        let stored = self.node.stored_groups()?;
+        let mut stored = Vec::new();
+        list_stored_groups(&*self.node.env.state, &mut stored).map_err(storage)?;
         self.node.require_rows(&stored)?;
         for id in stored {
             match self.node.open(id).await {
@@ -344,18 +345,6 @@ impl Node {
         self.env.tasks.blocking(move || store.flush()).await.map_err(storage)
     }
 
-    fn stored_groups(&self) -> Result<Vec<GroupId>, Error> {
-        let mut ids = Vec::new();
-        let collect = &mut |key: &[u8], _: &[u8]| {
-            if let Ok((_, keys::Key::Group { group, row: keys::GroupRow::State })) = keys::Key::parse(key) {
-                ids.push(group);
-            }
-            ControlFlow::Continue(())
-        };
-        self.env.state.scan(&keys::one_slot(keys::GROUP_SLOT), Direction::Forward, collect).map_err(storage)?;
-        Ok(ids)
-    }
-
     /// Fails if the log has entries of a group that has no rows. Such a replica would forget the entries that it has
     /// acknowledged, and could elect a leader that lacks them.
     fn require_rows(&self, stored: &[GroupId]) -> Result<(), Error> {
@@ -486,6 +475,16 @@ impl Node {
         log.save_committed(id, Bytes::from(nothing.encode_to_vec()));
         wait_for(|done| log.reset(id, nothing, done)).await
     }
+}
+
+/// Appends the groups that exist in `store` to `ids`. Those that were found before an error remain there.
+pub(crate) fn list_stored_groups(store: &dyn StateStore, ids: &mut Vec<GroupId>) -> Result<(), state::Error> {
+    store.scan(&keys::one_slot(keys::GROUP_SLOT), Direction::Forward, &mut |key: &[u8], _: &[u8]| {
+        if let Ok((_, keys::Key::Group { group, row: keys::GroupRow::State })) = keys::Key::parse(key) {
+            ids.push(group);
+        }
+        ControlFlow::Continue(())
+    })
 }
 
 /// Returns the groups of which this node has acknowledged an entry or a snapshot.

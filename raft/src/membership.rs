@@ -6,6 +6,7 @@
 //! - Voters change through joint consensus. If a leader dies partway through, repeating the request completes it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ChangeMembers;
@@ -16,7 +17,7 @@ use tokio::time::{Instant, timeout};
 use crate::NodeId;
 use crate::error::Error;
 use crate::group::Group;
-use crate::types::{CommittedLeaderId, LogId, Member, TypeConfig};
+use crate::types::{CommittedLeaderId, LogId, Member, StoredMembership, TypeConfig};
 
 /// How long to wait for a membership change to be committed and applied.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,10 +25,12 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 impl Group {
     /// Returns the addresses of the voters and learners in the latest membership, which may not be committed yet.
     pub fn members(&self) -> BTreeMap<NodeId, String> {
-        let metrics = self.inner.core.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let members = metrics.membership_config.membership().nodes();
-        members.map(|(node, member)| (*node, member.address.clone())).collect()
+        self.latest_membership().membership().nodes().map(|(node, member)| (*node, member.address.clone())).collect()
+    }
+
+    /// Returns the latest membership, which may not be committed yet.
+    pub(crate) fn latest_membership(&self) -> Arc<StoredMembership> {
+        self.inner.core.server_metrics().borrow_watched().membership_config.clone()
     }
 
     /// Adds a learner, which receives all entries but does not vote. This is idempotent.

@@ -12,14 +12,13 @@
 //! - Groups that are complete are served to other nodes, so nodes that rebuild at the same time can help each other.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bristlecone_raft_proto::record::Extent;
 use bristlecone_storage::planted;
-use bristlecone_storage::state::{self, Batch, BatchBuilder, Direction, StateStore, keys};
+use bristlecone_storage::state::{self, Batch, BatchBuilder, StateStore, keys};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -28,7 +27,7 @@ use prost::Message;
 
 use crate::error::{Error, UnsupportedLevel};
 use crate::frame::{self, Kind, Request, SnapshotChunk, SnapshotFetch, SnapshotOpen, SnapshotResponse, Status};
-use crate::groups::{Env, FIRST_INDEX, groups_with_entries, wait_for};
+use crate::groups::{Env, FIRST_INDEX, groups_with_entries, list_stored_groups, wait_for};
 use crate::inbound::{decode, snapshot_response};
 use crate::log_store::decode_vote;
 use crate::network::Link;
@@ -94,13 +93,7 @@ impl Rebuild {
     /// too, because they may have no other replica. Blocks on the disk.
     pub fn read_previous(&self, previous: &dyn StateStore) {
         let mut groups = Vec::new();
-        let add = &mut |key: &[u8], _: &[u8]| {
-            if let Ok((_, keys::Key::Group { group, row: keys::GroupRow::State })) = keys::Key::parse(key) {
-                groups.push(group);
-            }
-            ControlFlow::Continue(())
-        };
-        if let Err(error) = previous.scan(&keys::one_slot(keys::GROUP_SLOT), Direction::Forward, add) {
+        if let Err(error) = list_stored_groups(previous, &mut groups) {
             tracing::warn!(%error, "cannot list the groups of the old store");
         }
         for group in groups {

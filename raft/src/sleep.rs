@@ -88,8 +88,8 @@ impl Pulses {
             let leadership = *group.inner.leadership.borrow();
             if leadership.is_local {
                 let Some(last) = group.sleep_if_idle() else { continue };
-                for member in group.members().into_keys() {
-                    by_peer.entry(member).or_default().push((group.clone(), last));
+                for (member, _) in group.latest_membership().membership().nodes() {
+                    by_peer.entry(*member).or_default().push((group.clone(), last));
                 }
             } else if let Some(leader) = leadership.leader
                 && self.rounds.is_multiple_of(ROUNDS_PER_MEASUREMENT)
@@ -176,7 +176,7 @@ impl Group {
             return self.inner.leader_contact.pulse.is_within(within);
         }
         let confirms = |node: &&NodeId| **node == self.inner.me || self.inner.sleep.is_confirmed_by(**node, within);
-        let voters = self.status().voters;
+        let voters: Vec<NodeId> = self.latest_membership().membership().voter_ids().collect();
         // A single voter needs no pulse for its quorum, and has openraft's lease for ever.
         voters.len() > 1 && voters.iter().filter(confirms).count() > voters.len() / 2
     }
@@ -200,7 +200,8 @@ impl Group {
 
     /// Returns whether this node leads as a voter, and every member has the entry `last` and responds.
     fn is_settled(&self, last: LogId) -> bool {
-        if self.local_leader_id().ok() != Some(last.leader_id) || !self.status().voters.contains(&self.inner.me) {
+        let is_voter = self.latest_membership().membership().voter_ids().any(|node| node == self.inner.me);
+        if self.local_leader_id().ok() != Some(last.leader_id) || !is_voter {
             return false;
         }
         let metrics = self.inner.core.data_metrics();

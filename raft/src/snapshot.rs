@@ -170,13 +170,9 @@ impl Snapshots {
         let Some(extent) = extent else {
             return Ok(());
         };
-        match extents.iter().find(|(other, held)| **other != group && overlap(held, &extent)) {
-            Some((other, _)) => Err(*other),
-            None => {
-                extents.insert(group, extent);
-                Ok(())
-            }
-        }
+        require_no_overlap(&extents, group, &extent)?;
+        extents.insert(group, extent);
+        Ok(())
     }
 
     /// Returns the slots that a group owns. An empty replica owns them as soon as its split is applied.
@@ -192,10 +188,8 @@ impl Snapshots {
     /// Fails if another group owns some of the slots of a snapshot.
     pub fn require_free(&self, group: GroupId, applied: &AppliedState) -> Result<(), String> {
         let Some(extent) = &applied.extent else { return Ok(()) };
-        match self.extents.lock().iter().find(|(other, held)| **other != group && overlap(held, extent)) {
-            Some((other, _)) => Err(format!("group {other} holds some of its slots")),
-            None => Ok(()),
-        }
+        require_no_overlap(&self.extents.lock(), group, extent)
+            .map_err(|other| format!("group {other} holds some of its slots"))
     }
 
     /// Exports all of the group's current rows to files.
@@ -501,6 +495,16 @@ impl Incoming {
             (self.at, self.crc) = ((self.at.0 + 1, 0), 0);
         }
     }
+}
+
+/// Fails with the id of a group other than `group` that holds some slots of `extent`.
+fn require_no_overlap(
+    extents: &BTreeMap<GroupId, record::Extent>,
+    group: GroupId,
+    extent: &record::Extent,
+) -> Result<(), GroupId> {
+    let taken = extents.iter().find(|(other, held)| **other != group && overlap(held, extent));
+    taken.map_or(Ok(()), |(other, _)| Err(*other))
 }
 
 fn find(incoming: &mut BTreeMap<GroupId, Incoming>, group: GroupId, transfer: u64) -> Result<&mut Incoming, String> {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bristlecone_proto::FEATURE_LEVEL_MAX;
 use bristlecone_proto::backup::{Base, Chunk, GroupBase, GroupPosition, Point};
 use bristlecone_raft::FIRST_INDEX;
+use bristlecone_storage::state::KeyRange;
 use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
 use futures::TryStreamExt;
 
@@ -66,11 +67,14 @@ impl Repository {
     /// [`Error::Store`].
     pub async fn open_point(&self, name: &PointRef) -> Result<RestorePlan, Error> {
         let point = self.read_point(name).await?;
-        let (mut logs, mut groups) = (BTreeMap::new(), Vec::new());
-        let base = self.check_objects(&point, |log| drop(logs.insert(log.group_id, Arc::new(log)))).await?;
+        let base = self.read_complete_base(&point).await?;
+        let (mut logs, mut origins, mut groups) = (BTreeMap::new(), Vec::new(), Vec::new());
         for target in &point.groups {
-            let (origin, lineage) =
-                lineage(&base, &point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
+            let (origin, lineage, log) = self.check_group(&base, &point, target).await?;
+            logs.insert(log.group_id, Arc::new(log));
+            origins.push((target, origin, lineage));
+        }
+        for (target, origin, lineage) in origins {
             let keys = keys_of(target);
             let chunks = origin.chunks.iter().filter(|chunk| !range_of(chunk).within(&keys).is_empty());
             groups.push(GroupPlan {
@@ -88,7 +92,11 @@ impl Repository {
     /// # Errors
     /// As for [`Repository::open_point`].
     pub async fn check_point(&self, point: &Point) -> Result<(), Error> {
-        self.check_objects(point, drop).await.map(drop)
+        let base = self.read_complete_base(point).await?;
+        for target in &point.groups {
+            self.check_group(&base, point, target).await?;
+        }
+        Ok(())
     }
 
     /// Reads a point, and makes the checks of [`Repository::check_point`].
@@ -121,21 +129,27 @@ impl Repository {
         Ok(base)
     }
 
-    /// Passes each group's own log to `accept` once it is known to be complete, and returns the base.
-    async fn check_objects(&self, point: &Point, mut accept: impl FnMut(LogPlan)) -> Result<Base, Error> {
+    /// Reads a point's base, and checks that its chunks exist.
+    async fn read_complete_base(&self, point: &Point) -> Result<Base, Error> {
         let base = self.read_manifest(point).await?;
         self.check_chunks_exist(&base).await?;
-        for target in &point.groups {
-            let (origin, lineage) =
-                lineage(&base, point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
-            let after = if lineage.len() == 1 { origin.start.unwrap_or_default().index } else { FIRST_INDEX };
-            let log = self.plan_log(after, target, &point.writers).await?;
-            if let (_, Some(gap)) = log.route(after) {
-                return Err(gap);
-            }
-            accept(log);
-        }
         Ok(base)
+    }
+
+    /// Checks that a group's own log is complete. Returns the group's [`lineage`] and that log.
+    async fn check_group<'a>(
+        &self,
+        base: &'a Base,
+        point: &Point,
+        target: &GroupPosition,
+    ) -> Result<(&'a GroupBase, Vec<u64>, LogPlan), Error> {
+        let (origin, lineage) = lineage(base, point, target).ok_or_else(|| self.base_mismatch(&base.id, target))?;
+        let after = if lineage.len() == 1 { origin.start.unwrap_or_default().index } else { FIRST_INDEX };
+        let log = self.plan_log(after, target, &point.writers).await?;
+        if let (_, Some(gap)) = log.route(after) {
+            return Err(gap);
+        }
+        Ok((origin, lineage, log))
     }
 
     /// Plans a group's log from the entry after `after` up to `target`, without checking that it is complete.
@@ -206,6 +220,11 @@ impl GroupPlan {
     /// Returns the group's id.
     pub fn group_id(&self) -> u64 {
         group_of(&self.target)
+    }
+
+    /// Returns the keys that the group owns at the point.
+    pub fn keys(&self) -> KeyRange {
+        keys_of(&self.target)
     }
 
     /// Returns the size of the objects that reading the group may fetch, which is what its progress adds up to.

@@ -163,7 +163,7 @@ impl GroupReader {
 
     /// Drops the rows of a chunk that a later split gave to another group.
     async fn own_rows(&self, part: &Part, rows: Batch) -> Result<Batch, Error> {
-        let keys = keys_of(&self.plan.target);
+        let keys = self.plan.keys();
         if matches!(part, Part::Chunk(chunk) if keys.covers(&range_of(chunk))) {
             return Ok(rows);
         }
@@ -172,7 +172,7 @@ impl GroupReader {
 
     /// Leaves an ancestor's log if its last entry gave the group's slots to a child. Returns the replay to continue.
     fn follow_split(&mut self, replay: ChunkReplay) -> ChunkReplay {
-        let Some(child) = heir(&replay, &keys_of(&self.plan.target)) else { return replay };
+        let Some(child) = heir(&replay, &self.plan.keys()) else { return replay };
         let unread = self.fetching.iter().map(|fetch| &fetch.part).chain(&self.waiting);
         (self.progress)(unread.map(Part::stored_bytes).sum());
         self.fetching.clear();
@@ -215,7 +215,7 @@ impl GroupReader {
         key: &str,
         segment: LogSegment,
     ) -> Result<(ChunkReplay, Rows), Error> {
-        let (name, keys) = (self.repository.name(key), keys_of(&self.plan.target));
+        let (name, keys) = (self.repository.name(key), self.plan.keys());
         let until = self.plan.log(group_of(&replay.position())).map_or(0, |log| log.until);
         let work = move || {
             let mut batches = Vec::new();
@@ -287,7 +287,7 @@ fn segments_after(plan: &GroupPlan, at: &GroupPosition) -> VecDeque<Part> {
 fn replay_from(plan: &GroupPlan, at: &GroupPosition) -> ChunkReplay {
     // The chunks are older than every entry of a child.
     let chunks: &[Chunk] = if group_of(at) == group_of(&plan.start) { &plan.chunks } else { &[] };
-    ChunkReplay::new(at, keys_of(&plan.target), chunks)
+    ChunkReplay::new(at, plan.keys(), chunks)
 }
 
 /// Returns where the child begins, if the last entry of `replay` was a split that gave it `keys`.

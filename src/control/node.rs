@@ -238,9 +238,10 @@ impl ClusterControl {
         let groups: Vec<GroupStatus> = self.groups.list().iter().map(|group| self.group_status(group)).collect();
         let mut shards: Vec<_> =
             self.router.local_shards().all().iter().filter_map(|shard| shard.status(&view)).collect();
+        let stored = self.quotas().stored_bytes(|group_id| self.groups.group(group_id).is_some());
         let counted = |group: &GroupStatus| {
             if view.has_feature(Feature::Quotas) {
-                self.quotas().stored_bytes(|id| id == group.group_id).max(0).cast_unsigned()
+                stored.get(&group.group_id).copied().unwrap_or(0).max(0).cast_unsigned()
             } else {
                 // Slots are hash buckets, so they are about equal in size.
                 data_bytes.saturating_mul(group.end_slot.saturating_sub(group.first_slot).into())

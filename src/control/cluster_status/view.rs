@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bristlecone_base::node_health::quorum::{Redundancy, is_far_behind, voter_sets};
 use bristlecone_engine::metadata::hold::HoldKind;
-use bristlecone_engine::metadata::{META_GROUP, locality, placement, voters_wanted};
+use bristlecone_engine::metadata::{META_GROUP, locality, node_label, placement, voters_wanted};
 use bristlecone_proto::admin::{ClusterStatusResponse, Problem};
 use bristlecone_proto::node::ShardStatus;
 use bristlecone_proto::raft::GroupStatus;
@@ -276,10 +276,7 @@ impl ClusterView {
 
     /// Returns how messages refer to a node, such as `node 3 (n3)`.
     pub fn node_label(&self, id: u64) -> String {
-        match self.nodes.iter().find(|node| node.id == id && !node.name.is_empty()) {
-            Some(node) => format!("node {id} ({})", node.name),
-            None => format!("node {id}"),
-        }
+        node_label(id, self.nodes.iter().find(|node| node.id == id).map_or("", |node| node.name.as_str()))
     }
 }
 

@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 
 use bristlecone_proto::Feature;
 use bristlecone_proto::node::{QueueKey, TaskKind};
-use bristlecone_proto::record::Member;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::metadata::{MetaView, locality};
+use crate::metadata::MetaView;
+use crate::metadata::placement::Domains;
 
 /// The locations of all members, live or not, by node id.
 #[derive(Debug, PartialEq, Eq)]
@@ -45,20 +45,13 @@ pub fn first(queue: &QueueKey, live: &[u64], topology: Option<&Topology>) -> Opt
 impl Topology {
     /// Returns the topology in `view`, or `None` if the cluster's feature level does not allow its use.
     pub fn of(view: &MetaView) -> Option<Self> {
-        let preferred = view.cluster.placement.as_ref().map_or("", |placement| placement.preferred_region.as_str());
-        let members = view.present_members().map(|member| &**member);
-        view.has_feature(Feature::BrokerScaling).then(|| Self::new(members, preferred))
+        let members = view.present_members().map(|member| member.node_id);
+        view.has_feature(Feature::BrokerScaling).then(|| Self::new(members, &Domains::of(view)))
     }
 
-    /// `members` must be in the order of their ids.
-    fn new<'a>(members: impl Iterator<Item = &'a Member>, preferred_region: &str) -> Self {
-        let (mut zones, mut locations) = (BTreeMap::new(), BTreeMap::new());
-        for member in members {
-            let is_preferred = !preferred_region.is_empty() && locality::region(member) == preferred_region;
-            let zone = *zones.entry(locality::zone(member)).or_insert(member.node_id);
-            locations.insert(member.node_id, Location { is_preferred, zone });
-        }
-        Self(locations)
+    fn new(members: impl Iterator<Item = u64>, domains: &Domains) -> Self {
+        let location = |node| Location { is_preferred: domains.is_home(node), zone: domains.place(node).1 };
+        Self(members.map(|node| (node, location(node))).collect())
     }
 
     /// Returns the node and the zone that rank first for the workflow queue with the name of `queue`.
@@ -80,7 +73,10 @@ fn score(seed: u64, member: u64) -> (u64, u64) {
 
 #[cfg(test)]
 mod tests {
+    use bristlecone_proto::record::Member;
+
     use super::*;
+    use crate::metadata::locality;
 
     /// Returns the topology of nodes 1, 2 and so on, each given as its region and its zone.
     fn topology(locations: &[(&str, &str)], preferred_region: &str) -> Topology {
@@ -90,7 +86,9 @@ mod tests {
             Member { node_id, locality: locality.into(), ..Member::default() }
         };
         let members: Vec<Member> = (1..).zip(locations).map(member).collect();
-        Topology::new(members.iter(), preferred_region)
+        let home = members.iter().filter(|member| locality::region(member) == preferred_region);
+        let domains = Domains::new(members.iter(), home.map(|member| member.node_id).collect());
+        Topology::new(members.iter().map(|member| member.node_id), &domains)
     }
 
     /// Returns the brokers of the workflow queue and the activity queue of one name.

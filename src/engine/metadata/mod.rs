@@ -28,7 +28,7 @@ mod view;
 
 pub use deployments::QueueRouting;
 pub use service::{META_GROUP, Meta, MetaActor, MetaObserver};
-pub use view::{MetaView, NamespaceEntry, QueueConfigs};
+pub use view::{MetaView, NamespaceEntry, QueueConfigs, node_label};
 
 /// Temporal's internal namespace. Clients expect to find it in the list of namespaces.
 pub const SYSTEM_NAMESPACE: &str = "temporal-system";

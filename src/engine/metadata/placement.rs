@@ -47,6 +47,7 @@ pub(super) use settings::configure;
 pub use settings::{REBUILD_AFTER_DEFAULT, REBUILD_AFTER_MIN, is_home, settings};
 pub use sizing::SHARD_BYTES_MAX;
 pub(super) use sizing::record_size;
+pub(crate) use spread::Domains;
 pub use spread::first_replicas;
 
 /// The state that the nodes report.

@@ -175,10 +175,7 @@ impl MetaView {
 
     /// Returns how messages refer to a node, such as `node 3 (n3)`.
     pub fn node_label(&self, node_id: u64) -> String {
-        match self.member(node_id).filter(|member| !member.name.is_empty()) {
-            Some(member) => format!("node {node_id} ({})", member.name),
-            None => format!("node {node_id}"),
-        }
+        node_label(node_id, self.member(node_id).map_or("", |member| member.name.as_str()))
     }
 
     /// Returns the state of a member, or `Unspecified` if the node is unknown.
@@ -382,6 +379,11 @@ impl MetaView {
         }
         Ok(())
     }
+}
+
+/// Returns how messages refer to a node, such as `node 3 (n3)`. `name` may be empty.
+pub fn node_label(node_id: u64, name: &str) -> String {
+    if name.is_empty() { format!("node {node_id}") } else { format!("node {node_id} ({name})") }
 }
 
 impl NamespaceEntry {

@@ -534,7 +534,8 @@ impl LocalShards for Shards {
         }
         let Some(task) = result.task else { return };
         let entity = task.entity.unwrap_or_default();
-        let Some(shard) = self.of_entity(&entity) else { return };
+        let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
+        let Some(shard) = self.of_slot(slot, result.group_id) else { return };
         if task.query_id != 0 {
             drop(shard.send(
                 entity,

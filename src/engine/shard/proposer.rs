@@ -20,6 +20,10 @@ use super::{ShardContext, outbox};
 /// With the default timeouts, no other leader is elected this soon, except by a transfer.
 const LEASE: Duration = Duration::from_millis(400);
 
+/// For how long commits reuse a reading of the distance to the voters. It changes slowly, and reading it takes locks
+/// that all shards share.
+const ROUND_TRIP_REUSE: Duration = Duration::from_millis(100);
+
 /// Numbers and proposes the decisions of one epoch, and tracks when leadership was last confirmed.
 pub struct Proposer {
     group: Group,
@@ -34,8 +38,9 @@ pub struct Proposer {
     began: Instant,
     /// When the lease from the latest successful commit ends.
     lease_ends: Instant,
-    /// The distance to the farthest voter, as of the latest successful commit.
+    /// The distance to the farthest voter, as of a recent successful commit.
     round_trip: RoundTrip,
+    round_trip_expires: Instant,
     writes: Operation,
     confirmations: Operation,
 }
@@ -52,6 +57,7 @@ impl Proposer {
             began: Instant::now(),
             lease_ends: Instant::now(),
             round_trip: RoundTrip::default(),
+            round_trip_expires: Instant::now(),
             writes: Operation::persistence("UpdateWorkflowExecution"),
             confirmations: Operation::persistence("AssertShardOwnership"),
         }
@@ -121,7 +127,9 @@ impl Proposer {
     /// Records that the latest commit, which began at wall time `began_at`, has succeeded.
     pub fn confirmed(&mut self, began_at: UnixNanos) {
         self.led_at = began_at;
-        self.round_trip = self.group.round_trip();
+        if self.began >= self.round_trip_expires {
+            (self.round_trip, self.round_trip_expires) = (self.group.round_trip(), self.began + ROUND_TRIP_REUSE);
+        }
         self.lease_ends = self.began + LEASE + self.round_trip.allowance(Wait::SoftStartLease);
     }
 

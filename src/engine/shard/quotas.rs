@@ -177,11 +177,13 @@ impl Quotas {
         (used, self.dynamic.for_namespace(&namespace.record.name).quotas)
     }
 
-    /// Returns the stored bytes of all namespaces in the given shards.
-    pub fn stored_bytes(&self, is_wanted: impl Fn(u64) -> bool) -> i64 {
-        let state = self.state.lock();
-        let shards = state.shards.iter().filter(|((group_id, _), _)| is_wanted(*group_id));
-        shards.flat_map(|(_, shard)| shard.namespaces.values()).map(|usage| usage.stored_bytes).sum()
+    /// Returns the stored bytes of all namespaces in each of the given shards, by group id.
+    pub fn stored_bytes(&self, is_wanted: impl Fn(u64) -> bool) -> BTreeMap<u64, i64> {
+        let (state, mut sums) = (self.state.lock(), BTreeMap::<u64, i64>::new());
+        for ((group_id, _), shard) in state.shards.iter().filter(|((group_id, _), _)| is_wanted(*group_id)) {
+            *sums.entry(*group_id).or_default() += shard.namespaces.values().map(|it| it.stored_bytes).sum::<i64>();
+        }
+        sums
     }
 
     /// Sets the room of the shards whose disks are running out, and the number of namespaces that share them.

@@ -51,7 +51,7 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
             view.namespaces().filter(|it| it.record.name != SYSTEM_NAMESPACE && !it.is_deleted()).count(),
         );
 
-        let stored = quotas.stored_bytes(|group_id| ctx.groups.group(group_id).is_some());
+        let stored: i64 = quotas.stored_bytes(|group_id| ctx.groups.group(group_id).is_some()).values().sum();
         // Compact when the disk begins to run out, and then whenever deletions could make a difference.
         let step = (free_min(Space { free: 0, total: ctx.disk.size() }) / 8).cast_signed();
         let is_due = peak_bytes.is_none_or(|peak| stored < peak - step);

@@ -49,6 +49,7 @@ impl Recovered {
         for disk in disks {
             let Ok(store) = &disk.store else { continue };
             let listed = store.scan(&keys::one_slot(GROUP_SLOT), Direction::Forward, &mut |key, _| {
+                // Any row counts, so that a group without its applied state is reported as unusable.
                 if let Ok((_, Key::Group { group, .. })) = Key::parse(key) {
                     ids.insert(group);
                 }

@@ -13,9 +13,8 @@ use anyhow::Context;
 use bristlecone_backup::{GroupPlan, GroupReader, Progress, Repository, Rows};
 use bristlecone_proto::backup::GroupPosition;
 use bristlecone_proto::raft::{Extent, GroupState, LogId};
-use bristlecone_raft::extent_keys;
 use bristlecone_storage::runtime::Tasks;
-use bristlecone_storage::state::{Batch, BatchBuilder, Direction, KeyRange, Limit, StateStore, keys};
+use bristlecone_storage::state::{Batch, BatchBuilder, Direction, Limit, StateStore, keys};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -75,7 +74,7 @@ impl Loader<'_> {
 
     /// Deletes a group's rows and its progress.
     pub(super) async fn discard(&self, group: &GroupPlan) -> anyhow::Result<()> {
-        let ranges = [rows_of(group), keys::group_rows(group.group_id())];
+        let ranges = [group.keys(), keys::group_rows(group.group_id())];
         self.with_store(move |store| first_start::delete(store, &ranges)).await
     }
 
@@ -94,7 +93,7 @@ impl Loader<'_> {
 
     /// Returns a reader of what the store still lacks.
     async fn open_reader(&self, group: &GroupPlan) -> anyhow::Result<GroupReader> {
-        let (target, rows, id) = (group.target, rows_of(group), group.group_id());
+        let (target, rows, id) = (group.target, group.keys(), group.group_id());
         let read_progress = self.with_store(move |store| {
             let state = store.get(&keys::group_state(id))?.map(GroupState::decode).transpose()?;
             let extent = store.get(&keys::group_extent(id))?.map(Extent::decode).transpose()?;
@@ -138,8 +137,4 @@ impl Loader<'_> {
         batches.push(progress.finish()?);
         self.with_store(move |store| Ok(store.write(&batches)?)).await
     }
-}
-
-fn rows_of(group: &GroupPlan) -> KeyRange {
-    extent_keys(&group.target.extent.unwrap_or_default())
 }

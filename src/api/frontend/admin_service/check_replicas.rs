@@ -23,23 +23,16 @@ pub(crate) async fn check_replicas(
     while !comparison.is_done() && started.elapsed() < WORK_PER_CALL {
         let step = timeout_at(deadline, comparison.step()).await;
         if let Some(generation) = comparison.overtaken_generation() {
-            // The client's next call continues with the lower half.
-            await_split(admin, request.group_id, generation, deadline).await?;
-            break;
+            if admin.await_split(request.group_id, generation, deadline.min(Instant::now() + RETRY_TIME)).await {
+                // The client's next call continues with the lower half.
+                break;
+            }
+            return Err(reply::failed_precondition(format!(
+                "shard {} is being split; retry when `bristlecone cluster status` no longer shows the split",
+                request.group_id
+            )));
         }
         step.map_err(|_| reply::plain(reply::code::UNAVAILABLE, "the replicas did not respond in time; retry"))??;
     }
     Ok(comparison.into_report())
-}
-
-/// Waits until this node's map has the split of a shard's `generation`.
-async fn await_split(admin: &Admin, group_id: u64, generation: u64, deadline: Instant) -> Result<()> {
-    let mut views = admin.meta.watch();
-    let published = views.wait_for(|view| view.shard(group_id).is_some_and(|shard| shard.generation > generation));
-    if timeout_at(deadline.min(Instant::now() + RETRY_TIME), published).await.is_ok_and(|view| view.is_ok()) {
-        return Ok(());
-    }
-    Err(reply::failed_precondition(format!(
-        "shard {group_id} is being split; retry when `bristlecone cluster status` no longer shows the split"
-    )))
 }

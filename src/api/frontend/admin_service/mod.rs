@@ -233,6 +233,13 @@ impl Admin {
         }
     }
 
+    /// Waits until this node's map has the split of a shard's `generation`. Returns false if `deadline` comes first.
+    async fn await_split(&self, group_id: u64, generation: u64, deadline: Instant) -> bool {
+        let mut views = self.meta.watch();
+        let published = views.wait_for(|view| view.shard(group_id).is_some_and(|shard| shard.generation > generation));
+        timeout_at(deadline, published).await.is_ok_and(|view| view.is_ok())
+    }
+
     async fn retire(&self, node_id: u64, deadline: Instant) {
         if node_id == self.control.node().node_id {
             // The shutdown waits for this call to finish, so this call can only wait for part of the shutdown.

@@ -6,7 +6,7 @@ use bristlecone_proto::Feature;
 use bristlecone_proto::admin::{SplitShardRequest, SplitShardResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Shard;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use super::{Admin, POLL_INTERVAL, Result, STATUS_TIMEOUT};
 
@@ -28,6 +28,7 @@ pub(crate) async fn split_shard(
     if generation > latest {
         return Err(reply::failed_precondition(format!("shard {group_id} is only at generation {latest}")));
     }
+    // Unlike `Admin::retry`, this uses the whole deadline, and reports at once that the shard has lost its quorum.
     loop {
         let shard = current()?;
         if shard.generation > generation || shard.current_split.is_some() {
@@ -44,11 +45,9 @@ pub(crate) async fn split_shard(
             Err(error) => return Err(error),
         }
     }
-    let mut views = admin.meta.watch();
-    let published = views.wait_for(|view| view.shard(group_id).is_some_and(|shard| shard.generation > generation));
     let is_published = tokio::select! {
         biased;
-        is_published = async { timeout_at(deadline, published).await.is_ok_and(|view| view.is_ok()) } => is_published,
+        is_published = admin.await_split(group_id, generation, deadline) => is_published,
         lost = admin.meta.lost_quorums().wait(group_id) => return Err(lost),
     };
     if !is_published {

@@ -9,11 +9,11 @@ use bristlecone_proto::record::{Move, Shard, Split};
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 
-use super::moves::{Plan, width};
+use super::moves::Plan;
 use super::settings::{is_frozen, rebuild_after};
 use super::{Observed, changes, outage, planned_voters, sizing};
 use crate::metadata::MetaView;
-use crate::metadata::splits::child_of;
+use crate::metadata::splits::{child_of, cut_of};
 
 /// The limits of a forecast. Growing from 3 to 50 nodes stays well within them.
 const ROUNDS_MAX: usize = 500;
@@ -37,10 +37,12 @@ pub fn forecast(view: &MetaView, observed: &Observed) -> PlanRebalanceResponse {
         if (round.shards.is_empty() && round.splits.is_empty()) || steps.len() >= STEPS_MAX {
             break;
         }
-        let splits = round.splits.into_iter().zip(copy.view.cluster.next_group_id..).map(|((shard, _), child)| {
-            let cut = shard.first_slot + width(&shard) / 2;
-            Shard { current_split: Some(Split { child_group_id: child, cut }), ..shard }
-        });
+        let begin = |((shard, _), child_group_id): ((Shard, _), u64)| {
+            let cut = cut_of(&copy.view, &shard).ok()?;
+            Some(Shard { current_split: Some(Split { child_group_id, cut }), ..shard })
+        };
+        let splits: Vec<Shard> =
+            round.splits.into_iter().zip(copy.view.cluster.next_group_id..).filter_map(begin).collect();
         for shard in round.shards.into_iter().chain(splits) {
             let preferred = copy.view.shard(shard.group_id).map_or(0, |known| known.preferred_leader);
             let leader = copy.observed.shards.get(&shard.group_id).map_or(preferred, |actual| actual.leader);

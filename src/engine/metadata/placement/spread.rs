@@ -41,7 +41,7 @@ pub(super) type Place = (u64, u64);
 
 /// The failure domains of the members.
 #[derive(Debug)]
-pub(super) struct Domains {
+pub(crate) struct Domains {
     places: BTreeMap<u64, Place>,
     /// The members in the preferred region.
     home: BTreeSet<u64>,
@@ -53,7 +53,7 @@ impl Domains {
         Self::new(view.members().map(|member| &**member), home)
     }
 
-    fn new<'a>(members: impl Iterator<Item = &'a Member>, home: BTreeSet<u64>) -> Self {
+    pub fn new<'a>(members: impl Iterator<Item = &'a Member>, home: BTreeSet<u64>) -> Self {
         let (mut regions, mut zones, mut places) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for member in members {
             let region = *regions.entry(locality::region(member)).or_insert(member.node_id);
@@ -71,7 +71,7 @@ impl Domains {
         self.home.contains(&node)
     }
 
-    pub fn crowding(&self, voters: impl IntoIterator<Item = u64>) -> Crowding {
+    pub(super) fn crowding(&self, voters: impl IntoIterator<Item = u64>) -> Crowding {
         let mut crowding = Crowding { lacks_home: true, ..Crowding::default() };
         let mut seen: Vec<Place> = Vec::new();
         for node in voters {
