@@ -145,8 +145,11 @@ pub(crate) async fn open_children(groups: Groups) {
             drop(changes.changed().await);
             continue;
         };
+        let began = Instant::now();
         match open_child(node, child).await {
             Ok(group) => {
+                let elapsed_ms = began.elapsed().as_millis();
+                tracing::info!(group = child, parent, elapsed_ms, "opened the child of a split");
                 let parent = node.group(parent).inspect(|parent| group.inherit_retention(parent));
                 if parent.is_some_and(|parent| parent.inner.leadership.borrow().is_local) {
                     node.env.tasks.spawn(campaign(group));

@@ -140,7 +140,7 @@ struct Queue {
     /// Polls with a claim in flight. If such a poll is registered again, the registration is ignored.
     claimed_polls: HashSet<(u64, u64)>,
     /// Tasks with a claim in flight. If such a task is offered again, the new offer is kept here until the claim is
-    /// settled.
+    /// settled. An offer that has had claims is [paused](is_paused) instead.
     claimed_tasks: HashMap<TaskOrder, Option<Offered>>,
     /// The latest poll of each worker identity and version, with its time.
     pollers: HashMap<(String, String), (UnixNanos, Poll)>,
@@ -296,11 +296,13 @@ impl Brokers {
         self.since = Some(now);
     }
 
-    /// Makes a task with an undecided claim available again. Its next claim goes to the node that offered it last.
+    /// Makes a task with an undecided claim available again, unless a new offer has done so already.
     pub fn retry(&self, undecided: Undecided, now: Instant) -> Vec<Match> {
         let Undecided { queue: key, order } = undecided;
         let Some(mut queue) = self.lock(&key) else { return Vec::new() };
-        if let Some(offered) = queue.claimed_tasks.remove(&order).flatten() {
+        if queue.claimed_tasks.get(&order).is_some_and(|kept| is_paused(kept.as_ref()))
+            && let Some(offered) = queue.claimed_tasks.remove(&order).flatten()
+        {
             queue.keep(order, offered, now);
         }
         self.matches_in(&key, &mut queue, now)
@@ -384,6 +386,11 @@ impl Brokers {
             let order = TaskOrder::of(&task);
             let offered = Offered { node, group_id: offer.group_id, task, claims: 0 };
             match queue.claimed_tasks.get_mut(&order) {
+                // The offer shows that the task has a leader again, as after a split or a transfer.
+                Some(kept) if is_paused(kept.as_ref()) => {
+                    queue.claimed_tasks.remove(&order);
+                    queue.keep(order, offered, now);
+                }
                 Some(reoffered) => *reoffered = Some(offered),
                 None => queue.keep(order, offered, now),
             }
@@ -423,7 +430,7 @@ impl Brokers {
             }
             (Outcome::Retry, None) if claims < CLAIMS_MAX => {
                 tracing::debug!(peer = node, group_id, queue = key.name, "task claim was not decided; will retry");
-                // Until the retry, offers of this task are handled as if the claim were still in flight.
+                // The task is paused until the retry, or until it is offered again.
                 queue.claimed_tasks.insert(order.clone(), Some(Offered { node, group_id, task, claims }));
                 self.work.lock().undecided.push(Undecided { queue: key.clone(), order });
             }
@@ -730,6 +737,11 @@ impl Queue {
     fn reported(&self) -> impl Iterator<Item = (&LevelKey, &LevelBacklog)> {
         self.backlogs.values().flat_map(|backlog| &backlog.levels).filter(|(_, level)| level.count > 0)
     }
+}
+
+/// Returns whether an entry of `claimed_tasks` waits for the retry of an undecided claim, and has none in flight.
+fn is_paused(kept: Option<&Offered>) -> bool {
+    kept.is_some_and(|offered| offered.claims > 0)
 }
 
 fn config_of(configs: &QueueConfigs, key: &QueueKey) -> Option<Arc<TaskQueueConfig>> {

@@ -6,11 +6,15 @@
 //! task token or an outbox origin. A request to a shard that has lost its quorum fails without waiting for a leader.
 //! The frontend retries long polls beyond these limits.
 //!
+//! A leader that freezes or is cut off closes no connection. A node with a replica of the shard stops waiting for such
+//! a leader when the next election begins, if the request is idempotent. Other requests wait for the link's timeout.
+//!
 //! An entity's request is served by the replica that holds its slot, whichever group the sender's map names. So a map
 //! that lacks a split costs at most a redirect, and routing needs no meta group.
 //!
 //! A shard's error has the same code and text whether this node leads the shard or forwarded the request.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +48,8 @@ const HOPS_MAX: u32 = 2;
 const RETRY_PAUSE: Duration = Duration::from_millis(15);
 /// Pause before a request to a whole shard is retried.
 const SHARD_RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How often a call that waits for a deposed leader checks whether that node has gone silent.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Finds the leader of a shard and sends requests to it, locally or over the network. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -378,8 +384,8 @@ impl Router {
         ask: Ask,
         deadline: Instant,
     ) -> Attempt {
+        let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
         if node == self.inner.me {
-            let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
             return match self.inner.shards.of_slot(slot, shard.group_id) {
                 Some(local) => match ask_shard(&local, entity, ask, deadline).await {
                     Some(outcome) => local_outcome(outcome),
@@ -388,6 +394,7 @@ impl Router {
                 None => Attempt::NotExecuted(self.redirect_for(slot)),
             };
         }
+        let is_idempotent = ask.is_idempotent();
         let message = match ask {
             Ask::Input(input) => {
                 let call = EntityCall {
@@ -404,7 +411,15 @@ impl Router {
                 ..head
             }),
         };
-        match self.inner.peers.ask(node, message, deadline).await {
+        let answer = tokio::select! {
+            biased;
+            answer = self.inner.peers.ask(node, message, deadline) => answer,
+            () = self.leader_lost(node, slot, shard.group_id), if is_idempotent => {
+                tracing::debug!(peer = node, "forwarded call abandoned; its leader is silent and was deposed");
+                return Attempt::Unknown(shard_failure(&CallError::Unknown));
+            }
+        };
+        match answer {
             Ok(None | Some(response::Kind::Reply(Reply { kind: None }))) => {
                 Attempt::Unknown(reply::not_understood("response of the shard's leader"))
             }
@@ -437,6 +452,22 @@ impl Router {
                 Attempt::Unknown(shard_failure(&CallError::Unknown))
             }
             Err(_) => Attempt::NotExecuted(None),
+        }
+    }
+
+    /// Completes once the local replica of a slot has seen a later term that `node` does not lead, and `node` is
+    /// silent. Never completes if there is no such replica.
+    async fn leader_lost(&self, node: u64, slot: Slot, group_id: u64) {
+        let leadership = self.inner.shards.of_slot(slot, group_id).map(|local| local.group.leadership());
+        let Some(mut leadership) = leadership else { return pending().await };
+        let term = leadership.borrow().term;
+        let has_stopped = leadership.wait_for(|now| now.term > term && now.leader != Some(node)).await.is_err();
+        if has_stopped {
+            return pending().await;
+        }
+        // A leader that handed over still responds, and a repetition may get another reply than the first attempt.
+        while self.inner.peers.heard_lately(node) {
+            tokio::time::sleep(SILENCE_CHECK_INTERVAL).await;
         }
     }
 

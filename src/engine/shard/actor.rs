@@ -31,9 +31,9 @@ use bristlecone_proto::node::{Offer, VersionFilter};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_storage::planted;
-use bristlecone_storage::runtime::{Clock, UnixNanos, compute, next_tick};
+use bristlecone_storage::runtime::{UnixNanos, compute, next_tick};
 use bristlecone_storage::state::keys::Slot;
-use bristlecone_storage::state::{BatchBuilder, Error, Probe, keys};
+use bristlecone_storage::state::{Error, Probe, keys};
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use prost::Message;
@@ -159,14 +159,10 @@ pub struct Actor {
 }
 
 impl Actor {
-    /// Runs the actor until the epoch ends.
-    pub async fn run(&mut self) -> EpochEndReason {
-        // Confirm leadership first, so that the recovered outbox can be sent right away.
-        let began_at = self.ctx.clocks.wall();
-        if self.proposer.commit(BatchBuilder::new(), 0, self.time.last()).await.is_err() {
-            return EpochEndReason::Unknown;
-        }
-        self.proposer.confirmed(began_at);
+    /// Runs the actor until the epoch ends. `began` and `began_at` are the monotonic and the wall time from before the
+    /// epoch's first entry was proposed.
+    pub async fn run(&mut self, began: Instant, began_at: UnixNanos) -> EpochEndReason {
+        self.proposer.opened(began, began_at);
         self.read_usage().await;
         self.refresh_permits();
         loop {

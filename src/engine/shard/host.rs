@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Group;
+use bristlecone_storage::runtime::Clock;
 use metrics::{counter, histogram};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -133,6 +134,7 @@ impl Host {
 
     /// Runs one epoch, and returns why it ended, or `None` if no actor could start.
     async fn epoch(&mut self) -> Option<EpochEndReason> {
+        let (began, began_at) = (Instant::now(), self.ctx.clocks.wall());
         let epoch = match self.group.begin().await {
             Ok(epoch) => epoch,
             Err(error) => {
@@ -164,7 +166,7 @@ impl Host {
             "shard leadership acquired"
         );
         counter!("sharditem_created_count", "service_name" => "history").increment(1);
-        let reason = actor.run().await;
+        let reason = actor.run(began, began_at).await;
         counter!("sharditem_removed_count", "service_name" => "history").increment(1);
         if !matches!(reason, EpochEndReason::LeadershipTransfer | EpochEndReason::Held | EpochEndReason::Split) {
             counter!("shard_closed_count", "service_name" => "history").increment(1);

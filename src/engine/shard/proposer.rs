@@ -118,6 +118,13 @@ impl Proposer {
         self.group.split(&self.epoch, decision, split).await.map(drop).map_err(end_reason)
     }
 
+    /// Records when the commit began that opened the epoch. It confirms leadership like any other, so soft starts and
+    /// the recovered outbox need no barrier.
+    pub fn opened(&mut self, began: Instant, began_at: UnixNanos) {
+        self.began = began;
+        self.confirmed(began_at);
+    }
+
     /// Records that the latest commit, which began at wall time `began_at`, has succeeded.
     pub fn confirmed(&mut self, began_at: UnixNanos) {
         self.led_at = began_at;

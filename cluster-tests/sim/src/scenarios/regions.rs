@@ -1,14 +1,11 @@
 //! A cluster with one node in each of three regions, which are 80 ms apart, with jitter.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_engine::metadata::locality;
 use bristlecone_proto::node::ConfigurePlacement;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
 use super::backup_upkeep::check_no_failure;
@@ -89,7 +86,10 @@ pub(super) async fn failover(seed: u64) -> anyhow::Result<()> {
         cluster.start_workflows(10).await?;
         sleep(idle_time).await;
         lose(&cluster, &leader);
-        let took = time_to_first_write(&cluster, &survivor).await;
+        let began = Instant::now();
+        // The survivor forwards this call to the lost leader, and must not wait for the link to time out.
+        cluster.start_workflow_at(&survivor).await.context("violated: regions")?;
+        let took = began.elapsed();
         println!("the failover of a {state} shard takes {took:?}");
         ensure!(took < FAILOVER_MAX, "violated: regions: the failover of a {state} shard took {took:?}");
         for other in cluster.world.nodes() {
@@ -114,18 +114,6 @@ fn lose(cluster: &TestCluster, node: &SimNode) {
         cluster.world.network.cut_both(&node.host, &other.host);
     }
     cluster.world.crash(node, true);
-}
-
-/// Keeps sending new starts, because one that went to the lost leader waits for its timeout.
-async fn time_to_first_write(cluster: &TestCluster, node: &Arc<SimNode>) -> Duration {
-    let began = Instant::now();
-    let start = |number: u32| async move {
-        sleep(CALL_INTERVAL * number).await;
-        cluster.start_workflow_at(node).await
-    };
-    let mut starts: FuturesUnordered<_> = (0..200).map(start).collect();
-    while let Some(Err(_)) = starts.next().await {}
-    began.elapsed()
 }
 
 async fn watch_backups(cluster: &TestCluster) -> anyhow::Result<()> {

@@ -220,13 +220,28 @@ fn retries_an_undecided_claim_a_bounded_number_of_times() {
             return;
         };
         if claim == 3 {
-            // Another node leads the shard now.
-            assert!(brokers.offer(2, offer(vec![task("a", 3, 1)]), now).0.is_empty());
+            // Another node leads the shard now, and its offer ends the pause.
+            matches = brokers.offer(2, offer(vec![task("a", 3, 1)]), now).0;
+            assert!(brokers.retry(undecided, now).is_empty());
+        } else {
+            matches = brokers.retry(undecided, now);
         }
-        matches = brokers.retry(undecided, now);
         let by_now = if claim < 3 { (1, claim) } else { (2, claim - 3) };
         assert_eq!(matches.iter().map(|m| (m.node, m.claims)).collect::<Vec<_>>(), [by_now]);
     }
+}
+
+#[test]
+fn a_late_retry_leaves_a_newer_claim_in_flight() {
+    let now = Instant::now();
+    let mut brokers = Brokers::default();
+    let matched = match_one(&mut brokers, now);
+    assert!(brokers.settle(matched, Outcome::Retry, now).is_empty());
+    let undecided = brokers.take_work().undecided.pop().expect("the task is paused");
+    assert_eq!(brokers.offer(1, offer(vec![task("a", 3, 1)]), now).0.len(), 1);
+    assert!(brokers.register(poll(2, 60_000), now, 0).is_empty());
+    assert!(brokers.offer(1, offer(vec![task("a", 3, 1)]), now).0.is_empty());
+    assert!(brokers.retry(undecided, now).is_empty());
 }
 
 #[test]

@@ -57,6 +57,7 @@ impl Actor {
     pub(super) async fn end_with_split(&mut self, due: Split) -> EpochEndReason {
         self.is_splitting = true;
         self.split.note_pause();
+        tracing::info!(group = self.proposer.group().id(), child = due.child, "pausing the shard for a split");
         match self.persist_soft_starts().await {
             Ok(()) => split::commit(&self.ctx, &mut self.proposer, due).await,
             Err(reason) => reason,
