@@ -4,7 +4,8 @@
 //! # Contract
 //! A shard's record holds its actual voters and at most one *move*, which adds a voter, drops one, or swaps one for
 //! another. The shard's leader carries the move out (`src/node/reconciler/membership.rs`), and the next one is planned
-//! only once that leader reports the result. A shard that is splitting is left as it is.
+//! only once that leader reports the result. A shard that is splitting is left as it is, unless the split is
+//! stuck and the shard lacks a voter.
 //!
 //! Each round takes these steps in order, and a freeze leaves only the first and the replacement of leaders:
 //! 1. The moves that replace a leaving or lost voter, or reach the replication factor (`moves.rs`, `rebuild.rs`).
@@ -149,9 +150,12 @@ pub fn changes(view: &MetaView, observed: &Observed) -> Changes {
     if balances {
         leaders::balance(&plan, &mut shards);
     }
-    let stored = shards.into_iter().filter(|shard| shard.current_split.is_none()).map(|shard| stored_form(view, shard));
+    // A shard that this round splits is only marked as splitting.
+    let is_changed = |shard: &Shard| {
+        view.shard(shard.group_id).is_some_and(|known| known.current_split == shard.current_split && **known != *shard)
+    };
     Changes {
-        shards: stored.filter(|shard| view.shard(shard.group_id).is_some_and(|known| **known != *shard)).collect(),
+        shards: shards.into_iter().map(|shard| stored_form(view, shard)).filter(is_changed).collect(),
         started: plan.started,
         abandoned: plan.abandoned,
         splits: sizing.splits,

@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! - An intent names the child and the cut for one generation of a shard. It is never withdrawn, so a leader may act on
-//!   it however stale its view is, and it excludes moves until it is finished.
+//!   it however stale its view is. Until it is finished, a move may only replace a voter that is down or missing. Both
+//!   halves continue such a move.
 //! - The shard's log decides when the split happens (`shard::split`). Until the map follows, the parent's record stands
 //!   for both halves, which are on the same nodes.
 //! - One entry replaces the intent with both halves, so every view gives each slot to exactly one shard.
@@ -84,7 +85,8 @@ pub(super) fn child_of(parent: &Shard, Split { child_group_id, cut }: Split) -> 
 /// passes, because its compare-and-set fails.
 pub(super) fn check_replacement(view: &MetaView, shard: &Shard) -> Result<(), Rejection> {
     let Some(known) = view.shard(shard.group_id).filter(|known| known.version == shard.version) else { return Ok(()) };
-    if known.current_split == shard.current_split && (known.current_split.is_none() || shard.current_move.is_none()) {
+    let only_drops = shard.current_move.is_some_and(|current| current.target == 0);
+    if known.current_split == shard.current_split && (known.current_split.is_none() || !only_drops) {
         return Ok(());
     }
     Err(reply::failed_precondition(format!("shard {} is being split; retry in a moment", shard.group_id)))
@@ -159,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn an_intent_survives_other_changes_and_excludes_a_move() {
+    fn an_intent_survives_other_changes_and_excludes_dropping_a_voter() {
         let view = apply(&view_of(3, &[whole()]), Kind::BeginSplit(whole())).expect("accepted");
         let put = |shard| apply(&view, Kind::PutShard(shard));
         assert!(put(whole()).is_err());

@@ -38,7 +38,9 @@ pub(super) fn balance(plan: &Plan<'_>, shards: &mut [Shard]) {
     // While replicas move, a chain of transfers would soon be undone.
     let length_max = if shards.iter().any(|shard| shard.current_move.is_some()) { 1 } else { usize::MAX };
     // A new leader would start its shard's snapshot over.
-    let is_settled = |shard: &&mut Shard| shard.current_move.is_none() && plan.actual(shard).is_some();
+    let is_settled = |shard: &&mut Shard| {
+        shard.current_move.is_none() && shard.current_split.is_none() && plan.actual(shard).is_some()
+    };
     let mut settled: Vec<&mut Shard> = shards.iter_mut().filter(is_settled).collect();
     let sizes: BTreeSet<usize> = settled.iter().map(|shard| plan.weight(shard)).collect();
     for _ in 0..IMPROVEMENTS_MAX {

@@ -135,7 +135,14 @@ impl<'a> Plan<'a> {
 
     /// Returns the state of a shard, unless it must be left as it is.
     pub fn actual(&self, shard: &Shard) -> Option<&'a ObservedShard> {
-        self.observed.shards.get(&shard.group_id).filter(|_| shard.current_split.is_none())
+        let actual = self.observed.shards.get(&shard.group_id)?;
+        (shard.current_split.is_none() || actual.cannot_split || shard.current_move.is_some()).then_some(actual)
+    }
+
+    /// Returns whether a shard's split, if it has one, allows a move. The split may overtake the move, and leave the
+    /// child with a voter that the map does not show. So the move must add a voter, and drop none that is running.
+    fn split_allows(&self, shard: &Shard, Move { source, target }: Move) -> bool {
+        shard.current_split.is_none() || (target != 0 && !self.is_live(source))
     }
 
     /// Returns a shard's slots relative to the widest shard's, rounded to a power of two. Shards that differ only by
@@ -150,7 +157,9 @@ impl<'a> Plan<'a> {
         let replicas = actual.voters.iter().copied().collect();
         let mut shard = Shard { replicas, current_move: None, ..stored.clone() };
         if let Some(remaining) = remaining_move(self.view, stored, &actual.voters) {
-            match self.continued(&shard, actual, remaining) {
+            let allowed = |current: Move| self.split_allows(stored, current).then_some(current).ok_or("obsolete");
+            let continued = self.continued(&shard, actual, remaining).and_then(allowed);
+            match continued {
                 Ok(current) => shard.current_move = Some(current),
                 Err(reason) => {
                     self.abandoned.insert(shard.group_id, reason);
@@ -208,7 +217,7 @@ impl<'a> Plan<'a> {
             let Some(actual) = self.actual(shard) else { continue };
             let Some((chosen, reason)) = choose(self, shard, actual) else { continue };
             let busiest = self.load(actual.leader).sending.max(self.load(chosen.target).receiving);
-            if chosen.target == 0 || busiest < MOVES_PER_NODE_MAX {
+            if self.split_allows(shard, chosen) && (chosen.target == 0 || busiest < MOVES_PER_NODE_MAX) {
                 let weight = self.weight(shard);
                 for node in &shard.replicas {
                     self.loads.entry(*node).or_default().weight -= weight;

@@ -42,7 +42,7 @@ const HALF_SHARE_MIN: f32 = 0.25;
 pub(super) const BASE_IDLE_MAX: Duration = Duration::from_secs(300);
 /// How many shards may be splitting at once, besides those that are stuck.
 pub(super) const SPLITS_MAX: usize = 2;
-/// The same with those. So many are stuck for a common reason, and each is kept from moving.
+/// The same with those. So many are stuck for a common reason, and each is kept from most moves.
 const UNFINISHED_SPLITS_MAX: usize = 8;
 
 /// The splits of one round.

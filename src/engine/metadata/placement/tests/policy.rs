@@ -274,6 +274,42 @@ fn a_split_that_cannot_finish_holds_up_only_its_own_shard() {
     assert!((4..=6).all(|node| model.share(node).0 > 0));
 }
 
+/// Returns a shard on nodes 1 to 3 that has begun to replace the lost node 3 with node 4, during a stuck split.
+fn rebuilding_during_a_split() -> Model {
+    let mut model = Model::new(4, 1, 3, 3);
+    model.put(Shard { end_slot: 1_024, ..model.shard() }).unwrap();
+    model.call(Kind::BeginSplit(model.shard())).unwrap();
+    model.silence(&[3], REBUILD_AFTER_DEFAULT);
+    assert_eq!(model.next_move(), None, "the split may be about to end");
+    model.actual().cannot_split = true;
+    assert_eq!(model.next_move(), Some((3, 4)));
+    model
+}
+
+#[test]
+fn a_stuck_split_does_not_hold_up_a_rebuild() {
+    let mut model = rebuilding_during_a_split();
+    model.settle();
+    assert_eq!((model.shard().replicas, model.shard().current_move), (vec![1, 2, 4], None));
+    assert!(model.shard().current_split.is_some());
+}
+
+#[test]
+fn both_halves_of_a_split_continue_a_rebuild() {
+    let mut model = rebuilding_during_a_split();
+    model.actual().cannot_split = false;
+    model.finish_splits();
+    assert_eq!(Vec::from_iter(model.view.shards().map(|shard| shard.current_move)), [model.shard().current_move; 2]);
+    assert_eq!(model.next_move(), Some((3, 4)));
+}
+
+#[test]
+fn a_rebuild_during_a_split_ends_if_the_voter_returns() {
+    let mut model = rebuilding_during_a_split();
+    model.revive();
+    assert_eq!(model.next_move(), None);
+}
+
 #[test]
 fn stuck_splits_leave_room_for_others() {
     let mut model = Model::in_places("a b c", 3);
