@@ -14,6 +14,7 @@ use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::{Clocks, Disk, Health};
 use bristlecone_base::tls::ServerTls;
 use bristlecone_engine::matching::Queues;
+use bristlecone_engine::metadata::placement::BASE_IDLE_MAX;
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
 use bristlecone_engine::routing::errors::{peer_failure, unavailable};
 use bristlecone_engine::routing::{Result, Router};
@@ -94,6 +95,8 @@ pub struct ClusterControl {
     moves: Mutex<Vec<MoveStatus>>,
     /// When a status first showed each split in progress, by the group id of the child.
     splits_seen: Mutex<BTreeMap<u64, Instant>>,
+    /// The stored rows of a backup's unfinished base, and since when there have been that many.
+    base_seen: Mutex<Option<(u64, Instant)>>,
     /// The target of each [`AnnouncedTransfer`].
     transfer_targets: Mutex<Vec<u64>>,
 }
@@ -135,6 +138,7 @@ impl ClusterControl {
             archives,
             moves: Mutex::default(),
             splits_seen: Mutex::default(),
+            base_seen: Mutex::default(),
             transfer_targets: Mutex::default(),
         }
     }
@@ -250,6 +254,8 @@ impl ClusterControl {
         for shard in &mut shards {
             shard.data_bytes = size_on_disk(shard.group_id, &counts, data_bytes);
         }
+        // Statuses are asked for regularly, so the time of a stalled base runs before anyone asks for a split.
+        self.base_idle_for();
         StatusReply {
             node: Some(node),
             groups,
@@ -260,6 +266,13 @@ impl ClusterControl {
             moves: self.moves.lock().clone(),
             split_seconds: self.split_seconds(&view),
         }
+    }
+
+    /// Returns the time since this node saw the unfinished base of a backup make progress.
+    pub fn base_idle_for(&self) -> Duration {
+        let (rows, mut seen) = (self.router.meta().unfinished_base_rows(), self.base_seen.lock());
+        seen.take_if(|(known, _)| *known != rows);
+        seen.get_or_insert((rows, Instant::now())).1.elapsed()
     }
 
     fn split_seconds(&self, view: &MetaView) -> BTreeMap<u64, u64> {
@@ -360,15 +373,16 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `FAILED_PRECONDITION` if its replicas are in dispute or short of disk space, the server skips time, or a part
-    /// of a full backup would have to be stored again.
+    /// of a full backup that is making progress would have to be stored again.
     pub async fn check_splittable(&self, group_id: u64, time: Duration) -> Result<()> {
         let refuse = |reason| Err(reply::failed_precondition(format!("shard {group_id} cannot be split: {reason}")));
         if self.router.local_shards().get(group_id).is_some_and(|shard| shard.skips_time()) {
             return refuse("a server that can skip time has only one shard");
         }
-        if self.router.meta().unfinished_base_rows() > 0 {
+        if self.router.meta().unfinished_base_rows() > 0 && self.base_idle_for() < BASE_IDLE_MAX {
             return refuse(
-                "a full backup is being stored; retry when `bristlecone backup status` shows that it has ended",
+                "a full backup is being stored; retry when `bristlecone backup status` shows that it has ended, or \
+                 when it has made no progress for 5 minutes",
             );
         }
         let reports = self.reports(time).await;

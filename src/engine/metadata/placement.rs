@@ -46,8 +46,8 @@ pub use moves::requested_move;
 pub use rebuild::{lost, outage};
 pub(super) use settings::configure;
 pub use settings::{REBUILD_AFTER_DEFAULT, REBUILD_AFTER_MIN, is_home, settings};
-pub use sizing::SHARD_BYTES_MAX;
 pub(super) use sizing::record_size;
+pub use sizing::{BASE_IDLE_MAX, SHARD_BYTES_MAX};
 pub use spread::first_replicas;
 
 /// The state that the nodes report.

@@ -62,8 +62,6 @@ struct Planner {
     members: Vec<(u64, i32, bool, bool)>,
     stable_since: Option<Instant>,
     silences: Silences,
-    /// The stored rows of a backup's unfinished base, and since when there have been that many.
-    base: Option<(u64, Instant)>,
     moves: BTreeMap<u64, Progress>,
     /// When each split in progress was first seen, by the group id of its child.
     splits: BTreeMap<u64, Instant>,
@@ -84,6 +82,7 @@ impl Planner {
         self.alive = alive;
         let reports = ctx.control.reports(REPORT_TIMEOUT).await;
         self.observe(&view, &reports);
+        self.observed.base_idle_for = ctx.control.base_idle_for();
         let changes = placement::changes(&view, &self.observed);
         // What placement waits for is timed from the last change of the members, so no wait gets much longer.
         let rest = (self.observed.stable_for / 4).clamp(PASS_INTERVAL, REST_MAX);
@@ -113,9 +112,6 @@ impl Planner {
             (self.members, self.stable_since) = (members, None);
         }
         observed.stable_for = now - *self.stable_since.get_or_insert(now);
-        let rows = view.unfinished_base_rows();
-        self.base.take_if(|(known, _)| *known != rows);
-        observed.base_idle_for = now - self.base.get_or_insert((rows, now)).1;
         let is_calm = placement::outage(view, &observed).is_none();
         self.silences.count(&mut observed.silent, is_calm, now);
         let (mut splits, mut oversized) = (BTreeMap::new(), BTreeMap::new());

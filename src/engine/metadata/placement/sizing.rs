@@ -39,7 +39,7 @@ const LOAD_MAX: f32 = 0.4;
 /// That is only if each half has this share of the work, because a split cannot divide one busy workflow.
 const HALF_SHARE_MIN: f32 = 0.25;
 /// Splits wait for the base of a backup until it has made no progress for this long.
-pub(super) const BASE_IDLE_MAX: Duration = Duration::from_secs(300);
+pub const BASE_IDLE_MAX: Duration = Duration::from_secs(300);
 /// How many shards may be splitting at once, besides those that are stuck.
 pub(super) const SPLITS_MAX: usize = 2;
 /// The same with those. So many are stuck for a common reason, and each is kept from most moves.

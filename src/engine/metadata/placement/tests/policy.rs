@@ -276,7 +276,8 @@ fn a_split_that_cannot_finish_holds_up_only_its_own_shard() {
 
 /// Returns a shard on nodes 1 to 3 that has begun to replace the lost node 3 with node 4, during a stuck split.
 fn rebuilding_during_a_split() -> Model {
-    let mut model = Model::new(4, 1, 3, 3);
+    let mut model = Model::new(4, 1, 3, FEATURE_LEVEL_MAX);
+    model.write(&Key::Cluster, &Cluster { next_group_id: SHARD + 1, ..model.view.cluster.clone() });
     model.put(Shard { end_slot: 1_024, ..model.shard() }).unwrap();
     model.call(Kind::BeginSplit(model.shard())).unwrap();
     model.silence(&[3], REBUILD_AFTER_DEFAULT);
